@@ -243,7 +243,8 @@ def test_dead_jobs_and_logs_name_their_task(work, caplog):
 
 
 @pytest.mark.parametrize("lacks", ["task", "parameter"])
-def test_old_worker_leaves_a_new_task_to_a_new_one(monkeypatch, lacks):
+def test_old_worker_leaves_a_new_task_to_a_new_one(monkeypatch, set_options, lacks):
+    set_options(deploy_wait=3600)
     result = tasks.echo.enqueue(value=1)
     with monkeypatch.context() as old_code:
         old_code.delattr(tasks, "echo") if lacks == "task" else old_code.setattr(
@@ -276,6 +277,8 @@ def test_conn_max_age(database, work, max_age, expected):
 def test_cron_runs_a_task(monkeypatch):
     with pytest.raises(Refused, match="above @task"):
         cron("@daily")(print)
+    with pytest.raises(Refused, match="missing a required argument: 'attempt'"):
+        cron("@daily")(tasks.fail_until)
     cron("0 3 * * *", name="nightly")(tasks.unserializable)
     [first] = queue().task("nightly").preview(1)
     assert (first.hour, str(first.tzinfo)) == (3, settings.TIME_ZONE)

@@ -44,7 +44,15 @@ from fencepost.jobs.task_api import SyncTask
 from fencepost.port import command, run_sync
 
 _TASK_OPTIONS: Final = ("retries", "backoff", "lease", "time_limit", "crashes", "result_ttl")
-_QUEUE_OPTIONS: Final = ("limit", "history", "max_body", "max_result", "max_dead", "dead_ttl")
+_QUEUE_OPTIONS: Final = (
+    "limit",
+    "history",
+    "max_body",
+    "max_result",
+    "max_dead",
+    "dead_ttl",
+    "deploy_wait",
+)
 _DEFAULTS: Final = {"retries": 0, "result_ttl": 86_400, "max_body": 2**20, "max_result": 2**20}
 # Django has 201 priorities and a queue has 10. Each number starts a band. The bands are narrow
 # near 0, where most projects choose their values.

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from django.conf import settings
 
+from fencepost._core.hints import lazy_signature
 from fencepost.errors import Refused
 from fencepost.integrations.django.tasks.backend import FencepostBackend
 from fencepost.integrations.django.tasks.framework import base
@@ -46,6 +48,12 @@ def cron(
     def decorate(task: Any) -> Any:
         if not isinstance(task, base.Task):
             raise Refused(f"@cron must be above @task, got {task!r}")
+        # A decorator may supply arguments, so only an undecorated function can be checked.
+        if inspect.unwrap(task.func) is task.func:
+            try:
+                lazy_signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs or {})
+            except TypeError as error:
+                raise Refused(f"args and kwargs do not fit {task.module_path}: {error}") from None
         if isinstance(backend := task.get_backend(), FencepostBackend):
             policies = {
                 "tz": tz or settings.TIME_ZONE or "UTC",
