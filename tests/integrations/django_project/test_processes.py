@@ -21,6 +21,7 @@ import django
 SECRET_KEY = "first"
 ROOT_URLCONF = "web"
 ALLOWED_HOSTS = ["*"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
 INSTALLED_APPS = ["fencepost.integrations.django"] + ["django_tasks"] * (django.VERSION < (6, 0))
 # The backport imports the lazy admin site, which gevent evaluates while it patches.
 INSTALLED_APPS += ["django.contrib.admin.apps.SimpleAdminConfig", "django.contrib.auth", "django.contrib.contenttypes"]
@@ -32,6 +33,7 @@ WEB = """
 import pathlib, time, django
 from django.core.cache import cache
 from django.core.wsgi import get_wsgi_application
+from django.db import connection
 from django.http import HttpResponse
 from django.urls import path
 from fencepost.integrations.django import get_client
@@ -46,6 +48,7 @@ def load():
     return 1
 
 def view(request):
+    connection.cursor().execute("SELECT 1")
     step = native.get(request.GET["key"], load)
     with cache.lock("hits"):
         cache.set("hits", hits := cache.get("hits") + step * load())

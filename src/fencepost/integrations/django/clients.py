@@ -7,13 +7,16 @@ connections, so they are kept here and shared by the whole process.
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from asgiref.local import Local
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import request_started
+from django.db import connections
 
 from fencepost import AsyncClient, Client, Refused
 from fencepost._core import forks
@@ -24,6 +27,7 @@ from fencepost.integrations.django.wsgi_loops import DjangoAsyncClient
 CLIENT_OPTIONS: Final = ClientKwargs.__optional_keys__
 _STALL_TIMEOUT: Final = 8.0  # A request waits out a stall, as it does with other backends.
 _RECONNECT_TIMEOUT: Final = 0.25
+_thread_local = threading.local
 
 
 class Clients(NamedTuple):
@@ -116,7 +120,12 @@ def _create(location: str | Path, options: Mapping[str, Any]) -> Clients:
 
 def _adopt_patch(**_: object) -> None:
     """Prepare the objects that a preloaded project created before gevent patched its worker."""
+    global _thread_local
     forks.adopt_patch()
+    if threading.local is not _thread_local:
+        _thread_local = threading.local
+        # Otherwise all greenlets share one database connection, which Django rejects.
+        connections._connections = Local(connections.thread_critical)  # noqa: SLF001
 
 
 request_started.connect(_adopt_patch)
