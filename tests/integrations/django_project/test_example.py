@@ -94,6 +94,7 @@ def test_project_in_the_guide(tmp_path):
         "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db'}}"
     )
     command = [sys.executable, "-mdjango", "test", "--settings=full", "blog.tests", "blog.views"]
+    command.append("--testrunner=blog.runner.Runner")
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200)
     assert (result.returncode, "Ran 1 test" in result.stderr) == (0, True), result.stderr
 
