@@ -161,7 +161,8 @@ async def delete_matching(io: Port, pattern: str, page_size: int | None = None) 
     cursor, deleted = 0, 0
     while True:
         cursor, keys = await _scan(io, cursor, pattern, page_size)
-        deleted += sum(await _run_all(io, [_remove(key, remember_ms=0) for key in keys]))
+        removed: list[int] = await _run_all(io, [_remove(key, remember_ms=0) for key in keys])
+        deleted += sum(removed)
         if cursor == 0:
             return deleted
 

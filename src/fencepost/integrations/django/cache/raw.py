@@ -77,7 +77,7 @@ def _create(guard: Guard, endpoint: Endpoint, **options: Any) -> Any:
         def send_packed_command(self, *args: Any, **kwargs: Any) -> None:
             if not isinstance(endpoint, Slots) and (error := guard.rejection("")):
                 raise error
-            super().send_packed_command(*args, **kwargs)
+            super().send_packed_command(*args, **kwargs)  # type: ignore[no-untyped-call]
 
     known = getattr(endpoint, "primary", None) or endpoint()
     options |= {"connection_class": Connection, "protocol": 2}

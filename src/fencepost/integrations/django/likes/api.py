@@ -34,11 +34,11 @@ class _GuardedReplication(LikesBase):
 
     async def _check_replication(self, number: int) -> None:
         with get_guard().guarding(self._shards[number].keys.barrier):
-            await super()._check_replication(number)
+            await super()._check_replication(number)  # type: ignore[safe-super]
 
     async def _wait_for_replication(self, number: int, server: str) -> None:
         with translating():
-            await super()._wait_for_replication(number, server)
+            await super()._wait_for_replication(number, server)  # type: ignore[safe-super]
 
 
 class ModelLikes(_GuardedReplication, TransactionLikes):
