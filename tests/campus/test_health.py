@@ -36,6 +36,36 @@ async def test_operators_see_why_likes_wait(settings):
     assert in_sql(settings.data) == {1: (1, 1)}
 
 
+@pytest.mark.parametrize(
+    "event", ["INSERT ON activities_likes", "UPDATE OF fence ON fencepost_fence"]
+)
+async def test_waiting_likes_stay_readable_after_the_cache_is_emptied(settings, event):
+    async with open_app(replace(settings, flusher=False)) as api:
+        service = campus(api)
+        for item in (1, 2):
+            await service.likes.like(item, "old", durability="committed")
+        await service.likes.unlike(1, "old")
+        for user in ("ada", "bob"):
+            await service.likes.like(1, user)
+        with service.engine.begin() as connection:
+            connection.exec_driver_sql(
+                f"CREATE TRIGGER broken BEFORE {event} BEGIN SELECT RAISE(ABORT, 'broken'); END"
+            )
+        while not (await service.likes.backlog()).failure:
+            assert await service.likes.drain(0.05) == 1
+        await service.likes.invalidate_all()  # Every start of campus does this.
+
+        for user, liked in (("ada", {1}), ("old", {2})):
+            items = (await api.get(f"/api/activities?limit=100&user={user}")).json()["items"]
+            assert {each["id"] for each in items if each["liked"]} == liked
+            assert {each["id"]: each["like_count"] for each in items if each["like_count"]} == {
+                1: 2,
+                2: 1,
+            }
+        assert (await api.get("/api/activities/1")).json()["like_count"] == 2
+        assert (await api.get("/api/activities/999")).status_code == 404
+
+
 async def test_process_with_the_old_number_of_shards_is_unhealthy(api):
     assert (await api.get("/healthz")).is_success
     await reshard_async(campus(api).likes, 3)

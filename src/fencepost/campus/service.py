@@ -12,6 +12,7 @@ from starlette.concurrency import run_in_threadpool
 
 from fencepost import AsyncClient
 from fencepost.cache.engine.breaker import Breaker
+from fencepost.campus import waiting_likes
 from fencepost.campus.auth.sessions import Sessions
 from fencepost.campus.domain.activities import Activity, Cursor, NewActivity
 from fencepost.campus.domain.catalogue import Catalogue
@@ -56,6 +57,10 @@ class Page:
     cards: list[Card]
     next: str | None
     outage: FencepostError | None = None
+
+
+def _may_wait_for_sql(error: FencepostError) -> bool:
+    return isinstance(error, Overloaded) or from_database(error)
 
 
 @dataclass(kw_only=True)
@@ -110,9 +115,12 @@ class Campus:
             FencepostError: Redis is unreachable.
         """
         # Likes come first. If Redis is unresponsive they raise, so the request waits only once.
-        status = await self.likes.status(activity_id, user)
+        try:
+            status: LikeStatus | None = await self.likes.status(activity_id, user)
+        except FencepostError as error:
+            status = (await self._read_despite(error, [activity_id], user)).get(activity_id)
         activity = await self.activities.get(activity_id)
-        if activity is None:
+        if activity is None or status is None:
             raise UnknownItem(f"there is no activity {activity_id}")
         return Card(activity, status)
 
@@ -214,11 +222,22 @@ class Campus:
         wanted = list(ids)
         try:
             statuses = await self.likes.status_many(wanted, user) if wanted else {}
-        except FencepostError:
-            self.metrics.redis_up.set(0)
-            raise
+        except FencepostError as error:
+            if not _may_wait_for_sql(error):
+                self.metrics.redis_up.set(0)
+            statuses = await self._read_despite(error, wanted, user)
         self.redis_responded()
         return statuses
+
+    async def _read_despite(
+        self, error: FencepostError, ids: list[int], user: str | None
+    ) -> dict[int, LikeStatus]:
+        """Read statuses without the cache if their likes wait for SQL, or else raise ``error``."""
+        if _may_wait_for_sql(error):
+            statuses = await waiting_likes.read_statuses(self, ids, user)
+            if statuses is not None:
+                return statuses
+        raise error
 
     def redis_responded(self) -> None:
         """Record that Redis is up, which closes the circuit breaker."""
