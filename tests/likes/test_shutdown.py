@@ -59,6 +59,8 @@ async def test_hung_database_does_not_block_shutdown(
         try:
             async with asyncio.timeout(TIMEOUT / 2):
                 assert await likes.drain(0.05) == 1
+                # A drain's own time limit must not fail the health checks of other processes.
+                assert (await likes.backlog()).failure == ""
                 async with likes.flusher(drain=0.05):
                     pass
         finally:

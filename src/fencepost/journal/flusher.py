@@ -16,7 +16,7 @@ from fencepost._core.background import FailureLog
 from fencepost._core.backoff import Backoff
 from fencepost._core.port import Port
 from fencepost._core.text import printable
-from fencepost.errors import ConfigMismatch, FencepostError
+from fencepost.errors import ConfigMismatch, FencepostError, Unavailable
 from fencepost.journal.backpressure import Backpressure, Level, read_level
 from fencepost.journal.policy import describe
 from fencepost.journal.protocol import (
@@ -111,11 +111,12 @@ async def flush_forever(
             await io.sleep(_BACKOFF.delay(failed_passes, io.chance()))
             continue
         # An idle pass proves nothing, because a failed flush postpones its items.
-        if stats.done != totals or not pressure.dirty:
+        flushed = stats.done != totals
+        if flushed or not pressure.dirty:
             failure_log.succeeded()
         failed_passes = 0
         recovering = recovering and pressure.oldest > first.options.flush_delay + _PROGRESS_INTERVAL
-        if recovering and io.now() >= next_progress:
+        if recovering and flushed and io.now() >= next_progress:
             next_progress = io.now() + _PROGRESS_INTERVAL
             logger_of(first).info(
                 "%s %r: catching up; %d items are pending, the oldest for %.0f s",
@@ -219,10 +220,17 @@ async def _drain_shard(
         except retry_on as error:
             if _count_failure(stats, error):
                 _warn(shard, "flush failed and will be retried", error)
-            await _share_failure(io, shard, error)
+            if not _is_interruption(error):
+                await _share_failure(io, shard, error)
         remaining: int = await io.run(commands.read("ZCARD", shard.keys.due))
         return remaining
     return 0
+
+
+def _is_interruption(error: Exception) -> bool:
+    """Return whether a drain's own time limit ended a flush, which says nothing about the source."""
+    timed_out = isinstance(error.__context__, TimeoutError) and error.__cause__ is None
+    return timed_out and isinstance(error, Unavailable)
 
 
 async def _share_failure(io: Port, shard: Shard, error: Exception) -> None:
