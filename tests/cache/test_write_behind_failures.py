@@ -248,6 +248,16 @@ async def test_bad_value_is_dead_lettered_alone_or_among_others(app, case):
 
 
 @matrix(
+    ("postgres", "length", "ALTER TABLE drafts ALTER title TYPE varchar(9)"),
+    (MYSQL, "length", "ALTER TABLE drafts MODIFY title varchar(9)"),
+)
+async def test_any_number_of_over_long_values_is_dead_lettered_on_a_quiet_site(app, case):
+    app.sql(case)
+    await app.set(**dict.fromkeys("abcde", "x" * 10))
+    assert await app.drain() == list("abcde")
+
+
+@matrix(
     (ALL, "table", ("ALTER TABLE drafts RENAME TO x", "ALTER TABLE x RENAME TO drafts", "drafts")),
     (
         ALL,

@@ -21,6 +21,7 @@ OUTAGE_GRACE = 5.0
 _OUTAGE_NAMES: Final = frozenset({"OperationalError", "InterfaceError", "TimeoutError"})
 # The SQLSTATE classes that concern the connection, the transaction, the schema or the server.
 _OUTAGE_STATES: Final = ("08", "25", "28", "3D", "40", "42", "53", "55", "57", "58")
+_TOO_LONG: Final = "22001"  # Unlike most errors, this one cannot occur regardless of the value.
 
 
 class Rejection(NamedTuple):
@@ -82,7 +83,7 @@ class BatchSave:
 
     def _failure(self, entry: Unsaved[Any], error: Exception) -> Failure:
         control = self._controls[entry.key]
-        if control is Control.INCONCLUSIVE and self.result.saved:
+        if control is Control.INCONCLUSIVE and (self.result.saved or _sqlstate(error) == _TOO_LONG):
             control = Control.PASSED
         grace = OUTAGE_GRACE if _resembles_outage(error) else 0.0
         return Failure(_identify(entry), entry.key, control, grace=grace)
@@ -128,16 +129,29 @@ def _resembles_outage(error: BaseException) -> bool:
     """Return whether an error needs more evidence than others. It never exempts a value for good."""
     if isinstance(error, Unsaveable):
         return False
-    chain = [error]
-    while (cause := chain[-1].__cause__) is not None and cause not in chain:
-        chain.append(cause)
-    for link in chain:
-        state = getattr(link, "sqlstate", None) or getattr(link, "pgcode", None)
-        if isinstance(state, str) and state != "HY000":  # HY000 is MySQL's "general error".
-            return state.startswith(_OUTAGE_STATES)
+    if state := _sqlstate(error):
+        return state.startswith(_OUTAGE_STATES)
     return any(
         isinstance(link, OSError)
         or getattr(link, "connection_invalidated", False)
         or any(base.__name__ in _OUTAGE_NAMES for base in type(link).__mro__)
-        for link in chain
+        for link in _causes(error)
     )
+
+
+def _sqlstate(error: BaseException) -> str:
+    """Return the SQLSTATE of an error or of its causes, or an empty string."""
+    for link in _causes(error):
+        state = getattr(link, "sqlstate", None) or getattr(link, "pgcode", None)
+        if not state and link.args and isinstance(link.args[0], dict):
+            state = link.args[0].get("C")  # pg8000
+        if isinstance(state, str) and state != "HY000":  # HY000 is MySQL's "general error".
+            return state
+    return ""
+
+
+def _causes(error: BaseException) -> list[BaseException]:
+    chain = [error]
+    while (cause := chain[-1].__cause__) is not None and cause not in chain:
+        chain.append(cause)
+    return chain
