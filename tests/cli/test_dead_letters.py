@@ -88,6 +88,16 @@ def test_status_shows_why_changes_wait(app):
     assert "no such table" in run("likes", "status", "--app", "rejecting_app:likes").output
 
 
+def test_cache_status_shows_why_values_wait(app, server_url, namespace):
+    status = ("cache", "status", "posts", "--url", server_url, "--namespace", namespace)
+    app.write("cache", "ann")
+    assert json.loads(run(*status, "--json").stdout)["values"] == 1
+    app.sql("ALTER TABLE fencepost_saved RENAME TO moved")
+    with app.writer.flusher(drain=0):
+        until_sync(lambda: app.writer.backlog().failure, interval=0.05)
+    assert "no such table" in run(*status).output
+
+
 def test_cache_adopt_moves_pending_values(app, client, tmp_path):
     with closing(Rejections(client, tmp_path / "former.db")) as former:
         former.write("cache", "ann")

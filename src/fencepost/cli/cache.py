@@ -19,6 +19,7 @@ from fencepost.cli.params import DURATION
 from fencepost.cli.server import ServerGroup, server_options, with_client
 from fencepost.dashboard.queries import cache as queries
 from fencepost.dashboard.queries.dead_letters import change_writes, read_writes
+from fencepost.dashboard.queries.journals import read_write_behind
 from fencepost.dashboard.text import key_facts, key_summary
 
 _Settings = tuple[str | None, str, bool]
@@ -135,6 +136,25 @@ def clear(settings: _Settings, name: str, prefix: str | None, yes: bool, remembe
         echo_json({"cache": name, "prefix": prefix, "cleared": True})
     else:
         echo(f"cleared {target}")
+
+
+@cache.command()
+@click.argument("name")
+@click.pass_obj
+def status(settings: _Settings, name: str) -> None:
+    """Show the unsaved write-behind values of the cache NAME, and why they wait."""
+    url, namespace, as_json = settings
+    row = with_client(url, namespace, lambda client: run_sync(read_write_behind(client, name)))
+    if as_json:
+        backlog = {"values": row.pending, "oldest": row.lag, "failure": row.failure}
+        echo_json({**backlog, "dead_letters": row.dead_letters})
+        return
+    age = f"; the oldest is {row.lag:.1f} s old" if row.pending else ""
+    echo(f"{row.pending} values are pending{age} ({_describe(name, namespace)})")
+    if row.failure:
+        echo(f"changes are waiting: {row.failure}")
+    if row.dead_letters:
+        echo(f"{row.dead_letters} values are dead letters")
 
 
 @cache.group("dead-letters", cls=ListByDefault)

@@ -38,7 +38,7 @@ async def read_likes(client: ClientContext, name: str, numbers: Sequence[int]) -
 
 async def read_writes(client: ClientContext, name: str, limit: int) -> list[RejectedWrite]:
     """Return up to ``limit`` dead letters of a write-behind cache."""
-    letters = await dead_letters.read(client.port, await _shards(client, name), limit)
+    letters = await dead_letters.read(client.port, await write_shards(client, name), limit)
     return [RejectedWrite(letter.key, letter.version, letter.reason) for letter in letters]
 
 
@@ -50,15 +50,16 @@ async def change_writes(
     remember: float = DEFAULT_REMEMBER,
 ) -> int:
     """Replay or discard the dead letters of some keys, or all for None. Return their number."""
-    io, shards = client.port, await _shards(client, name, remember)
+    io, shards = client.port, await write_shards(client, name, remember)
     selected = await dead_letters.all_keys(io, shards) if keys is None else [*map(cache_key, keys)]
     operation = dead_letters.replay if action == "replay" else dead_letters.discard
     return await operation(io, shards, selected)
 
 
-async def _shards(
+async def write_shards(
     client: ClientContext, name: str, remember: float = DEFAULT_REMEMBER
 ) -> list[JournalShard]:
+    """Return the shards of a write-behind cache, or raise ``Refused`` if it has none."""
     ctx = await cache_context(client, name, remember)
     if not (count := ctx.options.shards):
         raise Refused(f"there is no write-behind cache {name!r} in namespace {client.namespace!r}")

@@ -11,10 +11,11 @@ from fencepost._core.keys import (
     LikeShard,
     cache_prefix,
     cache_shard,
+    escape,
     like_shard,
     unescape,
 )
-from fencepost.dashboard.queries.dead_letters import read_likes
+from fencepost.dashboard.queries.dead_letters import read_likes, write_shards
 from fencepost.dashboard.queries.discovery import Discovery
 from fencepost.journal.stalls import read_failure, score_of
 
@@ -56,6 +57,12 @@ def journal_shards(discovery: Discovery) -> dict[tuple[str, str], list[int]]:
             if number.isdecimal():
                 shards.setdefault((kind, stored), []).append(int(number))
     return shards
+
+
+async def read_write_behind(client: ClientContext, name: str) -> JournalRow:
+    """Add up the backlog of one write-behind cache, or raise ``Refused`` if it does not exist."""
+    numbers = [shard.shard_id.shard for shard in await write_shards(client, name)]
+    return await read_journal(client, "cache", escape(name), numbers)
 
 
 async def read_journal(
