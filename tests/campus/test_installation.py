@@ -1,6 +1,8 @@
 """Commands find the database, the server and the namespace that the data folder last used."""
 
 import json
+import sqlite3
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -33,6 +35,25 @@ async def test_commands_need_only_the_folder(settings, sqlite_url, server_url):
     assert load_settings(data).url == server_url
     assert load_settings(data, url="embedded").url is None
     assert "incomplete" in (await command("backup", data / "b.zip", "--data", data)).output
+
+
+async def test_adopted_database_is_remembered_and_the_former_is_unhealthy(
+    settings, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("fencepost.campus.health.PROBE_TIMEOUT", 60)
+    copy = tmp_path / "restored.db"
+    async with open_app(replace(settings, flusher=False)) as api:
+        await api.put("/api/activities/1/likes/ada")
+        with closing(sqlite3.connect(settings.sqlite_path)) as source:
+            source.execute("VACUUM INTO ?", [str(copy)])
+        where = ("--data", settings.data, "--database", f"sqlite:///{copy}")
+        assert (await command("likes", "adopt", "--yes", *where)).exit_code == 0
+        health = await api.get("/healthz")
+        assert (health.status_code, "another database" in health.text) == (503, True)
+        for query in ("", "?durability=committed"):
+            like = await api.put(f"/api/activities/1/likes/bob{query}")
+            assert (like.status_code, copy.name in like.text) == (503, False)
+    assert load_settings(settings.data).database == f"sqlite:///{copy}"
 
 
 async def test_password_is_not_stored_and_its_absence_is_an_error(tmp_path):

@@ -14,7 +14,7 @@ from fencepost._core.keys import like_shard
 from fencepost.campus.connections import stored_shards
 from fencepost.campus.domain import booking_tables, tables
 from fencepost.campus.logs import log
-from fencepost.errors import FencepostError
+from fencepost.errors import ConfigMismatch, FencepostError
 from fencepost.jobs import outbox
 from fencepost.journal.stalls import Stall, read_stalls
 from fencepost.likes.sql import schema as likes_schema
@@ -42,9 +42,11 @@ async def check(campus: Campus) -> dict[str, str]:
     """Return ``ok`` or a description of the failure, for ``database`` and for ``likes``."""
     # A thread that hangs is abandoned, so that the response still arrives in time.
     schema = anyio.to_thread.run_sync(_check_database, campus, abandon_on_cancel=True)
-    database, redis = await asyncio.gather(
-        _probe("database", schema), _probe("Redis", _ping(campus))
+    database, redis, replaced = await asyncio.gather(
+        _probe("database", schema), _probe("Redis", _ping(campus)), _is_replaced(campus)
     )
+    if replaced:
+        database = "the likes have moved to another database; restart this process with its URL"
     campus.metrics.redis_up.set(redis == "ok")
     return {"database": database, "likes": redis}
 
@@ -58,6 +60,16 @@ async def flush_stall(campus: Campus) -> Stall | None:
             stalls = filter(None, await read_stalls(campus.client.port, shards))
             return min(stalls, key=lambda stall: stall.rejected, default=None)
     return None
+
+
+async def _is_replaced(campus: Campus) -> bool:
+    """Return whether another database has adopted the journal."""
+    try:
+        async with asyncio.timeout(PROBE_TIMEOUT):
+            await campus.likes._owner.verify(campus.client.port)  # noqa: SLF001
+    except (FencepostError, SQLAlchemyError, TimeoutError) as error:
+        return isinstance(error, ConfigMismatch)  # The other probes report an outage.
+    return False
 
 
 async def _probe(name: str, result: Awaitable[str]) -> str:

@@ -17,6 +17,7 @@ from starlette.responses import JSONResponse
 
 from fencepost.campus.logs import log
 from fencepost.errors import (
+    ConfigMismatch,
     FencepostError,
     OutcomeUnknown,
     Overloaded,
@@ -182,6 +183,10 @@ def to_problem(error: BaseException) -> Problem:
         case _ if from_database(error):
             log.warning("the database failed: %r", _first_line(error))
             return retry_later("database-unavailable", "The request could not be completed.")
+        case ConfigMismatch():
+            # The error names databases, so only the log gets it.
+            log.warning("this process must be restarted with other settings: %s", error)
+            return retry_later("unavailable", "Likes can't be read or changed right now.")
         case Refused():
             return Problem("invalid-input", f"{error}.")
         case Overloaded():

@@ -22,6 +22,7 @@ from fencepost.campus.logs import log
 from fencepost.campus.metrics.registry import Metrics
 from fencepost.campus.problems import from_database, not_durable, unchanged
 from fencepost.errors import (
+    ConfigMismatch,
     FencepostError,
     OutcomeUnknown,
     Overloaded,
@@ -256,7 +257,7 @@ class Campus:
         try:
             result = await self.likes.set(activity_id, user, liked=liked, durability=durability)
         except (OutcomeUnknown, Refused) as error:
-            if durability == "behind":
+            if durability == "behind" or isinstance(error, ConfigMismatch):
                 raise
             raise not_durable(durability, error) from error
         self.metrics.like_counter(liked, result.changed).inc()

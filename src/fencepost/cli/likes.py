@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from fencepost._core.keys import bounded
-from fencepost.cli.campus import installation_options
+from fencepost.cli.campus import installation_options, make_settings
 from fencepost.cli.dead_letters import ListByDefault, all_option, require_selection, yes_option
 from fencepost.cli.likes_runner import call, flusher, run_command
 from fencepost.cli.log import log_to_stderr
@@ -239,11 +239,17 @@ def flush(seconds: float, as_json: bool, **options: Any) -> None:
 def adopt(as_json: bool, **options: Any) -> None:
     """Move the journal and its pending changes to this database.
 
-    Processes that use the former database are rejected from then on.
+    Processes that use the former database are rejected from then on. The data folder of campus
+    remembers the new one.
     """
+    is_campus = options["app"] is None
 
     async def run(cache: AnyLikes) -> int:
         await call(cache.adopt_database)
+        if is_campus and (settings := make_settings(**options)).data.is_dir():
+            from fencepost.campus.installation import remember
+
+            remember(settings)
         items = (await call(cache.backlog)).items
         summary = f"adopted the database {_location(cache)}; {items} items are pending"
         _print(as_json, {"pending": items}, summary)

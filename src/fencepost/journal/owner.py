@@ -98,6 +98,11 @@ class Owner:
             with contextlib.suppress(Exception):  # The next flush reports any lasting failure.
                 await self._admit(io)
 
+    async def verify(self, io: Port) -> None:
+        """Raise ``ConfigMismatch`` if another database has taken the journal since it was opened."""
+        if self._admitted_as:
+            await self._admit(io)
+
     async def adopt(self, io: Port) -> None:
         """Assign the journal and its pending changes to this database. It is safe to repeat."""
         for shard in self.shards:
