@@ -9,6 +9,7 @@ import threading
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
+from unittest.mock import AsyncMock
 
 import httpx
 import pytest
@@ -416,6 +417,8 @@ async def test_fifty_concurrent_reloads_of_an_expired_entry_cost_one_read(
         for service, _ in services:
             relax_timeouts(service.activities)
             cost = design(service.activities, path)
+            # The seat counts have a cache of their own, whose short TTL could end at any moment.
+            service.reservations.bookings.counts = AsyncMock(return_value={})
         # These clients use no TLS, and loading CA certificates fifty times is slow.
         browsers = [
             await stack.enter_async_context(
@@ -502,5 +505,6 @@ async def test_metrics_have_a_series_per_cache(api: httpx.AsyncClient) -> None:
     # Activity 5 is on the first page too, and was already cached.
     assert (loads["activities"], loads["board"]) == (2, 1)
     assert (hits["activities"], hits["board"]) == (2 + 1 + 2 * 12, 2)
-    assert dict(series(text, "fencepost_cache_bypassed")) == {"activities": 0, "board": 0}
+    caches = ("activities", "board", "seats", "cancellations")
+    assert dict(series(text, "fencepost_cache_bypassed")) == dict.fromkeys(caches, 0)
     assert "# TYPE fencepost_cache_load_p99 gauge" in text

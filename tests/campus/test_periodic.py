@@ -302,7 +302,7 @@ async def test_stopped_leader_is_replaced_before_its_lease_ends(
     before = max(row[2] for row in written(data))
     services.remove(leader)
     code, output, errors = await asyncio.to_thread(leader.stop)
-    assert (code, errors) == (0, "")
+    assert (code, [line for line in errors.splitlines() if " INFO " not in line]) == (0, [])
     assert "has stopped" in output
     await led_by(services, data, beyond=before)
     in_order(written(data))

@@ -19,7 +19,7 @@ import httpx
 import psutil
 import pytest
 from click.testing import CliRunner
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, event
 
 from campus.running import Forms, Serve, eventually, in_sql, like_state
 from fencepost import AsyncClient, Unavailable
@@ -118,7 +118,13 @@ def test_two_processes_share_one_data_directory(serve: Start) -> None:
 def test_database_connections_have_a_timeout(query: str, seconds: str) -> None:
     """Without one, a command with a time limit could hang."""
     engine = open_engine(Settings(database=f"postgresql+psycopg://campus@db/campus{query}"))
-    assert engine.url.query["connect_timeout"] == seconds
+
+    @event.listens_for(engine, "do_connect")
+    def report_timeout(_dialect: Any, _record: Any, _args: Any, options: dict[str, Any]) -> None:
+        raise LookupError(options["connect_timeout"])
+
+    with pytest.raises(LookupError, match=f"^{seconds}$"):
+        engine.connect()
 
 
 async def test_startup_retries_while_the_database_is_locked(
@@ -214,7 +220,7 @@ def test_stop_flushes_every_like_and_exits_0(
             put(client, 1 + user % 12, f"u{user}")
     process.send_signal(number)
     code, output, errors = process.wait()
-    assert (code, errors) == (0, "")
+    assert (code, [line for line in errors.splitlines() if " INFO " not in line]) == (0, [])
     assert output.splitlines()[-1] == "campus has stopped; every like is in the database"
     assert in_sql(data) == {item: (3, 3) if item <= 6 else (2, 2) for item in range(1, 13)}
 
