@@ -41,7 +41,7 @@ rows = sa.Table(
 @contextlib.contextmanager
 def application(data):
     """Run an application with the folder layout of ``fencepost serve``, and yield its likes."""
-    with start(data / "server") as server, Client.from_url(server.url, timeout=30) as client:
+    with start(data / "server"), Client.embedded(data / "server", timeout=30) as client:
         engine = sa.create_engine(f"sqlite:///{data}/app.sqlite3?timeout=30")
         with engine.begin() as connection:
             connection.exec_driver_sql("PRAGMA journal_mode = WAL")

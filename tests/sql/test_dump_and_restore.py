@@ -3,9 +3,10 @@
 import contextlib
 import subprocess
 
+import pytest
 from sqlalchemy import create_engine, make_url
 
-from fencepost import Client
+from fencepost import Client, ConfigMismatch
 from fencepost.likes import LikeOptions, SqlLikes
 from support.worlds.likes import TABLES, add_item, metadata, rows_of
 
@@ -19,7 +20,7 @@ def test_restart_on_a_restored_dump_discards_the_stale_cache(
         metadata.create_all(engine)
         store = SqlLikes(engine, **TABLES)
         store.create_tables()
-        with Client.from_url(server_url, namespace=namespace, budget=30) as client:
+        with Client.from_url(server_url, namespace=namespace, timeout=30) as client:
             yield engine, client.likes("posts", store=store, options=LikeOptions(shards=1))
         engine.dispose()
 
@@ -39,6 +40,10 @@ def test_restart_on_a_restored_dump_discards_the_stale_cache(
     restored = postgres.create_database()
     run("pg_restore", restored, "--single-transaction", "app.dump")
     with application(restored) as (engine, likes):
+        # Under a new name, it could as well be a staging copy that must not get the pending like.
+        with pytest.raises(ConfigMismatch, match="pending changes"):
+            likes.status(1, "after")
+        likes.adopt_database()
         assert not likes.status(1, "after").liked
         assert likes.drain() == 0
         assert rows_of(engine, 1) == {"before", "unflushed"}
