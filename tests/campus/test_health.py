@@ -6,6 +6,7 @@ import pytest
 
 from campus.running import campus, eventually, in_sql, open_app
 from fencepost.resharding import reshard_async
+from support.worlds.rejections import flush_until_it_fails
 
 
 @pytest.fixture(autouse=True)
@@ -51,8 +52,7 @@ async def test_waiting_likes_stay_readable_after_the_cache_is_emptied(settings, 
             connection.exec_driver_sql(
                 f"CREATE TRIGGER broken BEFORE {event} BEGIN SELECT RAISE(ABORT, 'broken'); END"
             )
-        while not (await service.likes.backlog()).failure:
-            assert await service.likes.drain(0.05) == 1
+        assert await flush_until_it_fails(service.likes) == 1
         await service.likes.invalidate_all()  # Every start of campus does this.
 
         for user, liked in (("ada", {1}), ("old", {2})):

@@ -10,6 +10,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost import AsyncClient
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
+from support.worlds.rejections import flush_until_it_fails
 
 metadata = sa.MetaData()
 users = sa.Table("users", metadata, sa.Column("id", sa.Integer, primary_key=True))
@@ -83,8 +84,9 @@ FAILURES = {
         "skipped row": trigger("postgresql", "RETURN NULL"),
         "broken trigger": trigger("postgresql", "RAISE 'no'", whole=True),
         "lagging sequence": Failure(
-            ["ALTER SEQUENCE likes_id_seq MAXVALUE 2 CYCLE RESTART"],
-            ["ALTER SEQUENCE likes_id_seq NO MAXVALUE RESTART 1000000"],
+            # It always returns 2. The control rewrites rows 1 and 3, which frees their ids.
+            ["ALTER SEQUENCE likes_id_seq INCREMENT 5 MINVALUE 2 MAXVALUE 3 CYCLE START 2 RESTART"],
+            ["ALTER SEQUENCE likes_id_seq INCREMENT 1 NO MAXVALUE RESTART 1000000"],
             whole=True,
         ),
         "required column": Failure(
@@ -180,9 +182,8 @@ async def survive(failure, likes, admin, post):
     for user in everyone if failure.whole else everyone - {BAD}:
         assert (await likes.set(post, user, liked=failure.liked)).changed
     if failure.whole:
-        while not (await likes.backlog()).failure:
-            assert await likes.drain(0.1) == 1
-        assert await likes.drain(0.1) == 1
+        for _ in range(3):
+            assert await flush_until_it_fails(likes) == 1
         assert (await likes.status(post, BAD)).liked == failure.liked
     else:
         assert await likes.drain(60) == 0

@@ -1,12 +1,28 @@
 """Likes and write-behind on one SQLite file that rejects chosen users and keys."""
 
+from functools import partial
+
 from sqlalchemy import text
 
+from fencepost.journal.flusher import drain_all
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.sql.gate import SqlGate
 from support.worlds.likes import TABLES, add_item, open_database
 
 _TARGETS = {"likes": ("activities_likes", "user_id"), "cache": ("drafts", "id")}
+
+
+async def flush_until_it_fails(likes):
+    """Drain until the backlog shows a failure or is empty, and return the number of items left.
+
+    Unlike ``AsyncLikes.drain``, this never interrupts a slow flush, which would stay in progress.
+    """
+    flush, within = partial(likes._flush, likes._io), 0.02
+    while True:
+        left = await drain_all(likes._io, likes._shards, flush, likes._flush_stats, within)
+        if not left or (await likes.backlog()).failure:
+            return left
+        within *= 2  # A busy machine may not have started a flush in time.
 
 
 class Rejections:
