@@ -11,8 +11,7 @@ Django still deletes an item's likes with one statement.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -23,6 +22,7 @@ from django.db.models.signals import m2m_changed, post_delete, pre_delete
 
 from fencepost.integrations.django.clients import project_settings
 from fencepost.integrations.django.fields import LikeCountField
+from fencepost.integrations.django.like_deletions import Deletions, after_commit, lock_liked_items
 from fencepost.integrations.django.like_models import LikeModels
 
 _CASCADES: Final = (models.CASCADE, getattr(models, "DB_CASCADE", models.CASCADE))
@@ -30,27 +30,10 @@ _receivers: Final = contextlib.ExitStack()
 _schemas: Final[list[LikeModels]] = []
 
 
-@dataclass
-class Deletions:
-    """An ``on_commit`` callback that updates Redis for a transaction's deletions.
+def _submit(deletions: Deletions) -> None:
+    from fencepost.integrations.django.likes import get_likes  # It needs the sql extra.
 
-    Attributes:
-        name: The like cache.
-        items: Deleted items.
-        users: Deleted users.
-        changed: Other items whose like rows have changed.
-    """
-
-    name: str
-    items: set[Any] = field(default_factory=set)
-    users: set[Any] = field(default_factory=set)
-    changed: set[Any] = field(default_factory=set)
-
-    def __call__(self) -> None:
-        """Update Redis now, or in the background if it is unreachable."""
-        from fencepost.integrations.django.likes import get_likes
-
-        get_likes(self.name)._cleanup.submit(self)
+    get_likes(deletions.name)._cleanup.submit(deletions)
 
 
 def connect(setting: str = "FENCEPOST", **_: object) -> None:
@@ -99,7 +82,7 @@ def _before_item_delete(schema: LikeModels, instance: Any) -> None:
 
 
 def _after_item_delete(schema: LikeModels, instance: Any) -> None:
-    after_commit(schema, items=[_id(schema.item, instance)])
+    after_commit(schema, _submit, items=[_id(schema.item, instance)])
 
 
 def _before_user_delete(schema: LikeModels, instance: Any) -> None:
@@ -111,45 +94,7 @@ def _before_user_delete(schema: LikeModels, instance: Any) -> None:
 
 def _after_user_delete(schema: LikeModels, instance: Any) -> None:
     items = vars(instance).pop(f"_liked_{schema.name}", ())
-    after_commit(schema, users=[_id(schema.user, instance)], changed=items)
-
-
-def lock_liked_items(schema: LikeModels, user: Any) -> set[Any]:
-    """Return the items that a user likes in SQL. No flush can change that until the commit."""
-    rows = schema.likes(users=[user]).values_list(schema.item.attname, flat=True)
-    if not schema.connection.features.has_select_for_update:
-        # SQLite waits for its write lock only if the transaction has not read anything yet.
-        rows.update(**{schema.user.attname: user})
-        return set(rows) - {None}
-    # A flush locks items before it checks their users. The same order avoids a deadlock.
-    schema.lock_items(set(rows) - {None})
-    if schema.user.is_relation and schema.user.db_constraint:
-        users = schema.objects(schema.user.related_model).select_for_update()
-        list(users.filter((schema.user.target_field.attname, user)).values_list("pk"))
-    return set(rows.select_for_update()) - {None}
-
-
-def after_commit(
-    schema: LikeModels,
-    items: Iterable[Any] = (),
-    users: Iterable[Any] = (),
-    changed: Iterable[Any] = (),
-) -> None:
-    """Update Redis for these deletions when the current transaction commits."""
-    deletions = Deletions(schema.name, set(items), set(users), set(changed))
-    schedule(schema.connection, deletions)
-
-
-def schedule(connection: Any, deletions: Deletions) -> None:
-    """Register a callback, or merge it into a recent one that the same rollbacks would drop."""
-    for savepoints, recent, _ in connection.run_on_commit[-20:]:
-        same_cache = isinstance(recent, Deletions) and recent.name == deletions.name
-        if same_cache and savepoints == set(connection.savepoint_ids):
-            recent.items |= deletions.items
-            recent.users |= deletions.users
-            recent.changed |= deletions.changed
-            return
-    connection.on_commit(deletions)
+    after_commit(schema, _submit, users=[_id(schema.user, instance)], changed=items)
 
 
 @contextlib.contextmanager
@@ -171,7 +116,7 @@ def changing_likes(
         yield
         for schema, items in affected:
             schema.recount(items)
-            after_commit(schema, changed=items)
+            after_commit(schema, _submit, changed=items)
 
 
 def _on_m2m_change(
@@ -182,7 +127,7 @@ def _on_m2m_change(
     if action.startswith("post_"):
         items = vars(instance).pop(f"_liked_{schema.name}")
         schema.recount(items)
-        after_commit(schema, changed=items)
+        after_commit(schema, _submit, changed=items)
         return
     items = set()
     if isinstance(instance, schema.item.related_model):

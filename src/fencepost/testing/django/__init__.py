@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Self
 from unittest import TestCase, mock
 
 from fencepost import AsyncClient, Client
-from fencepost.integrations.django import clients, like_signals
+from fencepost.integrations.django import clients, like_deletions
 from fencepost.testing.attach import attach, close, reopen
 from fencepost.testing.scratch import ScratchServer
 
@@ -39,7 +39,7 @@ class Isolation:
                 mock.patch.object(clients, "_create", lambda *args: self._redirect(create(*args)))
             )
             # A TestCase never commits, so it would never run these callbacks.
-            enter(mock.patch.object(like_signals, "schedule", lambda _, callback: callback()))
+            enter(mock.patch.object(like_deletions, "schedule", lambda _, callback: callback()))
             if find_spec("sqlalchemy"):
                 from fencepost.testing.django.likes import write_through
 

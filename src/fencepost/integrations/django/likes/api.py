@@ -12,7 +12,7 @@ from django.db import models, transaction
 from fencepost._context import SyncContext
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused
-from fencepost.integrations.django import like_signals
+from fencepost.integrations.django import like_deletions
 from fencepost.integrations.django.clients import get_guard
 from fencepost.integrations.django.errors import translating
 from fencepost.integrations.django.likes import queries
@@ -87,7 +87,7 @@ class ModelLikes(_GuardedReplication, TransactionLikes):
             return
         item = self._item_id(item)
         (remove or partial(store.remove_item, self._shards[0].shard_id, item))()
-        like_signals.after_commit(store.schema, items=[item])
+        like_deletions.after_commit(store.schema, self._cleanup.submit, items=[item])
 
     def forget_user(self, user: Id) -> int:
         """Remove a user's likes and dead letters, but keep the user. Return the likes removed."""
@@ -102,10 +102,10 @@ class ModelLikes(_GuardedReplication, TransactionLikes):
         if not self._deferred() and not self._may_hold_locks([*items]):
             return super().forget_user(user)
         statuses = run_sync(self._read_uncached(self._io, [*items], user))
-        saved = like_signals.lock_liked_items(schema, user)
+        saved = like_deletions.lock_liked_items(schema, user)
         schema.add_to_counts(saved, -1)
         schema.likes(users=[user]).delete()
-        like_signals.after_commit(schema, changed=saved)
+        like_deletions.after_commit(schema, self._cleanup.submit, changed=saved)
         transaction.on_commit(partial(super().forget_user, user), schema.using)
         return sum(status.liked for status in statuses.values())
 

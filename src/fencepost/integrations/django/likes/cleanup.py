@@ -12,6 +12,7 @@ import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from itertools import compress
 from typing import Any
 
@@ -20,8 +21,8 @@ from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.keys import shard_number, user_of
 from fencepost._core.port import run_sync
 from fencepost.errors import ClientClosed, FencepostError, Refused
+from fencepost.integrations.django.like_deletions import Deletions
 from fencepost.integrations.django.like_models import batches
-from fencepost.integrations.django.like_signals import Deletions
 from fencepost.journal.protocol import TRANSIENT_ERRORS, all_dirty
 from fencepost.likes import Likes
 from fencepost.likes.protocol import lifecycle
@@ -49,7 +50,7 @@ class Cleanup:
             if isinstance(error, TRANSIENT_ERRORS):
                 # By the time of a retry, a new item may have the same id. It must keep its likes.
                 changed = deletions.items | deletions.changed
-                self._failed.append(Deletions(deletions.name, set(), deletions.users, changed))
+                self._failed.append(replace(deletions, items=set(), changed=changed))
                 self.thread.start()
 
     def _retry(self) -> float | None:

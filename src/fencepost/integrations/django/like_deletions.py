@@ -1,0 +1,71 @@
+"""Carries a transaction's deletions of items, users and likes to Redis, after its commit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from fencepost.integrations.django.like_models import LikeModels
+
+
+@dataclass
+class Deletions:
+    """An ``on_commit`` callback that updates Redis for a transaction's deletions.
+
+    Attributes:
+        name: The like cache.
+        submit: Passes the deletions to the like cache.
+        items: Deleted items.
+        users: Deleted users.
+        changed: Other items whose like rows have changed.
+    """
+
+    name: str
+    submit: Callable[[Deletions], None]
+    items: set[Any] = field(default_factory=set)
+    users: set[Any] = field(default_factory=set)
+    changed: set[Any] = field(default_factory=set)
+
+    def __call__(self) -> None:
+        """Update Redis now, or in the background if it is unreachable."""
+        self.submit(self)
+
+
+def lock_liked_items(schema: LikeModels, user: Any) -> set[Any]:
+    """Return the items that a user likes in SQL. No flush can change that until the commit."""
+    rows = schema.likes(users=[user]).values_list(schema.item.attname, flat=True)
+    if not schema.connection.features.has_select_for_update:
+        # SQLite waits for its write lock only if the transaction has not read anything yet.
+        rows.update(**{schema.user.attname: user})
+        return set(rows) - {None}
+    # A flush locks items before it checks their users. The same order avoids a deadlock.
+    schema.lock_items(set(rows) - {None})
+    if schema.user.is_relation and schema.user.db_constraint:
+        users = schema.objects(schema.user.related_model).select_for_update()
+        list(users.filter((schema.user.target_field.attname, user)).values_list("pk"))
+    return set(rows.select_for_update()) - {None}
+
+
+def after_commit(
+    schema: LikeModels,
+    submit: Callable[[Deletions], None],
+    items: Iterable[Any] = (),
+    users: Iterable[Any] = (),
+    changed: Iterable[Any] = (),
+) -> None:
+    """Update Redis for these deletions when the current transaction commits."""
+    deletions = Deletions(schema.name, submit, set(items), set(users), set(changed))
+    schedule(schema.connection, deletions)
+
+
+def schedule(connection: Any, deletions: Deletions) -> None:
+    """Register a callback, or merge it into a recent one that the same rollbacks would drop."""
+    for savepoints, recent, _ in connection.run_on_commit[-20:]:
+        same_cache = isinstance(recent, Deletions) and recent.name == deletions.name
+        if same_cache and savepoints == set(connection.savepoint_ids):
+            recent.items |= deletions.items
+            recent.users |= deletions.users
+            recent.changed |= deletions.changed
+            return
+    connection.on_commit(deletions)
