@@ -235,7 +235,9 @@ class Campus:
     ) -> dict[int, LikeStatus]:
         """Read statuses without the cache if their likes wait for SQL, or else raise ``error``."""
         if _may_wait_for_sql(error):
-            statuses = await waiting_likes.read_statuses(self, ids, user)
+            statuses = await waiting_likes.read_statuses(
+                self.client.port, self.likes, self.engine, ids, user
+            )
             if statuses is not None:
                 return statuses
         raise error

@@ -16,36 +16,47 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fencepost._core import commands
 from fencepost._core.keys import like_shard, shard_number, user_of
-from fencepost.campus import health
 from fencepost.campus.connections import open_store
 from fencepost.errors import FencepostError
 from fencepost.journal.protocol import ShardId
+from fencepost.journal.stalls import Stall, read_stalls
 from fencepost.likes import LikeStatus
 from fencepost.likes.scripts import read_version
 from fencepost.likes.store import SnapshotRequest
 
 if TYPE_CHECKING:
-    from fencepost.campus.service import Campus
+    from sqlalchemy import Engine
 
+    from fencepost._core.port import Port
+    from fencepost.likes import AsyncLikes
+
+_TIMEOUT = 2.0
 _MAX_ROWS: Final = 2000  # Every request repeats the read, so it must stay cheap.
 _ANY_SHARD: Final = ShardId("", 0, 1)  # It only selects the epoch, which is not needed here.
 
 
+async def read_stall(io: Port, likes: AsyncLikes) -> Stall | None:
+    """Return the most serious reason why likes are not reaching SQL."""
+    shards = [like_shard(likes.namespace, likes.name, n) for n in range(likes.options.shards)]
+    stalls = filter(None, await read_stalls(io, shards))
+    return min(stalls, key=lambda stall: stall.rejected, default=None)
+
+
 async def read_statuses(
-    campus: Campus, ids: Sequence[int], user: str | None
+    io: Port, likes: AsyncLikes, engine: Engine, ids: Sequence[int], user: str | None
 ) -> dict[int, LikeStatus] | None:
     """Return the status of each existing activity, or None unless likes wait for a readable database."""
-    if await health.flush_stall(campus) is not None:
-        with contextlib.suppress(FencepostError, SQLAlchemyError, TimeoutError):
-            async with asyncio.timeout(health.PROBE_TIMEOUT):
-                return await _read(campus, ids, user)
+    with contextlib.suppress(FencepostError, SQLAlchemyError, TimeoutError):
+        async with asyncio.timeout(_TIMEOUT):
+            if await read_stall(io, likes) is not None:
+                return await _read(io, likes, engine, ids, user)
     return None
 
 
 async def _read(
-    campus: Campus, ids: Sequence[int], user: str | None
+    io: Port, likes: AsyncLikes, engine: Engine, ids: Sequence[int], user: str | None
 ) -> dict[int, LikeStatus] | None:
-    likes, store = campus.likes, open_store(campus.engine)
+    store = open_store(engine)
 
     def journal_of(key: str) -> str:
         number = shard_number(key, likes.options.shards)
@@ -55,7 +66,7 @@ async def _read(
     calls = [commands.hgetall(journal_of(store.item_key(item))) for item in ids]
     pending = {
         (item, store.user_id(user_of(field))): read_version(entry)[0]
-        for item, journal in zip(ids, await campus.client.port.all(calls), strict=True)
+        for item, journal in zip(ids, await io.all(calls), strict=True)
         for field, entry in journal.items()
     }
     pairs = [*((item, user) for item in ids), *pending]

@@ -61,6 +61,7 @@ def _needs_year(moment: datetime) -> bool:
 _templates = jinja2.Environment(
     loader=jinja2.FileSystemLoader(_PACKAGE / "templates"),
     autoescape=True,
+    auto_reload=False,  # Otherwise every include of every card checks its file.
     undefined=jinja2.StrictUndefined,
     trim_blocks=True,
     lstrip_blocks=True,
