@@ -97,13 +97,15 @@ _LIKES: Final = _define(
         "changed": "Rows inserted or deleted.",
         "orphans": "Deleted items whose changes were dropped.",
         "poison": "Dead-lettered changes.",
-        "stuck": "Rejected changes left in the journal because the dead-letter table was full.",
+        "stuck": "Rejected or locked changes that stayed in the journal.",
         "flush_refused": "Flushes rejected for an outdated fencing token or epoch.",
         "cold_loads": "Items loaded from SQL.",
         "dirty_drains": "Items that had to be flushed before a load.",
         "differences": "Differences found by audits.",
+        "popular_loads": "Popular items whose likers were loaded in the background.",
+        "popular_over_budget": "Background loads for which popular_memory had no room.",
     },
-    gauges=_FLUSHER_GAUGES,
+    gauges={**_FLUSHER_GAUGES, "popular_pending": "Popular items that wait for a background load."},
 )
 _WORKER: Final = _define(
     "jobs",
