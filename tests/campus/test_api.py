@@ -656,7 +656,11 @@ async def test_redis_outage_is_503_until_redis_returns(tmp_path: Path) -> None:
     with ServerProcess("valkey", aof="always") as server:
         settings = Settings(data=tmp_path / "data", url=server.url, drain=5.0)
         async with open_app(settings) as api:
-            assert (await api.put("/api/activities/1/likes/ada")).status_code == 200
+
+            async def liked() -> bool:  # A slow disk can make the first call time out.
+                return (await api.put("/api/activities/1/likes/ada")).status_code == 200
+
+            await eventually(liked)
             server.kill()
             for response in (
                 await api.get("/api/activities"),

@@ -32,6 +32,8 @@ TOMORROW = datetime.now(UTC) + timedelta(hours=20)
 SEQUENCE = itertools.count()
 PULSE_MS = 4_000
 PHONE = {"width": 360, "height": 740}
+# A click aborts a poll that is in flight, and htmx logs that as an error.
+ABORTED_POLL = re.compile(r"htmx:(afterRequest|sendAbort), \[object HTMLDivElement\]")
 REPORT_CSP = """
 document.addEventListener("securitypolicyviolation", (event) =>
   console.error("CSP", event.violatedDirective, event.blockedURI));
@@ -107,7 +109,9 @@ def visit(browser: Browser, service: Serve) -> Callable[..., Any]:
         visitor.page.on(
             "console",
             lambda message: (
-                visitor.faults.append(message.text) if message.type == "error" else None
+                visitor.faults.append(message.text)
+                if message.type == "error" and not ABORTED_POLL.match(message.text)
+                else None
             ),
         )
         visitor.page.on("pageerror", lambda error: visitor.faults.append(str(error)))

@@ -16,6 +16,7 @@ from fencepost import AsyncClient, Client, jobs
 from fencepost._core.port import run_sync
 from fencepost.testing import DueJobs, Found, explore
 from support.releases import RELEASES, release_tree
+from support.require import required
 from support.servers.valkey import ServerProcess
 
 pytestmark = pytest.mark.extended
@@ -23,6 +24,7 @@ pytestmark = pytest.mark.extended
 
 def run(version, *arguments):
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    env["FENCEPOST_REQUIRE"] = ",".join(required() & {"valkey", "postgres"})  # Releases know fewer.
     return subprocess.run(
         [sys.executable, *arguments],
         cwd=release_tree(RELEASES[version]),

@@ -42,7 +42,9 @@ def test_wheel_holds_every_file_of_the_package(wheel: Path) -> None:
 
 
 IMPORT_ALL = """
-import importlib, pkgutil, fencepost
+import importlib, pkgutil, django, django.conf, fencepost
+django.conf.settings.configure()  # Django defines models only in a configured project.
+django.setup()
 names = [found.name for found in pkgutil.walk_packages(fencepost.__path__, "fencepost.")]
 for name in names:
     if not name.endswith(("__main__", "lab.peers.worker")):  # scripts

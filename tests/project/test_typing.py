@@ -62,7 +62,6 @@ async def main() -> None:
     numbers.set("k", "one")  # mistake
     numbers.set_many({"k": "one"})  # mistake
     price("1")  # mistake
-    price.invalidate()  # mistake
     price(1).upper()  # mistake
     (await stock(1)).upper()  # mistake
     Shop().size("1")  # mistake

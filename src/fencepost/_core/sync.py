@@ -95,9 +95,9 @@ class SyncPort:
         all: Callable[[Sequence[Call[Any]], bool], list[Any]],
         server_ms: Callable[[], float],
     ) -> None:
-        self.bind(run, all, server_ms)
+        self._bind(run, all, server_ms)
 
-    def bind(
+    def _bind(
         self,
         run: Callable[[Call[Any]], Any],
         all: Callable[[Sequence[Call[Any]], bool], list[Any]],

@@ -210,7 +210,7 @@ class Client(BaseClient, LockMethods):
 
     def _reopen(self) -> None:
         server = self._server = open_sync(self.endpoint, self.wire_options, self.hook)
-        self.port.bind(server.run, server.all, server.server_ms)
+        self.port._bind(server.run, server.all, server.server_ms)  # noqa: SLF001
         self._barriers.clear()
         self._replicas.clear()
         self._closed = self._closing = False
