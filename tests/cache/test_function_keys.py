@@ -115,6 +115,15 @@ def test_refresh_of_a_key_filled_in_by_hand_warns(cache, caplog):
     assert "key()" in caplog.text
 
 
+def test_write_behind_of_a_key_filled_in_by_hand_warns(client, caplog):
+    cache = client.cache("drafts", shards=1, on_down="raise")
+    title, writer = cache.cached("article:{id}")(lambda id: 1), cache.behind(lambda batch: None)
+    writer.set(title.key("my-post"), 2)
+    assert "key()" not in caplog.text
+    writer.set("article:my-post", 3)
+    assert "key()" in caplog.text
+
+
 @pytest.mark.parametrize("prefix", [False, True])
 def test_annotations_decide_in_a_process_that_only_invalidates(cache, caplog, prefix):
     @cache.cached("item:{shop}:{code}:{lang}")
