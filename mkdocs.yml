@@ -33,7 +33,11 @@ plugins:
         python:
           paths: [src]
           options:
-            filters: ["!^_", "!^(lock_services|subscriber|taps|track|transport)$"]
+            filters:
+              - "!^_"
+              - "!^(lock_services|subscriber|taps|track|transport)$"
+              # reference/tables.md lists the names of earlier releases.
+              - "!^(aside|budget|load_limit|poison|standing|waiting)$"
             show_overloads: false
             inherited_members: true
             merge_init_into_class: true
