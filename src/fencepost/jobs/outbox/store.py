@@ -56,7 +56,8 @@ def _deletes_in_transaction(engine: Engine | AsyncEngine) -> bool:
 def _without_begin_listeners(engine: E) -> E:
     """Bypass the listeners of a SQLite engine, whose usual ``BEGIN IMMEDIATE`` waits for writers."""
     sync = engine if isinstance(engine, Engine) else engine.sync_engine
-    if sync.dialect.name != "sqlite" or not sync.dispatch.begin:
+    # Listeners on the Engine class, such as the cache's, would apply to a new engine too.
+    if sync.dialect.name != "sqlite" or not sync.dispatch.begin.listeners:
         return engine
     engines.prepare(engine)  # The application's engine must get a new pool after a fork.
     bare = Engine(sync.pool, sync.dialect, sync.url, execution_options=sync.get_execution_options())
