@@ -1,5 +1,7 @@
 """What release 0.2.0 added to the stored data: typed cache entries and Django's keys."""
 
+import sys
+
 from django.conf import settings
 
 from fencepost import Client
@@ -9,6 +11,7 @@ from support.values import EXAMPLES, describe
 
 DJANGO_VALUES = {"count": 7, "none": None, "session:Zoë": {"ids": (1, 2)}}
 TYPED_VALUES = EXAMPLES[:31]  # Later examples are not in the fixture.
+UNION_OF_CLASSES = 23
 loaded = []
 
 
@@ -43,7 +46,9 @@ def check(url):
     client = Client.from_url(url, budget=30)
     for function, index, value in typed_functions(client, 60):
         assert describe(function(index)) == describe(value)
-    assert not loaded, f"the examples {loaded} were not read from the cache"
+    # The fixture is from Python 3.11. Python 3.14 names unions differently, so one is loaded again.
+    misses = set(loaded) - ({UNION_OF_CLASSES} if sys.version_info >= (3, 14) else set())
+    assert not misses, f"the examples {misses} were not read from the cache"
     cache = django_cache(url)
     assert cache.get_many(DJANGO_VALUES) == DJANGO_VALUES
     assert not cache.add("count", 0)
