@@ -513,6 +513,7 @@ def test_control_without_retries_a_deadlock_is_unavailable(
     engine: Engine, impatient: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transactions, "_TRIES", 1)
+    monkeypatch.setattr("fencepost.likes.sql.commits._may_concern_a_change", lambda _: False)
     opened(engine)
     add_item(engine, 1)
     add_item(engine, 2)
