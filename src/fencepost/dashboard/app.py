@@ -73,7 +73,7 @@ def create_app(
             Route("/actions/{action}", perform, methods=["POST"]),
             Route("/static/{name}", _asset),
         ],
-        middleware=[Middleware(AccessMiddleware, policy)],
+        middleware=[Middleware(AccessMiddleware, policy=policy)],
         exception_handlers={HTTPException: pages.problem, FencepostError: pages.problem},
     )
     app.state.monitor = Monitor(client)
