@@ -1,19 +1,127 @@
-"""Autogenerate leaves fencepost's tables alone and still sees the application's."""
+"""The application's migrations create fencepost's tables, and autogenerate leaves them alone."""
 
 import pytest
 import sqlalchemy as sa
+from alembic import command
 from alembic.autogenerate import compare_metadata
+from alembic.config import Config
 from alembic.runtime.migration import MigrationContext
 
+from fencepost import ConfigMismatch, Refused
 from fencepost.doctor.schemas import CAMPUS_SCHEMAS, SCHEMA_MODULES, load_schema
 from fencepost.integrations import alembic
 from fencepost.sql import migrations
+from support.servers.databases import async_url
+
+SCHEMAS = [load_schema(name) for name in SCHEMA_MODULES if name not in CAMPUS_SCHEMAS]
+
+ENV = """
+import asyncio
+from alembic import context
+from sqlalchemy import NullPool, create_engine
+from sqlalchemy.ext.asyncio import create_async_engine
+
+url = context.config.attributes["url"]
+
+def migrate(connection):
+    context.configure(connection=connection)
+    with context.begin_transaction():
+        context.run_migrations()
+
+async def migrate_async():
+    async with create_async_engine(url, poolclass=NullPool).connect() as connection:
+        await connection.run_sync(migrate)
+
+if context.is_offline_mode():
+    context.configure(url=url)
+    context.run_migrations()
+elif context.config.attributes["asynchronous"]:
+    asyncio.run(migrate_async())
+else:
+    with create_engine(url, poolclass=NullPool).connect() as connection:
+        migrate(connection)
+"""
+REVISION = """
+from alembic import op
+from fencepost.integrations.alembic import create_tables
+
+revision, down_revision = {revision!r}, {previous!r}
+
+def upgrade():
+    op.execute("CREATE TABLE {revision} (id INTEGER)")
+    op.execute("INSERT INTO {revision} VALUES (1)")  # On SQLite, this takes the write lock.
+    create_tables(op.get_bind())
+    op.execute("INSERT INTO {revision} VALUES (2)")
+"""
 
 
-@pytest.mark.parametrize("hook", alembic.__all__)
+@pytest.fixture
+def engine(database_url):
+    engine = sa.create_engine(database_url)
+    yield engine
+    engine.dispose()
+
+
+def project(folder, url, asynchronous=False):
+    """Return an Alembic project with two revisions, each of which calls ``create_tables``."""
+    (folder / "versions").mkdir()
+    (folder / "env.py").write_text(ENV)
+    for revision, previous in (("one", None), ("two", "one")):
+        text = REVISION.format(revision=revision, previous=previous)
+        (folder / "versions" / f"{revision}.py").write_text(text)
+    url = async_url(url) if asynchronous else url
+    config = Config(attributes={"url": url, "asynchronous": asynchronous})
+    config.set_main_option("script_location", str(folder))
+    return config
+
+
+def outdated(engine):
+    with engine.connect() as connection:
+        return [schema.name for schema in SCHEMAS if not schema.status(connection).current]
+
+
+@pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
+def test_migration_creates_and_upgrades_the_tables(engine, database_url, tmp_path, asynchronous):
+    config = project(tmp_path, database_url, asynchronous)
+    command.upgrade(config, "one")
+    assert outdated(engine) == []
+
+    with engine.begin() as connection:
+        connection.exec_driver_sql("UPDATE fencepost_version_outbox SET version_num = '0001'")
+    assert outdated(engine) == ["outbox"]
+    command.upgrade(config, "two")
+    assert outdated(engine) == []
+    with engine.connect() as connection:
+        assert connection.scalars(sa.text("SELECT * FROM alembic_version")).all() == ["two"]
+        assert connection.scalars(sa.text("SELECT id FROM two ORDER BY id")).all() == [1, 2]
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+def test_tables_are_rolled_back_with_the_callers_transaction(engine):
+    with engine.connect() as connection:
+        alembic.create_tables(connection)
+        connection.rollback()
+    assert sa.inspect(engine).get_table_names() == []
+
+
+def test_newer_tables_are_rejected(fencepost_database):
+    with fencepost_database.begin() as connection:
+        alembic.create_tables(connection)
+        connection.exec_driver_sql("UPDATE fencepost_version_outbox SET version_num = '9999'")
+        with pytest.raises(ConfigMismatch):
+            alembic.create_tables(connection)
+
+
+def test_engine_and_offline_mode_are_rejected(fencepost_database, tmp_path):
+    with pytest.raises(Refused, match="got Engine"):
+        alembic.create_tables(fencepost_database)
+    with pytest.raises(Refused, match="db upgrade --sql"):
+        command.upgrade(project(tmp_path, "sqlite://"), "one", sql=True)
+
+
+@pytest.mark.parametrize("hook", ["include_name", "include_object"])
 def test_filter_hides_only_our_tables(fencepost_database, hook):
-    schemas = [load_schema(name) for name in SCHEMA_MODULES if name not in CAMPUS_SCHEMAS]
-    migrations.upgrade(fencepost_database, *schemas)
+    migrations.upgrade(fencepost_database, *SCHEMAS)
     with fencepost_database.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE unused (id INTEGER)")
 

@@ -1,15 +1,53 @@
-"""Keep Alembic's autogenerate from dropping fencepost's tables.
+"""Create fencepost's tables in your own migrations, and keep autogenerate from dropping them.
 
-Pass either filter to ``context.configure()`` in ``env.py``, or call it from your own filter.
+Call ``create_tables`` in a migration. Pass either filter to ``context.configure()`` in ``env.py``,
+or call it from your own filter. This module needs the ``sql`` extra.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["include_name", "include_object"]
+from sqlalchemy import Connection
+
+from fencepost.errors import Refused
+
+__all__ = ["create_tables", "include_name", "include_object"]
 
 _PREFIX: Final = "fencepost_"
+
+
+def create_tables(connection: Connection) -> None:
+    """Create or upgrade the tables of likes, write-behind, the guards and the outbox.
+
+    The statements run in the connection's transaction, which the caller commits. Tables that are up
+    to date are only read. Like the rest of a migration, this must run in one process at a time.
+
+    Args:
+        connection: In a migration, ``op.get_bind()``. With an ``AsyncConnection``, call
+            ``await connection.run_sync(create_tables)``.
+
+    Raises:
+        ConfigMismatch: A newer version of fencepost has upgraded the tables. Nothing was changed.
+        Refused: ``connection`` is not a connection, as in Alembic's offline mode, or the tables
+            cannot be upgraded.
+    """
+    if not isinstance(connection, Connection):
+        raise Refused(
+            f"connection must be a Connection, got {type(connection).__name__}; pass op.get_bind() "
+            "or the result of engine.begin(), or use `await connection.run_sync(create_tables)`. "
+            "In Alembic's offline mode, get the statements from `fencepost db upgrade --sql`"
+        )
+    # Importing a feature adds its tables to every store's create_tables(). An application that only
+    # uses the filters must not come to need those tables.
+    from fencepost.jobs import outbox
+    from fencepost.likes.sql import schema as likes
+    from fencepost.sql import fence, gate, guards
+    from fencepost.sql.migrations.runner import _apply, _pending
+
+    schemas = (fence.SCHEMA, gate.SCHEMA, guards.SCHEMA, likes.SCHEMA, outbox.SCHEMA)
+    for schema, status in _pending(connection, schemas):
+        _apply(connection, schema, status)
 
 
 def include_name(name: str | None, type_: str, parent_names: object) -> bool:
