@@ -134,11 +134,9 @@ def test_plain_tests_and_anyio(run: Callable[..., pytest.RunResult]) -> None:
 
 @pytest.mark.parametrize("scope", ["function", "session"])
 def test_pytest_asyncio(run: Callable[..., pytest.RunResult], scope: str) -> None:
-    ini = f"""asyncio_mode = auto
-asyncio_default_fixture_loop_scope = function
-asyncio_default_test_loop_scope = {scope}
-"""
-    run(ini=ini, test_async=ASYNC).assert_outcomes(passed=2)
+    ini = "asyncio_mode = auto\nasyncio_default_fixture_loop_scope = function"
+    mark = f"import pytest\npytestmark = pytest.mark.asyncio(loop_scope={scope!r})\n"
+    run(ini=ini, test_async=mark + ASYNC).assert_outcomes(passed=2)
 
 
 @pytest.mark.extended
