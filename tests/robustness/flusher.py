@@ -7,7 +7,6 @@ selects SQLite. With ``broken-ack``, an acknowledgement also deletes newer journ
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import logging
 import signal
 import sys
@@ -18,6 +17,9 @@ from fencepost.campus.domain.tables import open_engine
 from fencepost.campus.settings import Settings
 from support.worlds.likes import without
 
+# Collecting the tests imports this, so a change of the script cannot leave the mutant behind.
+BROKEN_ACK = without("ack", "stored[n] == entries[first + n][2]", "true")
+
 
 async def main(data: str, url: str, namespace: str, database: str, broken_ack: str = "") -> None:
     settings = Settings(data=Path(data), url=url, namespace=namespace, database=database or None)
@@ -27,9 +29,8 @@ async def main(data: str, url: str, namespace: str, database: str, broken_ack: s
     async with open_client(settings) as client:
         likes = open_likes(client, open_store(engine))
         if broken_ack:
-            exact = "stored[n] == ARGV[i + 2 * n - 1]"
-            scripts = without("ack", exact, "true")
-            likes._shards = [dataclasses.replace(shard, scripts=scripts) for shard in likes._shards]
+            for shard in likes._flush_shards:
+                object.__setattr__(shard, "scripts", BROKEN_ACK)
         async with likes.flusher(drain=0.0):
             print("flushing", flush=True)
             await stop.wait()

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from robustness import flusher  # noqa: F401  Fails at once if its mutant is outdated.
 from robustness.faults import (
     APP_FAULTS,
     FAULTS,
