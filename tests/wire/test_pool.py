@@ -183,7 +183,7 @@ def test_concurrent_connect_failures_count_once(monkeypatch: pytest.MonkeyPatch)
         for worker in workers:
             worker.join()
             assert isinstance(worker.outcome, Unavailable)
-        assert server._backoff.failures == 1
+        assert server.backoff.failures == 1
 
 
 def test_discovery_gets_half_of_the_timeout(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from fencepost.errors import FencepostError, Unavailable
 from fencepost.wire.eviction import SAFE_POLICY, EvictionGuard
 from fencepost.wire.resp import AskRedirect, NotPrimary, NoWrites, pack
-from fencepost.wire.retry import RetryAction, RetryState
+from fencepost.wire.retry import ConnectBackoff, RetryAction, RetryState
 
 if TYPE_CHECKING:
     from fencepost._core.script import Call
@@ -88,7 +88,8 @@ class BaseServer(ABC):
             if error is not None:
                 left = 0.0 if self._closed else deadline - monotonic()
                 if type(error) is Unavailable:
-                    left = min(left, start + self._reconnect_timeout - monotonic())
+                    end = min(start + self._reconnect_timeout, server.backoff.give_up_at(start))
+                    left = min(left, end - monotonic())
                 action = state.on_failure(call, error, left=left)
                 # Once set, this stays set: a redirect may lead to another node without the script.
                 if action is RetryAction.LOAD_SCRIPT and not source:
@@ -132,6 +133,11 @@ class BaseServer(ABC):
     def endpoint(self) -> Endpoint:
         """The endpoint that new connections resolve."""
         return self._endpoint
+
+    @property
+    @abstractmethod
+    def backoff(self) -> ConnectBackoff:
+        """The record of failed attempts to connect."""
 
     @property
     @abstractmethod

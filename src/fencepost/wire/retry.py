@@ -7,7 +7,11 @@ claim that nothing was, so the call ends with that attempt's ``OutcomeUnknown``.
 
 from __future__ import annotations
 
+import contextlib
+import math
 import random
+from collections.abc import Iterator
+from contextvars import ContextVar
 from enum import Enum, auto
 from time import monotonic
 from typing import Any, Final
@@ -29,6 +33,28 @@ from fencepost.wire import resp
 RECONNECT: Final = Backoff(0.02, 1.0)
 MIN_ATTEMPT_SECONDS: Final = 0.01
 """An attempt with less time than this would turn a clear rejection into an unknown outcome."""
+_BRIEF_PAUSE: Final = 0.02  # Between connection attempts for callers that have a fallback.
+_BRIEF_RETRY: Final = 0.05  # How long those callers retry in an outage. It allows two attempts.
+_has_fallback: Final = ContextVar("fencepost_has_fallback", default=False)
+
+
+@contextlib.contextmanager
+def with_fallback() -> Iterator[None]:
+    """Keep the calls of this block from waiting for a server that is known to refuse connections.
+
+    Their ``reconnect_timeout`` counts from the start of the outage. Each call still tries to
+    connect, so the first one after the outage succeeds.
+    """
+    token = _has_fallback.set(True)
+    try:
+        yield
+    finally:
+        _has_fallback.reset(token)
+
+
+def from_server(error: BaseException) -> bool:
+    """Return whether a call to the server ended with this error. Databases raise the same types."""
+    return "_from_server" in vars(error)
 
 
 class RetryAction(Enum):
@@ -72,7 +98,9 @@ class RetryState:
             earlier, self._failures = self._failures, self._failures + 1
         self.pause = RECONNECT.delay(earlier, random.random()) if earlier else 0.0
         if action is None or self.pause + MIN_ATTEMPT_SECONDS >= left:
-            raise self._final_error(error, retryable=action is not None)
+            final = self._final_error(error, retryable=action is not None)
+            vars(final)["_from_server"] = True
+            raise final
         return action
 
     def _classify(self, call: Call[Any], error: FencepostError) -> RetryAction | None:
@@ -108,10 +136,10 @@ class RetryState:
 
 
 class ConnectBackoff:
-    """Spaces out connection attempts to one server, by at most a quarter of the call timeout."""
+    """Spaces out connection attempts to one server, by at most a quarter of ``reconnect_timeout``."""
 
-    def __init__(self, call_timeout: float) -> None:
-        self._max_pause = call_timeout / 4
+    def __init__(self, reconnect_timeout: float) -> None:
+        self._reconnect_timeout = reconnect_timeout
         self.reset()
 
     def reset(self) -> None:
@@ -119,9 +147,24 @@ class ConnectBackoff:
         self.failures = 0
         self.not_before = 0.0
         self.last_error = ""
+        self._down_since = self._brief_until = -math.inf
 
     def failed(self) -> None:
         """Record a failed attempt and set ``not_before`` for the next one."""
-        pause = RECONNECT.delay(self.failures, random.random())
-        self.not_before = monotonic() + min(pause, self._max_pause)
+        now = monotonic()
+        if not self.failures:
+            self._down_since = now
+        longest = _BRIEF_PAUSE if now < self._brief_until else self._reconnect_timeout / 4
+        self.not_before = now + min(RECONNECT.delay(self.failures, random.random()), longest)
         self.failures += 1
+
+    def give_up_at(self, start: float) -> float:
+        """Return when a call inside ``with_fallback`` stops trying to connect. Others get infinity."""
+        if not (self.failures and _has_fallback.get()):
+            return math.inf
+        now = monotonic()
+        end = max(self._down_since + self._reconnect_timeout, start + _BRIEF_RETRY)
+        if end < now + self._reconnect_timeout / 4:  # The next such call must not wait either.
+            self._brief_until = now + RECONNECT.cap
+            self.not_before = min(self.not_before, now + _BRIEF_PAUSE)
+        return end

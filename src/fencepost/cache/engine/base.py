@@ -7,6 +7,7 @@ import logging
 import math
 import weakref
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar
@@ -31,6 +32,7 @@ from fencepost.cache.sessions import track_sessions
 from fencepost.errors import ClientClosed, ConfigMismatch, Overloaded, ServerError
 from fencepost.observe import CacheBypassed, OnceAMinute
 from fencepost.wire.endpoint import endpoint_for_key
+from fencepost.wire.retry import with_fallback
 
 T = TypeVar("T")
 log = logging.getLogger("fencepost.cache")
@@ -38,6 +40,7 @@ log = logging.getLogger("fencepost.cache")
 SERVER_FAILURES: Final = (*UNREACHABLE, Overloaded, ServerError)
 SHARD_CHECK_INTERVAL: Final = 10.0
 """Seconds between checks of the shard count, which the server may have lost."""
+_NO_CONTEXT: Final = nullcontext()
 
 
 class CacheBase(Generic[T]):
@@ -158,6 +161,11 @@ class CacheBase(Generic[T]):
 
     def _server_down(self) -> bool:
         return bool(self._breaker.failing)
+
+    def _probing(self) -> AbstractContextManager[None]:
+        """Keep a read that can load instead from waiting again for a server that has just failed."""
+        loads = self._breaker.failing and self.options.on_down == "load"
+        return with_fallback() if loads else _NO_CONTEXT
 
     def _server_failed(self, error: Exception, *names: str) -> None:
         """Record a failure of the servers that store the keys ``names``."""

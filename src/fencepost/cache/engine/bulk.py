@@ -85,7 +85,8 @@ class BulkReads(Reads[T]):
         reservations = {key: local.reserve(key, read) for key in keys} if local.near else {}
         found, unparsed = {}, {}
         try:
-            replies = await io.all([header.call for header in headers], True) if keys else []
+            with self._probing():
+                replies = await io.all([header.call for header in headers], True) if keys else []
             now_ms = io.server_ms()
             for key, header, reply in zip(keys, headers, replies, strict=True):
                 if isinstance(reply, Exception):

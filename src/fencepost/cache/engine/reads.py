@@ -118,7 +118,8 @@ class Reads(CacheBase[T], ABC):
             return NOT_FOUND, breaker_open()
         reservation = self._local.reserve(key, read)
         try:
-            found = await lookup(self._io, self._context, key, read)
+            with self._probing():
+                found = await lookup(self._io, self._context, key, read)
         except SERVER_FAILURES as error:
             self._server_failed(error, key)
             return NOT_FOUND, error

@@ -20,6 +20,7 @@ from uuid import UUID
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost.cache import AsyncCache, Cache
 from fencepost.errors import ClientClosed, FencepostError, Refused
+from fencepost.wire.retry import with_fallback
 
 AnyCache: TypeAlias = Cache[Any] | AsyncCache[Any]
 log = logging.getLogger("fencepost.sqlalchemy")
@@ -119,8 +120,9 @@ def _log_lost(cache: AnyCache, reason: object) -> None:
 def send(cache: AnyCache, invalidation: Invalidation) -> None:
     """Apply an invalidation to a sync cache, or leave it to a thread that retries."""
     try:
-        for call in invalidation.calls(cache):
-            call()
+        with with_fallback():
+            for call in invalidation.calls(cache):
+                call()
     except FencepostError as error:
         if _retries.add(cache, invalidation, error):
             _start_retries(cache)
@@ -158,8 +160,9 @@ async def _send_async(cache: AnyCache, invalidation: Invalidation) -> None:
         await asyncio.to_thread(send, cache, invalidation)
         return
     try:
-        for call in invalidation.calls(cache):
-            await call()
+        with with_fallback():
+            for call in invalidation.calls(cache):
+                await call()
     except FencepostError as error:
         if _retries.add(cache, invalidation, error):
             _spawn(_retry_async(cache)).add_done_callback(partial(_retry_ended, cache))

@@ -49,7 +49,7 @@ class AsyncPool:
         self._waiters: deque[asyncio.Future[None]] = deque()
         self._connecting: asyncio.Task[AsyncConnection] | None = None
         self._retired: set[AsyncConnection] = set()  # These still have unanswered requests.
-        self._backoff = ConnectBackoff(min(options.timeout, options.reconnect_timeout))
+        self.backoff = ConnectBackoff(min(options.timeout, options.reconnect_timeout))
         self._was_connected = False
         self._closed = False
 
@@ -192,7 +192,7 @@ class AsyncPool:
         # close_nowait() must not look like a cancellation of the caller.
         await asyncio.wait((task,), timeout=max(deadline - monotonic(), 0))
         if not task.done():
-            raise no_connection(self._options.timeout, self._backoff.last_error)
+            raise no_connection(self._options.timeout, self.backoff.last_error)
         if task.cancelled():
             raise closed()
         if isinstance(error := task.exception(), Unavailable):
@@ -200,15 +200,15 @@ class AsyncPool:
         return task.result()
 
     async def _connect(self) -> AsyncConnection:
-        if (pause := self._backoff.not_before - monotonic()) > 0:
+        if (pause := self.backoff.not_before - monotonic()) > 0:
             await asyncio.sleep(pause)
         try:
             connection = self.connection = await self._open()
         except Unavailable as error:
-            self._backoff.failed()
-            self._backoff.last_error = str(error)
+            self.backoff.failed()
+            self.backoff.last_error = str(error)
             raise
-        self._backoff.reset()
+        self.backoff.reset()
         reconnect, self._was_connected = self._was_connected, True
         if self._hook.listener is not None:
             info = connection.info

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from fencepost.observe import Hook
     from fencepost.wire.address import Address
     from fencepost.wire.options import WireOptions
+    from fencepost.wire.retry import ConnectBackoff
 
 T = TypeVar("T")
 _MAX_LARGE_KEYS: Final = 1024
@@ -151,6 +152,10 @@ class AsyncServer(BaseServer, AsyncTransport):
 
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
+
+    @property
+    def backoff(self) -> ConnectBackoff:
+        return self._pool.backoff
 
     @property
     def connected(self) -> bool:

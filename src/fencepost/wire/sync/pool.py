@@ -70,7 +70,7 @@ class Pool:
         self._idle: list[Connection] = []
         self._waiters: deque[_Waiter] = deque()
         self._size = 0  # Connections that are open or being opened.
-        self._backoff = ConnectBackoff(min(self._options.timeout, self._options.reconnect_timeout))
+        self.backoff = ConnectBackoff(min(self._options.timeout, self._options.reconnect_timeout))
         self._lost_one = False
 
     @property
@@ -211,7 +211,7 @@ class Pool:
         info = connection.info
         with self._lock:
             self._all.add(connection)
-            self._backoff.reset()
+            self.backoff.reset()
             self.offset_ms, self.clock_synced_at = info.offset_ms, monotonic()
             reconnect, self._lost_one = self._lost_one, False
         if self._closed:
@@ -224,7 +224,7 @@ class Pool:
         return connection
 
     def _connect(self, deadline: float) -> Connection:
-        backoff, timeout = self._backoff, self._options.timeout
+        backoff, timeout = self.backoff, self._options.timeout
         if (pause := min(backoff.not_before, deadline) - monotonic()) > 0:
             time.sleep(pause)
         start = monotonic()

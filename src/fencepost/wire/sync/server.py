@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from fencepost._core.script import Call
     from fencepost.observe import Hook
     from fencepost.wire.options import WireOptions
+    from fencepost.wire.retry import ConnectBackoff
     from fencepost.wire.sync.connection import Connection
 
 T = TypeVar("T")
@@ -237,6 +238,10 @@ class SyncServer(BaseServer, Transport):
 
     async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251  # run_sync() drives this coroutine.
+
+    @property
+    def backoff(self) -> ConnectBackoff:
+        return self._pool.backoff
 
     @property
     def connected(self) -> bool:
