@@ -12,7 +12,6 @@ from support.worlds.rejections import flush_until_it_fails
 @pytest.fixture(autouse=True)
 def patient_probes(monkeypatch):
     monkeypatch.setattr("fencepost.campus.health.PROBE_TIMEOUT", 60)
-    monkeypatch.setattr("fencepost.campus.waiting_likes._TIMEOUT", 60)
 
 
 async def test_operators_see_why_likes_wait(settings):

@@ -93,11 +93,12 @@ async def open_likes(request, server_url, namespace, engine):
     """Open the same like cache with a new client, as a restarted process would."""
     async with contextlib.AsyncExitStack() as stack:
 
-        def open_likes(store=None, url=server_url, **options):
+        def open_likes(store=None, url=server_url, client=None, **options):
+            settings = {"namespace": namespace, "timeout": 30, **(client or {})}
             if request.param == "sync":
-                client = stack.enter_context(Client.from_url(url, namespace=namespace, budget=30))
+                client = stack.enter_context(Client.from_url(url, **settings))
             else:
-                client = AsyncClient.from_url(url, namespace=namespace, budget=30)
+                client = AsyncClient.from_url(url, **settings)
                 stack.push_async_callback(client.aclose)
             defaults = {"shards": 2, "flush_delay": NEVER, "load_timeout": 60, "commit_wait": 60}
             store = store or SqlLikes(engine, **TABLES)

@@ -5,9 +5,10 @@ import asyncio
 import pytest
 import sqlalchemy as sa
 
-from fencepost import Overloaded
-from fencepost.likes import SqlLikes
+from fencepost import Overloaded, Unavailable
+from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.protocol import flush
+from fencepost.likes.sql.row_locks import LockedItems
 from fencepost.likes.store import Change, CommitRequest, Committed, ItemBatch, ShardId
 from fencepost.sql import dialects
 from fencepost.sql.types import exact_string
@@ -98,6 +99,34 @@ async def test_locked_row_does_not_stall_other_items(store, open_likes, caplog, 
     assert await draining == 0
     assert drifted(store.engine) == []
     assert "has locked the row of item 1" in caplog.text
+
+
+@on_servers
+@pytest.mark.parametrize("row", LOCKS)
+async def test_reader_does_not_wait_for_its_own_lock(store, open_likes, row):
+    likes = open_likes(store, shards=1)
+    await change_items_1_and_2(likes)
+    await likes.invalidate_all()  # A restart of the server has the same effect.
+    with store.engine.begin() as connection:
+        connection.execute(LOCKS[row].with_for_update())
+        assert await likes.status(1, "cy") == LikeStatus(True, 1)
+        assert await likes.status_many([1, 2], "dan") == dict.fromkeys([1, 2], LikeStatus(False, 1))
+        assert "holds a lock" in (await likes.backlog()).failure  # No flush has timed out.
+        waiting = asyncio.ensure_future(likes.like(1, "bob"))
+        await likes.like(3, "bob")
+        assert not waiting.done()
+    assert (await waiting).count == 2
+
+
+def test_connection_lost_in_the_search_for_locks_is_unavailable(store, monkeypatch):
+    def disconnect(self, connection, *_):
+        connection.exec_driver_sql("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    monkeypatch.setattr(LockedItems, "recent", lambda self, batches: batches)
+    monkeypatch.setattr(LockedItems, "_with_locked_user", disconnect)
+    batches = [ItemBatch(1, True, (Change("cy", True, (1, 1)),))]
+    with pytest.raises(Unavailable, match="nothing was applied"):
+        store.commit_unlocked(ShardId("likes:test", 0, 1), 1, 1, batches)
 
 
 async def test_control_waiting_for_a_locked_row_stalls_its_batch(store, open_likes, monkeypatch):

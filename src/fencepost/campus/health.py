@@ -10,13 +10,13 @@ import anyio.to_thread
 from sqlalchemy import false, select
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
+from fencepost._core.keys import like_shard
 from fencepost.campus.connections import stored_shards
 from fencepost.campus.domain import booking_tables, tables
 from fencepost.campus.logs import log
-from fencepost.campus.waiting_likes import read_stall
 from fencepost.errors import ConfigMismatch, FencepostError
 from fencepost.jobs import outbox
-from fencepost.journal.stalls import Stall
+from fencepost.journal.stalls import Stall, read_stalls
 from fencepost.likes.sql import schema as likes_schema
 from fencepost.sql import fence, guards
 
@@ -53,9 +53,12 @@ async def check(campus: Campus) -> dict[str, str]:
 
 async def flush_stall(campus: Campus) -> Stall | None:
     """Return why likes are not reaching SQL, according to the flushers of all processes."""
+    likes = campus.likes
+    shards = [like_shard(likes.namespace, likes.name, n) for n in range(likes.options.shards)]
     with contextlib.suppress(FencepostError, TimeoutError):  # ``check`` reports these.
         async with asyncio.timeout(PROBE_TIMEOUT):
-            return await read_stall(campus.client.port, campus.likes)
+            stalls = filter(None, await read_stalls(campus.client.port, shards))
+            return min(stalls, key=lambda stall: stall.rejected, default=None)  # The most serious.
     return None
 
 

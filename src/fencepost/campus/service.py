@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any
 from starlette.concurrency import run_in_threadpool
 
 from fencepost import AsyncClient
-from fencepost.cache.engine.breaker import Breaker
-from fencepost.campus import waiting_likes
+from fencepost._core.breaker import Breaker
 from fencepost.campus.auth.sessions import Sessions
 from fencepost.campus.domain.activities import Activity, Cursor, NewActivity
 from fencepost.campus.domain.catalogue import Catalogue
@@ -116,12 +115,9 @@ class Campus:
             FencepostError: Redis is unreachable.
         """
         # Likes come first. If Redis is unresponsive they raise, so the request waits only once.
-        try:
-            status: LikeStatus | None = await self.likes.status(activity_id, user)
-        except FencepostError as error:
-            status = (await self._read_despite(error, [activity_id], user)).get(activity_id)
+        status = await self.likes.status(activity_id, user)
         activity = await self.activities.get(activity_id)
-        if activity is None or status is None:
+        if activity is None:
             raise UnknownItem(f"there is no activity {activity_id}")
         return Card(activity, status)
 
@@ -226,21 +222,9 @@ class Campus:
         except FencepostError as error:
             if not _may_wait_for_sql(error):
                 self.metrics.redis_up.set(0)
-            statuses = await self._read_despite(error, wanted, user)
+            raise
         self.redis_responded()
         return statuses
-
-    async def _read_despite(
-        self, error: FencepostError, ids: list[int], user: str | None
-    ) -> dict[int, LikeStatus]:
-        """Read statuses without the cache if their likes wait for SQL, or else raise ``error``."""
-        if _may_wait_for_sql(error):
-            statuses = await waiting_likes.read_statuses(
-                self.client.port, self.likes, self.engine, ids, user
-            )
-            if statuses is not None:
-                return statuses
-        raise error
 
     def redis_responded(self) -> None:
         """Record that Redis is up, which closes the circuit breaker."""

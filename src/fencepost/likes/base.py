@@ -29,6 +29,7 @@ from fencepost.journal.protocol import ShardEpoch, ShardId, ensure_open, open_no
 from fencepost.journal.throttle import Throttle
 from fencepost.likes.backlog import Backlog
 from fencepost.likes.batching import LikeBatcher
+from fencepost.likes.fallback import ReadFallback, Statuses
 from fencepost.likes.ledger import EpochTable, Ledger, report_lost
 from fencepost.likes.options import MAX_CHANGES_PER_CALL, LikeOptions
 from fencepost.likes.popular import PopularItems
@@ -49,7 +50,7 @@ from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.load import LoadRequest, LoadResult
 from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.requests import serve
-from fencepost.likes.protocol.shard import RateLimiter, Shard, commit_unlocked
+from fencepost.likes.protocol.shard import RateLimiter, Shard, commit_unlocked, unknown_item
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.stats import LikeCounters
 from fencepost.likes.store import DeadLetter, Id, LikeStore
@@ -136,6 +137,7 @@ class LikesBase(ABC):
         self._pages = PageReader(
             self._shards, self._known, self._join_load, isinstance(client.endpoint, Slots)
         )
+        self._fallback = ReadFallback(self._shards)
         self._popular = PopularItems(self._shards, self._known)
         self._popular_log = FailureLog(
             f"likes {name!r}: loading a popular item", logging.getLogger("fencepost.likes")
@@ -249,7 +251,9 @@ class LikesBase(ABC):
         self, io: Port, number: int, callers: Sequence[None]
     ) -> list[ShardEpoch | None]:
         shard, bind = self._shards[number], self._owner.bind
+        self._fallback.unopened.add(number)
         known = await open_now(io, shard, on_incident=self._loss_log, bind=bind)
+        self._fallback.unopened.discard(number)
         if known is not None:
             await marks.restore_marks(io, shard, known.epoch)
         return [known] * len(callers)
@@ -361,6 +365,8 @@ class LikesBase(ABC):
         if known is not before:  # Otherwise keep what a concurrent call may have stored.
             self._known[number] = known
         self._sets += 1
+        if self._fallback.breaker.failures:  # This caller's next read must include its change.
+            self._fallback.breaker.succeeded()
         if result.changed:
             self._changes += 1
             self._ledger.record(number, key, user_key, result.version)
@@ -461,21 +467,26 @@ class LikesBase(ABC):
 
     async def _load_one(
         self, number: int, known: ShardEpoch, item: str, user: str | None
-    ) -> ShardEpoch | None:
+    ) -> LoadResult:
         (result,) = await self._join_load([LoadRequest(self._shards[number], known, item, user)])
-        if isinstance(result, Exception):
-            raise copy_error(result)
-        return result
+        return copy_error(result) if isinstance(result, Exception) else result
 
     async def _status(self, io: Port, item: Any, user: Any) -> LikeStatus:
         key, number = self._find(item)
         user_key = None if user is None else self._store.user_key(user)
         if self._sampler is not None:
             self._sampler.count(key)
-        before = self._known[number] or await self._open(io, number)
-        status, known = await state.status(io, self._shards[number], before, key, user_key)
-        if known is not before:
-            self._known[number] = known
+
+        async def read() -> Statuses:
+            before = self._known[number] or await self._open(io, number)
+            status, known = await state.status(io, self._shards[number], before, key, user_key)
+            if known is not before:
+                self._known[number] = known
+            return (status,)
+
+        (status,) = await self._fallback.statuses(io, (key,), user_key, read)
+        if status is None:
+            raise unknown_item(key)
         return status
 
     async def _status_many(
@@ -487,14 +498,22 @@ class LikesBase(ABC):
         if self._sampler is not None:
             for key in set(item_keys):
                 self._sampler.count(key)
-        statuses = zip(ids, await self._pages.read(io, item_keys, user_key), strict=True)
+        read = partial(self._pages.read, io, item_keys, user_key)
+        statuses = zip(
+            ids, await self._fallback.statuses(io, item_keys, user_key, read), strict=True
+        )
         return {item: status for item, status in statuses if status is not None}
 
     async def _likers(self, io: Port, item: Any, limit: int, after: str | None) -> Page[Id]:
         key, number = self._find(item)
         cursor = lists.read_cursor(after, limit)
-        await self._check_format(io, number)
-        return await lists.likers(io, self._shards[number], key, limit, cursor)
+
+        async def overlay() -> dict[Id, bool]:
+            await self._check_format(io, number)
+            return await lists.overlay(io, self._shards[number], key)
+
+        pending = await self._fallback.journal(io, overlay) or {}
+        return await lists.likers(io, self._shards[number], key, limit, cursor, pending)
 
     async def _liked_by(
         self, io: Port, user: Any, limit: int, after: str | None, pending: bool
@@ -503,19 +522,23 @@ class LikesBase(ABC):
         new: list[Id] = []
         # The journals are read before the rows, for the reason given in `lists`.
         if after is None and (pending or self.options.hints):
-            if self.options.hints:
-                recent = await lists.hinted(io, self._hint(user_key), limit)
-            else:
-                recent = await lists.recently_dirty(io, self._shards)
-            for number in {keys.shard_number(key, len(self._shards)) for key in recent}:
-                await self._check_format(io, number)
-            new = await lists.pending_likes(io, self._shards, recent, user_key)
+            read = partial(self._pending_likes, io, user_key, limit)
+            new = await self._fallback.journal(io, read) or []
         user_id = self._store.user_id(user_key)
         listed = await io.call(self._store.liked_by, user_id, limit + 1, cursor, new)
         unflushed, rows, next_cursor = lists.split_page(new, listed, limit)
         candidates: list[Any] = [*unflushed, *(row.id for row in rows)]
         statuses = await self._status_many(io, candidates, user)  # This hides pending unlikes.
         return Page([item for item, status in statuses.items() if status.liked], next_cursor)
+
+    async def _pending_likes(self, io: Port, user: str, limit: int) -> list[Id]:
+        if self.options.hints:
+            recent = await lists.hinted(io, self._hint(user), limit)
+        else:
+            recent = await lists.recently_dirty(io, self._shards)
+        for number in {keys.shard_number(key, len(self._shards)) for key in recent}:
+            await self._check_format(io, number)
+        return await lists.pending_likes(io, self._shards, recent, user)
 
     def _hint(self, user: str) -> str:
         return keys.like_hint(self.namespace, self.name, user)

@@ -61,6 +61,8 @@ class LikeOptions:
         batch_items: The maximum number of items per transaction. At most 1,900 are used.
         batch_changes: The maximum number of changes per transaction. At most 1,900 are used.
         load_timeout: The timeout for a load from SQL. The sync API waits as long as the driver does.
+        on_down: What reads do while Redis is unreachable. ``"raise"`` raises ``Unavailable``.
+            ``"load"`` answers from SQL, without the changes that are still pending. Likes always raise.
         max_loads: The maximum number of concurrent load transactions per process. Callers that
             arrive during a load share the next one.
         missing_ttl: How long the absence of an item is cached. Every like, and up to 20 reads per
@@ -101,6 +103,7 @@ class LikeOptions:
     batch_items: int = 256
     batch_changes: int = 1000
     load_timeout: float = 10.0
+    on_down: Literal["raise", "load"] = "raise"
     max_loads: int = 4
     missing_ttl: float = 5.0
     unknown_rate: float = 500.0
@@ -130,6 +133,7 @@ class LikeOptions:
         batch_items: int = 256,
         batch_changes: int = 1000,
         load_timeout: Duration = 10.0,
+        on_down: Literal["raise", "load"] = "raise",
         max_loads: int = 4,
         missing_ttl: Duration = 5.0,
         unknown_rate: float = 500.0,
@@ -171,6 +175,7 @@ class LikeOptions:
             validate.integer(name, getattr(self, name), 1, 10_000)
         # A call may have to open the shard, flush the item and load it before it can succeed.
         validate.integer("rounds", self.rounds, 4, 10_000)
+        validate.choice("on_down", self.on_down, ("raise", "load"))
         validate.choice("replicated", self.replicated, ("memory", "aof"))
         validate.integer("replicas", self.replicas, 1 if self.replicated == "memory" else 0, 100)
         validate.integer("full_max", self.full_max, 0, 1_000_000)

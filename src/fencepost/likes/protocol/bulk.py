@@ -27,7 +27,7 @@ async def load_for_callers(
         batch = unique[start : start + MAX_LOAD_BATCH]
         results |= await _already_loaded(io, batch)
         if cold := [request for request in batch if request[1:] not in results]:
-            loaded = await load_many(io, cold)
+            loaded = await load_many(io, cold, wait=False)
             results.update(zip([request[1:] for request in cold], loaded, strict=True))
     return [[results[request[1:]] for request in batch] for batch in callers]
 

@@ -74,9 +74,20 @@ def write_cursor(row: Like) -> str:
     return base64.urlsafe_b64encode(msgspec.json.encode((row.at_us, row.id))).rstrip(b"=").decode()
 
 
-async def likers(io: Port, shard: Shard, item: str, limit: int, after: Cursor | None) -> Page[Id]:
-    """List an item's likers. Pending likes lead the first page, and pending unlikes are hidden."""
-    pending = await overlay(io, shard, item)  # This must precede the read of the rows.
+async def likers(
+    io: Port,
+    shard: Shard,
+    item: str,
+    limit: int,
+    after: Cursor | None,
+    pending: dict[Id, bool] | None = None,
+) -> Page[Id]:
+    """List an item's likers. Pending likes lead the first page, and pending unlikes are hidden.
+
+    ``pending`` is the item's ``overlay``, if the caller has already read it.
+    """
+    if pending is None:
+        pending = await overlay(io, shard, item)  # This must precede the read of the rows.
     new = [user for user, liked in pending.items() if liked] if after is None else []
     listed = await io.call(shard.store.likers, shard.store.item_id(item), limit + 1, after, new)
     unflushed, rows, cursor = split_page(new, listed, limit)

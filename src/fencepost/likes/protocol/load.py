@@ -27,7 +27,7 @@ from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.acks import evict_excess
 from fencepost.likes.protocol.flush import flush_batch
-from fencepost.likes.protocol.shard import Shard, unknown_item
+from fencepost.likes.protocol.shard import Shard, commit_unlocked, unknown_item
 from fencepost.likes.store import LikeStore, Snapshot, SnapshotRequest, batch_method
 from fencepost.observe import ColdLoad, DirtyDrain
 
@@ -38,6 +38,10 @@ _VERDICTS: Final = {s.Revoked: "refused"}  # Other replies appear in events by t
 
 LoadResult = ShardEpoch | Exception | None
 """The shard's epoch after a load, the load's error, or None if the shard must be opened again."""
+
+
+class ItemLocked(Overloaded):
+    """An item must be flushed before it is loaded, but another transaction holds a lock it needs."""
 
 
 class LoadRequest(NamedTuple):
@@ -71,7 +75,7 @@ def group_by_item(requests: Iterable[LoadRequest]) -> list[ItemLoad]:
 
 
 async def load(
-    io: Port, shard: Shard, known: ShardEpoch, item: str, user: str | None
+    io: Port, shard: Shard, known: ShardEpoch, item: str, user: str | None, *, wait: bool = True
 ) -> ShardEpoch | None:
     """Try once to load an item. Return the shard's epoch, or None if it must be opened again.
 
@@ -80,21 +84,27 @@ async def load(
     Raises:
         UnknownItem: The item does not exist.
         Overloaded: The item has a pending change that cannot be flushed.
+        ItemLocked: That flush would stall a shared load on a lock, and ``wait`` is False.
     """
-    if shard.shared_load is not None:
-        return await shard.shared_load(known, item, user)
-    (result,) = await load_many(io, [LoadRequest(shard, known, item, user)])
+    result: LoadResult
+    if shard.shared_load is None:
+        (result,) = await load_many(io, [LoadRequest(shard, known, item, user)])
+    else:
+        result = await shard.shared_load(known, item, user)
+    if wait and isinstance(result, ItemLocked):  # Wait alone, so that a shared load can go on.
+        result = (await _flush_dirty(io, shard, known, [item]))[item]
     if isinstance(result, Exception):
         raise result
     return result
 
 
 async def load_many(
-    io: Port, requests: Sequence[LoadRequest], *, with_likers: bool = True
+    io: Port, requests: Sequence[LoadRequest], *, with_likers: bool = True, wait: bool = True
 ) -> list[LoadResult]:
     """Try once to load items of any shards of one like cache. Return a result per request.
 
-    If ``with_likers`` is False, only the requested users are loaded, even for a small item.
+    If ``with_likers`` is False, only the requested users are loaded, even for a small item. If
+    ``wait`` is False, an item whose flush needs a locked row gets ``ItemLocked``.
     """
     shard = requests[0].shard
     loads, full_max = group_by_item(requests), int(shard.options.full_max) if with_likers else 0
@@ -119,10 +129,10 @@ async def load_many(
     gone = {g.item for g, reply in zip(loads, replies, strict=True) if isinstance(reply, s.Gone)}
     if shard.unknown_limiter is not None:
         shard.unknown_limiter.refund(len(permitted - gone))
-    finished = zip(loads, await _finish(io, loads, replies), strict=True)
+    finished = zip(loads, await _finish(io, loads, replies, wait), strict=True)
     results = {(group.known, group.item): result for group, result in finished}
     return [
-        (await load_many(io, [request], with_likers=with_likers))[0]
+        (await load_many(io, [request], with_likers=with_likers, wait=wait))[0]
         if request.item in failed
         else results[request.known, request.item]
         for request in requests
@@ -299,7 +309,7 @@ def _report_popular(
 
 
 async def _finish(
-    io: Port, requests: Sequence[ItemLoad], replies: Sequence[Any]
+    io: Port, requests: Sequence[ItemLoad], replies: Sequence[Any], wait: bool
 ) -> list[LoadResult]:
     """Flush dirty items and trim oversized ones. Convert each last reply to a result."""
     dirty: dict[int, dict[str, ItemLoad]] = {}
@@ -312,6 +322,8 @@ async def _finish(
     flushed: dict[str, LoadResult] = {}
     for group in dirty.values():
         shard, known, *_ = next(iter(group.values()))
+        if not wait:
+            shard = replace(shard, commit=commit_unlocked)
         items, size = list(group), max_items(shard)
         for start in range(0, len(items), size):
             flushed |= await _flush_dirty(io, shard, known, items[start : start + size])
@@ -345,6 +357,11 @@ async def _flush_dirty(
     except Exception as error:
         return dict.fromkeys(items, error)
     results: dict[str, LoadResult] = dict.fromkeys(items, epoch)
+    for item in map(shard.store.item_key, flush.done.locked):
+        results[item] = ItemLocked(
+            f"item {item!r} cannot be loaded: another transaction holds a lock that its pending "
+            "changes need. Nothing was applied"
+        )
     for rejected in flush.done.poison:
         if not rejected.kept:
             item = shard.store.item_key(rejected.item)

@@ -17,7 +17,7 @@ from fencepost.observe import Hook, OnceAMinute
 
 KnownEpochs = MutableSequence[ShardEpoch | None]
 """The last known epoch of each shard, by shard number. None means that it must be opened."""
-SharedLoad = Callable[[ShardEpoch, str, str | None], Awaitable[ShardEpoch | None]]
+SharedLoad = Callable[[ShardEpoch, str, str | None], Awaitable[ShardEpoch | Exception | None]]
 
 
 def commit_directly(io: Port, store: LikeStore, request: CommitRequest) -> Awaitable[Committed]:
@@ -65,8 +65,8 @@ class Shard:
         rejection_log: Limits warnings about changes that the database rejects.
         stall_log: Limits warnings about rejected changes that stay in the journal.
         orphan_log: Limits warnings about changes to items that no longer exist.
-        shared_load: Loads (epoch, item, user) in a batch with concurrent callers. If None, each
-            caller loads separately.
+        shared_load: Loads (epoch, item, user) in a batch with concurrent callers, and returns the
+            epoch or the error. If None, each caller loads separately.
         shared_open: Opens the shard once for concurrent callers. If None, each caller opens it.
         commit: Passes a claimed batch to the store. The alternative is ``commit_unlocked``.
     """

@@ -187,7 +187,7 @@ async def status(
             return cached, known
         if cached is not None and shard.trusts_tombstone(cached, io.now()):
             raise unknown_item(item)
-        known = await load(io, shard, known, item, user)
+        known = await load(io, shard, known, item, user, wait=False)
     raise retries_exhausted(shard, "a status read")
 
 

@@ -76,7 +76,10 @@ class Commits:
     ) -> Committed:
         """Implement ``LikeStoreExtensions.commit_unlocked``."""
         commit = partial(self.commit, shard, epoch, fence)
-        return await self._locked.commit(batches, commit, self._transact)
+        try:
+            return await self._locked.commit(batches, commit, self._transact)
+        except TransactionLost as lost:  # The search for locked rows has lost its connection.
+            raise not_applied(lost.error) from lost.error
 
     async def commit_many(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
         """Implement ``LikeStoreExtensions.commit_many``."""

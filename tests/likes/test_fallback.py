@@ -1,0 +1,170 @@
+"""Reads that the cache cannot answer, because a flush is stuck or Redis is down."""
+
+import socket
+
+import pytest
+import sqlalchemy as sa
+
+from fencepost import ClientClosed, OutcomeUnknown, Overloaded, Refused, Unavailable, UnknownItem
+from fencepost._core.breaker import FAILURES
+from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, fallback
+from support.servers.valkey import ServerProcess
+from support.worlds.likes import TABLES, add_item, rows_of
+
+REJECT_FLUSHES = """CREATE TRIGGER broken BEFORE UPDATE OF fence ON fencepost_fence
+    BEGIN SELECT RAISE(ABORT, 'broken'); END"""
+
+
+def run(engine, statement):
+    with engine.begin() as connection:
+        connection.exec_driver_sql(statement)
+
+
+@pytest.fixture
+def own_server():
+    with ServerProcess("valkey") as server:
+        yield server
+
+
+async def change(likes, engine):
+    """Save a like of each of two items, and leave three changes of item 1 pending."""
+    add_item(engine, 2)
+    for item in (1, 2):
+        await likes.like(item, "old", durability="committed")
+    await likes.unlike(1, "old")
+    await likes.like(1, "ann")
+    await likes.like(1, "bob")
+
+
+async def test_pending_changes_are_read_while_the_database_rejects_flushes(open_likes, engine):
+    likes = open_likes()
+    await change(likes, engine)
+    run(engine, REJECT_FLUSHES)
+    await likes.invalidate_all()
+
+    assert await likes.status(1, "ann") == LikeStatus(True, 2)
+    assert await likes.status(1) == LikeStatus(False, 2)
+    page = await likes.status_many([2, 9, 1, 2], "old")
+    assert [*page.items()] == [(2, LikeStatus(True, 1)), (1, LikeStatus(False, 2))]
+    assert rows_of(engine, 1) == {"old"}
+    with pytest.raises(Unavailable, match="broken"):
+        await likes.like(1, "cy")
+
+
+async def test_control_read_fails_without_the_fallback(open_likes, engine, monkeypatch):
+    monkeypatch.setattr(fallback, "_MAX_PENDING", 2)
+    likes = open_likes()
+    await change(likes, engine)
+    run(engine, REJECT_FLUSHES)
+    await likes.invalidate_all()
+    with pytest.raises(Unavailable, match="broken"):
+        await likes.status(1, "ann")
+
+
+async def test_change_flushed_after_the_journal_was_read_counts_once(open_likes, engine):
+    class FlushesFirst(SqlLikes):
+        def snapshot_many(self, requests):
+            if len(requests) > 2:  # Only the fallback asks about the pending users.
+                run(engine, "DROP TRIGGER broken")
+                run(engine, "INSERT INTO activities_likes (activity_id, user_id) VALUES (1, 'ann')")
+                run(engine, "UPDATE activities SET like_count = 2 WHERE id = 1")
+            return super().snapshot_many(requests)
+
+    likes = open_likes(FlushesFirst(engine, **TABLES))
+    await change(likes, engine)
+    run(engine, REJECT_FLUSHES)
+    await likes.invalidate_all()
+    assert await likes.status(1, "bob") == LikeStatus(True, 2)
+    assert rows_of(engine, 1) == {"old", "ann"}
+
+
+async def test_reads_work_after_a_restart_while_the_database_is_read_only(
+    open_likes, engine, own_server
+):
+    likes = open_likes(url=own_server.url, shards=1)
+    await likes.like(1, "ann", durability="committed")
+    sa.event.listen(engine, "connect", lambda db, _: db.execute("PRAGMA query_only = ON"))
+    engine.dispose()
+    own_server.restart(empty=True)
+    assert await likes.status(1, "ann") == LikeStatus(True, 1)
+    assert await likes.status_many([1, 9]) == {1: LikeStatus(False, 1)}
+
+
+async def test_failed_snapshot_is_not_repeated(open_likes, engine):
+    reads = []
+
+    class Down(SqlLikes):
+        def snapshot(self, *request):
+            reads.append(request)
+            raise Unavailable("the database is down")
+
+    with pytest.raises(Unavailable, match="the database is down"):
+        await open_likes(Down(engine, **TABLES)).status(1, "ann")
+    assert len(reads) == 1
+
+
+async def test_store_without_batched_snapshots_never_guesses_a_count(open_likes, engine):
+    class Separate(SqlLikes):
+        def snapshot(self, *request):
+            return super().snapshot(*request)
+
+    likes = open_likes(Separate(engine, **TABLES))
+    await change(likes, engine)
+    run(engine, REJECT_FLUSHES)
+    await likes.invalidate_all()
+    with pytest.raises((Unavailable, Overloaded), match="broken"):
+        await likes.status(1, "ann")
+
+
+async def test_on_down_load_reads_sql_until_redis_is_back(open_likes, engine, own_server, caplog):
+    likes = open_likes(url=own_server.url, on_down="load", client={"reconnect_timeout": 0.01})
+    await change(likes, engine)
+    own_server.kill()
+
+    for _ in range(FAILURES):  # The answers are the same before and after the breaker opens.
+        assert await likes.status(1, "old") == LikeStatus(True, 1)
+        assert await likes.status_many([9, 2], "ann") == {2: LikeStatus(False, 1)}
+        assert (await likes.likers(1)).items == ["old"]
+        assert sorted((await likes.liked_by("old", pending=True)).items) == [1, 2]
+        with pytest.raises(UnknownItem):
+            await likes.status(9)
+    assert likes.api._fallback.breaker.open
+    assert caplog.text.count("reading SQL without the pending changes") == 1
+    with pytest.raises(Unavailable):
+        await likes.like(2, "ann")
+
+    own_server.start()
+    await likes.like(2, "ann")
+    assert await likes.status(2, "ann") == LikeStatus(True, 2)
+    assert rows_of(engine, 2) == {"old"}
+
+
+async def test_reads_raise_by_default_while_redis_is_down(open_likes, engine, own_server):
+    likes = open_likes(url=own_server.url, client={"reconnect_timeout": 0.01})
+    await change(likes, engine)
+    own_server.kill()
+    for read in (lambda: likes.status(1), lambda: likes.status_many([1]), lambda: likes.likers(1)):
+        with pytest.raises((Unavailable, OutcomeUnknown)):
+            await read()
+
+
+@pytest.mark.parametrize("url", ["redis+cluster://{}", "redis+sentinel://{}/primary"])
+async def test_process_that_starts_during_an_outage_reads_sql(open_likes, url):
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        url = url.format(f"127.0.0.1:{refusing.getsockname()[1]}")
+        likes = open_likes(url=url, on_down="load", client={"reconnect_timeout": 0.01})
+        assert await likes.status_many([1], "ann") == {1: LikeStatus(False, 0)}
+
+
+async def test_closed_client_does_not_fall_back(open_likes):
+    likes = open_likes(on_down="load")
+    client = likes.api._client
+    await client.aclose() if hasattr(client, "aclose") else client.close()
+    with pytest.raises(ClientClosed):
+        await likes.status(1)
+
+
+def test_on_down_is_validated():
+    with pytest.raises(Refused, match="on_down"):
+        LikeOptions(on_down="sql")
