@@ -19,6 +19,7 @@ from fencepost.errors import Unavailable
 from fencepost.journal import flusher
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from fencepost.sql.transactions import transact_async
+from support.servers.valkey import ServerProcess
 from support.until import TIMEOUT, until_sync
 from support.worlds.likes import NEVER, TABLES, add_item, metadata, rows_of
 
@@ -161,6 +162,22 @@ def test_stopping_a_flusher_thread_interrupts_its_backoff(
         likes.like(1, "ann")
         with likes.flusher(drain=0.0) as stats:
             until_sync(lambda: stats.failures > 0)
+
+
+def test_flusher_does_not_back_off_after_the_server_returns(engine, monkeypatch):
+    monkeypatch.setattr(flusher, "_BACKOFF", Backoff(NEVER, NEVER))
+    options = LikeOptions(shards=1, flush_delay=0.0)
+    with (
+        ServerProcess("valkey") as server,
+        Client.from_url(server.url, timeout=30, reconnect_timeout=0.1) as client,
+    ):
+        likes = client.likes("likes", store=SqlLikes(engine, **TABLES), options=options)
+        server.kill()
+        with likes.flusher(drain=0.0) as stats:
+            until_sync(lambda: stats.failures > 0)
+            server.start()
+            likes.like(1, "ann")
+            until_sync(lambda: stats.done.changed == 1)
 
 
 async def test_cancellation_in_a_transaction_is_not_hidden_by_the_rollback(tmp_path: Path) -> None:

@@ -108,7 +108,10 @@ async def flush_forever(
         stats.passes += 1
         if failure_log.failures > failures:
             failed_passes, recovering = failed_passes + 1, True
-            await io.sleep(_BACKOFF.delay(failed_passes, io.chance()))
+            # Only the source needs the backoff. Writers are rejected while an old backlog waits.
+            await io.sleep(
+                _IDLE_POLL if wait is None else _BACKOFF.delay(failed_passes, io.chance())
+            )
             continue
         # An idle pass proves nothing, because a failed flush postpones its items.
         flushed = stats.done != totals
@@ -125,7 +128,7 @@ async def flush_forever(
                 pressure.dirty,
                 pressure.oldest,
             )
-        await io.sleep(max(wait, 0.002))
+        await io.sleep(max(wait or 0.0, 0.002))
 
 
 async def _flush_pass(
@@ -135,15 +138,19 @@ async def _flush_pass(
     pressure: Backpressure,
     stopped: Callable[[], bool],
     on_error: Callable[[Exception], None],
-) -> float:
-    """Flush at most one batch per shard. Return the seconds until the next pass."""
+) -> float | None:
+    """Flush at most one batch per shard.
+
+    Returns:
+        The seconds until the next pass, or None if the server could not list the due items.
+    """
     try:
         if io.now() >= pressure.next_poll:
             await read_level(io, shards, pressure)
         due_lists = await io.all([read_due(shard) for shard in shards])
     except FencepostError as error:
         on_error(error)
-        return _IDLE_POLL
+        return None
     listed_at = io.now()
     next_pass = listed_at + _IDLE_POLL
     for number, shard in enumerate(shards):
