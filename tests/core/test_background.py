@@ -43,6 +43,19 @@ def test_flapping_activity_is_logged_once_per_exception_type(caplog):
     assert levels(caplog) == ["WARNING", "INFO", "WARNING"]
 
 
+def test_second_outage_within_the_interval_is_logged_once_it_lasts(caplog, monkeypatch):
+    caplog.set_level(logging.INFO, "fencepost")
+    now = [0.0]
+    monkeypatch.setattr("fencepost._core.background.clock", lambda: now[0])
+    log = FailureLog("sweep")
+    for _ in range(2):
+        for _ in range(5):
+            now[0] += 1
+            log.failed(OSError())
+        log.succeeded()
+    assert levels(caplog) == ["WARNING", "INFO", "WARNING", "INFO"]
+
+
 def test_thread_retries_and_logs_recovery(caplog):
     caplog.set_level(logging.INFO, "fencepost")
     step, remaining = scripted(OSError(), OSError(), 0, None)

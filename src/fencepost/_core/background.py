@@ -37,7 +37,8 @@ class FailureLog:
     """Logs the failures of a repeated activity, and its recovery, without flooding the log.
 
     Each exception type causes at most one warning per ``interval``. Recovery is logged at INFO
-    level, and only after a warning, so an activity that flaps is rate-limited too.
+    level, and only after a warning, so an activity that flaps is rate-limited too. A new outage is
+    always logged once it has lasted for a thirtieth of the interval.
 
     Args:
         activity: Subject of the messages, such as ``"lease renewal"``.
@@ -72,7 +73,8 @@ class FailureLog:
         if not self.failures:
             self._failing_since = now
         self.failures += 1
-        if now - self._warned_at.get(type(error), -math.inf) < self._interval:
+        new_outage = not self._warned and now - self._failing_since >= self._interval / 30
+        if not new_outage and now - self._warned_at.get(type(error), -math.inf) < self._interval:
             return
         self._warned_at[type(error)] = now
         self._warned = True

@@ -353,6 +353,16 @@ def test_repeated_renewal_errors_are_logged_once(
 
 
 @each_api
+async def test_renewal_of_a_new_lease_logs_the_end_of_an_outage(api: LockAdapter, caplog) -> None:
+    caplog.set_level("INFO", "fencepost")
+    lease = await api.call(api.lock(ttl=600).acquire)
+    lease._renewer._failed([], [], ServerError("MISCONF no space left on device"))
+    lease._renewer.renew_by(lease, clock())
+    await until(lambda: "lease renewal or cleanup recovered" in caplog.text)
+    await api.call(lease.release)
+
+
+@each_api
 async def test_late_renewal_emits_an_event(api: LockAdapter) -> None:
     events: list[Any] = []
     api.client.observe(events.append)

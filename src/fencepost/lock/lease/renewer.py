@@ -298,6 +298,10 @@ class LeaseRenewer:
             return
         for lease, renewal, reply in zip(leases, renewals, replies, strict=False):
             self._apply(lease, sent, renewal.ttl, reply)
+        # The leases that met an outage may be gone, so any reply can show the recovery.
+        failing = self._failure_log.failures and leases
+        if failing and not any(lease.renewal_error for lease in self.leases()):
+            self._failure_log.succeeded()
         for pending, reply in zip(cleanups, replies[len(leases) :], strict=True):
             if isinstance(reply, Exception):
                 self._failed([], [pending], reply)
@@ -314,8 +318,6 @@ class LeaseRenewer:
         elif isinstance(reply, Renewed):
             if not reply.settled:
                 lease.mark_in_doubt()
-            if lease.renewal_error:
-                self._failure_log.succeeded()
             lease.renewed(sent, span)
             self.counts["renewed"] += 1
         else:
