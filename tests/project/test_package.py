@@ -105,8 +105,9 @@ def test_threads_may_use_a_client_for_the_first_time_together() -> None:
     assert run.returncode == 0, run.stderr
 
 
-def test_command_without_its_extra_says_what_to_install() -> None:
-    missing = "import sys; sys.modules['click'] = None; from fencepost.cli import main; main()"
+@pytest.mark.parametrize("module", ["click", "rich"])
+def test_command_without_its_extra_says_what_to_install(module: str) -> None:
+    missing = f"import sys; sys.modules[{module!r}] = None; from fencepost.cli import main; main()"
     run = subprocess.run(
         [sys.executable, "-c", missing], check=False, capture_output=True, text=True
     )

@@ -6,7 +6,7 @@ from typing import Any
 try:
     from fencepost.cli.main import main
 except ModuleNotFoundError as error:
-    if error.name != "click":
+    if (error.name or "").partition(".")[0] not in ("click", "rich"):
         raise
 
     def main(**options: Any) -> None:  # type: ignore[misc]
