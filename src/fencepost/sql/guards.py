@@ -241,7 +241,7 @@ def connection_of(where: Session | Connection, table: Table) -> Connection:
             # An async session would return a coroutine that is never awaited, and write nothing.
             raise Refused(
                 f"expected a sync Session or Connection, got {type(where).__name__}; with an async "
-                "one, use run_sync, as in `await session.run_sync(once, key)`"
+                "one, use `await session.run_sync(lambda sync: ...)` and pass `sync` to this function"
             )
         # A session may be bound to several engines.
         where = where.connection(bind_arguments={"clause": insert(table)})
