@@ -43,11 +43,9 @@ def create_tables(connection: Connection) -> None:
     from fencepost.jobs import outbox
     from fencepost.likes.sql import schema as likes
     from fencepost.sql import fence, gate, guards
-    from fencepost.sql.migrations.runner import _apply, _pending
+    from fencepost.sql.migrations.runner import upgrade_in
 
-    schemas = (fence.SCHEMA, gate.SCHEMA, guards.SCHEMA, likes.SCHEMA, outbox.SCHEMA)
-    for schema, status in _pending(connection, schemas):
-        _apply(connection, schema, status)
+    upgrade_in(connection, (fence.SCHEMA, gate.SCHEMA, guards.SCHEMA, likes.SCHEMA, outbox.SCHEMA))
 
 
 def include_name(name: str | None, type_: str, parent_names: object) -> bool:

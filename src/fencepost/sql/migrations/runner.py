@@ -104,14 +104,19 @@ def _pending(
     return [(schema, status) for schema, status in statuses if not status.current]
 
 
+def upgrade_in(connection: Connection, schemas: Sequence[Schema]) -> None:
+    """Upgrade the schemas in the caller's transaction. The caller must exclude other upgrades."""
+    for schema, status in _pending(connection, schemas):
+        _apply(connection, schema, status)
+
+
 def _try_upgrade(connection: Connection, schemas: Sequence[Schema], strict: bool = False) -> bool:
     """Upgrade the schemas, or return False if another connection holds the lock."""
     try:
         if _pending(connection, schemas):
             connection.rollback()
             with _locked_transaction(connection):
-                for schema, status in _pending(connection, schemas):
-                    _apply(connection, schema, status)
+                upgrade_in(connection, schemas)
     except _Busy:
         return False
     except DBAPIError as error:
