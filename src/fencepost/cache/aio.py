@@ -283,7 +283,8 @@ class AsyncCache(BulkReads[T], Writes[T]):
     async def invalidate(self, *keys: Key, hard: bool = True, revision: int | None = None) -> None:
         """Remove entries and prevent loads in progress from caching their result.
 
-        Call this after the database transaction has committed.
+        Call this after the database transaction has committed. With the cache's option
+        ``retry_invalidations``, an outage raises no error and the call is repeated in the background.
 
         Args:
             *keys: Keys to remove. Unknown keys are ignored.

@@ -38,6 +38,7 @@ class CacheKwargs(TypedDict, total=False):
     on_timeout: OnTimeout
     on_rejected: OnRejected
     on_down: OnDown
+    retry_invalidations: bool
     max_loads: int
     max_loads_total: int | None
     max_queue: int
@@ -75,6 +76,8 @@ class CacheOptions:
         on_rejected: Policy when the server rejects a loaded value: ``"reread"`` tries again,
             ``"stale"`` returns a stale value if there is one, ``"raise"`` raises ``RefreshRejected``.
         on_down: Policy when the server is down: ``"load"`` without caching, or ``"raise"``.
+        retry_invalidations: If true, an invalidation or ``clear()`` that fails because the server is
+            down returns normally, and is repeated in the background until it succeeds.
         max_loads: Maximum concurrent loads per process, or per event loop in the async API. Further
             loads queue for up to ``load_timeout``. A nested load shares the slot of the outer load.
         max_loads_total: Maximum concurrent loads across all processes, or None for no limit. It is
@@ -109,6 +112,7 @@ class CacheOptions:
     on_timeout: OnTimeout = "raise"
     on_rejected: OnRejected = "reread"
     on_down: OnDown = "load"
+    retry_invalidations: bool = False
     max_loads: int = 64
     max_loads_total: int | None = None
     max_queue: int = 10_000
@@ -143,6 +147,7 @@ class CacheOptions:
         validate.choice("on_rejected", self.on_rejected, ("reread", "stale", "raise"))
         validate.choice("coalesce", self.coalesce, ("fleet", "process", "none"))
         validate.choice("on_down", self.on_down, ("load", "raise"))
+        validate.choice("retry_invalidations", self.retry_invalidations, (True, False))
         for name in ("max_loads", "max_queue", "rounds"):
             validate.integer(name, getattr(self, name), 1, 100_000)
         if self.max_loads_total is not None:

@@ -11,6 +11,7 @@ from fencepost._core import validate
 from fencepost._core.validate import Key
 from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
 from fencepost.cache.engine.base import CacheBase
+from fencepost.cache.engine.retries import Invalidation
 from fencepost.cache.entry import Entry
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.clear import clear
@@ -66,19 +67,28 @@ class Writes(CacheBase[T]):
         name = cache_key(key)
         return await self._change((name,), write.touch, name, read.ttl)
 
+    async def _deliver(self, call: Invalidation) -> None:
+        if self._retries is None:
+            await call.run()
+        else:
+            await self._retries.run(call, self._clearing(None, ""))
+
     async def _invalidate(self, keys: Iterable[Key], hard: bool, revision: int | None) -> None:
-        if names := [cache_key(key) for key in keys]:
-            await self._change(
-                names, partial(write.invalidate, hard=hard, revision=revision), names
-            )
+        if names := tuple(map(cache_key, keys)):
+            remove = partial(write.invalidate, hard=hard, revision=revision)
+            run = partial(self._change, names, remove, names)
+            await self._deliver(Invalidation(("keys", names, hard, revision), len(names), run))
 
     async def _invalidate_tags(self, tags: Iterable[str]) -> None:
-        await write.invalidate_tags(self._io, self._context, tag_names(tags))
+        names = tag_names(tags)
+        run = partial(write.invalidate_tags, self._io, self._context, names)
+        await self._deliver(Invalidation(("tags", names), len(names), run))
 
     async def _invalidate_read_tags(self, tags: Iterable[str]) -> None:
         """Invalidate tags that no loader returns. Unrelated loads keep their tag epoch."""
-        if tags:
-            await write.expire_tags(self._io, self._context, tags)
+        if names := tuple(tags):
+            run = partial(write.expire_tags, self._io, self._context, names)
+            await self._deliver(Invalidation(("read tags", names), len(names), run))
 
     async def _clear(self, match: Callable[[str], bool] | None = None, prefix: str = "") -> None:
         """Invalidate the keys that start with ``prefix`` and satisfy ``match``."""
@@ -86,6 +96,12 @@ class Writes(CacheBase[T]):
             raise Refused(f"prefix must be a string of at most {MAX_KEY_CHARS} characters")
         if prefix and match is None:
             self._function_keys.check_key(prefix, prefix=True)
+        await self._deliver(self._clearing(match, prefix))
+
+    def _clearing(self, match: Callable[[str], bool] | None, prefix: str) -> Invalidation:
+        return Invalidation(("clear", match, prefix), 1, partial(self._clear_now, match, prefix))
+
+    async def _clear_now(self, match: Callable[[str], bool] | None, prefix: str) -> None:
         try:
             await self._check_shards()
             await clear(self._io, self._context, prefix, match)

@@ -1,0 +1,146 @@
+"""Invalidations that are made while the server is down."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import pytest
+
+from fencepost import AsyncClient
+from fencepost.cache import Loaded
+from fencepost.cache.engine import retries
+from fencepost.errors import ClientClosed, OutcomeUnknown, RefreshRejected, Refused, Unavailable
+from support.adapters.cache import CacheAdapter, Make, both_apis
+from support.servers.valkey import ServerProcess
+from support.until import until
+
+APPLIED, LOST = "retried invalidations have been applied", "invalidations were lost"
+CALLS = {
+    "key": lambda api: api.invalidate("k"),
+    "tag": lambda api: api.invalidate_tags("t"),
+    "prefix": lambda api: api.clear("k"),
+}
+
+
+@pytest.fixture
+def durable(caplog: pytest.LogCaptureFixture) -> Iterator[ServerProcess]:
+    caplog.set_level(logging.INFO, "fencepost.cache")
+    with ServerProcess("valkey") as server:
+        yield server
+
+
+@pytest.fixture
+async def connect(kind: str, durable: ServerProcess) -> AsyncIterator[Make]:
+    made: list[CacheAdapter] = []
+
+    def make(**options: Any) -> CacheAdapter:
+        wire = {"timeout": 30, "reconnect_timeout": 0.05}
+        made.append(CacheAdapter(kind, durable.url, "test", wire=wire, ttl=3600, **options))
+        return made[-1]
+
+    yield make
+    for api in made:
+        await api.close()
+
+
+async def stop(server: ServerProcess, api: CacheAdapter) -> None:
+    await api.command("SAVE")
+    server.kill()
+
+
+@both_apis
+@pytest.mark.parametrize("call", CALLS)
+async def test_invalidation_is_applied_after_the_outage(
+    connect: Make, durable: ServerProcess, call: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    api = connect(retry_invalidations=True)
+    await api.set("k", "old", tags=["t"])
+    await api.set("other", "kept")
+    await stop(durable, api)
+    await CALLS[call](api)
+    await CALLS[call](api)
+    durable.start()
+    await until(lambda: APPLIED in caplog.text)
+    reader = connect()
+    assert await reader.peek("k", tags=["t"]) is None
+    assert (await reader.peek("other")).value == "kept"
+    assert caplog.text.count("failed and is retried") == 1
+
+
+@both_apis
+async def test_control_old_value_survives_without_retries(
+    connect: Make, durable: ServerProcess
+) -> None:
+    api = connect()
+    await api.set("k", "old")
+    await stop(durable, api)
+    with pytest.raises((Unavailable, OutcomeUnknown)):
+        await api.invalidate("k")
+    durable.start()
+    assert (await connect().peek("k")).value == "old"
+
+
+@both_apis
+async def test_retry_keeps_the_revision(
+    connect: Make, durable: ServerProcess, caplog: pytest.LogCaptureFixture
+) -> None:
+    api = connect(retry_invalidations=True)
+    await stop(durable, api)
+    await api.invalidate("k", revision=7)
+    await api.invalidate("k", revision=5)
+    durable.start()
+    await until(lambda: APPLIED in caplog.text)
+    with pytest.raises(RefreshRejected):
+        await connect().set("k", Loaded("old", revision=6))
+
+
+@both_apis
+async def test_too_many_waiting_keys_clear_the_cache(
+    connect: Make,
+    durable: ServerProcess,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(retries, "MAX_PENDING", 2)
+    api = connect(retry_invalidations=True)
+    await api.set("other", "old")
+    await stop(durable, api)
+    await api.invalidate("a", "b", "c")
+    durable.start()
+    await until(lambda: APPLIED in caplog.text)
+    assert await connect().peek("other") is None
+
+
+@both_apis
+async def test_closing_the_client_reports_the_loss(
+    connect: Make, durable: ServerProcess, caplog: pytest.LogCaptureFixture
+) -> None:
+    api = connect(retry_invalidations=True)
+    await stop(durable, api)
+    await api.invalidate("k")
+    with pytest.raises(Refused):
+        await api.invalidate("")
+    await (api.client.aclose() if api.kind == "async" else asyncio.to_thread(api.client.close))
+    await until(lambda: LOST in caplog.text)
+    with pytest.raises(ClientClosed):
+        await api.invalidate("k")
+
+
+def test_retries_start_again_after_their_task_was_cancelled(
+    durable: ServerProcess, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        async with AsyncClient.from_url(durable.url, reconnect_timeout=0.05) as client:
+            cache: Any = client.cache("c", retry_invalidations=True)
+            durable.kill()
+            await cache.invalidate("a")
+            cache._retries._task.cancel()  # The task has not started yet.
+            await asyncio.wait([cache._retries._task])
+            await cache.invalidate("b")
+            durable.start()
+            await until(lambda: APPLIED in caplog.text)
+
+    asyncio.run(main())
