@@ -105,6 +105,8 @@ def work(
 ) -> None:
     """Run jobs. Each argument names the result of a client.jobs() call, such as app:mail.
 
+    With an application factory, write 'app:create_app().mail'.
+
     Each queue uses the server of its own client. SIGTERM and Ctrl-C stop the workers gracefully. A
     second Ctrl-C returns the running jobs to the queue and exits at once.
     """

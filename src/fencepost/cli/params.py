@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import math
 import os
 import re
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -67,7 +69,10 @@ def is_default(name: str) -> bool:
 
 
 def load_object(path: str) -> Any:
-    """Import the object named by ``package.module:name``, also from the current directory."""
+    """Import the object named by ``package.module:name``, also from the current directory.
+
+    A part of the name that ends in ``()`` is called, as in ``blog:create_app().likes``.
+    """
     module, _, name = path.partition(":")
     if not module or not name or module.startswith("."):
         raise click.BadParameter(f"expected package.module:name, got {path!r}")
@@ -81,7 +86,17 @@ def load_object(path: str) -> Any:
         raise click.BadParameter(f"there is no module {module!r}") from error
     for attribute in name.split("."):
         try:
-            target = getattr(target, attribute)
+            target = getattr(target, attribute.removesuffix("()"))
         except AttributeError as error:
             raise click.BadParameter(f"module {module!r} has no attribute {name!r}") from error
+        if attribute.endswith("()"):
+            if not callable(target):
+                raise click.BadParameter(f"{attribute[:-2]!r} in {path!r} is not a function")
+            target = _call_once(target)
     return target
+
+
+@functools.cache
+def _call_once(factory: Callable[[], Any]) -> Any:
+    """Call a factory once, so that all arguments of a command refer to the same application."""
+    return factory()

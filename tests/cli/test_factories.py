@@ -1,0 +1,62 @@
+"""Commands that reach their objects through an application factory."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+APPLICATION = """
+from flask import Flask, current_app
+from fencepost.integrations.flask import FlaskClient
+
+client = FlaskClient(namespace={namespace!r})
+mail, reports = client.jobs("mail"), client.jobs("reports")
+
+@mail.job()
+def greet():
+    print("greeting from", current_app.name, flush=True)
+
+def create_app():
+    print("creating", flush=True)
+    app = Flask("blog")
+    app.config.update(FENCEPOST_URL={url!r}, FENCEPOST_OPTIONS=dict(timeout=30))
+    client.init_app(app)
+    app.mail, app.reports = mail, reports
+    greet.named("only", remember=600).send()
+    return app
+"""
+
+
+@pytest.fixture
+def folder(tmp_path: Path, server_url: str, namespace: str) -> Path:
+    (tmp_path / "blog.py").write_text(APPLICATION.format(url=server_url, namespace=namespace))
+    return tmp_path
+
+
+def work(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "fencepost", "jobs", "work", "--burst", *arguments]
+    return subprocess.run(command, cwd=folder, check=False, capture_output=True, text=True)
+
+
+def test_queues_share_one_application(folder: Path) -> None:
+    run = work(folder, "blog:create_app().mail", "blog:create_app().reports")
+    assert run.returncode == 0, run.stderr
+    assert run.stdout.count("creating") == run.stdout.count("greeting from blog") == 1
+
+
+def test_child_process_calls_the_factory(folder: Path) -> None:
+    run = work(folder, "blog:create_app().mail", "--processes", "1")
+    assert "greeting from blog" in run.stdout, run.stderr
+
+
+@pytest.mark.parametrize(
+    ("path", "message"), [("blog:mail", "init_app"), ("blog:client().mail", "is not a function")]
+)
+def test_mistake_is_reported_without_a_traceback(folder: Path, path: str, message: str) -> None:
+    run = work(folder, path)
+    assert run.returncode
+    assert message in run.stderr
+    assert "Traceback" not in run.stderr
