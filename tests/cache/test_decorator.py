@@ -410,3 +410,15 @@ def test_keys_of_the_first_release_are_unchanged():
     )
     expected = "(!None,~1.5,a%20.b,'1,!b.01,[1],<2>,*(a=2,b=1),!date.2026%2D.01%2D.02)"
     assert encode_argument(arguments) == expected
+
+
+def test_invalidating_a_method_without_its_instance_names_the_remedy(open_client: Any) -> None:
+    class User:
+        id = 1
+
+        @open_client().cache("users").cached(lambda self: f"groups:{self.id}")
+        def groups(self) -> list[str]:
+            return []
+
+    with pytest.raises(TypeError, match="Pass the instance first"):
+        User().groups.invalidate()

@@ -210,7 +210,12 @@ class _CachedFunction:
 
     def key(self, /, *args: Any, **kwargs: Any) -> str:
         args, kwargs = self.keys.declared.complete(args, kwargs, self._registry.warn_once)
-        return self._registry.issue(self._key(*args, **kwargs))
+        try:
+            return self._registry.issue(self._key(*args, **kwargs))
+        except TypeError as error:
+            if next(iter(self.keys.signature.parameters), None) == "self":
+                error.add_note("Pass the instance first, as in Shop.price.invalidate(shop, 42).")
+            raise
 
     def pop_revision(self, kwargs: dict[str, Any]) -> Any:
         return None if self.keys.declared.takes("revision") else kwargs.pop("revision", None)
