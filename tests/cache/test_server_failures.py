@@ -353,3 +353,18 @@ async def test_caller_waits_for_slow_shared_loads_while_the_server_is_down(make,
     second.go.set()
     assert [entry.value for entry in await asyncio.gather(*callers)] == [1, 2, 2, 2]
     assert second.calls == 1
+
+
+@both_apis
+async def test_end_of_an_outage_is_logged(kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "fencepost.cache")
+    with ServerProcess("valkey") as server:
+        api = CacheAdapter(kind, server.url, "test", wire={"reconnect_timeout": 0.05})
+        server.kill()
+        while not api.count["bypassed"]:
+            await api.get("k", Loader(kind).load)
+        server.start()
+        while api.count["bypassed"]:
+            await api.get("k", Loader(kind).load)
+        await api.close()
+    assert caplog.text.count("has reached the server again") == 1

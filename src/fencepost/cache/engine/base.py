@@ -183,4 +183,5 @@ class CacheBase(Generic[T]):
 
     def _server_replied(self, key: str) -> None:
         if self._breaker.failing and self._breaker.succeeded(key):
+            log.info("cache %r has reached the server again", self.name)
             self._context.recorder.emit(CacheBypassed(self.name, False, "the server has recovered"))
