@@ -7,7 +7,7 @@ within ``timeout``. One thread then probes it, so that no request has to wait fo
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from time import monotonic
 from typing import Any, Final, TypeVar, cast
 
@@ -19,7 +19,7 @@ from fencepost.cache.engine.breaker import Breakers
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
 from fencepost.integrations.django.errors import translate
 from fencepost.observe import log
-from fencepost.port import Call, command
+from fencepost.port import Call, Port, command
 from fencepost.wire.endpoint import endpoint_for_key
 
 C = TypeVar("C", Client, AsyncClient)
@@ -33,6 +33,7 @@ class Guard:
         port: The guarded sync port. Its errors are redis-py errors too.
         async_port: The guarded async port.
         worker_port: A sync port that always tries, and reports the result to the breaker.
+        before_recovery: Called with an unguarded port before the probe lets calls through again.
     """
 
     def __init__(self, client: Client, async_client: AsyncClient) -> None:
@@ -40,6 +41,7 @@ class Guard:
         self._breakers = Breakers(self._server_of, failures=1)
         self._probe = BackgroundThread("fencepost-django-probe", self._probe_servers)
         self._reason, self._timed_out = "", False
+        self.before_recovery: Callable[[Port], object] = lambda _: None
         self.port = SyncPort(self._run, self._all, client.port.server_ms)
         self.async_port = AsyncPort(self._arun, self._aall, async_client.port.server_ms)
         self.worker_port = SyncPort(self._send, self._all, client.port.server_ms)
@@ -153,6 +155,7 @@ class Guard:
             except FencepostError as error:  # Callers should see any other error themselves.
                 if type(error) in (Unavailable, OutcomeUnknown):
                     continue
+            self.before_recovery(self.client.port)
             self._succeeded(key)
         return _PROBE_INTERVAL if self._breakers.failing else None
 

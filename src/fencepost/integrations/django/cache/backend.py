@@ -15,7 +15,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 
 from fencepost.errors import Refused
 from fencepost.integrations.django import errors, transactions
-from fencepost.integrations.django.cache import protocol, serializer, sessions
+from fencepost.integrations.django.cache import missed, protocol, serializer, sessions
 from fencepost.integrations.django.cache.base import (
     SERVER_FAILURES,
     Timeout,
@@ -300,7 +300,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
             return (_keep_session,)
         if nx or xx:
             return protocol.add if nx else protocol.replace, name, value
-        return protocol.set_many, {name: value}
+        return _save_session if sessions.is_session(key) else protocol.set_many, {name: value}
 
     def _unread(self, key: Any, default: Any, error: Exception) -> Any:
         """Return the result of a failed ``get``, or raise its error."""
@@ -321,7 +321,13 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         try:
             self._run(0, protocol.delete, names, True)
         except SERVER_FAILURES as error:  # The transaction has committed, so it must not fail.
-            log.warning("%d cache keys were not checked after a commit: %s", len(names), error)
+            log.warning("%d cache keys are deleted when the server is back: %s", len(names), error)
+            missed.record(self._options.guard, protocol.delete, [names])
+
+
+async def _save_session(*args: Any) -> bool:
+    """Unlike a failed ``set_many``, this is not followed by a deletion, which would end the session."""
+    return await protocol.set_many(*args)
 
 
 async def _keep_session(*_: object) -> bool:

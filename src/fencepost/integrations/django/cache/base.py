@@ -18,7 +18,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 
 from fencepost._core import forks
 from fencepost.errors import OutcomeUnknown, Overloaded, ServerError, Unavailable
-from fencepost.integrations.django.cache import options
+from fencepost.integrations.django.cache import missed, options
 from fencepost.integrations.django.cache.protocol import Expiry
 from fencepost.observe import OnceAMinute
 from fencepost.port import run_sync
@@ -76,6 +76,7 @@ class CacheBase(BaseCache):
         except SERVER_FAILURES as error:
             if not self._ignores(error):
                 raise
+            missed.record(self._options.guard, operation, args)
             return fallback
 
     async def _arun(self, fallback: F, operation: _Operation[T], *args: Any) -> T | F:
@@ -86,6 +87,7 @@ class CacheBase(BaseCache):
         except SERVER_FAILURES as error:
             if not self._ignores(error):
                 raise
+            missed.record(self._options.guard, operation, args)
             return fallback
 
     def _ignores(self, error: Exception) -> bool:
