@@ -1,7 +1,11 @@
+import contextlib
 import threading
 
 import django
-from django.db import connections
+from django.core.cache import caches
+from django.db import connections, transaction
+
+from fencepost.integrations.django.likes import get_likes
 
 from .models import Member
 
@@ -51,3 +55,19 @@ async def count_members():
 @task(queue_name="mail")
 def forward(value):
     echo.enqueue(value)
+
+
+@task
+def query(sql="SELECT 1", atomic=False):
+    with transaction.atomic() if atomic else contextlib.nullcontext():
+        connections["default"].cursor().execute(sql)
+
+
+@task
+def read_cache(alias):
+    return caches[alias].get("k", "missing")
+
+
+@task
+def count_likes(post_id):
+    return get_likes("posts").status(post_id).count

@@ -19,6 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
 from fencepost import FencepostError, Refused
+from fencepost._core import validate
 from fencepost.integrations.django.clients import (
     get_client,
     get_guard,
@@ -57,6 +58,7 @@ _DEFAULTS: Final = {"retries": 0, "result_ttl": 86_400, "max_body": 2**20, "max_
 # Django has 201 priorities and a queue has 10. Each number starts a band. The bands are narrow
 # near 0, where most projects choose their values.
 _PRIORITY_BANDS: Final = (-50, -9, -1, 0, 1, 2, 10, 50, 100)
+_OUTAGE_WAIT: Final = 3600.0
 _REMEMBER_ID: Final = 60.0  # A remembered id lets the client resend a job after a lost reply.
 _queues: Final[dict[object, Jobs]] = {}
 
@@ -148,9 +150,10 @@ class FencepostBackend(BaseTaskBackend):
         return []
 
     def _create_queue(self, name: str) -> Jobs:
-        reject_unknown("OPTIONS", self.options, _TASK_OPTIONS + _QUEUE_OPTIONS)
+        reject_unknown("OPTIONS", self.options, (*_TASK_OPTIONS, *_QUEUE_OPTIONS, "outage_wait"))
         client, options = get_client(), {**_DEFAULTS, **self.options}
         queue_options = {key: options.pop(key) for key in _QUEUE_OPTIONS if key in options}
+        outage_wait = validate.seconds("outage_wait", options.pop("outage_wait", _OUTAGE_WAIT))
         # Backends have separate queues, because a worker applies its own backend's options.
         queue = client.jobs(
             name if self.alias == "default" else f"{self.alias}.{name}", **queue_options
@@ -158,7 +161,7 @@ class FencepostBackend(BaseTaskBackend):
         queue.middleware(clear_query_log)
         ttl = options["result_ttl"]
         seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
-        runner = Runner(get_guard(), type(self), options["retries"], seconds)
+        runner = Runner(get_guard(), type(self), options["retries"], seconds, outage_wait)
         queue.tasks = _DjangoTasks(queue, runner, options)
         return queue
 

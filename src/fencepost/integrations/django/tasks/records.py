@@ -53,12 +53,18 @@ class TaskCall(msgspec.Struct):
 
 
 class Attempt(msgspec.Struct):
-    """One run of a task. ``error`` is the exception's class path and its traceback."""
+    """One run of a task.
+
+    Attributes:
+        error: The exception's class path and its traceback.
+        postponed: Whether an outage ended the run, which then used no retry.
+    """
 
     fence: int
     worker: str
     started_at: float
     error: tuple[str, str] | None = None
+    postponed: bool = False
 
 
 @dataclass

@@ -11,20 +11,23 @@ import time
 import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from django.db import reset_queries
 
 from fencepost import FencepostError
 from fencepost._core.hints import lazy_signature
+from fencepost._core.text import printable
 from fencepost.integrations.django.outages import Guard
-from fencepost.integrations.django.tasks import records
+from fencepost.integrations.django.tasks import outages, records
 from fencepost.integrations.django.tasks.framework import base, normalize_json, signals
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Attempt, Record, TaskCall
 from fencepost.jobs import Cancel, Job, Snooze, this_job
 from fencepost.jobs.record import UnknownTask
+from fencepost.observe import OnceAMinute
 
 log = logging.getLogger("fencepost.django")
+_outage_warning: Final = OnceAMinute()
 
 
 def clear_query_log(_job: Job) -> Iterator[None]:
@@ -41,6 +44,7 @@ class Runner:
     sender: type
     retries: int
     result_ttl: float
+    outage_wait: float
 
     def run(self, call: TaskCall) -> tuple[float, str]:
         """Call the task, and return its finishing time and its return value as JSON."""
@@ -63,6 +67,8 @@ class Runner:
         except Snooze:
             raise
         except BaseException as error:
+            if not isinstance(error, Cancel) and outages.is_outage(error):
+                self._postpone(record, attempt, error)
             attempt.error = _describe(error)
             final = job.tries >= self.retries or isinstance(error, Cancel)
             self._save(record, attempt, self.result_ttl if final else UNFINISHED_TTL)
@@ -73,6 +79,21 @@ class Runner:
         self._save(record, attempt, self.result_ttl)
         self._announce(job, record.result("SUCCESSFUL", finished_at, value))
         return finished_at, value
+
+    def _postpone(self, record: Record, attempt: Attempt, error: BaseException) -> None:
+        """Raise ``Snooze``, unless the task has already waited for ``outage_wait``."""
+        earlier = [old for old in record.attempts if old.fence < attempt.fence]
+        if (delay := outages.delay(earlier, time.time(), self.outage_wait)) is None:
+            return
+        if _outage_warning.due(time.monotonic()):
+            log.warning(
+                "tasks such as %s are postponed until their server is back: %s",
+                record.call.path,
+                printable(error),
+            )
+        attempt.postponed = True
+        self._save(record, attempt, UNFINISHED_TTL)
+        raise Snooze(delay) from error
 
     def _save(self, record: Record, attempt: Attempt, ttl: float) -> None:
         """Record the end of an attempt. A failure here must not change the task's outcome."""

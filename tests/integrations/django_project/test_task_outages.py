@@ -1,0 +1,108 @@
+"""Tasks whose database or cache server stops."""
+
+import pytest
+from django.conf import settings
+from django.db import connections
+
+from fencepost.integrations.django.tasks import outages
+from fencepost.integrations.django.tasks.framework import task_backends
+from fencepost.integrations.django.tasks.records import Attempt
+from integrations.django_project.forum import tasks
+from integrations.django_project.like_site import liked_post
+from support.require import require
+from support.servers.postgres import PostgresProcess, has_postgres
+from support.servers.valkey import ServerProcess
+from support.until import until_sync
+
+
+@pytest.fixture(scope="module")
+def own_postgres():
+    require("postgres", has_postgres())
+    with PostgresProcess(fsync="off") as postgres:
+        yield postgres
+
+
+@pytest.fixture
+def database_url(own_postgres):
+    return own_postgres.create_database()
+
+
+def worker():
+    return task_backends["default"].queue().worker(concurrency=1)
+
+
+def refreshed(result):
+    result.refresh()
+    return result
+
+
+def outcome(result):
+    until_sync(lambda: refreshed(result).is_finished, timeout=60)
+    return result.status
+
+
+def wait_for_second_attempt(result):
+    until_sync(lambda: refreshed(result).is_finished or result.attempts > 1, timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"), [({}, "SUCCESSFUL"), ({"outage_wait": 0}, "FAILED")]
+)
+def test_tasks_wait_for_the_database(own_postgres, database, configure, options, expected):
+    configure(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}})
+    results = [
+        tasks.query.enqueue(),
+        tasks.query.enqueue(atomic=True),
+        tasks.count_members.enqueue(),
+        tasks.count_likes.enqueue(liked_post().pk),
+    ]
+    unrelated = tasks.fail_until.enqueue(99)
+    own_postgres.kill()
+    with worker():
+        try:
+            assert (outcome(unrelated), unrelated.attempts) == ("FAILED", 1)
+            for result in results:
+                wait_for_second_attempt(result)
+        finally:
+            own_postgres.start()
+        assert [outcome(result) for result in results] == [expected] * 4
+
+
+def test_task_survives_a_persistent_connection_from_before_a_restart(own_postgres, database):
+    connections.settings["default"]["CONN_MAX_AGE"] = None
+    with worker():
+        assert outcome(tasks.query.enqueue()) == "SUCCESSFUL"
+        own_postgres.restart()
+        connections.settings["default"]["CONN_MAX_AGE"] = 0
+        result = tasks.query.enqueue()
+        assert (outcome(result), result.attempts, result.errors) == ("SUCCESSFUL", 2, [])
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_statement_timeout_is_an_ordinary_failure(database, atomic):
+    result = tasks.query.enqueue("SET statement_timeout = 1; SELECT pg_sleep(60)", atomic)
+    with worker():
+        assert (outcome(result), result.attempts) == ("FAILED", 1)
+    assert result.errors[0].exception_class_path == "django.db.utils.OperationalError"
+
+
+def test_task_waits_for_a_cache_server(make_cache):
+    with ServerProcess("valkey") as cache_server:
+        make_cache(LOCATION=cache_server.unix_url)
+        cache_server.kill()
+        result = tasks.read_cache.enqueue("default")
+        with worker():
+            wait_for_second_attempt(result)
+            cache_server.restart()
+            assert outcome(result) == "SUCCESSFUL"
+
+
+def test_wait_is_counted_from_the_start_of_the_current_outage():
+    earlier = [
+        Attempt(1, "", 0, postponed=True),
+        Attempt(2, "", 10, ("KeyError", "")),
+        Attempt(3, "", 1000, postponed=True),
+        Attempt(4, "", 1001, postponed=True),
+    ]
+    delays = [outages.delay(earlier, now, 600) for now in (1002, 1040, 1599, 1600)]
+    assert delays == [1, 10, 30, None]
