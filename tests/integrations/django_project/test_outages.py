@@ -161,6 +161,21 @@ def test_enqueue_in_a_transaction_does_not_contact_the_server(database, senders)
     assert tasks.echo.get_result(result.id).args == [1]
 
 
+@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+def test_enqueue_outside_a_transaction_falls_back_to_the_outbox(own_server, database, work):
+    assert not outbox.contains(tasks.echo.enqueue(0).id)
+    own_server.kill()
+    results = [tasks.echo.enqueue(1), async_to_sync(tasks.echo.aenqueue)(2)]
+    own_server.restart()
+    until_sync(lambda: get_guard().rejection("") is None)
+    work()
+    assert [tasks.echo.get_result(result.id).return_value for result in results] == [1, 2]
+    own_server.kill()
+    transaction.get_connection().cursor().execute("DROP TABLE fencepost_outbox")
+    with pytest.raises(redis.ConnectionError):
+        tasks.echo.enqueue(3)
+
+
 def test_async_views_under_wsgi_reuse_connections(own_server, cache):
     def connections():
         info = get_client().command("INFO", "stats")

@@ -9,7 +9,7 @@ from django.db import connections, transaction
 from django.db.backends.signals import connection_created
 from django.utils import timezone
 
-from fencepost import Refused, Unavailable
+from fencepost import Refused
 from fencepost.integrations.django import outbox
 from fencepost.integrations.django.tasks import cron
 from fencepost.integrations.django.tasks.framework import exceptions, signals, task_backends
@@ -224,8 +224,6 @@ def test_outbox_accepts_tasks_while_the_server_is_down(database, configure, work
     with ServerProcess("valkey") as server:
         configure(FENCEPOST={"LOCATION": server.unix_url, "OUTBOX": "default"})
         server.kill()
-        with pytest.raises(Unavailable):
-            tasks.echo.enqueue("direct")
         with transaction.atomic():
             result = tasks.echo.enqueue("outbox")
         server.restart()

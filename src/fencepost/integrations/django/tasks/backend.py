@@ -14,11 +14,12 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, cast
 
 import msgspec
+from django import db
 from django.core import checks
-from django.core.exceptions import ImproperlyConfigured
+from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperation
 from django.db import transaction
 
-from fencepost import FencepostError, Refused
+from fencepost import Denied, FencepostError, OutcomeUnknown, Refused, Unavailable
 from fencepost._core import validate
 from fencepost.integrations.django.clients import (
     get_client,
@@ -76,12 +77,13 @@ class FencepostBackend(BaseTaskBackend):
         """Send a task and return its ``TaskResult``.
 
         In a transaction of the ``OUTBOX`` database, the task is sent if that transaction commits.
+        Outside one, the outbox takes the task if the server cannot be reached.
 
         Raises:
             TypeError: An argument cannot be represented as JSON.
             Refused: The arguments exceed ``max_body``.
-            Unavailable: The task was not sent.
-            OutcomeUnknown: The task may have been sent.
+            Unavailable: The task was not sent, and no outbox could take it.
+            OutcomeUnknown: The task may have been sent, and no outbox could take it.
         """
         self.validate_task(task)
         call = self._call(task, args, kwargs, time.time())
@@ -192,8 +194,12 @@ class FencepostBackend(BaseTaskBackend):
         message = self._message(id, call)
         ttl = UNFINISHED_TTL + max((call.run_after or 0) - call.enqueued_at, 0)
         if not _in_outbox_transaction():
-            records.save(get_guard(), id, call, None, ttl)
-            self.queue(call.queue).add_many([message])
+            try:
+                records.save(get_guard(), id, call, None, ttl)
+                self.queue(call.queue).add_many([message])
+            except (Unavailable, OutcomeUnknown) as error:
+                if isinstance(error, Denied) or not _add_to_outbox(message):
+                    raise
             return
         from fencepost.integrations.django import outbox  # SQLAlchemy is optional.
 
@@ -251,6 +257,19 @@ def _in_outbox_transaction() -> bool:
     return connection.in_atomic_block or (
         connection.connection is not None and not connection.autocommit
     )
+
+
+def _add_to_outbox(message: Message) -> bool:
+    """Leave a job to the relay, and return whether there is an outbox that accepted it."""
+    if not project_settings().get("OUTBOX"):
+        return False
+    from fencepost.integrations.django import outbox  # SQLAlchemy is optional.
+
+    try:
+        outbox.add(message)
+    except (db.Error, SynchronousOnlyOperation):
+        return False
+    return True
 
 
 def _status(handle: JobHandle[Any]) -> JobStatus:
