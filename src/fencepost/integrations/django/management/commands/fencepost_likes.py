@@ -1,0 +1,75 @@
+"""``manage.py fencepost_likes``: inspect and repair the like caches of a project."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from typing import TYPE_CHECKING, Any, Final
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import BaseCommand, CommandError
+
+from fencepost._core.text import printable
+from fencepost.errors import FencepostError
+from fencepost.integrations.django.clients import project_settings
+
+if TYPE_CHECKING:
+    from fencepost.likes import Likes
+
+_ACTIONS: Final = ("status", "drain", "audit", "repair", "dead-letters", "replay")
+
+
+class Command(BaseCommand):
+    """Runs one maintenance call on each selected like cache."""
+
+    help = (
+        "Show pending likes (status), save them now (drain), compare or fix counts (audit, "
+        "repair), and list or save the changes that the database rejected (dead-letters, replay). "
+        "Exits 1 if a problem remains."
+    )
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Declare the command's arguments."""
+        parser.add_argument("action", choices=_ACTIONS)
+        parser.add_argument("names", nargs="*", help="Entries of LIKES (default: all).")
+
+    def handle(self, *args: str, **options: Any) -> None:
+        """Run the action, and fail if it leaves a problem in any like cache."""
+        names = options["names"] or list(project_settings().get("LIKES", ()))
+        if not names:
+            raise CommandError("no likes are configured; add LIKES to FENCEPOST")
+        from fencepost.integrations.django.likes import get_likes  # It needs the sql extra.
+
+        try:
+            failed = [name for name in names if not self._run(options["action"], get_likes(name))]
+        except (FencepostError, ImproperlyConfigured) as error:
+            raise CommandError(str(error)) from error
+        if failed:
+            raise CommandError(f"problems remain in {', '.join(failed)}")
+
+    def _run(self, action: str, likes: Likes) -> bool:
+        """Print the outcome of an action, and return whether no problem remains."""
+        if action == "status":
+            backlog = likes.backlog()
+            summary = f"{backlog.items} items are pending, the oldest for {backlog.oldest:.1f} s"
+            problems = [f"changes are waiting: {backlog.failure}"] if backlog.failure else []
+        elif action == "drain":
+            left = likes.drain(30)
+            summary, problems = f"{left} items are left", ["run status for the cause"] * bool(left)
+        elif action in ("audit", "repair"):
+            report = likes.audit() if action == "audit" else likes.repair()
+            problems = [
+                f"item {each.item}, {each.kind}: expected {each.expected}, found {each.found}"
+                for each in report.differences
+            ]
+            verb = "found" if action == "audit" else "repaired"
+            summary = f"{report.items} items compared, {len(problems)} differences {verb}"
+        else:
+            saved = f"{likes.replay_dead_letters()} saved, " if action == "replay" else ""
+            problems = [
+                f"{'like' if each.liked else 'unlike'} of {each.item} by {each.user}: {each.reason}"
+                for each in likes.dead_letters(10_000)
+            ]
+            summary = f"{saved}{len(problems)} dead letters"
+        for line in (summary, *problems):
+            self.stdout.write(f"{likes.name}: {printable(line)}")
+        return action == "repair" or not problems

@@ -1,0 +1,59 @@
+"""The fencepost_likes command."""
+
+import io
+
+import pytest
+from django.conf import settings
+from django.core.management import CommandError, call_command
+from django.db import connection
+
+from fencepost.integrations.django.likes import get_likes
+from integrations.django_project.forum.models import Post
+from integrations.django_project.like_site import counts, liked_post, members, on_sqlite
+
+pytestmark = [on_sqlite, pytest.mark.usefixtures("database")]
+
+
+def run(*args, fails=False):
+    output = io.StringIO()
+    if fails:
+        with pytest.raises(CommandError, match=r"problems remain in posts$"):
+            call_command("fencepost_likes", *args, stdout=output)
+    else:
+        call_command("fencepost_likes", *args, stdout=output)
+    return output.getvalue()
+
+
+def test_status_drain_audit_and_repair():
+    post = liked_post(pending=members(2))
+    assert "posts: 1 items are pending" in run("status")
+    assert run("drain") == "posts: 0 items are left\nphotos: 0 items are left\n"
+    Post.objects.update(like_count=7)
+    assert "expected 2, found 7" in run("audit", fails=True)
+    assert "differences repaired" in run("repair", "posts")
+    assert "0 differences found" in run("audit", "posts")
+    assert counts(post) == (2, 2, 2)
+
+
+def test_dead_letters_and_replay(configure):
+    likes = {
+        "posts": {**settings.FENCEPOST["LIKES"]["posts"], "OPTIONS": {"dead_letter_after": 0.01}}
+    }
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": likes})
+    ann, bob = members(2)
+    connection.cursor().execute(
+        f"CREATE TRIGGER ban BEFORE INSERT ON forum_post_fans WHEN NEW.member_id = {bob.pk} "
+        "BEGIN SELECT RAISE(ABORT, 'suspended'); END"
+    )
+    post = liked_post(pending=[ann, bob])
+    assert get_likes("posts").drain(60) == 0
+    assert "suspended" in run("dead-letters", fails=True)
+    assert "0 saved, 1 dead letters" in run("replay", fails=True)
+    connection.cursor().execute("DROP TRIGGER ban")
+    assert run("replay") == "posts: 1 saved, 0 dead letters\n"
+    assert counts(post) == (2, 2, 2)
+
+
+def test_unknown_name():
+    with pytest.raises(CommandError, match="typo"):
+        run("status", "typo")
