@@ -8,6 +8,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 
 from fencepost.integrations.django import get_client
+from fencepost.testing.django import Isolation
 
 DJANGO_REDIS = "django_redis.cache.RedisCache"
 TRANSITION = "fencepost.integrations.django.TransitionCache"
@@ -34,6 +35,28 @@ def site(request, configure, server_url, namespace):
 
 def switch(*args):
     return call_command("fencepost_switch_cache", *args, stdout=io.StringIO())
+
+
+@pytest.mark.parametrize(
+    "site",
+    [
+        DJANGO_REDIS,
+        "django.core.cache.backends.redis.RedisCache",
+        "django.core.cache.backends.locmem.LocMemCache",
+    ],
+    indirect=True,
+)
+def test_isolation_redirects_the_old_cache(site):
+    old, both, _ = site
+    both.set("session", "live")
+    with Isolation() as isolation:
+        for _ in range(2):
+            assert caches["default"].add("session", "test")
+            assert caches["old"].get("session") == "test"
+            isolation.reset()
+    assert old.get("session") == caches["default"].get("session") == "live"
+    if (redis := both.source._redis) is not None:
+        redis.connection_pool.disconnect()
 
 
 def test_old_and_new_processes_see_each_others_changes(site):

@@ -6,15 +6,22 @@ from __future__ import annotations
 
 import contextlib
 from importlib.util import find_spec
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Final, Self
 from unittest import TestCase, mock
+
+from django.conf import settings
+from django.core.cache import caches
+from django.test import override_settings
 
 from fencepost import AsyncClient, Client
 from fencepost.integrations.django import clients, like_deletions
+from fencepost.integrations.django.cache.old_cache import OldCache
 from fencepost.testing.attach import attach, close, reopen
 from fencepost.testing.scratch import ScratchServer
 
 __all__ = ["FencepostTestMixin", "Isolation"]
+
+_LOCAL_CACHE: Final = "django.core.cache.backends.locmem.LocMemCache"
 
 
 class Isolation:
@@ -48,6 +55,7 @@ class Isolation:
                 self._redirect(pair)
             for guard in clients._guards.values():  # The configured server may be down.
                 guard._breakers.failing.clear()
+            self._redirect_old_caches()
             self._stack = stack.pop_all()
         return self
 
@@ -58,8 +66,28 @@ class Isolation:
         """Empty the server, and reset what the process remembers about it."""
         self._server.empty()
         self._epochs.clear()
+        for alias in self._local_caches:
+            caches[alias].clear()
         for client, url in self._urls.items():
             attach(client, url, {})
+
+    def _redirect_old_caches(self) -> None:
+        """Move the ``OLD_CACHE`` of each ``TransitionCache`` to this server, or else to memory."""
+        self._local_caches: list[str] = []
+        named = {each.get("OPTIONS", {}).get("OLD_CACHE") for each in settings.CACHES.values()}
+        moved = {}
+        for alias in named & settings.CACHES.keys():
+            config = settings.CACHES[alias]
+            if "redis" in config["BACKEND"].lower():
+                number = self._databases.setdefault(str(config["LOCATION"]), len(self._databases))
+                target = {"LOCATION": f"{self._server.url}?db={number}"}
+            else:
+                target = {"BACKEND": _LOCAL_CACHE, "LOCATION": f"{self._server.url} {alias}"}
+                self._local_caches.append(alias)
+            moved[alias] = {**config, **target, "OPTIONS": {}}  # Options may name other servers.
+        if moved:
+            self._stack.enter_context(override_settings(CACHES={**settings.CACHES, **moved}))
+            self._stack.callback(_disconnect, [*moved])
 
     def _redirect(self, pair: clients.Clients) -> clients.Clients:
         # Caches with different locations must not share their keys.
@@ -69,6 +97,12 @@ class Isolation:
             self._urls[client] = f"{self._server.url}?db={number}"
             attach(client, self._urls[client], {})
         return pair
+
+
+def _disconnect(aliases: list[str]) -> None:
+    for alias in aliases:
+        if (redis := OldCache(caches[alias], "")._redis) is not None:
+            redis.connection_pool.disconnect()
 
 
 def _restore(client: Client | AsyncClient, endpoint: Any, address: Any) -> None:
