@@ -212,15 +212,15 @@ class TestDeployed:
             ]
 
 
-# The sleep simulates a hung task. The test ends its worker and never waits for it.
+# This task hangs until the test ends its worker.
 STUCK_TASK = """
-import pathlib, time
+import pathlib, threading
 from blog.tasks import task
 
 @task(takes_context=True)
 def stuck(context):
     pathlib.Path(f"attempt-{context.attempt}").touch()
-    time.sleep(600)
+    threading.Event().wait()
 """
 
 
