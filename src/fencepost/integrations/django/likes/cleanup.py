@@ -36,7 +36,7 @@ class Cleanup:
         self._likes, self._io, self._store = likes, likes._io, likes._store
         self._failed: deque[Deletions] = deque()
         self._log = FailureLog(
-            f"likes {likes.name!r}: updating the cache after a deletion",
+            f"likes {likes.name!r}: updating the cache after an ORM change",
             logging.getLogger("fencepost.likes"),
         )
         self.thread = BackgroundThread("fencepost-deletions", self._retry, failure_log=self._log)
