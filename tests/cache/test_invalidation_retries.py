@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
@@ -13,6 +14,7 @@ from fencepost import AsyncClient
 from fencepost.cache import Loaded
 from fencepost.cache.engine import retries
 from fencepost.errors import ClientClosed, OutcomeUnknown, RefreshRejected, Refused, Unavailable
+from fencepost.wire.retry import ConnectBackoff
 from support.adapters.cache import CacheAdapter, Make, both_apis
 from support.servers.valkey import ServerProcess
 from support.until import until
@@ -81,6 +83,25 @@ async def test_control_old_value_survives_without_retries(
         await api.invalidate("k")
     durable.start()
     assert (await connect().peek("k")).value == "old"
+
+
+@both_apis
+async def test_caller_does_not_wait_for_a_server_that_is_known_to_be_down(
+    connect: Make, durable: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deadlines: list[float] = []
+    give_up_at = ConnectBackoff.give_up_at
+
+    def record(backoff: ConnectBackoff, start: float) -> float:
+        deadlines.append(give_up_at(backoff, start))
+        return deadlines[-1]
+
+    monkeypatch.setattr(ConnectBackoff, "give_up_at", record)
+    api = connect(retry_invalidations=True)
+    durable.kill()
+    await api.invalidate("a")
+    await api.invalidate("b")
+    assert min(deadlines) < math.inf
 
 
 @both_apis

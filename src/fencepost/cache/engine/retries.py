@@ -16,6 +16,7 @@ from fencepost._core.forks import PerProcess
 from fencepost._core.port import Port, Task
 from fencepost.cache.protocol.context import UNREACHABLE
 from fencepost.errors import ClientClosed, Denied, Overloaded
+from fencepost.wire.retry import with_fallback
 
 log = logging.getLogger("fencepost.cache")
 
@@ -55,7 +56,8 @@ class Retries(PerProcess):
     async def run(self, call: Invalidation, clear_all: Invalidation) -> None:
         """Run an invalidation now, or in the background if the server is down."""
         try:
-            await call.run()
+            with with_fallback():
+                await call.run()
         except (ClientClosed, Denied):
             raise  # Waiting does not cure these.
         except _OUTAGE as error:
