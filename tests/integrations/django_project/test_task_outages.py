@@ -7,6 +7,7 @@ from django.db import connections
 from fencepost.integrations.django.tasks import outages
 from fencepost.integrations.django.tasks.framework import task_backends
 from fencepost.integrations.django.tasks.records import Attempt
+from fencepost.jobs import Backoff
 from integrations.django_project.forum import tasks
 from integrations.django_project.like_site import liked_post
 from support.require import require
@@ -25,6 +26,12 @@ def own_postgres():
 @pytest.fixture
 def database_url(own_postgres):
     return own_postgres.create_database()
+
+
+@pytest.fixture
+def one_retry(configure):
+    options = {"retries": 1, "backoff": Backoff(0.01)}
+    configure(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}})
 
 
 def worker():
@@ -46,7 +53,7 @@ def wait_for_second_attempt(result):
 
 
 @pytest.mark.parametrize(
-    ("options", "expected"), [({}, "SUCCESSFUL"), ({"outage_wait": 0}, "FAILED")]
+    ("options", "expected"), [({"outage_wait": 3600}, "SUCCESSFUL"), ({}, "FAILED")]
 )
 def test_tasks_wait_for_the_database(own_postgres, database, configure, options, expected):
     configure(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}})
@@ -68,7 +75,9 @@ def test_tasks_wait_for_the_database(own_postgres, database, configure, options,
         assert [outcome(result) for result in results] == [expected] * 4
 
 
-def test_task_survives_a_persistent_connection_from_before_a_restart(own_postgres, database):
+def test_task_survives_a_persistent_connection_from_before_a_restart(
+    own_postgres, database, one_retry
+):
     connections.settings["default"]["CONN_MAX_AGE"] = None
     with worker():
         assert outcome(tasks.query.enqueue()) == "SUCCESSFUL"
@@ -79,14 +88,14 @@ def test_task_survives_a_persistent_connection_from_before_a_restart(own_postgre
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_statement_timeout_is_an_ordinary_failure(database, atomic):
+def test_statement_timeout_is_an_ordinary_failure(database, one_retry, atomic):
     result = tasks.query.enqueue("SET statement_timeout = 1; SELECT pg_sleep(60)", atomic)
     with worker():
-        assert (outcome(result), result.attempts) == ("FAILED", 1)
+        assert (outcome(result), result.attempts) == ("FAILED", 2)
     assert result.errors[0].exception_class_path == "django.db.utils.OperationalError"
 
 
-def test_task_waits_for_a_cache_server(make_cache):
+def test_task_waits_for_a_cache_server(make_cache, one_retry):
     with ServerProcess("valkey") as cache_server:
         make_cache(LOCATION=cache_server.unix_url)
         cache_server.kill()

@@ -155,7 +155,9 @@ class FencepostBackend(BaseTaskBackend):
         reject_unknown("OPTIONS", self.options, (*_TASK_OPTIONS, *_QUEUE_OPTIONS, "outage_wait"))
         client, options = get_client(), {**_DEFAULTS, **self.options}
         queue_options = {key: options.pop(key) for key in _QUEUE_OPTIONS if key in options}
-        outage_wait = validate.seconds("outage_wait", options.pop("outage_wait", _OUTAGE_WAIT))
+        # A task without retries may not be safe to repeat, and postponing it would do that many times.
+        default_wait = _OUTAGE_WAIT if options["retries"] else 0
+        outage_wait = validate.seconds("outage_wait", options.pop("outage_wait", default_wait))
         # Backends have separate queues, because a worker applies its own backend's options.
         queue = client.jobs(
             name if self.alias == "default" else f"{self.alias}.{name}", **queue_options
