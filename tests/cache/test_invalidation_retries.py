@@ -19,7 +19,7 @@ from support.adapters.cache import CacheAdapter, Make, both_apis
 from support.servers.valkey import ServerProcess
 from support.until import until
 
-APPLIED, LOST = "retried invalidations have been applied", "invalidations were lost"
+APPLIED, LOST = "retried invalidations have been applied", "an invalidation was lost"
 CALLS = {
     "key": lambda api: api.invalidate("k"),
     "tag": lambda api: api.invalidate_tags("t"),
@@ -69,7 +69,7 @@ async def test_invalidation_is_applied_after_the_outage(
     reader = connect()
     assert await reader.peek("k", tags=["t"]) is None
     assert (await reader.peek("other")).value == "kept"
-    assert caplog.text.count("failed and is retried") == 1
+    assert caplog.text.count("failed; retrying") == 1
 
 
 @both_apis

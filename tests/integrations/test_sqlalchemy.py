@@ -11,6 +11,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session
 
 from fencepost import AsyncClient, Client, Refused, Unavailable
+from fencepost.cache.engine import retries
+from fencepost.cache.protocol import write
 from fencepost.integrations.sqlalchemy import _delivery, invalidate_on_commit
 from fencepost.testing.proxy import Proxy
 from support.until import until, until_sync
@@ -168,7 +170,7 @@ def test_invalid_arguments_register_nothing(session, cache, server_url):
 def test_outage_delays_invalidation(
     session, cache, proxy, namespace, caplog, monkeypatch, limit, left
 ):
-    monkeypatch.setattr(_delivery, "MAX_PENDING", limit)
+    monkeypatch.setattr(retries, "MAX_PENDING", limit)
     proxy.hold("request")  # Even the handshake is held, so only a retry can succeed.
     with Client.from_url(proxy.url, namespace=namespace, timeout=0.3) as client:
         for code, key in enumerate("ab"):
@@ -185,14 +187,14 @@ def test_outage_delays_invalidation(
 
 
 def test_thread_start_failure_spares_the_commit_and_later_retries(session, cache, caplog):
-    with mock.patch.object(type(cache), "invalidate", side_effect=Unavailable("down")):
+    with mock.patch.object(write, "invalidate", side_effect=Unavailable("down")):
         invalidate_on_commit(session, cache, "a")
         with mock.patch("threading.Thread.start", side_effect=RuntimeError("no more threads")):
             session.commit()
         assert "no more threads" in caplog.text
         invalidate_on_commit(session, cache, "b")
         session.commit()
-    until_sync(lambda: cached(cache) == "acd")
+    until_sync(lambda: cached(cache) == "cd")
 
 
 def test_closed_client_is_logged_and_spares_other_caches(session, cache, server_url, caplog):

@@ -20,7 +20,6 @@ from fencepost._core.sampling import Sampler
 from fencepost._core.script import Call
 from fencepost.cache.engine.breaker import Breakers, RecentFailures
 from fencepost.cache.engine.local_state import LocalState
-from fencepost.cache.engine.retries import Retries
 from fencepost.cache.engine.singleflight import AsyncFlights, Release, SyncFlights
 from fencepost.cache.functions.codecs import function_codecs
 from fencepost.cache.functions.keys import KeyRegistry
@@ -86,7 +85,6 @@ class CacheBase(Generic[T]):
         self._flights = make_flights(partial(release_leases, self._io, ctx))
         self._breaker = Breakers(lambda key: endpoint_for_key(client.endpoint, ctx.entry(key)))
         self._failures = RecentFailures(options.error_ttl)
-        self._retries = Retries(self._io, name) if options.retry_invalidations else None
         self._bypass_warning = OnceAMinute()
         self._refresh_warning = OnceAMinute()
         self._shards_checked_at = -math.inf

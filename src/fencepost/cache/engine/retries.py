@@ -1,37 +1,53 @@
-"""Retries of the invalidations that fail during an outage, for ``retry_invalidations=True``.
+"""Repeats the invalidations that fail during an outage.
 
 A server that returns with its data still has the entries that callers failed to remove. Invalidations
-are safe to repeat and to reorder, so one background task per cache repeats them until they succeed.
+are safe to repeat and to reorder. They are merged, so an outage needs one background task per cache
+and a bounded amount of memory. ``retry_invalidations=True`` and ``invalidate_on_commit`` use this.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from types import CoroutineType
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
 from fencepost._core.forks import PerProcess
 from fencepost._core.port import Port, Task
-from fencepost.cache.protocol.context import UNREACHABLE
-from fencepost.errors import ClientClosed, Denied, Overloaded
+from fencepost.errors import ClientClosed, FencepostError, Refused
 from fencepost.wire.retry import with_fallback
 
-log = logging.getLogger("fencepost.cache")
-
-MAX_PENDING: Final = 10_000
+MAX_PENDING: Final = 100_000
 """The number of waiting keys and tags beyond which the whole cache is cleared instead."""
 _INTERVAL: Final = 0.5
-_OUTAGE: Final = (*UNREACHABLE, Overloaded)
 
 
-class Invalidation(NamedTuple):
-    """One call. Calls with an equal ``id`` have the same effect, and ``size`` counts their keys."""
+@dataclass(slots=True)
+class Invalidation:
+    """What to remove from one cache.
 
-    id: Hashable
-    size: int
-    run: Callable[[], Awaitable[object]]
+    Attributes:
+        keys: The keys, each with its newest revision if it has one.
+        tags: The tags.
+        clears: The key filter and the prefix of each ``clear()``.
+    """
+
+    keys: dict[str, int | None] = field(default_factory=dict)
+    tags: set[str] = field(default_factory=set)
+    clears: set[tuple[Callable[[str], bool] | None, str]] = field(default_factory=set)
+
+    def __len__(self) -> int:
+        return len(self.keys) + len(self.tags) + len(self.clears)
+
+    def merge(self, other: Invalidation) -> None:
+        """Extend this invalidation to cover another one."""
+        for key, revision in other.keys.items():
+            revisions = [each for each in (revision, self.keys.get(key)) if each is not None]
+            self.keys[key] = max(revisions, default=None)
+        self.tags |= other.tags
+        self.clears |= other.clears
 
 
 class Retries(PerProcess):
@@ -40,72 +56,79 @@ class Retries(PerProcess):
     Args:
         io: The cache's port.
         name: The cache's name, for the log.
+        apply: Makes one attempt to apply an invalidation.
     """
 
-    def __init__(self, io: Port, name: str) -> None:
-        self._io, self._name = io, name
+    def __init__(
+        self, io: Port, name: str, apply: Callable[[Invalidation], Awaitable[None]]
+    ) -> None:
+        self._io, self._name, self._apply = io, name, apply
         super().__init__()
 
     def _init_process_state(self) -> None:
         self._lock = threading.Lock()
-        self._pending: dict[Hashable, Invalidation] = {}
-        self._size = 0
+        self._pending = Invalidation()
         self._work: CoroutineType[Any, Any, None] | None = None
         self._task: Task | None = None  # An event loop references its tasks only weakly.
 
-    async def run(self, call: Invalidation, clear_all: Invalidation) -> None:
-        """Run an invalidation now, or in the background if the server is down."""
+    async def send(self, invalidation: Invalidation, log: logging.Logger) -> None:
+        """Apply an invalidation now or later. A failure is logged instead of raised."""
         try:
             with with_fallback():
-                await call.run()
-        except (ClientClosed, Denied):
-            raise  # Waiting does not cure these.
-        except _OUTAGE as error:
-            with self._lock:
-                self._add(call, clear_all)
-                # A task that is cancelled before it starts runs no code, but its coroutine closes.
-                if self._work is not None and self._work.cr_frame is not None:
-                    return
-                work = self._work = cast("CoroutineType[Any, Any, None]", self._retry(clear_all))
-            log.warning("cache %r: an invalidation failed and is retried: %s", self._name, error)
-            self._task = self._io.spawn(work)
+                await self._apply(invalidation)
+        except (ClientClosed, Refused) as error:
+            self._log_lost(log, error)
+        except FencepostError as error:
+            self.add(invalidation, error, log)
 
-    def _add(self, call: Invalidation, clear_all: Invalidation) -> None:
-        if self._pending.setdefault(call.id, call) is call:
-            self._size += call.size
-        if self._size > MAX_PENDING:
-            self._pending, self._size = {clear_all.id: clear_all}, clear_all.size
-
-    def _take(self) -> Invalidation | None:
-        """Remove a call before it runs, so that an equal call that fails meanwhile runs again."""
+    def add(self, invalidation: Invalidation, error: FencepostError, log: logging.Logger) -> None:
+        """Repeat an invalidation that has failed, until it succeeds or the client closes."""
         with self._lock:
-            if not self._pending:
-                self._work = None
-                return None
-            _, call = self._pending.popitem()
-            self._size -= call.size
-            return call
-
-    async def _retry(self, clear_all: Invalidation) -> None:
+            self._merge(invalidation)
+            # A task that is cancelled before it starts runs no code, but its coroutine closes.
+            if self._work is not None and self._work.cr_frame is not None:
+                return
+            work = self._work = cast("CoroutineType[Any, Any, None]", self._retry(log))
+        log.warning("cache %r: an invalidation failed; retrying: %s", self._name, error)
         try:
-            while (call := self._take()) is not None:
+            self._task = self._io.spawn(work)
+        except RuntimeError as failure:  # No thread can be started. The next failure tries again.
+            work.close()
+            self._log_lost(log, failure)
+
+    def _merge(self, invalidation: Invalidation) -> None:
+        self._pending.merge(invalidation)
+        if len(self._pending) > MAX_PENDING:
+            self._pending = Invalidation(clears={(None, "")})
+
+    def _take(self) -> Invalidation:
+        """Remove the work before it is sent, so that a key which fails meanwhile is sent again."""
+        with self._lock:
+            pending, self._pending = self._pending, Invalidation()
+            if not pending:
+                self._work = None
+            return pending
+
+    async def _retry(self, log: logging.Logger) -> None:
+        try:
+            while pending := self._take():
                 try:
-                    await call.run()
-                except ClientClosed:
+                    await self._apply(pending)
+                except (ClientClosed, Refused):
                     raise
-                except _OUTAGE:
+                except FencepostError:
                     with self._lock:
-                        self._add(call, clear_all)
+                        self._merge(pending)
                     await self._io.sleep(_INTERVAL)
         except BaseException as error:
             with self._lock:
-                self._pending, self._size, self._work = {}, 0, None
-            log.error(  # noqa: TRY400
-                "cache %r may serve stale entries until they expire; invalidations were lost: %r",
-                self._name,
-                error,
-            )
+                self._pending, self._work = Invalidation(), None
+            self._log_lost(log, error)
             if not isinstance(error, Exception):
                 raise
         else:
             log.info("cache %r: the retried invalidations have been applied", self._name)
+
+    def _log_lost(self, log: logging.Logger, error: BaseException) -> None:
+        message = "cache %r may serve stale entries until they expire; an invalidation was lost: %s"
+        log.error(message, self._name, str(error) or "the retries were interrupted")

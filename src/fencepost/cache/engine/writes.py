@@ -3,27 +3,34 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from fencepost._core import validate
 from fencepost._core.validate import Key
 from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
-from fencepost.cache.engine.base import CacheBase
-from fencepost.cache.engine.retries import Invalidation
+from fencepost.cache.engine.base import CacheBase, log
+from fencepost.cache.engine.retries import Invalidation, Retries
 from fencepost.cache.entry import Entry
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.clear import clear
+from fencepost.cache.protocol.context import UNREACHABLE
 from fencepost.cache.protocol.write import WriteResult
-from fencepost.errors import FencepostError, Refused
+from fencepost.errors import ClientClosed, Denied, FencepostError, Overloaded, Refused
+from fencepost.wire.retry import with_fallback
 
 T = TypeVar("T")
 R = TypeVar("R")
+_BATCH: Final = 1_000  # Keeps each call of a large retry well within the call timeout.
 
 
 class Writes(CacheBase[T]):
     """Cache writes. The sync API runs these coroutines with ``run_sync``."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._retries = Retries(self._io, self.name, self._apply)
 
     async def _change(
         self, names: Collection[str], operation: Callable[..., Awaitable[R]], *args: Any
@@ -67,28 +74,22 @@ class Writes(CacheBase[T]):
         name = cache_key(key)
         return await self._change((name,), write.touch, name, read.ttl)
 
-    async def _deliver(self, call: Invalidation) -> None:
-        if self._retries is None:
-            await call.run()
-        else:
-            await self._retries.run(call, self._clearing(None, ""))
-
     async def _invalidate(self, keys: Iterable[Key], hard: bool, revision: int | None) -> None:
-        if names := tuple(map(cache_key, keys)):
+        if names := [cache_key(key) for key in keys]:
             remove = partial(write.invalidate, hard=hard, revision=revision)
-            run = partial(self._change, names, remove, names)
-            await self._deliver(Invalidation(("keys", names, hard, revision), len(names), run))
+            with self._retrying(lambda: Invalidation(dict.fromkeys(names, revision))):
+                await self._change(names, remove, names)
 
     async def _invalidate_tags(self, tags: Iterable[str]) -> None:
         names = tag_names(tags)
-        run = partial(write.invalidate_tags, self._io, self._context, names)
-        await self._deliver(Invalidation(("tags", names), len(names), run))
+        with self._retrying(lambda: Invalidation(tags=set(names))):
+            await write.invalidate_tags(self._io, self._context, names)
 
     async def _invalidate_read_tags(self, tags: Iterable[str]) -> None:
         """Invalidate tags that no loader returns. Unrelated loads keep their tag epoch."""
         if names := tuple(tags):
-            run = partial(write.expire_tags, self._io, self._context, names)
-            await self._deliver(Invalidation(("read tags", names), len(names), run))
+            with self._retrying(lambda: Invalidation(tags=set(names))):
+                await write.expire_tags(self._io, self._context, names)
 
     async def _clear(self, match: Callable[[str], bool] | None = None, prefix: str = "") -> None:
         """Invalidate the keys that start with ``prefix`` and satisfy ``match``."""
@@ -96,10 +97,37 @@ class Writes(CacheBase[T]):
             raise Refused(f"prefix must be a string of at most {MAX_KEY_CHARS} characters")
         if prefix and match is None:
             self._function_keys.check_key(prefix, prefix=True)
-        await self._deliver(self._clearing(match, prefix))
+        with self._retrying(lambda: Invalidation(clears={(match, prefix)})):
+            await self._clear_now(match, prefix)
 
-    def _clearing(self, match: Callable[[str], bool] | None, prefix: str) -> Invalidation:
-        return Invalidation(("clear", match, prefix), 1, partial(self._clear_now, match, prefix))
+    @contextlib.contextmanager
+    def _retrying(self, describe: Callable[[], Invalidation]) -> Iterator[None]:
+        """With ``retry_invalidations``, repeat the block's invalidation if the server is down."""
+        if not self.options.retry_invalidations:
+            yield
+            return
+        try:
+            with with_fallback():
+                yield
+        except (ClientClosed, Denied):
+            raise  # Waiting does not cure these.
+        except (*UNREACHABLE, Overloaded) as error:
+            self._retries.add(describe(), error, log)
+
+    async def _apply(self, invalidation: Invalidation) -> None:
+        """Remove everything that ``invalidation`` names. A retried soft invalidation is a hard one."""
+        for match, prefix in invalidation.clears:
+            await self._clear_now(match, prefix)
+        by_revision: dict[int | None, list[str]] = {}
+        for key, revision in invalidation.keys.items():
+            by_revision.setdefault(revision, []).append(key)
+        for revision, keys in by_revision.items():
+            for names in _batches(keys):
+                await self._change(
+                    names, partial(write.invalidate, hard=True, revision=revision), names
+                )
+        for names in _batches([*invalidation.tags]):
+            await write.invalidate_tags(self._io, self._context, tuple(names))
 
     async def _clear_now(self, match: Callable[[str], bool] | None, prefix: str) -> None:
         try:
@@ -126,3 +154,7 @@ class Writes(CacheBase[T]):
             with contextlib.suppress(FencepostError):
                 await self._invalidate((key,), True, None)
             raise
+
+
+def _batches(names: list[str]) -> Iterator[list[str]]:
+    return (names[start : start + _BATCH] for start in range(0, len(names), _BATCH))

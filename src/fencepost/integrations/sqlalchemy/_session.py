@@ -15,9 +15,10 @@ from sqlalchemy.util import await_only
 from fencepost import Refused
 from fencepost.cache import AsyncCache, Cache
 from fencepost.cache.arguments import cache_key, tag_names
+from fencepost.cache.engine.retries import Invalidation
 from fencepost.cache.format import revision_text
 from fencepost.cache.sessions.sqlalchemy import mark_written
-from fencepost.integrations.sqlalchemy._delivery import AnyCache, Invalidation, send, send_async
+from fencepost.integrations.sqlalchemy._delivery import AnyCache, send, send_async
 
 _INFO_KEY: Final = "fencepost.invalidations"
 
@@ -62,14 +63,12 @@ def invalidate_on_commit(
         raise Refused(f"cache must be the result of client.cache(), got {type(cache).__name__}")
     if isinstance(cache, AsyncCache) and async_session(session) is None:
         raise Refused("an AsyncCache needs an AsyncSession; with a Session, use Client.cache()")
-    for key in keys:
-        cache_key(key)  # Reject an invalid key while the transaction can still roll back.
-    invalidation = Invalidation(set(keys), set(tag_names(tags)))
+    # An invalid key is rejected here, while the transaction can still roll back.
+    invalidation = Invalidation(dict.fromkeys(map(cache_key, keys), revision), set(tag_names(tags)))
     if revision is not None:
         revision_text(revision)  # Rejects an invalid revision.
         if not keys:
             raise Refused("revision applies only to keys; pass at least one key")
-        invalidation.revisions = dict.fromkeys(keys, revision)
     if not session.in_transaction():
         session.begin()
     mark_written(session)
@@ -92,7 +91,7 @@ class _Level:
         """Return the invalidations that apply now that the transaction has ended."""
         if not self.committed:  # Reads would wait for a revision that may never exist.
             for invalidation in self.invalidations.values():
-                invalidation.revisions.clear()
+                invalidation.keys = dict.fromkeys(invalidation.keys)
         return self.invalidations if self.may_have_committed else {}
 
 
