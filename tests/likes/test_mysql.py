@@ -1,6 +1,7 @@
 """Likes on a real MariaDB: collations, character sets, lock waits, deadlocks and crashes."""
 
 from concurrent.futures import ThreadPoolExecutor
+from uuid import uuid4
 
 import pytest
 import sqlalchemy as sa
@@ -62,6 +63,31 @@ def like_both(store):
     return store.commit(
         SHARD, 1, 1, [ItemBatch(item, True, (Change("ann", True, (1, item)),)) for item in (1, 2)]
     )
+
+
+def test_uuid_ids_work_if_the_store_is_created_before_the_first_connection(engine, open_likes):
+    item, user = uuid4(), uuid4()
+    make_store(engine, item=sa.Uuid, user=sa.Uuid, ids=[item])
+    metadata, unconnected = sa.MetaData(), sa.create_engine(engine.url)
+    posts = sa.Table("posts", metadata, sa.Column("id", sa.Uuid), sa.Column("total", sa.Integer))
+    ids = [sa.Column(name, sa.Uuid, primary_key=True) for name in ("activity_id", "user_id")]
+    rows = sa.Table("likes", metadata, *ids)
+    store = SqlLikes(unconnected, item=posts.c.id, count=posts.c.total, likes=rows, liked_at=None)
+    likes = open_likes(store)
+    likes.like(item, user)
+    likes.drain()
+    with unconnected.connect() as connection:  # The application's own queries are unchanged too.
+        assert connection.execute(rows.select()).all() == [(item, user)]
+    likes.invalidate(item)
+    assert likes.status_many([item], user) == {item: LikeStatus(True, 1)}
+    unconnected.dispose()
+
+
+def test_unsigned_count_is_read_as_an_integer(engine):
+    store = make_store(engine)
+    with engine.begin() as connection:
+        connection.exec_driver_sql("ALTER TABLE posts MODIFY total INT UNSIGNED")
+    assert type(store.snapshot(SHARD, 1, None, 0).count) is int
 
 
 def test_exact_collation_keeps_similar_users_apart(engine, open_likes, caplog):

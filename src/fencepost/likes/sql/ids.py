@@ -48,7 +48,11 @@ class IdColumn:
         self.kind: type[int] | type[str] | type[UUID] = kind
         self._label = label
         self._postgres = dialect.name == "postgresql"
-        stored = BigInteger() if dialect.name == "sqlite" else column.type.dialect_impl(dialect)
+        # A dialect remembers each type that it resolves, and it knows its server only once it has
+        # connected. Asking the engine's own would make MariaDB's UUID columns return strings.
+        stored = (
+            BigInteger() if dialect.name == "sqlite" else column.type.dialect_impl(type(dialect)())
+        )
         valid = integer_range(stored)
         self._lowest, self._highest = valid[0], valid[-1]
         self._fixed_width = isinstance(stored, String) and isinstance(column.type, CHAR)

@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NotRequired, TypeAlias, TypedDict
 
-from sqlalchemy import Column, ColumnElement, DateTime, Dialect, FromClause, Table, func
+from sqlalchemy import (
+    BigInteger,
+    Column,
+    ColumnElement,
+    DateTime,
+    Dialect,
+    FromClause,
+    Table,
+    cast,
+    func,
+)
 
 from fencepost.errors import Refused
 from fencepost.likes.sql.counts import Counts
@@ -57,7 +67,8 @@ class LikeTables:
         self.items: Table = item.table
         self.item: Column[Any] = self.items.c[item.key]
         self.count: Column[Any] = self.items.c[count.key]
-        self.count_or_zero = func.coalesce(self.count, 0)
+        # Without the cast, MySQL and MariaDB return a decimal for an unsigned column.
+        self.count_or_zero = cast(func.coalesce(self.count, 0), BigInteger)
         self.likes: Table = getattr(likes, "__table__", likes)
         if like_item is None:
             like_item = self._default_like_item(like_user)
