@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from fencepost._core.breaker import FAILURES, Breaker
 from fencepost.cache import (
     CacheBypassed,
     Loaded,
 )
-from fencepost.cache.engine.breaker import FAILURES, Breaker
 from fencepost.errors import (
     ClientClosed,
     OutcomeUnknown,

@@ -128,7 +128,7 @@ async def test_on_down_load_reads_sql_until_redis_is_back(open_likes, engine, ow
         assert sorted((await likes.liked_by("old", pending=True)).items) == [1, 2]
         with pytest.raises(UnknownItem):
             await likes.status(9)
-    assert likes.api._fallback.breaker.open
+    assert likes.api._fallback.breakers.open
     assert caplog.text.count("reading SQL without the pending changes") == 1
     with pytest.raises(Unavailable):
         await likes.like(2, "ann")

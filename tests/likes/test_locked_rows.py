@@ -6,7 +6,7 @@ import pytest
 import sqlalchemy as sa
 
 from fencepost import Overloaded, Unavailable
-from fencepost.likes import LikeStatus, SqlLikes
+from fencepost.likes import LikeStatus, SqlLikes, fallback
 from fencepost.likes.protocol import flush
 from fencepost.likes.sql.row_locks import LockedItems
 from fencepost.likes.store import Change, CommitRequest, Committed, ItemBatch, ShardId
@@ -116,6 +116,21 @@ async def test_reader_does_not_wait_for_its_own_lock(store, open_likes, row):
         await likes.like(3, "bob")
         assert not waiting.done()
     assert (await waiting).count == 2
+
+
+async def test_reader_waits_for_the_lock_if_too_many_changes_are_pending(
+    store, open_likes, monkeypatch
+):
+    monkeypatch.setattr(fallback, "_MAX_PENDING", 1)
+    monkeypatch.setattr(fallback, "_LOCK_WAIT", 600)
+    likes = open_likes(store, shards=1)
+    await change_items_1_and_2(likes)
+    await likes.invalidate_all()
+    with store.engine.begin() as connection:
+        connection.execute(LOCKS["item"].with_for_update())
+        reading = asyncio.ensure_future(likes.status(1, "cy"))
+        await until(lambda: likes.api.stats()["dirty_drains"] > 1)
+    assert await reading == LikeStatus(True, 1)
 
 
 def test_connection_lost_in_the_search_for_locks_is_unavailable(store, monkeypatch):

@@ -24,10 +24,10 @@ from fencepost import (
     Unavailable,
 )
 from fencepost._core import commands
+from fencepost._core.breaker import FAILURES
 from fencepost._core.keys import lock_keys
 from fencepost._core.script import SERVER, Call, OtherServer
 from fencepost.cache import NearOptions
-from fencepost.cache.engine.breaker import FAILURES
 from fencepost.observe import Disconnected, Hook
 from fencepost.wire.address import parse_url
 from fencepost.wire.cluster.aio import AsyncCluster

@@ -7,7 +7,8 @@ server. Any reply closes it.
 from __future__ import annotations
 
 import threading
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import Any, Final
 
 from fencepost._core.backoff import Backoff
 from fencepost._core.forks import PerProcess
@@ -59,3 +60,47 @@ class Breaker(PerProcess):
         with self._lock:
             was_open, self.failures = self.open, 0
         return was_open
+
+
+class Breakers:
+    """One breaker per failing server, so that one cluster node does not block the others.
+
+    Args:
+        server_of: Returns the server that stores a key.
+        failures: The consecutive failures that open a breaker.
+    """
+
+    def __init__(self, server_of: Callable[[str], Any], failures: int = FAILURES) -> None:
+        self._server_of = server_of
+        self._failures = failures
+        self.failing: dict[Any, tuple[Breaker, str]] = {}
+        """The breaker of each failing server, and one of its keys to detect a failover."""
+
+    @property
+    def open(self) -> bool:
+        """Whether any breaker is open."""
+        return any(breaker.open for breaker, _ in [*self.failing.values()])
+
+    def admits(self, key: str, now: float) -> bool:
+        """Return whether a call for ``key`` may go to its server."""
+        found = self.failing.get(self._server_of(key))
+        return found is None or found[0].admits(now)
+
+    def failed(self, keys: Iterable[str], now: float, chance: float) -> bool:
+        """Record a failure of the servers of these keys, and return whether a breaker opened."""
+        servers = {self._server_of(key): key for key in keys}
+        found = [
+            self.failing.setdefault(server, (Breaker(self._failures), key))
+            for server, key in servers.items()
+        ]
+        opened = [breaker.failed(now, chance) for breaker, _ in found]
+        return any(opened)
+
+    def succeeded(self, key: str) -> bool:
+        """Record a reply for a key, and return whether that closed the last open breaker."""
+        was_open, replied = self.open, self._server_of(key)
+        for server, (_, sample) in [*self.failing.items()]:
+            # It recovered or was replaced.
+            if server == replied or self._server_of(sample) != server:
+                self.failing.pop(server, None)
+        return was_open and not self.open

@@ -32,6 +32,7 @@ from fencepost.journal.policy import FailurePolicy
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_now
 from fencepost.journal.stalls import read_failure, score_of
 from fencepost.sql.owner import owner_of
+from fencepost.wire.retry import with_fallback
 
 T = TypeVar("T")
 _FLUSH_TIMEOUT: Final = 10.0
@@ -199,7 +200,8 @@ class WriteBehindBase(ABC, Generic[T]):
             await self._cache._check_shards()  # noqa: SLF001
 
     async def _update_backpressure(self) -> None:
-        with contextlib.suppress(FencepostError):  # The write itself reports server failures.
+        # The write itself reports a failure of its server.
+        with contextlib.suppress(FencepostError), with_fallback():
             await read_level(self._io, self._shards, self._backpressure)
 
     async def _flush(self, number: int, names: Sequence[str]) -> SaveReport:

@@ -15,13 +15,14 @@ from typing import Final
 
 from fencepost._core import commands
 from fencepost._core.port import Port
-from fencepost.errors import Overloaded
+from fencepost.errors import OutcomeUnknown, Overloaded, Unavailable
 from fencepost.journal.protocol import Limits, Shard
 from fencepost.journal.stalls import read_stalls, score_of
 from fencepost.journal.throttle import Throttle
 
 POLL_INTERVAL: Final = 0.25
 """Seconds between a process's polls of the backlog."""
+_FAILED_POLL_INTERVAL = 5.0
 _SHARDS_PER_POLL: Final = 32
 
 
@@ -103,14 +104,18 @@ async def read_level(io: Port, shards: Sequence[Shard], pressure: Backpressure) 
     # Set first, so that other callers do not poll too.
     pressure.next_poll = io.now() + POLL_INTERVAL
     numbers, throttle = pressure.next_shards(), pressure.throttle
-    (seconds, micros), *replies = await io.all(
-        [
-            commands.read("TIME"),
-            *(commands.read("ZCARD", shards[n].keys.due) for n in numbers),
-            *(commands.read("ZRANGE", shards[n].keys.since, 0, 0, "WITHSCORES") for n in numbers),
-            *([throttle.poll_call()] if throttle else []),
-        ]
-    )
+    calls = [
+        commands.read("TIME"),
+        *(commands.read("ZCARD", shards[n].keys.due) for n in numbers),
+        *(commands.read("ZRANGE", shards[n].keys.since, 0, 0, "WITHSCORES") for n in numbers),
+        *([throttle.poll_call()] if throttle else []),
+    ]
+    try:
+        (seconds, micros), *replies = await io.all(calls)
+    except (Unavailable, OutcomeUnknown):
+        if pressure.level is not Level.REFUSE:  # One failed node must not delay every writer.
+            pressure.next_poll = io.now() + _FAILED_POLL_INTERVAL
+        raise
     if throttle:
         throttle.active = replies.pop() is not None
     sizes, oldest = replies[: len(numbers)], replies[len(numbers) :]

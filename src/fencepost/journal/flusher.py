@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.background import FailureLog
@@ -142,21 +142,28 @@ async def _flush_pass(
     """Flush at most one batch per shard.
 
     Returns:
-        The seconds until the next pass, or None if the server could not list the due items.
+        The seconds until the next pass, or None if the server could not list all due items.
     """
-    try:
-        if io.now() >= pressure.next_poll:
-            await read_level(io, shards, pressure)
-        due_lists = await io.all([read_due(shard) for shard in shards])
-    except FencepostError as error:
-        on_error(error)
-        return None
+    due_lists: list[Any] = await io.all(
+        [read_due(shard) for shard in shards], return_exceptions=True
+    )
     listed_at = io.now()
+    failure = next((due for due in due_lists if isinstance(due, Exception)), None)
+    if failure is None and listed_at >= pressure.next_poll:
+        try:
+            await read_level(io, shards, pressure)
+        except FencepostError as error:
+            on_error(error)
+            return None
+    if failure is not None:  # The shards on the other nodes of a cluster are still flushed.
+        on_error(failure)
     next_pass = listed_at + _IDLE_POLL
     for number, shard in enumerate(shards):
         if stopped():
             break
         due, started, saved, more = due_lists[number], io.now(), 0, False
+        if isinstance(due, Exception):
+            continue
         try:
             if started - listed_at > max(_DUE_LIST_TTL, due.wait_ms / 1000) and (
                 due.items or due.wait_ms >= 0
@@ -181,7 +188,7 @@ async def _flush_pass(
             next_pass = started
         if pressure.throttle is not None:
             await pressure.throttle.record_visit(io, number, started, saved, more=more)
-    return next_pass - io.now()
+    return None if failure else next_pass - io.now()
 
 
 async def drain_all(

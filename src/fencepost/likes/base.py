@@ -57,7 +57,9 @@ from fencepost.likes.store import DeadLetter, Id, LikeStore
 from fencepost.observe import OnceAMinute
 from fencepost.sql.owner import owner_of
 from fencepost.wire.cluster.slots import Slots
+from fencepost.wire.endpoint import endpoint_for_key
 from fencepost.wire.replication import ReplicationRequirement
+from fencepost.wire.retry import with_fallback
 
 __all__ = ["DURABILITIES", "AuditReport", "Backlog", "Durability", "ItemT", "LikesBase"]
 
@@ -137,7 +139,9 @@ class LikesBase(ABC):
         self._pages = PageReader(
             self._shards, self._known, self._join_load, isinstance(client.endpoint, Slots)
         )
-        self._fallback = ReadFallback(self._shards)
+        self._fallback = ReadFallback(
+            self._shards, lambda key: endpoint_for_key(client.endpoint, key)
+        )
         self._popular = PopularItems(self._shards, self._known)
         self._popular_log = FailureLog(
             f"likes {name!r}: loading a popular item", logging.getLogger("fencepost.likes")
@@ -365,8 +369,8 @@ class LikesBase(ABC):
         if known is not before:  # Otherwise keep what a concurrent call may have stored.
             self._known[number] = known
         self._sets += 1
-        if self._fallback.breaker.failures:  # This caller's next read must include its change.
-            self._fallback.breaker.succeeded()
+        if self._fallback.breakers.failing:  # This caller's next read must include its change.
+            self._fallback.breakers.succeeded(key)
         if result.changed:
             self._changes += 1
             self._ledger.record(number, key, user_key, result.version)
@@ -398,7 +402,8 @@ class LikesBase(ABC):
 
     async def _poll_backlog(self, io: Port) -> None:
         if io.now() >= self._pressure.next_poll:
-            with contextlib.suppress(FencepostError):  # Only the caller's own request may fail it.
+            # The poll reaches every node, but only the caller's own request may fail or delay it.
+            with contextlib.suppress(FencepostError), with_fallback():
                 await read_level(io, self._shards, self._pressure)
 
     async def _set_under_pressure(
@@ -477,7 +482,7 @@ class LikesBase(ABC):
         if self._sampler is not None:
             self._sampler.count(key)
 
-        async def read() -> Statuses:
+        async def read(_: object) -> Statuses:
             before = self._known[number] or await self._open(io, number)
             status, known = await state.status(io, self._shards[number], before, key, user_key)
             if known is not before:
@@ -498,7 +503,7 @@ class LikesBase(ABC):
         if self._sampler is not None:
             for key in set(item_keys):
                 self._sampler.count(key)
-        read = partial(self._pages.read, io, item_keys, user_key)
+        read = partial(self._pages.read, io, user=user_key)
         statuses = zip(
             ids, await self._fallback.statuses(io, item_keys, user_key, read), strict=True
         )
@@ -512,7 +517,7 @@ class LikesBase(ABC):
             await self._check_format(io, number)
             return await lists.overlay(io, self._shards[number], key)
 
-        pending = await self._fallback.journal(io, overlay) or {}
+        pending = await self._fallback.journal(io, (key,), overlay) or {}
         return await lists.likers(io, self._shards[number], key, limit, cursor, pending)
 
     async def _liked_by(
@@ -523,7 +528,8 @@ class LikesBase(ABC):
         # The journals are read before the rows, for the reason given in `lists`.
         if after is None and (pending or self.options.hints):
             read = partial(self._pending_likes, io, user_key, limit)
-            new = await self._fallback.journal(io, read) or []
+            # This reads all shards, so the user's id stands in for an item in the circuit breaker.
+            new = await self._fallback.journal(io, (user_key,), read) or []
         user_id = self._store.user_id(user_key)
         listed = await io.call(self._store.liked_by, user_id, limit + 1, cursor, new)
         unflushed, rows, next_cursor = lists.split_page(new, listed, limit)

@@ -16,12 +16,12 @@ from functools import partial
 from typing import Final, TypeVar
 
 from fencepost._core import commands
-from fencepost._core.breaker import Breaker
+from fencepost._core.breaker import Breakers
 from fencepost._core.keys import shard_number, user_of
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import ClientClosed, OutcomeUnknown, Overloaded, Unavailable
-from fencepost.likes.protocol.load import MAX_LOAD_BATCH
+from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import read_version
@@ -32,56 +32,95 @@ from fencepost.wire.retry import from_server, with_fallback
 T = TypeVar("T")
 Statuses = Sequence[LikeStatus | None]
 """A status per item, or None for an item that does not exist."""
+Read = Callable[[Sequence[str]], Awaitable[Statuses]]
 Pending = Mapping[tuple[str, str], bool]
 """The unflushed state of each (item, user)."""
 
 log = logging.getLogger("fencepost.likes")
 _MAX_PENDING: Final = 2_000  # Every reader repeats the query, so it must stay cheap.
+_LOCK_WAIT = 5.0  # With more pending changes, a reader waits for a lock as long as a flush would.
+_LOCK_POLL: Final = 0.1
 _FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded)
 
 
 class ReadFallback:
     """The fallback of one like cache.
 
+    Args:
+        shards: All shards of the like cache.
+        server_of: Returns the server that stores a key.
+
     Attributes:
-        breaker: Keeps readers from waiting for a server that has failed. Only ``"load"`` opens it.
+        breakers: A circuit breaker for each failing server, by item. Only ``"load"`` opens them.
         unopened: The numbers of the shards whose last attempt to open has not succeeded.
     """
 
-    def __init__(self, shards: Sequence[Shard]) -> None:
+    def __init__(self, shards: Sequence[Shard], server_of: Callable[[str], object]) -> None:
         self._shards, self._store = shards, shards[0].store
-        self.unopened: set[int] = set()
         self._loads = shards[0].options.on_down == "load"
         self._log = OnceAMinute()
-        self.breaker = Breaker()
+        self._server_of_key = server_of
+        self.breakers = Breakers(self._server_of)
+        self.unopened: set[int] = set()
 
     async def statuses(
+        self, io: Port, items: Sequence[str], user: str | None, read: Read
+    ) -> Statuses:
+        """Return the result of ``read``, which uses the cache, or else the same result from SQL."""
+        together = not self.breakers.failing
+        if together and (found := await self._read(io, items, user, read)) is not None:
+            return found
+        # Each node of a cluster is read separately, so that its failure affects only its own items.
+        groups, statuses = self._by_server(items), dict[str, LikeStatus | None]()
+        for group in groups:
+            found = (
+                None if together and len(groups) == 1 else await self._read(io, group, user, read)
+            )
+            statuses.update(
+                zip(group, found or await self._from_sql(io, group, user, {}), strict=True)
+            )
+        return [*map(statuses.__getitem__, items)]
+
+    async def journal(
+        self, io: Port, items: Sequence[str], read: Callable[[], Awaitable[T]]
+    ) -> T | None:
+        """Return the result of ``read``, which uses only Redis, or None to go on without it."""
+        return await (self._unless_down(io, items, read, lambda _: True) if self._loads else read())
+
+    async def _read(
+        self, io: Port, items: Sequence[str], user: str | None, read: Read
+    ) -> Statuses | None:
+        """Return statuses that include the pending changes, or None if their server is down."""
+        deadline = io.now() + _LOCK_WAIT
+        while True:
+            try:
+                if not self._loads:
+                    return await read(items)
+                return await self._unless_down(io, items, partial(read, items), from_server)
+            except _FAILURES as error:
+                if isinstance(error, ClientClosed) or (from_server(error) and _is_outage(error)):
+                    raise
+                with contextlib.suppress(*_FAILURES):  # The first error names the cause.
+                    # A change that leaves the journal after this read is in the snapshot.
+                    pending = await self.journal(io, items, partial(self._read_journals, io, items))
+                    if pending is None:
+                        return None
+                    if self._can_help(items, pending, error):
+                        return await self._from_sql(io, items, user, pending)
+                if not isinstance(error, ItemLocked) or io.now() >= deadline:
+                    raise
+            await io.sleep(_LOCK_POLL)
+
+    async def _unless_down(
         self,
         io: Port,
         items: Sequence[str],
-        user: str | None,
-        read: Callable[[], Awaitable[Statuses]],
-    ) -> Statuses:
-        """Return the result of ``read``, which uses the cache, or else the same result from SQL."""
-        try:
-            cached = await (self._unless_down(io, read, from_server) if self._loads else read())
-        except _FAILURES as error:
-            if isinstance(error, ClientClosed) or (from_server(error) and _is_outage(error)):
-                raise
-            with contextlib.suppress(*_FAILURES):  # The first error names the cause.
-                if (found := await self._despite(io, items, user, error)) is not None:
-                    return found
-            raise
-        return await self._from_sql(io, items, user, {}) if cached is None else cached
-
-    async def journal(self, io: Port, read: Callable[[], Awaitable[T]]) -> T | None:
-        """Return the result of ``read``, which uses only Redis, or None to go on without it."""
-        return await (self._unless_down(io, read, lambda _: True) if self._loads else read())
-
-    async def _unless_down(
-        self, io: Port, read: Callable[[], Awaitable[T]], blames_redis: Callable[[Exception], bool]
+        read: Callable[[], Awaitable[T]],
+        blames_redis: Callable[[Exception], bool],
     ) -> T | None:
-        if not self.breaker.admits(io.now()):
+        breakers = self.breakers
+        samples = [group[0] for group in self._by_server(items)] if breakers.failing else []
+        if not all(breakers.admits(item, io.now()) for item in samples):
             return None
         try:
             with with_fallback():
@@ -89,30 +128,29 @@ class ReadFallback:
         except _FAILURES as error:
             if not (_is_outage(error) and blames_redis(error)):
                 raise
-            self.breaker.failed(io.now(), io.chance())
+            if len(self._by_server(items)) == 1:  # Otherwise the failing server is not known.
+                breakers.failed(items[:1], io.now(), io.chance())
             if self._log.due(io.now()):
                 message = "likes %r: reading SQL without the pending changes; the server failed: %s"
                 log.warning(message, self._shards[0].name, printable(error))
             return None
-        if self.breaker.failures:
-            self.breaker.succeeded()
+        for item in samples:
+            breakers.succeeded(item)
         return result
 
-    async def _despite(
-        self, io: Port, items: Sequence[str], user: str | None, error: Exception
-    ) -> Statuses | None:
-        """Read the journals and then SQL, or return None if that cannot do better than the cache."""
-        # A change that leaves the journal after this read is in the snapshot.
-        pending = await self.journal(io, partial(self._read_journals, io, items))
-        if pending is None:
-            return await self._from_sql(io, items, user, {})
+    def _by_server(self, items: Sequence[str]) -> list[list[str]]:
+        groups: dict[object, list[str]] = {}
+        for item in items:
+            groups.setdefault(self._server_of(item), []).append(item)
+        return [*groups.values()]
+
+    def _can_help(self, items: Sequence[str], pending: Pending, error: Exception) -> bool:
+        """Return whether a snapshot and the journal can do better than the load that failed."""
         if pending and batch_method(self._store, "snapshot") is None:
-            return None  # A flush between separate transactions would be counted twice.
+            return False  # A flush between separate transactions would be counted twice.
         # Opening a shard writes to SQL too. Without any write, the snapshot itself has failed.
         closed = any(self._shard(item).shard_id.shard in self.unopened for item in items)
-        if pending or closed or isinstance(error, Overloaded):
-            return await self._from_sql(io, items, user, pending)
-        return None
+        return bool(pending) or closed or isinstance(error, Overloaded)
 
     async def _read_journals(self, io: Port, items: Sequence[str]) -> Pending:
         journals = {item: self._shard(item).keys.journal(item) for item in items}
@@ -161,6 +199,9 @@ class ReadFallback:
             return dict(zip(pairs, await io.call(read_all, requests), strict=True))
         snapshots = [await io.call(store.snapshot, *request) for request in requests]
         return dict(zip(pairs, snapshots, strict=True))
+
+    def _server_of(self, item: str) -> object:
+        return self._server_of_key(self._shard(item).keys.epoch_record)
 
     def _shard(self, item: str) -> Shard:
         return self._shards[shard_number(item, len(self._shards))]

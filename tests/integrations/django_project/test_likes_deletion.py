@@ -133,6 +133,25 @@ def test_deletion_and_page_during_an_outage(monkeypatch):
     assert counts(post) == (1, 1, 1)
 
 
+@on_sqlite
+def test_on_down_load_works_inside_a_transaction(configure, monkeypatch):
+    posts = {**settings.FENCEPOST["LIKES"]["posts"], "OPTIONS": {"on_down": "load"}}
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": {"posts": posts}})
+    likes, [ann] = get_likes("posts"), members(1)
+    saved = liked_post([ann]).pk
+
+    def fail(*_):
+        raise Unavailable("down")
+
+    with monkeypatch.context() as patch, transaction.atomic():
+        patch.setattr(likes._io, "_run", fail)
+        patch.setattr(likes._io, "_all", fail)
+        new = Post.objects.create().pk
+        page = likes.status_many([saved, new, new + 1], ann.pk)
+        assert page == {saved: LikeStatus(True, 1), new: LikeStatus(False, 0)}
+        transaction.set_rollback(True)
+
+
 @on_every_database
 def test_like_rows_can_be_edited():
     likes, photo = get_likes("photos"), Photo.objects.create()

@@ -14,11 +14,12 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from fencepost._context import ClientContext
 from fencepost._core import commands, keys
+from fencepost._core.breaker import Breakers
 from fencepost._core.codec import Codec
 from fencepost._core.port import Port, Waiter
 from fencepost._core.sampling import Sampler
 from fencepost._core.script import Call
-from fencepost.cache.engine.breaker import Breakers, RecentFailures
+from fencepost.cache.engine.failures import RecentFailures
 from fencepost.cache.engine.local_state import LocalState
 from fencepost.cache.engine.singleflight import AsyncFlights, Release, SyncFlights
 from fencepost.cache.functions.codecs import function_codecs

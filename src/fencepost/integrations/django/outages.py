@@ -14,8 +14,8 @@ from typing import Any, Final, TypeVar, cast
 from fencepost import AsyncClient, Client
 from fencepost._core.aio import AsyncPort
 from fencepost._core.background import BackgroundThread
+from fencepost._core.breaker import Breakers
 from fencepost._core.sync import SyncPort
-from fencepost.cache.engine.breaker import Breakers
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
 from fencepost.integrations.django.errors import translate
 from fencepost.observe import log

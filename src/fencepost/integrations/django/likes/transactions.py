@@ -127,12 +127,18 @@ class TransactionLikes(Likes):
         self, io: Port, items: Sequence[Id], user: Id | None
     ) -> dict[Id, LikeStatus]:
         """Read the journals and then the rows. A change that is flushed in between is in both."""
-        store, deferred, calls = self._store, self._deferred(), []
-        for key, number in map(self._find, items):
-            await self._check_format(io, number)
-            calls.append(commands.hgetall(self._shards[number].keys.journal(key)))
+        store, deferred, found = self._store, self._deferred(), [*map(self._find, items)]
+
+        async def read_journals() -> list[dict[str, str]]:
+            for _, number in found:
+                await self._check_format(io, number)
+            return await io.all(
+                [commands.hgetall(self._shards[n].keys.journal(k)) for k, n in found]
+            )
+
+        journals = await self._fallback.journal(io, [key for key, _ in found], read_journals)
         pending = {}
-        for item, reply in zip(items, await io.all(calls), strict=True):
+        for item, reply in zip(items, journals or [{}] * len(items), strict=True):
             pending[item] = {
                 store.user_id(user_of(field)): read_version(entry)[0]
                 for field, entry in reply.items()
