@@ -52,7 +52,7 @@ def test_second_connection_would_wait_for_the_transaction(monkeypatch):
     with transaction.atomic():
         post.save()
         with pytest.raises(Unavailable, match="locked"):
-            likes.status(post.pk)
+            likes.like(post.pk, 1)
 
 
 @on_every_database
