@@ -51,6 +51,7 @@ async def proxied(
             await api.close()
 
 
+@pytest.mark.extended
 @both_apis
 async def test_frozen_server_falls_back_to_the_loader(
     proxied: tuple[Proxy, Make], kind: str

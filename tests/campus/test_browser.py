@@ -241,6 +241,7 @@ def agree(visitor: Visitor, item: int, user: str) -> None:
         assert time.monotonic() < deadline, f"{pressed} {count} in the page, {liked} {likes} in API"
 
 
+@pytest.mark.extended
 def test_like_button_works_by_keyboard_and_keeps_focus(
     visit: Callable[..., Any], item: int
 ) -> None:
@@ -349,6 +350,7 @@ def test_load_more_adds_cards_with_working_buttons(
         assert len(ids) == len(set(ids))
 
 
+@pytest.mark.extended
 def test_activity_can_be_added(visit: Callable[..., Any]) -> None:
     with visit() as visitor:
         visitor.sign_in("ada")

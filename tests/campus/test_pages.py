@@ -465,6 +465,7 @@ async def test_cross_site_form_is_rejected(
     assert await likes_of(page, 12) == 1
 
 
+@pytest.mark.extended
 async def test_form_of_wrong_type_or_size_is_rejected(page: httpx.AsyncClient) -> None:
     await sign_in(page)
     response = await page.post("/activities/12/like", json={"liked": "1"})
@@ -505,6 +506,7 @@ async def test_signing_key_and_data_directory_are_private(
     assert settings.data.stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.extended
 async def test_access_token_protects_every_page(settings: Settings) -> None:
     async with open_app(replace(settings, token="open sesame")) as client:
         page = as_browser(client)

@@ -162,6 +162,7 @@ async def test_failed_run_is_counted_and_retried(
         assert counted['{duty="digest",verdict="failed"}'] == 1
 
 
+@pytest.mark.extended
 async def test_exactly_one_of_two_services_leads(settings: Settings) -> None:
     quick = replace(settings, duties=True, digest_every=0.2, audit_every=0.2, audit_sample=5)
     async with open_app(quick) as first, open_app(quick) as second:

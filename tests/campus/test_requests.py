@@ -68,6 +68,7 @@ async def test_no_field_value_causes_a_server_error(each_database):
                     await send("POST", f"/activities/{page}", data=form | {name: value})
 
 
+@pytest.mark.extended
 async def test_no_header_value_causes_a_server_error(api):
     prefixes = {"Host": "localhost:", "Cookie": "campus=", "Range": "bytes=0-"}
     for name in (*prefixes, "Content-Length", "If-Modified-Since"):

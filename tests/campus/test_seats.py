@@ -193,6 +193,7 @@ async def hold_concurrently(api: httpx.AsyncClient, item: int, users: int) -> di
     return {code: codes.count(code) for code in set(codes)}
 
 
+@pytest.mark.extended
 async def test_concurrent_holds_fill_exactly_the_capacity(each_database: Settings) -> None:
     async with open_app(each_database) as api:
         item = await make(api, capacity=5)

@@ -317,6 +317,7 @@ def test_stop_waits_for_a_request_in_flight(serve: Start) -> None:
     assert process.wait()[0] == 0
 
 
+@pytest.mark.extended
 async def test_likes_acknowledged_before_a_kill_reach_sql_after_restart(
     serve: Start, data: Path
 ) -> None:
@@ -405,6 +406,7 @@ def test_public_address_requires_a_token(serve: Start, data: Path) -> None:
         assert list(statuses.values()) == [200, 200, 200, 200, 200, 400]
 
 
+@pytest.mark.extended
 def test_unreachable_redis_is_a_one_line_error(data: Path, tmp_path: Path) -> None:
     line = refuses(data, FENCEPOST_URL=f"unix://{tmp_path}/nobody")
     assert "FENCEPOST_URL" in line

@@ -211,6 +211,7 @@ def start(tmp_path: Path, server_url: str, namespace: str) -> Iterator[Any]:
         process.communicate()
 
 
+@pytest.mark.extended
 def test_work_runs_the_queues_of_an_application(
     start: Any, server_url: str, namespace: str
 ) -> None:
@@ -229,6 +230,7 @@ def test_work_runs_the_queues_of_an_application(
         assert "return 100 // order" in output
 
 
+@pytest.mark.extended
 def test_sigterm_drains_and_requeues(start: Any, server_url: str, namespace: str) -> None:
     with Client.from_url(server_url, namespace=namespace) as client:
         mail = client.jobs("mail")
@@ -258,6 +260,7 @@ def test_hung_thread_does_not_prevent_the_exit(start: Any, server_url: str, name
         assert (status.state, status.counts.crashes) == ("due", 0)
 
 
+@pytest.mark.extended
 def test_startup_failure_is_reported_without_a_traceback(
     start: Any, server_url: str, namespace: str
 ) -> None:

@@ -52,6 +52,7 @@ def page(browser, address):
     assert errors == []
 
 
+@pytest.mark.extended
 def test_overview_updates_and_reports_a_lost_connection(client, page):
     task = client.jobs("mail").task("send")
     task.send()
@@ -115,6 +116,7 @@ def test_operator_can_manage_objects_with_markup_in_their_names(client, populate
     assert cache.peek(MARKUP) is None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["likes", "cache"])
 def test_operator_can_replay_and_discard_dead_letters_on_a_phone(rejections, page, kind):
     def press(scope, label, notice, left):

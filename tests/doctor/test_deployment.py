@@ -92,6 +92,7 @@ def test_eviction_is_acceptable_for_a_cache_only_server(healthy):
         assert not run("--url", healthy.url, "--feature", feature).ok
 
 
+@pytest.mark.extended
 def test_replica_is_a_danger(healthy):
     with ServerProcess(port=0) as primary:
         healthy.replicaof("127.0.0.1", primary.port)

@@ -221,6 +221,7 @@ async def test_existing_and_new_caches_are_sampled_until_stop(
     assert set(counted(client.hotkeys)) == {"cache:before:k"}
 
 
+@pytest.mark.extended
 async def test_tracking_does_not_keep_caches_alive(client: AsyncClient) -> None:
     for name in [
         "gone",

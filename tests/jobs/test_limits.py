@@ -254,6 +254,7 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2], budget=60) as client:
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("release", RELEASES.values())
 def test_older_release_leaves_limited_jobs_to_new_workers(client, server_url, release):
     queue, driver = client.jobs("q"), QueueDriver(client, name="q")

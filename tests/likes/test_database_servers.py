@@ -313,6 +313,7 @@ def test_orm_classes_are_accepted_as_tables(postgres_url: str) -> None:
     engine.dispose()
 
 
+@pytest.mark.extended
 def test_flush_follows_schema_translate_map(postgres_url: str, engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("CREATE SCHEMA tenant"))
@@ -459,6 +460,7 @@ def test_r13_snapshot_is_consistent(engine: Engine, portable: bool) -> None:
     assert during_the_snapshot(engine, store) == (1, 1)
 
 
+@pytest.mark.extended
 @on_both
 def test_r13_control_separate_reads_disagree(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
@@ -500,6 +502,7 @@ def provoke_a_deadlock(engine: Engine, victim: SqlLikes) -> Committed:
         return flush.result()
 
 
+@pytest.mark.extended
 def test_the_victim_of_a_deadlock_tries_again(engine: Engine, impatient: Engine) -> None:
     opened(engine)
     add_item(engine, 1)

@@ -208,10 +208,12 @@ def fields_after_viewers(lab):
     return len(lab.header(item)) + len(lab.tokens(item))
 
 
+@pytest.mark.extended
 def test_viewers_do_not_grow_memory_past_pairs_max(make_lab):
     assert fields_after_viewers(make_lab(full_max=0, pairs_max=100)) < 110
 
 
+@pytest.mark.extended
 def test_control_kept_tokens_grow_with_the_viewers(make_lab):
     scripts = without("fill", "redis.call('HDEL', tokens, unpack(fields))")
     assert fields_after_viewers(make_lab(full_max=0, pairs_max=100, scripts=scripts)) > 290

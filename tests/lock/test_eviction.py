@@ -177,6 +177,7 @@ def test_sweep_covers_a_cluster(cluster, namespace):
         until_sync(all_removed)
 
 
+@pytest.mark.extended
 def test_old_and_new_processes_exclude_each_other(client, old):
     for kind, lock in locks(client).items():
         assert old(f"(lease := {kind}.try_acquire())")

@@ -97,6 +97,7 @@ for _ in range(10):
 """
 
 
+@pytest.mark.extended
 def test_threads_may_use_a_client_for_the_first_time_together() -> None:
     """Features are imported lazily, and concurrent imports must not deadlock."""
     run = subprocess.run(

@@ -82,6 +82,7 @@ def test_hundred_sigkilled_starters_leave_no_orphan(data: Path) -> None:
         assert connection.ping()
 
 
+@pytest.mark.extended
 def test_starter_killed_during_startup_causes_no_second_server(data: Path) -> None:
     for _ in range(5):
         with Starter(data) as first, Starter(data) as second:
@@ -320,6 +321,7 @@ launcher.subprocess.run = forks_and_dies
             assert servers_in(data) == [pid]
 
 
+@pytest.mark.extended
 def test_server_that_still_loads_is_not_ready(data: Path) -> None:
     require("valkey", find_binary("valkey") is not None)
     with start(data) as server, client(server.path) as connection:

@@ -51,6 +51,7 @@ def test_control_state_remains_without_the_fixture():
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
 def test_attached_client_starts_each_test_empty(pytester, kind, client, server_url, namespace):
     pytester.makepyfile(APPLICATION.format(kind=kind, url=server_url, namespace=namespace))

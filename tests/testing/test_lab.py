@@ -101,6 +101,7 @@ def lab(*options: str) -> Any:
     return CliRunner().invoke(main, ["lab", *options])
 
 
+@pytest.mark.extended
 def test_command_prints_columns_and_exits_0() -> None:
     result = lab("zombie-flusher", "last-unlike")
     assert result.exit_code == 0, result.output
@@ -164,6 +165,7 @@ def peer_designs(*libraries: str) -> list[Any]:
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("story", "column"), peer_designs("redis-py"))
 def test_library_runs_in_child_processes(
     scratch: ScratchServer, story: Story, column: Column
@@ -197,6 +199,7 @@ def test_missing_library_error_explains_installation(
     assert "python -m benches.peers dogpile.cache" in result.output
 
 
+@pytest.mark.extended
 def test_against_includes_library_adapters() -> None:
     result = lab("invalidated-load", "--against", "redis-py")
     assert result.exit_code == 1
@@ -252,6 +255,7 @@ def page(page_file: Path) -> Iterator[Page]:
         assert errors == []
 
 
+@pytest.mark.extended
 @pytest.mark.browser
 def test_page_steps_through_races_and_switches_theme(page: Page) -> None:
     from playwright.sync_api import expect

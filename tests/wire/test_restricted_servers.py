@@ -115,6 +115,7 @@ def cli(url, tmp_path, monkeypatch):
         asyncio.run(client.aclose())
 
 
+@pytest.mark.extended
 def test_job_and_like_commands(url, cli, tmp_path):
     async def prepare():
         features = Features(AsyncClient.from_url(url, timeout=LONG), tmp_path)

@@ -197,6 +197,7 @@ async def test_replaced_primary_is_dropped_before_its_demotion(
         assert client.info("replication")["role"] == "master"
 
 
+@pytest.mark.extended
 async def test_features_survive_sentinel_failover(
     watched: SentinelDeployment, tmp_path: Path
 ) -> None:

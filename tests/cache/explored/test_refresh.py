@@ -68,6 +68,7 @@ def suffixes(*letters: str) -> Any:
 # -- readers, a writer, expiry
 
 
+@pytest.mark.extended
 def test_two_readers_a_writer_and_expiry(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(), "b": world.reads(), "w": world.changes()}
@@ -435,6 +436,7 @@ def test_lagging_replica_can_be_cached_without_revisions(run: Explorer) -> None:
 # -- writes
 
 
+@pytest.mark.extended
 def test_two_write_throughs_and_a_reader(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"p": world.writes_through(), "q": world.writes_through(), "a": world.reads()}

@@ -92,6 +92,7 @@ def test_sigterm_drains_and_hands_over(client: Client, start: Start, kind: str) 
     assert done == sorted(done)  # The terms did not overlap.
 
 
+@pytest.mark.extended
 def test_killed_leader_is_replaced_after_ttl(client: Client, start: Start) -> None:
     first, second, fence = wait_for_leader(client, start("first", 3.0), start("second", 3.0))
     until_sync(lambda: fence in pushed_fences(client))

@@ -134,6 +134,7 @@ def test_each_guard_of_a_limit_is_necessary(scratch, limits, check, old, new, ph
     found(two_workers(scratch, limits, check, mutate(SCRIPTS, "turn", old, new)), phrase)
 
 
+@pytest.mark.extended
 def test_stale_acknowledgement_must_not_free_the_share_of_a_newer_claim(scratch):
     def stale(scripts):
         world = JobsWorld(scripts)

@@ -191,6 +191,7 @@ def test_poll_must_not_confirm_itself(run: Run) -> None:
 # -- cancel
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("running", [False, True], ids=["waiting", "running too"])
 def test_cancelled_or_claimed_but_not_both(run: Run, running: bool) -> None:
     world = JobsWorld()
@@ -248,6 +249,7 @@ def test_cancel_needs_the_claim_check(run: Run) -> None:
 # -- move
 
 
+@pytest.mark.extended
 def test_moved_or_promoted_but_never_early(run: Run) -> None:
     world = JobsWorld()
     jobs = [make_job("1", "1000010")]

@@ -330,6 +330,7 @@ async def test_finished_jobs_leave_no_keys(aclient: AsyncClient) -> None:
 # -- Failures of connections and servers
 
 
+@pytest.mark.extended
 @on_both_loops
 async def test_lost_replies_neither_lose_nor_repeat_jobs(
     server_url: str, namespace: str, proxy: Proxy
@@ -377,6 +378,7 @@ async def test_waiting_for_a_result_survives_a_lost_reply(
             assert await waiting == 7
 
 
+@pytest.mark.extended
 async def test_cancel_with_a_lost_reply_is_outcome_unknown(
     aclient: AsyncClient, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -532,6 +534,7 @@ async def test_job_claimed_during_shutdown_is_returned(aclient: AsyncClient, pro
     assert ((await handle.status()).state, fences) == ("ready", [])
 
 
+@pytest.mark.extended
 async def test_worker_stops_while_its_server_is_down(
     own_server: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -112,6 +112,7 @@ def test_crashing_job_spares_its_neighbours_without_a_pool(work, queue, client):
     assert [job.status().state for job in (*good, bad)] == ["done"] * 4 + ["dead"]
 
 
+@pytest.mark.extended
 def test_children_are_recycled_or_killed_and_run_the_hooks(work, queue, marked):
     bad = [queue.task("hangs").send(), queue.task("crashes", crashes=1).send(3)]
     handles = [queue.task("healthy").send() for _ in range(3)]
@@ -152,6 +153,7 @@ def test_failed_child_start_is_fatal_only_at_first(work, queue, marked, tmp_path
     until_sync(lambda: has_exited(replacement))
 
 
+@pytest.mark.extended
 @both_modes
 def test_forked_children_of_a_job_do_not_affect_the_worker(work, queue, mode):
     forks, healthy = queue.task("forks").send(), queue.task("healthy").send()
@@ -168,6 +170,7 @@ def interrupt_until_exit(process):
     raise AssertionError("the worker is still running")
 
 
+@pytest.mark.extended
 @both_modes
 @pytest.mark.parametrize(
     "task", ["waits", pytest.param("blocks_the_loop", marks=pytest.mark.extended)]
@@ -181,6 +184,7 @@ def test_second_interrupt_returns_the_claims_and_exits(work, queue, marked, mode
     until_sync(lambda: has_exited(pid))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("burst", [True, pytest.param(False, marks=pytest.mark.extended)])
 def test_work_runs_the_relay(work, queue, tmp_path, burst):
     engine = create_engine(f"sqlite:///{tmp_path}/outbox.db")
@@ -226,6 +230,7 @@ def test_handler_that_cannot_be_interrupted_still_shows_where_it_hung(work, queu
     assert sorted(job.task for job in queue.dead.list() if job.task in job.traceback) == tasks
 
 
+@pytest.mark.extended
 @linux_only
 def test_daemon_ends_with_its_job_however_that_ends(work, queue, marked):
     supervisor, task = work("--processes", "1"), queue.task("starts_a_daemon", crashes=1)

@@ -381,6 +381,7 @@ def test_r31_control_without_the_overdue_check(
 # -- replicas, slots
 
 
+@pytest.mark.extended
 def test_r45_read_from_a_replica(pair: Pair, namespace: str, tmp_path: Path) -> None:
     """A client that is pointed at a replica raises an error instead of reading stale data."""
     with Lab(pair.url, namespace, tmp_path) as lab:
@@ -415,6 +416,7 @@ def cluster_node() -> Iterator[ServerProcess]:
         yield server
 
 
+@pytest.mark.extended
 def test_r46_keys_in_different_slots(
     cluster_node: ServerProcess, namespace: str, tmp_path: Path
 ) -> None:

@@ -70,6 +70,7 @@ def hold(server_url: str, namespace: str) -> Iterator[Callable[..., Holder]]:
         holder.close()
 
 
+@pytest.mark.extended
 def test_holder_paused_beyond_ttl_fails_its_check(
     client: Client, hold: Callable[..., Holder]
 ) -> None:
@@ -87,6 +88,7 @@ def test_holder_paused_beyond_ttl_fails_its_check(
         assert not lease.lost
 
 
+@pytest.mark.extended
 def test_holder_paused_after_its_check_is_fenced_off(
     client: Client, hold: Callable[..., Holder]
 ) -> None:

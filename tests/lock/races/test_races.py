@@ -555,6 +555,7 @@ async def test_fair_lock_serves_in_arrival_order(open_adapter: OpenAdapter) -> N
     assert await apis[0].keys() == set()
 
 
+@pytest.mark.extended
 async def test_dead_waiter_expires_from_a_fair_queue(
     open_adapter: OpenAdapter, rival: LockAdapter
 ) -> None:
