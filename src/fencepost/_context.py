@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from fencepost._core.aio import AsyncPort
+    from fencepost._core.defaults import Defaults
     from fencepost._core.port import Port
     from fencepost._core.sampling import Samplers
     from fencepost._core.sync import SyncPort
@@ -28,6 +29,7 @@ class ClientContext(Protocol):
     """The members that the sync and async clients have in common."""
 
     namespace: str
+    defaults: Defaults
     hook: Hook
     components: Components
     samplers: Samplers

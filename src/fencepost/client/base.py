@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack
 
 from fencepost._core import commands
+from fencepost._core.defaults import Defaults
 from fencepost._core.forks import after_fork
 from fencepost._core.keys import escape
 from fencepost._core.sampling import Samplers
@@ -45,6 +46,7 @@ class ClientKwargs(WireKwargs, total=False):
     """The keyword arguments of ``from_url``, ``from_env`` and ``embedded``."""
 
     namespace: str
+    defaults: str | None
     observe: Callable[[Event], None] | None
 
 
@@ -75,11 +77,13 @@ class BaseClient(ABC):
         source: str | Path | None,
         *,
         namespace: str = "fp",
+        defaults: str | None = None,
         observe: Callable[[Event], None] | None = None,
         **options: Unpack[WireKwargs],
     ) -> None:
         escape(namespace)  # Reject an invalid namespace now rather than on the first call.
         self.namespace = namespace
+        self.defaults = Defaults(defaults)
         self.hook = Hook(observe)
         self.components = Components()
         """The caches, queues and other objects that use this client, for monitoring."""
@@ -110,7 +114,8 @@ class BaseClient(ABC):
                 Use ``redis+sentinel://host,host/service`` for Sentinel and
                 ``redis+cluster://host,host`` for Cluster. The URL forms of redis-py and Celery
                 are accepted, as are pydantic DSNs.
-            **options: ``namespace`` is the prefix of every key (default ``fp``). ``timeout`` limits
+            **options: ``defaults="0.5"`` selects the recommended defaults of every feature.
+                ``namespace`` is the prefix of every key (default ``fp``). ``timeout`` limits
                 each call (default 2 seconds). ``observe`` is an event listener.
                 ``username``, ``password``, ``credential_provider`` and ``ssl_context`` override the
                 URL. ``fencepost.wire.config.ConnectionKwargs`` describes these and the rest.

@@ -1,0 +1,45 @@
+"""The versioned defaults that a client's ``defaults`` argument selects.
+
+The defaults of a release never change, because programs rely on them. A better default becomes a
+row of the newest version here. Every row is also an ordinary option, and an explicit option wins.
+A released version is frozen: a later change goes into a new version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, Literal
+
+from fencepost.errors import Refused
+
+Feature = Literal["cache", "django_cache", "election", "like_store", "likes", "lock", "task"]
+
+VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
+    "0.5": {
+        "cache": {},
+        "django_cache": {},
+        "election": {},
+        "like_store": {},
+        "likes": {},
+        "lock": {},
+        "task": {},
+    },
+}
+
+
+class Defaults:
+    """The option values of one version. Without a version, every option keeps its own default."""
+
+    def __init__(self, version: str | None = None) -> None:
+        if version is not None and not (isinstance(version, str) and version in VERSIONS):
+            known = " or ".join(repr(name) for name in VERSIONS)
+            raise Refused(f"defaults must be the string {known}, or None, got {version!r}")
+        self.version = version
+        self._features = VERSIONS[version] if version else {}
+
+    def of(self, feature: Feature) -> Mapping[str, Any]:
+        """Return the options that this version sets for ``feature``."""
+        return self._features.get(feature, {})
+
+    def __repr__(self) -> str:
+        return f"Defaults({self.version!r})"
