@@ -122,3 +122,14 @@ def test_invalid_setting_is_named(
         client.init_app(app)
     client.init_app(application(server_url))
     assert client.command("PING") == b"PONG"
+
+
+def test_defaults_are_chosen_before_any_cache_exists(server_url: str) -> None:
+    app = application(server_url, FENCEPOST_DEFAULTS="0.5")
+    with FlaskClient(defaults="0.5") as early, FlaskClient(app) as late:
+        cache = early.cache("pages")
+        early.init_app(app)
+        assert cache.options.retry_invalidations
+        assert late.cache("pages").options.retry_invalidations
+    with FlaskClient() as client, pytest.raises(Refused, match="pass defaults= to FlaskClient"):
+        client.init_app(app)

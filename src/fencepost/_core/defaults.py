@@ -16,7 +16,7 @@ Feature = Literal["cache", "django_cache", "election", "like_store", "likes", "l
 
 VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
     "0.5": {
-        "cache": {},
+        "cache": {"retry_invalidations": True},
         "django_cache": {},
         "election": {},
         "like_store": {},

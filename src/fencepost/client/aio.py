@@ -201,7 +201,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         """
         from fencepost.cache import AsyncCache, CacheOptions, Codec
 
-        cache_options = CacheOptions(**options)
+        cache_options = CacheOptions(**{**self.defaults.of("cache"), **options})
 
         def create() -> AsyncCache[T]:
             cache = AsyncCache(self, name, codec=codec or Codec(type), options=cache_options)

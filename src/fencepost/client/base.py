@@ -133,7 +133,8 @@ class BaseClient(ABC):
             use_env_namespace: Use ``FENCEPOST_NAMESPACE`` if it is set, as the command line does.
                 This is off by default, because another namespace hides the data that a program
                 has already stored.
-            **options: The options of ``from_url``.
+            **options: The options of ``from_url``. Without ``defaults``, the variable
+                ``FENCEPOST_DEFAULTS`` selects the version of the defaults.
 
         Raises:
             Refused: The variable is not set, or the URL or an option is invalid.
@@ -144,6 +145,7 @@ class BaseClient(ABC):
         namespace = os.environ.get("FENCEPOST_NAMESPACE", "")
         if namespace and use_env_namespace:
             options["namespace"] = namespace
+        options.setdefault("defaults", os.environ.get("FENCEPOST_DEFAULTS") or None)
         client = cls(url, **options)
         if namespace not in ("", client.namespace) and "namespace" not in options:
             log.warning(

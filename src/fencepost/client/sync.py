@@ -149,7 +149,7 @@ class Client(BaseClient, LockMethods):
         """
         from fencepost.cache import Cache, CacheOptions, Codec
 
-        cache_options = CacheOptions(**options)
+        cache_options = CacheOptions(**{**self.defaults.of("cache"), **options})
         cache = self._get_or_create_cache(
             (name, type, codec, cache_options),
             lambda: Cache(self, name, codec=codec or Codec(type), options=cache_options),

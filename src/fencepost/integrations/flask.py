@@ -33,6 +33,8 @@ class FlaskClient(Client):
         app: The application, if it exists already.
         namespace: The prefix of every key. Caches and queues use it from their creation, so it cannot
             come from the configuration.
+        defaults: The version of the defaults, such as ``"0.5"``. Caches and queues use it from their
+            creation too. ``FENCEPOST_DEFAULTS`` can supply it only if ``app`` is passed here.
         observe: An event listener.
     """
 
@@ -41,9 +43,12 @@ class FlaskClient(Client):
         app: Flask | None = None,
         *,
         namespace: str = "fp",
+        defaults: str | None = None,
         observe: Callable[[Event], None] | None = None,
     ) -> None:
-        super().__init__(None, namespace=namespace, observe=observe)
+        if defaults is None and app is not None:
+            defaults = app.config.get("FENCEPOST_DEFAULTS")
+        super().__init__(None, namespace=namespace, defaults=defaults, observe=observe)
         self._app: Flask | None = None
         self._configured: Endpoint | None = None
         if app is not None:
@@ -62,11 +67,13 @@ class FlaskClient(Client):
         Raises:
             Refused: A setting is missing or invalid, or the client already uses another server.
         """
-        if (namespace := app.config.get("FENCEPOST_NAMESPACE", self.namespace)) != self.namespace:
-            raise Refused(
-                f"FENCEPOST_NAMESPACE is {namespace!r}, but the client was created with the "
-                f"namespace {self.namespace!r}; pass namespace= to FlaskClient()"
-            )
+        for option, value in ("namespace", self.namespace), ("defaults", self.defaults.version):
+            setting = f"FENCEPOST_{option.upper()}"
+            if (configured := app.config.get(setting, value)) != value:
+                raise Refused(
+                    f"{setting} is {configured!r}, but the client was created with the "
+                    f"{option} {value!r}; pass {option}= to FlaskClient()"
+                )
         if self._address is self._configured:  # Otherwise a test fixture has chosen the server.
             self._configure(app)
         self._app = app

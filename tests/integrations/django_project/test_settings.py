@@ -75,3 +75,12 @@ def test_errors_of_the_callable_are_never_ignored(make_cache):
 
     with pytest.raises(Unavailable, match="another server"):
         make_cache(OPTIONS={"IGNORE_EXCEPTIONS": True}).get_or_set("k", load)
+
+
+def test_defaults_cover_the_clients_and_every_cache_backend(configure, make_cache, server):
+    configure(FENCEPOST={"LOCATION": server.url, "DEFAULTS": "0.5"})
+    assert get_client().defaults.version == "0.5"
+    assert make_cache(LOCATION=server.unix_url)._client.defaults.version == "0.5"
+    configure(FENCEPOST={"LOCATION": server.url, "DEFAULTS": 0.5})
+    with pytest.raises(ImproperlyConfigured, match="DEFAULTS"):
+        get_client()

@@ -20,6 +20,7 @@ from django.db import connections
 
 from fencepost import AsyncClient, Client, Refused
 from fencepost._core import forks
+from fencepost._core.defaults import Defaults
 from fencepost.client.base import ClientKwargs
 from fencepost.integrations.django.outages import Guard
 from fencepost.integrations.django.wsgi_loops import DjangoAsyncClient
@@ -59,7 +60,11 @@ def get_guard() -> Guard:
 def project_settings() -> Mapping[str, Any]:
     """Return the ``FENCEPOST`` setting."""
     config: Mapping[str, Any] = getattr(settings, "FENCEPOST", {})
-    reject_unknown("FENCEPOST", config, ("LOCATION", "OPTIONS", "OUTBOX", "LIKES"))
+    reject_unknown("FENCEPOST", config, ("LOCATION", "DEFAULTS", "OPTIONS", "OUTBOX", "LIKES"))
+    try:
+        Defaults(config.get("DEFAULTS"))
+    except Refused as error:
+        raise ImproperlyConfigured(f'FENCEPOST["DEFAULTS"] is invalid: {error}') from error
     return config
 
 
@@ -92,8 +97,8 @@ def guard_for(location: str | Path | None, options: Mapping[str, Any]) -> Guard:
 def _resolve(
     location: str | Path | None, options: Mapping[str, Any]
 ) -> tuple[str | Path, Mapping[str, Any]]:
+    config = project_settings()
     if not location:
-        config = project_settings()
         location = config.get("LOCATION") or os.environ.get("FENCEPOST_URL")
         options = {**config.get("OPTIONS", {}), **options}
     if not location:
@@ -101,7 +106,7 @@ def _resolve(
             'no server is configured; set FENCEPOST = {"LOCATION": "redis://..."} or FENCEPOST_URL'
         )
     reject_unknown("OPTIONS", options, CLIENT_OPTIONS)
-    return location, options
+    return location, {"defaults": config.get("DEFAULTS"), **options}
 
 
 def _create(location: str | Path, options: Mapping[str, Any]) -> Clients:

@@ -18,7 +18,9 @@ import redis
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
-from fencepost.integrations.django.clients import Clients, clients_for, guard_for
+from fencepost._core.defaults import Defaults
+from fencepost.errors import Refused
+from fencepost.integrations.django.clients import Clients, clients_for, guard_for, project_settings
 from fencepost.integrations.django.outages import Guard
 
 # These tune parts of other backends that have no counterpart here.
@@ -68,6 +70,12 @@ def parse(location: str | Path | Sequence[str], configured: Mapping[str, Any]) -
     if timeout := options.pop("socket_timeout", None):
         options["timeout"] = raw["socket_timeout"] = timeout
     compressor = _compressor(str(options.pop("compressor", "") or "identity").lower())
+
+    try:
+        defaults = Defaults(options.get("defaults", project_settings().get("DEFAULTS")))
+    except Refused as error:
+        raise ImproperlyConfigured(f"invalid cache OPTIONS: {error}") from error
+    options = {**defaults.of("django_cache"), **options}
 
     lease = options.pop("lease", 5.0)
     if isinstance(lease, timedelta):
