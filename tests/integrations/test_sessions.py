@@ -12,7 +12,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 from sqlalchemy.pool import AsyncAdaptedQueuePool
 
 from fencepost import AsyncClient, Refused
-from fencepost.cache.sessions.sqlalchemy import _may_write
+from fencepost.cache.view import may_write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from support.releases import RELEASES, release_env
 from support.servers.databases import async_url
@@ -88,6 +88,22 @@ def test_old_row_of_the_identity_map_is_not_cached(engine, cache, credit, kept):
         assert cache.peek("credit:1") is None
         reader.rollback()  # This expires the row.
         assert credit(reader, 1) == cache.peek("credit:1").value == 59
+
+
+@pytest.mark.parametrize("expires", [False, True])
+def test_transaction_does_not_scan_the_rows_of_a_session_without_a_cache(engine, cache, expires):
+    class Rows(dict):
+        def values(self):
+            assert "fencepost" not in sys._getframe(1).f_globals["__name__"]
+            assert sys._getframe(1).f_back.f_code.co_name != "_keeps_rows"
+            return super().values()
+
+    with Session(engine, expire_on_commit=expires) as session:
+        session.add_all(users := [User(id=id, credit=0) for id in range(3, 200)])
+        session.commit()
+        session.identity_map._dict = Rows(session.identity_map._dict)
+        users[0].credit = 1
+        session.commit()
 
 
 def test_read_only_request_fills_the_cache(engine, cache, credit):
@@ -168,10 +184,22 @@ def test_registered_invalidation_counts_as_a_write(engine, cache):
         ("WITH a AS (DELETE FROM t RETURNING *) SELECT * FROM a", True),
         ("SELECT 1; UPDATE t SET a = 1", True),
         ("CALL pay()", True),
+        ("SET LOCAL lock_timeout = '2s'; SELECT 1;", False),
+        ("SELECT string_agg(a, '; DELETE') AS \"into\" FROM t -- ; no", False),
+        ("SET LOCAL lock_timeout = '2s'; UPDATE t SET a = 1", True),
+        ("SELECT pg_advisory_xact_lock(1); CALL pay()", True),
+        ("SELECT 1; TRUNCATE t", True),
+        ("SELECT * INTO copy FROM t", True),
+        ("WITH a AS (SELECT 1) REPLACE INTO t SELECT * FROM a", True),
+        ("EXPLAIN ANALYZE CREATE TABLE c AS SELECT 1", True),
+        ("SET STATEMENT max_statement_time = 1 FOR UPDATE t SET a = 1", True),
+        ("/*!50000 UPDATE t SET a = */ (SELECT 1)", True),
+        ("SELECT 'it\\'s'; DELETE FROM t WHERE a = 'b'", True),
+        ("SELECT $$it's$$; DELETE FROM t WHERE a = 'b'", True),
     ],
 )
 def test_statements_are_classified(statement, writes):
-    assert _may_write(statement) == writes
+    assert may_write(statement) == writes
 
 
 @pytest.mark.parametrize("form", ["session", "scoped", "function"])

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from typing import Any, ClassVar, Final
 
 STATE: Final = "_sa_instance_state"
+_BOOKKEEPING: Final = ("_sa_", "_AssociationProxy")
 log = logging.getLogger("fencepost")
 
 
@@ -62,6 +63,35 @@ def has_related_state(row: Any) -> bool:
     )
 
 
+def is_pristine(state: Any) -> bool:
+    """Return whether a row certainly has just what a query without options would give it.
+
+    SQLAlchemy cannot tell whether a list or dict in a column was changed in place.
+    """
+    columns, expressions = _default_columns(state.mapper)
+    for name, value in state.dict.items():
+        if name in columns:
+            if isinstance(value, dict | list | set):
+                return False
+        elif not name.startswith(_BOOKKEEPING) and not (value is None and name in expressions):
+            return False
+    if state.modified or getattr(state.obj(), "__pydantic_private__", None):
+        return False
+    return bool(columns - state.dict.keys() <= state.expired_attributes)
+
+
+@functools.lru_cache(maxsize=1024)
+def _default_columns(mapper: Any) -> tuple[set[str], set[str]]:
+    """Return the columns that a query loads by default, and the ``query_expression()`` names."""
+    columns = {name: column for name, column in mapper.column_attrs.items() if not column.deferred}
+    expressions = {
+        name
+        for name, column in mapper.column_attrs.items()
+        if ("query_expression", True) in column.strategy_key
+    }
+    return columns.keys() - expressions, expressions
+
+
 def split(row: Any, fields: Iterable[str]) -> tuple[bool, dict[str, Any]]:
     """Return whether the row is in the database, and its loaded attributes.
 
@@ -86,7 +116,7 @@ def split(row: Any, fields: Iterable[str]) -> tuple[bool, dict[str, Any]]:
             attributes[name] = list(collection_adapter(value))
         elif isinstance(value, Mutable) and isinstance(value, dict | list | set):
             attributes[name] = next(c for c in (dict, list, set) if isinstance(value, c))(value)
-        elif not name.startswith(("_sa_", "_AssociationProxy")):
+        elif not name.startswith(_BOOKKEEPING):
             attributes[name] = value
     return state.has_identity, attributes
 

@@ -12,12 +12,14 @@ import datetime
 import decimal
 import enum
 import functools
+import gc
 import logging
 import marshal
 import operator
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from inspect import ismodule
 from itertools import chain, compress, repeat
 from typing import Any, Final
 
@@ -110,6 +112,30 @@ def _verbatim_fields(cls: Any) -> list[str]:
         if not field.exclude
         and all(type(item).__module__ == "annotated_types" for item in field.metadata)
     ]
+
+
+def rows_in(value: Any) -> list[Any]:
+    """Return the state of each ORM row that is part of a value, including related rows."""
+    with contextlib.suppress(ValueError):
+        marshal.dumps(value)  # This succeeds, at C speed, only for builtin data.
+        return []
+    states, pending = [], [value]
+    seen: dict[int, Any] = {}
+    for item in pending:
+        if type(item) in _SCALARS or isinstance(item, type) or id(item) in seen:
+            continue
+        seen[id(item)] = item
+        attributes = getattr(item, "__dict__", {})
+        if orm_rows.STATE in attributes:
+            states.append(attributes[orm_rows.STATE])
+            pending += attributes.values()
+        elif isinstance(item, (*CONTAINERS, deque)) or field_names(type(item)) is not None:
+            pending += gc.get_referents(item)
+        elif not type(item).__module__.startswith("sqlalchemy."):
+            pending += () if callable(item) or ismodule(item) else attributes.values()
+        elif isinstance(item, Sequence | Mapping):  # It is a Row or a RowMapping.
+            pending += item.values() if isinstance(item, Mapping) else item
+    return states
 
 
 class LossLog:

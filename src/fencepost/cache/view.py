@@ -6,9 +6,31 @@ can read data from before the lease, or data that is never committed. A ``Source
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Any, Final
+
+_QUOTED: Final = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|--\s[^\n]*|/\*.*?\*/""", re.DOTALL)
+# Databases disagree on where a string or comment ends if it contains one of these.
+_AMBIGUOUS: Final = re.compile(r"\\|\$\w*\$|#|/\*M?!|--\S")
+_READ: Final = re.compile(
+    r"""(?:[\s(]|--[^\n]*|/\*(?!M?!).*?\*/)*+
+    (?: $ | (?:SHOW|DESCRIBE|PRAGMA|RESET|USE|START|SAVEPOINT|RELEASE|ROLLBACK)\b
+      | (?:SELECT|VALUES|TABLE)\b (?!.*\bINTO\b)
+      | (?:WITH|EXPLAIN|SET|BEGIN)\b
+        (?!.*\b(?:INTO|INSERT|UPDATE|DELETE|MERGE|CREATE|CALL|EXECUTE|ATOMIC)\b) )""",
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
+
+
+def may_write(sql: str) -> bool:
+    """Return false only if every statement in ``sql`` is of a kind that changes no rows."""
+    if sql.startswith("SELECT ") and ";" not in sql and "into" not in sql.lower():
+        return False
+    if not _AMBIGUOUS.search(sql):
+        sql = _QUOTED.sub(" ", sql)
+    return not all(map(_READ.match, sql.split(";")))
 
 
 class SourceView(ABC):
@@ -31,10 +53,17 @@ class SourceView(ABC):
     def has_written(self) -> bool:
         """Return whether the loader can see changes that are not committed."""
 
+    def _sessions(self) -> list[Any]:
+        """Return the ORM sessions whose rows the loader may return."""
+        return []
+
 
 class _Combined(SourceView):
     def __init__(self, views: list[SourceView]) -> None:
         self._views = views
+
+    def _sessions(self) -> list[Any]:
+        return [session for view in self._views for session in view._sessions()]  # noqa: SLF001
 
     def age(self) -> float | None:
         return max((age for view in self._views if (age := view.age()) is not None), default=None)

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, Final
 
 from msgspec import Struct
 
 from fencepost._core import commands
 from fencepost._core.codec import Undecodable
 from fencepost._core.port import Port
+from fencepost._core.values import rows_in
 from fencepost.cache.arguments import ReadOptions, check_header_size, read_options
 from fencepost.cache.entry import Loaded, Missing, NotModified, Status
 from fencepost.cache.format import NO_PAYLOAD, Header, Payload, StoredEntry, encode, revision_text
@@ -37,20 +38,23 @@ from fencepost.cache.protocol.lease import (
 )
 from fencepost.cache.protocol.lookup import Lookup, Result
 from fencepost.cache.protocol.recorder import RefreshRecord
-from fencepost.cache.protocol.view_check import UNCOMMITTED, ViewCheck
+from fencepost.cache.protocol.view_check import REQUEST_STATE, UNCOMMITTED, ViewCheck
 from fencepost.cache.scripts import Older, Published, Rejected
+from fencepost.cache.sessions import earlier_rows
 from fencepost.cache.view import current_view
 from fencepost.errors import FencepostError, Refused
 
 Outcomes = dict[str, Result | Rejected]
 """The outcome for each key. A rejection has no value, so a rejected value cannot be returned."""
+_NO_ROWS: Final = contextlib.nullcontext()
 
 
 class Candidate(Struct):
     """A loaded or written value that the server has not accepted yet.
 
     ``value`` is decoded from ``payload``, so a miss returns the same value as a later hit. ``began``
-    is the local start time of the load. ``began_ms`` and ``ended_ms`` are server times.
+    is the local start time of the load. ``began_ms`` and ``ended_ms`` are server times. A ``private``
+    value has rows that carry the state of its caller's request, and is returned as it was loaded.
     """
 
     began: float
@@ -63,6 +67,7 @@ class Candidate(Struct):
     value: Any = None
     payload: Payload = NO_PAYLOAD
     fields: bytes = b""
+    private: bool = False
 
     @classmethod
     def now(cls, io: Port, read: ReadOptions) -> Candidate:
@@ -95,6 +100,8 @@ class Candidate(Struct):
             check_header_size(key, self.tags)
         if value is not None:
             self._encode(ctx, key, value)
+            if self.private and rows_in(self.value):
+                self.value = value
         return self
 
     def _encode(self, ctx: CacheContext, key: str, value: Any) -> None:
@@ -131,6 +138,7 @@ class Candidate(Struct):
     def private_result(self, ctx: CacheContext, key: str, reason: str) -> Result:
         """Record that the candidate is not published, and return it for its own caller only."""
         record(ctx, key, self, "unpublished", reason=reason)
+        ctx.recorder.explain_once(ctx.name, key, reason)
         result = self.result("loaded", reason=reason)
         result.private = True
         return result
@@ -207,6 +215,8 @@ async def load_and_publish(
             if check is not None and (private := private | await check.private_keys(tokens, tags)):
                 await release_keys(io, ctx, state, private)
             candidates = await call_loader(io, ctx, tokens, load, read, previous)
+            if marked := {key: REQUEST_STATE for key in candidates if candidates[key].private}:
+                await release_keys(io, ctx, state, private := private | marked)
             tags = next(iter(candidates.values())).tags  # The same for every key of a bulk load.
             trusted = not (tags and state.leases) or await add_loader_tags(io, ctx, tags, versions)
             if check is not None and state.leases:  # The loader may have written or added tags.
@@ -327,18 +337,21 @@ async def call_loader(
     """Call the loader once for the keys of ``tokens``, which maps each key to its lease token."""
     began, began_ms = io.now(), io.server_ms()
     ctx.recorder.counts["loads"] += 1
+    rows = earlier_rows(read.view)
     try:
-        if read.bulk:
-            values = await io.call(load, list(tokens))
-        else:
-            try:
-                value = await io.call(load, *_arguments(ctx, read, previous))
-            except Missing:
-                value = None
-            values = dict.fromkeys(tokens, value)
+        with rows or _NO_ROWS:
+            if read.bulk:
+                values = await io.call(load, list(tokens))
+            else:
+                try:
+                    value = await io.call(load, *_arguments(ctx, read, previous))
+                except Missing:
+                    value = None
+                values = dict.fromkeys(tokens, value)
         ended_ms, candidates = io.server_ms(), {}
         for key in tokens:
             candidate = Candidate(began, began_ms, ended_ms, read.tags)
+            candidate.private = rows is not None and rows.found_in(values.get(key))
             candidates[key] = candidate.fill(ctx, key, values.get(key), previous)
             if read.bulk and candidate.tags != read.tags:
                 raise Refused(f"load_many added tags to {key!r}; pass all tags to get_many instead")
@@ -378,7 +391,7 @@ async def load_uncached(
         results[key] = candidate.result(
             "loaded_unpublished" if reason == "unreachable" else "loaded", reason=reason
         )
-        results[key].private = private
+        results[key].private = private or candidate.private
     return results
 
 

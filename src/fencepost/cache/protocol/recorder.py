@@ -20,6 +20,11 @@ _COUNTERS: Final = (
     *("rejected_writing", "rejected_older", "discarded", "wait_timeouts", "server_failures"),
     *("release_failed", "ends_lost"),
 )
+_ADVICE: Final = {
+    "uncommitted": "its loader's transaction had written; read the cache before the first write",
+    "request_state": "its session already held one of its rows, with attributes or relationships "
+    "that may belong to that request; read the cache before you load the row in another way",
+}
 
 
 class RefreshRecord(Struct, gc=False):
@@ -53,6 +58,12 @@ class CacheRecorder:
         self._load_times: deque[float] = deque(maxlen=_LOAD_TIMES)
         self._history: deque[RefreshRecord] = deque(maxlen=_HISTORY)
         self._old_session_warning = OnceAMinute()
+        self._unexplained = dict(_ADVICE)
+
+    def explain_once(self, cache: str, key: str, reason: str) -> None:
+        """Log the first value that is not stored for a reason which the application can remove."""
+        if advice := self._unexplained.pop(reason, None):
+            log.warning("cache %r did not store %r, because %s", cache, key, advice)
 
     def warn_old_session(self, cache: str, now: float) -> None:
         """Log, at most once per minute, that a session is too old to fill the cache."""

@@ -21,6 +21,7 @@ from fencepost.cache.view import SourceView
 
 UNCOMMITTED: Final = "uncommitted"
 OLD_SNAPSHOT: Final = "old_snapshot"
+REQUEST_STATE: Final = "request_state"
 _MEASUREMENTS: Final = 3
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from fencepost.cache.view import SourceView
 from fencepost.errors import Refused
+
+_ADAPTER: Final = f"{__name__}.sqlalchemy"
 
 
 def track_sessions() -> bool:
@@ -31,6 +33,15 @@ def view_factory(kind: type) -> Callable[[Any], SourceView] | None:
     from fencepost.cache.sessions.sqlalchemy import factory_for
 
     return factory_for(kind)
+
+
+def earlier_rows(view: SourceView | None) -> Any:
+    """Return the ``EarlierRows`` for a load that starts now, or None without SQLAlchemy."""
+    if _ADAPTER not in sys.modules and not track_sessions():
+        return None
+    from fencepost.cache.sessions.sqlalchemy import EarlierRows
+
+    return EarlierRows(view)
 
 
 def is_session(value: object) -> bool:

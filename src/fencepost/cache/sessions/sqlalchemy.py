@@ -7,40 +7,25 @@ before any cache sees it. A transaction that began before the import has an unkn
 from __future__ import annotations
 
 import math
-import re
 import sys
 from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from fencepost._core.aio import clock
-from fencepost.cache.view import SourceView
+from fencepost._core.orm_rows import is_pristine
+from fencepost._core.values import rows_in
+from fencepost.cache.view import SourceView, may_write
 
 _NOT_YET: Final = math.inf
 _UNKNOWN: Final = -math.inf
-_FIRST_WORD: Final = re.compile(r"(?:[\s(]|--[^\n]*|/\*.*?\*/)*+(\w+)", re.DOTALL)
-_READS: Final = frozenset(
-    (
-        *("SELECT", "VALUES", "TABLE", "SHOW", "DESCRIBE", "PRAGMA", "SET", "RESET", "USE"),
-        *("BEGIN", "START", "SAVEPOINT", "RELEASE", "ROLLBACK", "WITH", "EXPLAIN"),
-    )
-)
-_NESTED_WRITE: Final = re.compile(r"\b(?:INSERT|UPDATE|DELETE|MERGE)\b", re.IGNORECASE)
-
-
-def _may_write(statement: str) -> bool:
-    """Return false only for a statement that is known to change no rows."""
-    if statement.startswith("SELECT") and ";" not in statement:
-        return False
-    word = match[1].upper() if (match := _FIRST_WORD.match(statement)) else ""
-    if word not in _READS:
-        return True
-    compound = word in ("WITH", "EXPLAIN") or ";" in statement
-    return compound and _NESTED_WRITE.search(statement) is not None
+_MAX_SCANNED: Final = 100
+_MAX_INSPECTED: Final = 1_000
 
 
 @dataclass(slots=True)
@@ -50,6 +35,7 @@ class _Transaction:
     began: float = _NOT_YET
     written: bool = False
     undone: bool = False  # It has written and was rolled back.
+    session: ref[Session] | None = None
 
 
 @dataclass(slots=True)
@@ -58,6 +44,8 @@ class _SessionState:
 
     rows_read: float
     transactions: list[_Transaction] = field(default_factory=list)
+    expired: bool = False  # The end of the last transaction expired every row.
+    uses_cache: bool = False
 
 
 _transactions: Final[WeakKeyDictionary[Connection, _Transaction]] = WeakKeyDictionary()
@@ -79,7 +67,55 @@ def _state_of(session: Session) -> _SessionState:
 
 
 def _keeps_rows(session: Session) -> bool:
-    return not all(state.expired for state in session.identity_map.all_states())
+    """Return whether a session may hold rows that are not expired."""
+    state, rows = _state_of(session), session.identity_map._dict  # noqa: SLF001
+    if state.expired:
+        return False
+    # Every session comes here, so only one that uses a cache pays for a scan of all its rows.
+    limit = len(rows) if state.uses_cache else _MAX_SCANNED
+    return len(rows) > limit or not all(row.expired for row in list(rows.values()))
+
+
+class EarlierRows:
+    """The rows that a request had prepared for itself before a loader ran.
+
+    A session returns the object that it already holds, with the attributes and filtered relationships
+    that the request gave it. Nothing shows whether the loader would have set the same ones, so a value
+    with such a row is not shared. A session that was not declared is inspected at the loader's first
+    statement. If there is none, all its rows are from before the load.
+    """
+
+    def __init__(self, view: SourceView | None) -> None:
+        self._inspected: set[int] = set()
+        self._suspects: list[Any] = []
+        for session in () if view is None else view._sessions():  # noqa: SLF001
+            self.inspect(session)
+
+    def __enter__(self) -> None:
+        self._outer = _loading.get()
+        _loading.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        _loading.set(self._outer)
+
+    def inspect(self, session: Session) -> None:
+        """Record the rows of a session that are not pristine, once per load."""
+        if session.hash_key not in self._inspected:
+            self._inspected.add(session.hash_key)
+            rows = session.identity_map.all_states()
+            if len(rows) <= _MAX_INSPECTED:
+                # The options of the request's query also filter the row's later lazy loads.
+                rows = [row for row in rows if row.load_options or not is_pristine(row)]
+            self._suspects += rows
+
+    def found_in(self, value: Any) -> bool:
+        """Return whether a loaded value has a row that may carry the request's state."""
+        rows = {row for row in rows_in(value) if not is_pristine(row)}
+        unseen = any(row.persistent and row.session_id not in self._inspected for row in rows)
+        return unseen or (bool(rows) and not rows.isdisjoint(self._suspects))
+
+
+_loading: Final[ContextVar[EarlierRows | None]] = ContextVar("fencepost_rows", default=None)
 
 
 @event.listens_for(Engine, "begin")
@@ -93,7 +129,9 @@ def _on_statement(connection: Connection, cursor: object, statement: str, *_: ob
     if (transaction := _transactions.get(connection)) is not None:
         if transaction.began == _NOT_YET:
             transaction.began = clock()
-        transaction.written = transaction.written or _may_write(statement)
+        transaction.written = transaction.written or may_write(statement)
+        if (rows := _loading.get()) and transaction.session and (session := transaction.session()):
+            rows.inspect(session)
 
 
 @event.listens_for(Engine, "rollback")
@@ -104,14 +142,18 @@ def _on_rollback(connection: Connection) -> None:
 
 @event.listens_for(Session, "after_transaction_create")
 def _on_session_begin(session: Session, transaction: SessionTransaction) -> None:
-    if transaction.parent is None and not _keeps_rows(session):
-        _state_of(session).rows_read = _NOT_YET
+    if transaction.parent is None:
+        state = _state_of(session)
+        if not _keeps_rows(session):
+            state.rows_read = _NOT_YET
+        state.expired = False
 
 
 @event.listens_for(Session, "after_begin")
 def _on_connect(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     if transaction.parent is None:
-        _state_of(session).transactions.append(_transaction_of(connection))
+        _state_of(session).transactions.append(joined := _transaction_of(connection))
+        joined.session = ref(session)
 
 
 @event.listens_for(Session, "after_transaction_end")
@@ -121,7 +163,7 @@ def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
         state.rows_read = min([state.rows_read, *(ended.began for ended in state.transactions)])
         if any(ended.undone for ended in state.transactions):
             _undone_at[session] = clock()
-        state.transactions = []
+        state.transactions, state.expired = [], session.expire_on_commit
 
 
 @event.listens_for(Session, "detached_to_persistent")
@@ -166,6 +208,9 @@ class _SessionView(_View):
     def __init__(self, session: Session) -> None:
         self._session = session
 
+    def _sessions(self) -> list[Any]:
+        return [self._session]
+
     def _transactions(self) -> list[_Transaction]:
         state, bind = _sessions.get(self._session), self._session.bind
         own = [] if state is None else state.transactions
@@ -173,10 +218,11 @@ class _SessionView(_View):
         return [*own, _transaction_of(bind)] if isinstance(bind, Connection) else own
 
     def age(self) -> float | None:
-        session = self._session
+        session, state = self._session, _state_of(self._session)
+        state.uses_cache = True
         times = [transaction.began for transaction in self._transactions()]
         if session.in_transaction() or _keeps_rows(session):
-            times.append(_state_of(session).rows_read)
+            times.append(state.rows_read)
         return self._age(min(times, default=_NOT_YET))
 
     def has_written(self) -> bool:

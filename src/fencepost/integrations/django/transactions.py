@@ -22,14 +22,8 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 
 from fencepost._core.aio import clock
-from fencepost.cache.view import SourceView, add_view_provider
+from fencepost.cache.view import SourceView, add_view_provider, may_write
 
-_READ_ONLY: Final = re.compile(
-    r"(?:[\s(]|/\*.*?\*/|--[^\n]*)*+"
-    r"(?:SELECT|SAVEPOINT|RELEASE|ROLLBACK|BEGIN|SET|SHOW|PRAGMA"
-    r"|WITH(?!.*\b(?:INSERT|UPDATE|DELETE|MERGE)\b))\b",
-    re.IGNORECASE | re.DOTALL,
-)
 _INSERT: Final = re.compile(r"\s*INSERT(?: OR)?(?: IGNORE)? INTO ([^\s(]+)", re.IGNORECASE)
 _views: Final[ContextVar[tuple[weakref.ref[LoaderView], ...]]] = ContextVar(
     "fencepost_django_views", default=()
@@ -82,7 +76,7 @@ class _Tracker:
     def __call__(self, execute: Any, sql: Any, params: Any, many: bool, context: Any) -> Any:
         if _in_transaction(context["connection"]):
             current = self.current = self.current or Transaction(clock())
-            current.written = current.written or not _READ_ONLY.match(str(sql))
+            current.written = current.written or may_write(str(sql))
             if insert := _INSERT.match(str(sql)):
                 current.inserted.add(insert[1])
             for reference in _views.get():
