@@ -58,7 +58,8 @@ async def test_later_unlike_cancels_a_dead_like(
     if between == "data loss":
         client.command("DEL", *client.command("KEYS", f"*{client.namespace}*"))
     # The async API sends concurrent calls through set_many.lua.
-    results = await asyncio.gather(*(likes.unlike(1, user) for user in BANNED))
+    level = "behind" if between == "pending" else "committed"  # Only these rely on the marks.
+    results = await asyncio.gather(*(likes.unlike(1, user, durability=level) for user in BANNED))
     assert {(result.changed, result.count) for result in results} == {(False, 1)}
     if between != "pending":
         await likes.drain()

@@ -218,15 +218,16 @@ CASES: list[Case] = [
     ("set", "CLOSED", closed_shard(warm), lambda c: c.set(), lambda r: r == s.Closed("1")),
     ("set", "COLD", cold, lambda c: c.set(), kind(s.Cold)),
     ("set", "COLD", tombstoned, lambda c: c.set(), kind(s.Cold)),
-    ("set", "SAME", warm, lambda c: c.set("u1"), lambda r: r == s.Same(1, "")),
-    ("set", "SAME", dirty, lambda c: c.set("u2"), lambda r: r == s.Same(2, "1:1.1")),
+    ("set", "SAME", warm, lambda c: c.set("u1"), lambda r: r == s.Same(1, "1:1.1")),
+    ("set", "SAME", warm, lambda c: c.set("u1", "1?"), lambda r: r == s.Same(1, "")),
+    ("set", "SAME", dirty, lambda c: c.set("u2", "1?"), lambda r: r == s.Same(2, "1:1.1")),
     ("set", "DONE", warm, lambda c: c.set("u2"), lambda r: r == s.Done(2, "1:1.1")),
     ("set", "DONE", dirty, lambda c: c.set("u2", "0"), lambda r: r == s.Done(1, "0:1.2")),
     (
         "set_many",
         "answers",
         dirty,
-        lambda c: c.set_many(("u1", "1"), ("u2", "0"), ("u2", "0"), ("u3", "1")),
+        lambda c: c.set_many(("u1", "1?"), ("u2", "0"), ("u2", "0?"), ("u3", "1")),
         lambda r: r == [s.Same(2, ""), s.Done(1, "0:1.3"), s.Same(1, "0:1.3"), s.Done(2, "1:1.5")],
     ),
     (
@@ -515,7 +516,7 @@ def fill_up(lab: Lab) -> None:
 
 
 def test_out_of_memory_rejects_changes_atomically(oom_lab: Lab) -> None:
-    """Likes and loads fail atomically. A call that changes nothing still succeeds."""
+    """Likes and loads fail atomically. A call that writes nothing still succeeds."""
     calls, cold_item = dirty(oom_lab), oom_lab.item("u1")
     other = Calls(oom_lab, cold_item)
     before = oom_lab.dump()
@@ -523,7 +524,7 @@ def test_out_of_memory_rejects_changes_atomically(oom_lab: Lab) -> None:
     for call in (calls.set("u3"), calls.set("u1", "0"), other.begin(), calls.begin("u9")):
         with pytest.raises(Overloaded):
             calls.run(call)
-    assert calls.run(calls.set("u2")) == s.Same(2, "1:1.1")
+    assert calls.run(calls.set("u2", "1?")) == s.Same(2, "1:1.1")
     assert oom_lab.read(int(calls.item), "u1").count == 2
     assert oom_lab.dump() == before
 

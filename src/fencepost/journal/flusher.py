@@ -7,8 +7,9 @@ token.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from fencepost._core import commands
@@ -32,6 +33,8 @@ from fencepost.journal.protocol import (
 from fencepost.journal.stalls import record_stall
 
 R = TypeVar("R")
+FlushTogether = Callable[[Mapping[int, Sequence[str]]], Awaitable[Mapping[int, Any]]]
+"""Flushes the items of several shards in one transaction. Returns a report per shard that it saved."""
 _BACKOFF: Final = Backoff(0.1, 5.0)
 _PROGRESS_INTERVAL: Final = 5.0
 _IDLE_POLL: Final = 0.25
@@ -89,6 +92,7 @@ async def flush_forever(
     pressure: Backpressure,
     stopped: Callable[[], bool],
     periodic: Sequence[Periodic] = (),
+    together: FlushTogether | None = None,
 ) -> None:
     """Flush due items in all shards until ``stopped()``. Failures are logged and retried."""
     first = shards[0]
@@ -104,7 +108,8 @@ async def flush_forever(
         for timer in timers:
             await timer.run_if_due()
         failures, totals = failure_log.failures, stats.done
-        wait = await _flush_pass(io, shards, flush, pressure, stopped, on_error)
+        shared = None if failed_passes else together
+        wait = await _flush_pass(io, shards, flush, pressure, stopped, on_error, shared)
         stats.passes += 1
         if failure_log.failures > failures:
             failed_passes, recovering = failed_passes + 1, True
@@ -138,6 +143,7 @@ async def _flush_pass(
     pressure: Backpressure,
     stopped: Callable[[], bool],
     on_error: Callable[[Exception], None],
+    together: FlushTogether | None = None,
 ) -> float | None:
     """Flush at most one batch per shard.
 
@@ -157,6 +163,8 @@ async def _flush_pass(
             return None
     if failure is not None:  # The shards on the other nodes of a cluster are still flushed.
         on_error(failure)
+    if together is not None:
+        due_lists = await _flush_short_lists(shards, due_lists, together)
     next_pass = listed_at + _IDLE_POLL
     for number, shard in enumerate(shards):
         if stopped():
@@ -189,6 +197,25 @@ async def _flush_pass(
         if pressure.throttle is not None:
             await pressure.throttle.record_visit(io, number, started, saved, more=more)
     return None if failure else next_pass - io.now()
+
+
+async def _flush_short_lists(
+    shards: Sequence[Shard], due_lists: list[Any], together: FlushTogether
+) -> list[Any]:
+    """Save the shards with few due items in one transaction. Return what remains due."""
+    lists = {n: due.items for n, due in enumerate(due_lists) if getattr(due, "items", None)}
+    short = {
+        n: items for n, items in lists.items() if len(items) * len(lists) <= max_items(shards[n])
+    }
+    reports: Mapping[int, Any] = {}
+    if len(short) > 1:
+        with contextlib.suppress(
+            Exception
+        ):  # Each shard's own flush follows and reports the error.
+            reports = await together(short)
+    # A shard that has used up its share of the transaction may have more changes.
+    done = {n for n, r in reports.items() if r.entries < max_changes(shards[n]) // len(short)}
+    return [replace(due, items=()) if n in done else due for n, due in enumerate(due_lists)]
 
 
 async def drain_all(

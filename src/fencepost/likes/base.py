@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
@@ -452,6 +452,15 @@ class LikesBase(ABC):
         await self._owner.refresh(io)
         return report
 
+    async def _flush_together(
+        self, io: Port, due: Mapping[int, Sequence[str]]
+    ) -> dict[int, FlushReport]:
+        reports = await committer.flush_together(io, self._shards, self._known, due)
+        for report in reports.values():
+            self._count_flush(report)
+        await self._owner.refresh(io)
+        return reports
+
     def _flush_loop(self, io: Port) -> Work:
         flush, shards = partial(self._flush, io), self._shards
         periodic = (
@@ -460,9 +469,9 @@ class LikesBase(ABC):
                 "dead letter sync", 5.0, partial(marks.remove_obsolete, io, shards), elastic=True
             ),
         )
-        return partial(
-            flush_forever, io, shards, flush, self._flush_stats, self._pressure, periodic=periodic
-        )
+        together = partial(self._flush_together, io) if self._shares_commits else None
+        loop = partial(flush_forever, periodic=periodic, together=together)
+        return partial(loop, io, shards, flush, self._flush_stats, self._pressure)
 
     # Reads
 

@@ -113,7 +113,7 @@ MUTANTS = [
     ),
     Mutant(
         "set on a header of an older epoch",
-        "fails_over sparse",
+        "like_on_older_header",
         "set",
         (
             (
@@ -139,7 +139,7 @@ MUTANTS = [
         "set does not schedule a flush",
         "last_unlike",
         "set",
-        (("redis.call('ZADD', due, at + delay_ms, item)", ""),),
+        (("redis.call('ZADD', due, due_time(at, delay_ms), item)", ""),),
     ),
     Mutant(
         "set does not record the dirty time",
@@ -157,7 +157,7 @@ MUTANTS = [
         "set counts the same click twice",
         "committed_twice",
         "set",
-        (("if state == want then", "if false then"),),
+        (("if state ~= want then", "if true then"),),
     ),
     Mutant(
         "set fails midway on a wrong key type",
@@ -174,7 +174,10 @@ MUTANTS = [
         "set leaves a lost due time lost",
         "due_time_lost",
         "set",
-        (("if pending and not scheduled then", "if false then"),),
+        (
+            ("if pending and not scheduled then", "if false then"),
+            ("elseif ARGV[4] ~= want then", "else"),
+        ),
     ),
     # set_many
     Mutant(
@@ -192,7 +195,10 @@ MUTANTS = [
         "set_many leaves a lost due time lost",
         "due_time_lost_for_several",
         "set_many",
-        (("    pending = pending or answers[n][3] ~= ''\n", ""),),
+        (
+            ("    pending = pending or answers[n][3] ~= ''\n", ""),
+            ("elseif ARGV[3 + 2 * n] == want then", "elseif false then"),
+        ),
     ),
     Mutant(
         "set_many in a closed shard",
@@ -227,7 +233,7 @@ MUTANTS = [
         "set_many counts the same click twice",
         "merged_call",
         "set_many",
-        (("elseif state == want then", "elseif false then"),),
+        (("elseif state ~= want then", "elseif true then"),),
     ),
     Mutant(
         "set_many reuses sequence numbers",
@@ -245,7 +251,7 @@ MUTANTS = [
         "set_many does not schedule a flush",
         "merged_call",
         "set_many",
-        (("redis.call('ZADD', due, at + delay_ms, item)", ""),),
+        (("redis.call('ZADD', due, due_time(at, delay_ms), item)", ""),),
     ),
     Mutant(
         "set_many does not record the dirty time",
@@ -255,9 +261,9 @@ MUTANTS = [
     ),
     Mutant(
         "set_many removes the TTL without a change",
-        "merged_call_and_single_call",
+        "merged_call_of_uncached_users",
         "set_many",
-        (("if pending and not scheduled then mark_dirty", "if not scheduled then mark_dirty"),),
+        (("if pending and not scheduled then", "if not scheduled then"),),
     ),
     # load
     Mutant("begin in a closed shard", "epoch_record_lost", "begin", ((REFUSAL, ""),)),
@@ -658,10 +664,10 @@ NO_GUARD = {
                 "if answers[n][3] == '' and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1 then",
             ),
             ("set", "if not cancels then return {'SAME', tonumber(count), pending or ''} end"),
-            ("set", "if cancels then return {'SAME', tonumber(count), version} end"),
+            ("set", "if state == want then return {'SAME', tonumber(count), version} end"),
             (
                 "set",
-                "cancels = not pending and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1",
+                "local cancels = not pending and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1",
             ),
         ],
         "the model store has no replay, so test_dead_letters.py has the control",

@@ -468,6 +468,24 @@ def merged_call_on_older_header(**options: Any) -> Scenario:
     return w.scenario(setup=older, t=w.merged((1, LIKE), (2, LIKE), load_first=False), f=w.flush())
 
 
+def like_on_older_header(**options: Any) -> Scenario:
+    """A single call finds a header from an earlier epoch."""
+    w = LikesWorld(**options)
+    header = w.keys.header("1")
+    older = [("HSET", header, "#e", 0, "#n", 5, "u1", 1), ("PEXPIRE", header, 3_600_000)]
+    return w.scenario(setup=older, s=w.sets((1, 1, UNLIKE)), f=w.flush())
+
+
+def merged_call_of_uncached_users(**options: Any) -> Scenario:
+    """A merged call finds the count, but the state of none of its users."""
+    w = LikesWorld(**options)
+    header = w.keys.header("1")
+    count = [("HSET", header, "#e", 1, "#n", 1, "#born", 10**15), ("PEXPIRE", header, 3_600_000)]
+    return w.scenario(
+        setup=count, t=w.merged((1, UNLIKE), (2, LIKE), load_first=False), f=w.flush()
+    )
+
+
 SCENARIOS: dict[str, Callable[..., Scenario]] = {
     scenario.__name__: scenario
     for scenario in (
@@ -526,6 +544,8 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         merged_call_retried,
         merged_call_and_epoch_record_lost,
         merged_call_on_older_header,
+        like_on_older_header,
+        merged_call_of_uncached_users,
         *damage.SCENARIOS,
         *popular.SCENARIOS,
     )

@@ -485,13 +485,13 @@ class LikesWorld:
             self.truth.state = truth._replace(likes=truth.likes - gone, outside=True)
 
     def on_set(self, name: str, call: Any, answer: Any) -> None:
-        self._was_set(int(call.args[1]), int(call.args[2][1:]), call.args[3] == "1", answer)
+        self._was_set(int(call.args[1]), int(call.args[2][1:]), call.args[3][0] == "1", answer)
 
     def _on_set_many(self, name: str, call: Any, answers: Any) -> None:
         changes = list(zip(call.args[3::2], call.args[4::2], strict=True))
         answers = answers if len(answers) == len(changes) else answers * len(changes)
         for (user_field, want), answer in zip(changes, answers, strict=True):
-            self._was_set(int(call.args[1]), int(user_field[1:]), want == "1", answer)
+            self._was_set(int(call.args[1]), int(user_field[1:]), want[0] == "1", answer)
 
     def _was_set(self, item: int, user: int, liked: bool, answer: Any) -> None:
         truth = self.truth.state

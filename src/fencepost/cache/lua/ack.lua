@@ -2,7 +2,7 @@
 -- KEYS   epoch_record {shard}:E, entry {shard}:key:v, journal {shard}:key:j, due {shard}:Q, since {shard}:D,
 --        meta {shard}:key:m
 -- ARGV   epoch, key, version, claimed_ms, delay_ms, remember_ms
--- needs: opened, now, record_change, allow_oom
+-- needs: opened, now, due_time, record_change, allow_oom
 -- flags: allow-oom
 -- resend: harmless, the journal is already gone
 -- ->     CLOSED epoch
@@ -17,7 +17,7 @@ allow_oom(epoch_record)
 record_change(meta, remember_ms) -- The source changed with the save, and not with the put.
 local record = redis.call('HMGET', journal, 'version', 'entry', 'fresh_ms', 'ttl_ms')
 if record[1] and record[1] ~= version then
-  redis.call('ZADD', due, now() + delay_ms, key)
+  redis.call('ZADD', due, due_time(now(), delay_ms), key)
   redis.call('ZADD', since, 'XX', claimed_ms, key)
   return {'ACKED', 1}
 end

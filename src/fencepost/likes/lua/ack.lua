@@ -1,7 +1,7 @@
 -- ack: remove the committed versions from the items' journals, and let clean headers expire again.
 -- KEYS   epoch_record {shard}:E, due {shard}:Q, since {shard}:D, header_journal_and_tokens…
 -- ARGV   epoch, ttl_ms, max_age_ms, gone_ms, fence, items
--- needs: opened, now
+-- needs: opened, now, due_time
 -- flags: allow-oom
 -- resend: harmless, a second call finds the entries gone
 -- ->     CLOSED epoch   The shard is not open at this epoch.
@@ -41,7 +41,7 @@ local function acknowledge(header, journal, tokens, item, gone, claimed_ms, dela
     return 0, 0
   end
   if left > 0 then
-    redis.call('ZADD', due, at + delay_ms, item)
+    redis.call('ZADD', due, due_time(at, delay_ms), item)
     if claimed_ms ~= '' then redis.call('ZADD', since, 'XX', claimed_ms, item) end
     return left, redis.call('HLEN', header) - extra
   end

@@ -5,10 +5,12 @@
 -- needs: now
 -- ->     CLOSED epoch   The shard is not open at this epoch.
 -- ->     COLD   The state is not cached, or the item has a tombstone. Start a load.
--- ->     SAME count version   Nothing changed. version is '' if nothing is pending for the user.
+-- ->     SAME count version   The user was in this state. version is '' if nothing is pending for the user.
 -- ->     DONE count version   The change is in the journal. This reply is one string, for speed.
+-- want is '1' or '0'. A call that changes nothing is journalled too, because other code may have changed
+-- the row. A caller that reads the row itself avoids that by appending '?'.
 local epoch_record, header, journal, due, since = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
-local epoch, item, user, want, delay_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
+local epoch, item, user, want, delay_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4]:sub(1, 1), ARGV[5]
 
 local current = redis.call('HGET', epoch_record, 'e')
 if current ~= epoch then return {'CLOSED', current or ''} end
@@ -21,16 +23,15 @@ if cached[1] and cached[1] ~= epoch then return {'COLD'} end
 local count, state = cached[2], cached[4] or (cached[3] and '0')
 if not state then return {'COLD'} end
 local scheduled = redis.call('ZSCORE', due, item)
-local cancels = false
-if state == want then
+if state ~= want then
+  -- A count column that has drifted may be lower than the number of likers.
+  count = string.format('%d', math.max(0, count + (want == '1' and 1 or -1)))
+elseif ARGV[4] ~= want then
   local pending = redis.call('HGET', journal, user)
   if pending and not scheduled then redis.call('ZADD', due, now() + delay_ms, item) end
   -- The call must still reach SQL if it cancels a dead letter. See protocol/marks.py.
-  cancels = not pending and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1
+  local cancels = not pending and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1
   if not cancels then return {'SAME', tonumber(count), pending or ''} end
-else
-  -- A count column that has drifted may be lower than the number of likers.
-  count = string.format('%d', math.max(0, count + (want == '1' and 1 or -1)))
 end
 -- Check the types of all keys first. A script that fails midway is not rolled back.
 if not scheduled then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end
@@ -40,11 +41,12 @@ local version = string.format('%s:%s.%d', want, epoch, seq)
 redis.call('HSET', journal, user, version)
 redis.call('HSET', header, user, want, '#n', count)
 if not scheduled then
+  -- needs: due_time
   local at = now()
-  redis.call('ZADD', due, at + delay_ms, item)
+  redis.call('ZADD', due, due_time(at, delay_ms), item)
   redis.call('ZADD', since, 'NX', at, item)
   -- A dirty header must not expire, because a reload would miss the pending changes.
   redis.call('PERSIST', header)
 end
-if cancels then return {'SAME', tonumber(count), version} end
+if state == want then return {'SAME', tonumber(count), version} end
 return 'DONE ' .. count .. ' ' .. version

@@ -2,7 +2,7 @@
 -- KEYS   epoch_record {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        since {shard}:D
 -- ARGV   epoch, item, delay_ms, user_and_want…
--- needs: opened, now, mark_dirty, packed
+-- needs: opened, now, due_time, packed
 -- ->     answers   A reply of set.lua per change, or a single reply that applies to all.
 local epoch_record, header, journal, due, since = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local epoch, item, delay_ms = ARGV[1], ARGV[2], ARGV[3]
@@ -29,19 +29,21 @@ local function record(user, want, n)
   return versions[user]
 end
 for n, user in ipairs(users) do
-  local want = ARGV[3 + 2 * n]
+  local want = ARGV[3 + 2 * n]:sub(1, 1)
   local state = states[user] or cached[3 + n] or (cached[3] and '0')
   if not state then
     answers[n] = {'COLD'}
-  elseif state == want then
+  elseif state ~= want then
+    count = math.max(0, count + (want == '1' and 1 or -1))
+    answers[n] = {'DONE', count, record(user, want, n)}
+  elseif ARGV[3 + 2 * n] == want then
+    answers[n] = {'SAME', count, record(user, want, n)}
+  else
     answers[n] = {'SAME', count, versions[user] or redis.call('HGET', journal, user) or ''}
     if answers[n][3] == '' and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1 then
       answers[n][3] = record(user, want, n) -- It cancels a dead letter.
     end
     pending = pending or answers[n][3] ~= ''
-  else
-    count = math.max(0, count + (want == '1' and 1 or -1))
-    answers[n] = {'DONE', count, record(user, want, n)}
   end
 end
 if #journal_args > 0 then
@@ -49,5 +51,10 @@ if #journal_args > 0 then
   redis.call('HSET', header, '#n', count, unpack(header_args))
   pending = true
 end
-if pending and not scheduled then mark_dirty(header, due, since, item, delay_ms) end
+if pending and not scheduled then
+  local at = now()
+  redis.call('ZADD', due, due_time(at, delay_ms), item)
+  redis.call('ZADD', since, 'NX', at, item)
+  redis.call('PERSIST', header) -- A reload would miss the pending changes.
+end
 return answers

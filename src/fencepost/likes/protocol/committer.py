@@ -12,7 +12,7 @@ requested, so the claim follows it. Anything unusual is left to the caller's own
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -21,7 +21,7 @@ import msgspec
 from fencepost._core.keys import shard_number
 from fencepost._core.port import Port, Waiter
 from fencepost.errors import FencepostError
-from fencepost.journal.protocol import ShardEpoch, ensure_open, max_items
+from fencepost.journal.protocol import ShardEpoch, ensure_open, max_changes, max_items
 from fencepost.journal.scripts import Claimed
 from fencepost.likes import scripts as s
 from fencepost.likes.protocol import durable
@@ -172,7 +172,7 @@ async def set_shared(
 ) -> tuple[LikeResult, ShardEpoch | None]:
     """Do what ``durable.set_committed`` does, but try ``share`` first. It runs ``Committer.commit``."""
     pair = request.item, request.user, request.liked
-    result, known = await set_like(io, shard, known, *pair, send)
+    result, known = await set_like(io, shard, known, *pair, send, reads_row=True)
     for _ in range(_MAX_TURNS):
         try:
             outcome = await share(AppliedChange(*pair, result.version))
@@ -211,14 +211,29 @@ async def commit_together(
     return "".join(outcomes), [r for r in results.values() if isinstance(r, ShardCommit)]
 
 
+async def flush_together(
+    io: Port, shards: Sequence[Shard], epochs: KnownEpochs, due: Mapping[int, Sequence[str]]
+) -> dict[int, FlushReport]:
+    """Flush the due items of several shards in one transaction. Return the finished shards' totals.
+
+    The other shards need a flush of their own, which handles and reports whatever is unusual.
+    """
+    wanted = [(shards[n], known, [*items]) for n, items in due.items() if (known := epochs[n])]
+    limit = max(1, max_changes(shards[0]) // len(due))
+    commits = [c for c in await _claim_and_commit(io, wanted, limit) if isinstance(c, ShardCommit)]
+    await acknowledge_all(io, commits)
+    return {commit.shard.shard_id.shard: commit.flush.report for commit in commits}
+
+
 async def _claim_and_commit(
-    io: Port, wanted: Sequence[tuple[Shard, ShardEpoch, list[str]]]
+    io: Port, wanted: Sequence[tuple[Shard, ShardEpoch, list[str]]], limit: int | None = None
 ) -> list[ShardCommit | str]:
     """Return each shard's commit, or else the outcome of all its changes."""
     if not wanted:
         return []
     started, store = io.now(), wanted[0][0].store
-    claims: list[Any] = await io.all([claim_call(*part) for part in wanted], return_exceptions=True)
+    calls = [claim_call(*part, limit) for part in wanted]
+    claims: list[Any] = await io.all(calls, return_exceptions=True)
     requests = {}
     for index, ((shard, known, items), claimed) in enumerate(zip(wanted, claims, strict=True)):
         journals = zip(items, claimed.journals, strict=True) if type(claimed) is Claimed else ()

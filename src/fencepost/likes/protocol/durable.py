@@ -43,6 +43,7 @@ from fencepost.likes.protocol.state import (
     LikeResult,
     set_call,
     set_many_call,
+    wanted_state,
 )
 from fencepost.likes.scripts import read_version
 from fencepost.likes.store import DeadLetter, Snapshot
@@ -307,7 +308,10 @@ def _change_call(
     item: str,
     indexes: Sequence[int],
 ) -> Call[Any]:
-    changes = [(field_of(requests[n].user), "1" if requests[n].liked else "0") for n in indexes]
+    changes = [
+        (field_of(request.user), wanted_state(request.liked, reads_row=request.must_commit))
+        for request in map(requests.__getitem__, indexes)
+    ]
     if len(changes) == 1:
         return set_call(shard, known, item, *changes[0])
     return set_many_call(shard, known, item, changes)

@@ -182,8 +182,10 @@ async def flush_batch(
     raise retries_exhausted(shard, "a flush")
 
 
-def claim_call(shard: Shard, known: ShardEpoch, items: Sequence[str]) -> Call[Closed | Claimed]:
-    """Return the call that reads the items' journals and postpones other flushes of them."""
+def claim_call(
+    shard: Shard, known: ShardEpoch, items: Sequence[str], limit: int | None = None
+) -> Call[Closed | Claimed]:
+    """Return the call that reads up to ``limit`` changes and postpones other flushes of the items."""
     return journals.claim_call(
         shard,
         known,
@@ -191,7 +193,7 @@ def claim_call(shard: Shard, known: ShardEpoch, items: Sequence[str]) -> Call[Cl
         [shard.keys.journal(item) for item in items],
         items,
         milliseconds(shard.options.claim_time),
-        journals.max_changes(shard),
+        limit or journals.max_changes(shard),
     )
 
 

@@ -1,8 +1,8 @@
 """Mirrors the dead letters from SQL as *marks* in the epoch records of their shards.
 
 A dead-lettered like is undone in the cache, so a later unlike finds nothing to change. That unlike
-must still cancel the dead letter. ``set.lua`` therefore journals it if the user has a mark. A surplus
-mark is harmless. Marks also let the dashboard list dead letters without access to the database.
+must still cancel the dead letter. ``set.lua`` therefore journals even a ``"committed"`` one if the user
+has a mark. A surplus mark is harmless. Marks also let the dashboard list dead letters without SQL.
 """
 
 from __future__ import annotations

@@ -92,10 +92,18 @@ Cached = LikeStatus | str | None
 """What a header holds: a status, the kind of a tombstone, or None on a miss."""
 
 
+def wanted_state(liked: bool, *, reads_row: bool = False) -> str:
+    """Return the ``want`` argument of set.lua.
+
+    A caller that ``reads_row`` afterwards needs no journal entry for a call that changes nothing.
+    """
+    return ("1" if liked else "0") + "?" * reads_row
+
+
 def set_call(
     shard: Shard, known: ShardEpoch, item: str, user_field: str, want: str
 ) -> Call[s.SetReply]:
-    """Return the call that sets a user's state to ``want``, which is "1" or "0"."""
+    """Return the call that sets a user's state to ``want``."""
     keys, delay_ms = shard.keys, milliseconds(shard.options.flush_delay)
     return shard.scripts.set(
         (keys.epoch_record, keys.header(item), keys.journal(item), keys.due, keys.since),
@@ -139,6 +147,8 @@ async def set_like(
     user: str,
     liked: bool,
     send: SendChange = send_change,
+    *,
+    reads_row: bool = False,
 ) -> tuple[LikeResult, ShardEpoch]:
     """Like or unlike an item, loading it first if necessary. The call is idempotent.
 
@@ -147,7 +157,7 @@ async def set_like(
         OutcomeUnknown: The reply was lost. It is safe to call again.
         Overloaded: Every attempt conflicted with a flush or a new epoch.
     """
-    user_field, want = field_of(user), "1" if liked else "0"
+    user_field, want = field_of(user), wanted_state(liked, reads_row=reads_row)
     for _ in range(shard.options.rounds):
         if known is None:
             known = await open_shard(io, shard)

@@ -22,7 +22,7 @@ from fencepost.likes import scripts as s
 from fencepost.likes.protocol.flush import flush_batch
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, LoadRequest, load_many
 from fencepost.likes.protocol.shard import KnownEpochs, Shard
-from fencepost.likes.protocol.state import set_call
+from fencepost.likes.protocol.state import set_call, wanted_state
 from fencepost.likes.store import MAX_DEAD_LETTERS
 
 _PAGE_SIZE: Final = 5_000
@@ -122,9 +122,10 @@ class UserRemoval:
     async def _unlike(self, io: Port, shard: Shard, items: Sequence[str]) -> set[str]:
         """Unlike the items in the cache. Return those that had to be loaded."""
         number, loaded = shard.shard_id.shard, set[str]()
+        unliked = wanted_state(False, reads_row=True)
         for _ in range(shard.options.rounds):
             known = self.epochs[number] = self.epochs[number] or await ensure_open(io, shard)
-            calls = [set_call(shard, known, item, field_of(self.user), "0") for item in items]
+            calls = [set_call(shard, known, item, field_of(self.user), unliked) for item in items]
             replies: list[Any] = await io.all(calls, return_exceptions=True)
             self.started |= any(isinstance(reply, s.Done | OutcomeUnknown) for reply in replies)
             retry, stale = [], []

@@ -1,0 +1,128 @@
+"""What reaches SQL, and in how many transactions."""
+
+import asyncio
+
+import pytest
+
+from fencepost.likes import LikeStatus, SqlLikes
+from fencepost.likes.protocol import state
+from likes.test_batching import add_items, record_statements
+from support.worlds.likes import (
+    TABLES,
+    activities,
+    add_item,
+    count_of,
+    drifted,
+    likes_table,
+    rows_of,
+    without,
+)
+
+
+def due_times(lab):
+    """Like 20 items at different times, and return the due times and the times of the likes."""
+    items = [lab.item() for _ in range(20)]
+    for item in items:
+        lab.like(item, "ann")
+    return [
+        [float(lab.command("ZSCORE", key, item)) for item in items]
+        for key in (lab.keys.due, lab.keys.since)
+    ]
+
+
+@pytest.mark.parametrize("delay", [0.25, 60])
+def test_due_times_are_shared_and_never_later_than_the_delay(make_lab, delay):
+    step = min(delay, 5) * 1000
+    for due, liked_at in zip(*due_times(make_lab(flush_delay=delay)), strict=True):
+        assert due % step == 0
+        assert 0 <= liked_at + delay * 1000 - due < step
+
+
+def test_control_exact_due_times_are_not_shared(make_lab):
+    scripts = without("set", "due_time(at, delay_ms), item", "at + delay_ms, item")
+    due, _ = due_times(make_lab(flush_delay=0.25, scripts=scripts))
+    assert any(time % 250 for time in due)
+
+
+class SeparateCommits(SqlLikes):
+    def commit(self, *args):
+        return super().commit(*args)
+
+
+async def flush_all(likes):
+    flusher = likes.api.flusher()
+    asynchronous = hasattr(flusher, "__aenter__")
+    await flusher.__aenter__() if asynchronous else flusher.__enter__()
+    try:
+        async with asyncio.timeout(60):
+            while (await likes.backlog()).items:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+    finally:
+        await flusher.__aexit__(None, None, None) if asynchronous else flusher.__exit__(
+            None, None, None
+        )
+
+
+@pytest.mark.parametrize(("store", "transactions"), [(SqlLikes, 1), (SeparateCommits, 8)])
+async def test_flusher_saves_quiet_shards_in_one_transaction(
+    open_likes, engine, store, transactions
+):
+    items = add_items(engine, range(2, 42))
+    likes = open_likes(store(engine, **TABLES), shards=8, flush_delay=0)
+    for item in items:
+        await likes.like(item, "cy")
+    statements = record_statements(engine)
+    await flush_all(likes)
+    assert sum(f"INSERT INTO {likes_table.name}" in text for text in statements) == transactions
+    assert all(rows_of(engine, item) == {"ann", "bob", "cy"} for item in items)
+
+
+async def test_shared_transaction_leaves_long_journals_and_deleted_items_to_their_shard(
+    open_likes, engine
+):
+    items = add_items(engine, range(2, 12))
+    likes = open_likes(shards=4, flush_delay=0, batch_changes=20)
+    await asyncio.gather(*(likes.like(2, f"u{n}") for n in range(50)))
+    for item in items:
+        await likes.like(item, "cy")
+    with engine.begin() as connection:
+        connection.execute(activities.delete().where(activities.c.id == 11))
+    await flush_all(likes)
+    assert [count_of(engine, item) for item in items[:-1]] == [53] + [3] * 8
+    assert likes.api.stats()["orphans"] == 1
+
+
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+async def test_call_that_changes_nothing_in_the_cache_reaches_sql(
+    open_likes, engine, monkeypatch, control
+):
+    if control:
+        monkeypatch.setattr(state, "wanted_state", lambda liked, **_: f"{liked:d}?")
+    add_item(engine, 2, "ann", "bob")
+    likes = open_likes()
+    await likes.status(2)
+    with engine.begin() as connection:  # Old code removes two likes and adds two.
+        connection.execute(likes_table.update().values(user_id="new-" + likes_table.c.user_id))
+    calls = [
+        likes.set(2, f"{new}{name}", liked=not new)
+        for new in ("", "new-")
+        for name in ("ann", "bob")
+    ]
+    assert not any(result.changed for result in await asyncio.gather(*calls))
+    assert await likes.drain() == 0
+    assert rows_of(engine, 2) == ({"new-ann", "new-bob"} if control else {"ann", "bob"})
+    assert await likes.status(2, "ann") == LikeStatus(True, 2)
+    assert drifted(engine) == []
+
+
+async def test_repeated_call_that_sql_agrees_with_changes_no_row(open_likes, engine):
+    likes = open_likes()
+    await likes.like(1, "ann")
+    await likes.drain()
+    with engine.connect() as connection:
+        before = connection.execute(likes_table.select()).all()
+    await asyncio.gather(likes.like(1, "ann"), likes.unlike(1, "bob"))
+    assert await likes.drain() == 0
+    with engine.connect() as connection:
+        assert connection.execute(likes_table.select()).all() == before
+    assert (likes.api.stats()["changed"], count_of(engine, 1)) == (1, 1)
