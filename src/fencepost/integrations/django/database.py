@@ -42,8 +42,15 @@ def _create_engine(wrapper: Any) -> Engine:
     name = str(config["NAME"])
     # An idle connection would prevent the test runner from dropping its database.
     is_test = name.startswith(TEST_DATABASE_PREFIX) or name == config["TEST"]["NAME"]
+    # The creator connects without this address. Journals use it to tell databases apart.
+    given = {"host": config["HOST"], "port": config["PORT"], **config["OPTIONS"]}
+    host, port = given.get("unix_socket") or given["host"], str(given["port"])
+    address: Any = {
+        "host": str(host) if host else None,
+        "port": int(port) if port.isdigit() else None,
+    }
     return create_engine(
-        URL.create(driver, database=name),
+        URL.create(driver, database=name, **({} if wrapper.vendor == "sqlite" else address)),
         creator=lambda: _connect(wrapper),
         poolclass=NullPool if is_test else QueuePool,
     )
