@@ -203,7 +203,7 @@ def test_control_read_then_write_hits_a_duplicate_key(
     store = opened(engine)
     add_item(engine, 1)
     monkeypatch.setattr(store._flush, "single_statement", None)
-    monkeypatch.setattr(store._flush, "_set_based", False)
+    monkeypatch.setattr(store._flush, "_postgres", None)
     changes = [batch(1, ("both", True, 1), ("ours", True, 2))]
     seen: list[BaseException] = []
     event.listen(engine, "handle_error", lambda context: seen.append(context.sqlalchemy_exception))

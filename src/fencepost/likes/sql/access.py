@@ -1,40 +1,71 @@
-"""The database privileges that a like store needs."""
+"""What ``check()`` examines in SQL: the privileges of the role, and a few counts."""
 
 from __future__ import annotations
 
-from sqlalchemy import Connection
+import logging
+from typing import Final
+
+from sqlalchemy import Connection, select
 from sqlalchemy.exc import DBAPIError
 
+from fencepost.likes.sql.lookup import rows_in
+from fencepost.likes.sql.maintenance import count_rows
 from fencepost.likes.sql.schema import SCHEMA
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.sql import fence
 from fencepost.sql.roles import Access, check_access, check_writable, schema_access
 
+log = logging.getLogger("fencepost.likes")
+_SAMPLE: Final = 10
+_MAX_SAMPLED_COUNT: Final = 10_000
+
 
 def write_problems(connection: Connection, tables: LikeTables) -> list[str]:
     """Describe each reason why the connection's role could not flush likes, with its remedy."""
     items, likes = tables.items, tables.likes
-    row = tuple(
-        column.name
-        for column in (tables.like_item, tables.like_user, tables.liked_at)
-        if column is not None
-    )
-    on_update = [c.name for c in tables.counts.item.table.c if c.onupdate is not None]
+    row = tuple(column.name for column in (*tables.written, *tables.where))
     needed = [
-        Access(items, "SELECT", (tables.item.name, tables.count.name)),
-        Access(items, "UPDATE", (tables.count.name, *on_update)),
+        Access(items, "SELECT", (tables.item.name,)),
         Access(likes, "SELECT", row),
-        Access(likes, "INSERT", row),
-        Access(likes, "DELETE"),
+        Access(likes, "INSERT", tuple(c.name for c in (*tables.written, *tables.values))),
         *schema_access(fence.SCHEMA, SCHEMA),
     ]
-    if connection.dialect.name == "postgresql":
-        needed.append(Access(likes, "UPDATE"))  # SELECT ... FOR UPDATE requires it.
+    if (counts := tables.counts) is not None:
+        on_update = [c.name for c in counts.item.table.c if c.onupdate is not None]
+        needed[0] = Access(items, "SELECT", (tables.item.name, counts.count.name))
+        needed.insert(1, Access(items, "UPDATE", (counts.count.name, *on_update)))
+    marks = tuple(column.name for column in tables.on_unlike)
+    needed.append(Access(likes, "UPDATE", marks) if marks else Access(likes, "DELETE"))
+    if connection.dialect.name == "postgresql":  # SELECT ... FOR UPDATE requires these.
+        needed += [Access(table, "UPDATE") for table in ([likes] if counts else [items, likes])]
     try:
         problems = [*check_writable(connection), *check_access(connection, needed)]
+        if not problems:
+            tables.keys.read(connection)  # It warns if there is no unique key.
+            _compare_counts(connection, tables)
     except DBAPIError as error:  # A database may hide its catalog and still accept every flush.
         if error.connection_invalidated:
             raise
         connection.rollback()
         return [f"Its role could not be checked: {error.orig}"]
     return [f"{problem.text} {problem.fix}" for problem in problems]
+
+
+def _compare_counts(connection: Connection, tables: LikeTables) -> None:
+    """Warn if a count differs from its rows, among the newest items and a few that have likes."""
+    if tables.count is None:
+        return
+    newest = select(tables.item).order_by(tables.item.desc()).limit(_SAMPLE)
+    liked = select(tables.like_item).where(tables.is_like).limit(_SAMPLE)
+    items = {*connection.scalars(newest), *connection.scalars(liked)} - {None}
+    query = select(tables.item, tables.count_or_zero)
+    small = query.where(tables.count_or_zero <= _MAX_SAMPLED_COUNT)
+    counts = dict(rows_in(connection, small, tables.item, [*items]))
+    for item, rows in count_rows(connection, tables, [*counts]).items():
+        if rows != counts[item]:
+            log.warning(
+                "%s is %d for item %r, but the table %s has %d likes of it. If some of its rows "
+                "are not likes, give the store where=. If the count is wrong, call repair()",
+                *(tables.count, counts[item], item, tables.likes.name, rows),
+            )
+            return

@@ -21,10 +21,10 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import dead_letters
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.flush import BatchWriter
-from fencepost.likes.sql.foreign_keys import Changes
 from fencepost.likes.sql.grouped import GroupWriter
 from fencepost.likes.sql.isolation import FatalSteps, Isolation, ItemChange, by_item
 from fencepost.likes.sql.row_locks import LockedItems
+from fencepost.likes.sql.rows import Changes
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import CommitRequest, Committed, DeadLetter, Ids, ItemBatch
 from fencepost.sql import dialects, failures

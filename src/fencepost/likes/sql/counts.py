@@ -21,7 +21,6 @@ from sqlalchemy import (
     update,
 )
 
-from fencepost.errors import Refused
 from fencepost.likes.sql.effects import NoEffect
 from fencepost.sql import dialects
 
@@ -53,14 +52,16 @@ class Counts:
             belong to a definition of the table that has no other columns.
     """
 
-    def __init__(self, item: Column[Any], count: Column[Any], preserve: object) -> None:
-        if preserve is not None and not isinstance(preserve, bool):
-            raise Refused(f"preserve_onupdate must be True or False, got {preserve!r}")
+    def __init__(self, item: Column[Any], count: Column[Any], preserve: bool | None) -> None:
         self._preserve = preserve
         self._must_warn = preserve is None
         self._server_columns: list[str] | None = None
         self.item, self.count = _narrow_table(item, count).c if preserve else (item, count)
-        self._warn([c.name for c in item.table.c if c.onupdate is not None and c is not count])
+
+    def warn_about_onupdate(self) -> None:
+        """Log once if a like changes other columns and the application has not chosen that."""
+        columns = self.item.table.c
+        self._warn([c.name for c in columns if c.onupdate is not None and c is not self.count])
 
     def add(self, connection: Connection, deltas: Mapping[Any, int]) -> None:
         """Add a number to the count of each item."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from sqlalchemy import Column, Connection, Table, Text, cast, func, literal_column, select
+from sqlalchemy import Connection, Table, Text, cast, func, literal_column, select
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.sql import controls, dialects, failures
@@ -33,21 +33,18 @@ def may_hide_rows(connection: Connection, table: Table) -> bool:
     return bool(connection.scalar(select(func.row_security_active(name))))
 
 
-def require_absent(
-    connection: Connection, item: Column[Any], user: Column[Any], row: dict[str, Any]
-) -> None:
+def require_absent(connection: Connection, likes: Table, row: dict[str, Any]) -> None:
     """Raise ``NoEffect`` unless a trial insert shows that a like row does not exist.
 
     A policy can hide a row from every query, but not from the unique index.
     """
-    insert = dialects.insert_into(connection, item.table).values(row)
-    trial = insert.on_conflict_do_nothing(index_elements=[item, user])
+    trial = dialects.insert_into(connection, likes).values(row).on_conflict_do_nothing()
 
     def try_insert() -> None:
         if connection.execute(trial.returning(literal_column("1"))).first() is None:
-            raise NoEffect(item.table)
+            raise NoEffect(likes)
 
     error = controls.attempt(connection, try_insert, keep=False)
     # A row that violates a constraint cannot exist, but one that violates a policy can.
     if isinstance(error, NoEffect) or (isinstance(error, DBAPIError) and failures.is_denied(error)):
-        raise NoEffect(item.table)
+        raise NoEffect(likes)

@@ -17,11 +17,8 @@ from sqlalchemy import (
     TIMESTAMP,
     Connection,
     DateTime,
-    and_,
-    bindparam,
-    delete,
-    insert,
     select,
+    true,
 )
 from sqlalchemy.exc import ProgrammingError
 
@@ -30,10 +27,11 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import dead_letters, mysql
 from fencepost.likes.sql.effects import NoEffect, may_hide_rows, require_absent
 from fencepost.likes.sql.epochs import scope_of
-from fencepost.likes.sql.foreign_keys import Changes
 from fencepost.likes.sql.lookup import ids_in
+from fencepost.likes.sql.postgres import PostgresWriter
 from fencepost.likes.sql.postgres_single import Claim, SingleStatementFlush
 from fencepost.likes.sql.reads import Reads
+from fencepost.likes.sql.rows import BeforeDelete, Changes, RowWriter
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.sqlite import NotEncodable
 from fencepost.likes.sql.tables import LikeTables
@@ -56,18 +54,24 @@ _MICROSECOND: Final = datetime.timedelta(microseconds=1)
 class BatchWriter:
     """Writes batches on a plain connection, with the fastest method that the tables allow."""
 
-    def __init__(self, tables: LikeTables, reads: Reads, ids: Ids) -> None:
+    def __init__(
+        self, tables: LikeTables, reads: Reads, ids: Ids, before_delete: BeforeDelete | None
+    ) -> None:
         self._tables = tables
         self.reads = reads
         self._ids = ids
         self._needs_mysql_check = dialects.is_mysql(tables.dialect)
-        self._postgres = reads.postgres
         self.uses_arrays = reads.postgres is not None
-        # A set-based statement cannot include values that SQLAlchemy computes for each row.
-        self._set_based = not tables.has_python_defaults
-        self.single_statement = (
-            SingleStatementFlush(*tables.columns) if self._postgres and self._set_based else None
-        )
+        self._rows = RowWriter(tables, reads, before_delete)
+        self._postgres: PostgresWriter | None = None
+        self.single_statement: SingleStatementFlush | None = None
+        # One statement can write a batch only if the table holds nothing but likes, and if no
+        # Python code has to run for its rows.
+        runs_python = tables.has_python_defaults or tables.on_flush or before_delete
+        is_plain = not (tables.values or tables.keys.is_deferrable or runs_python)
+        if self.uses_arrays and is_plain and tables.counts is not None:
+            self._postgres = PostgresWriter(tables, tables.counts)
+            self.single_statement = SingleStatementFlush(tables, tables.counts)
 
     def raise_epoch(self, connection: Connection, shard: ShardId, seen: int, epoch: int) -> bool:
         """Open a new epoch, but only if the tables can take the likes that it will accept."""
@@ -75,8 +79,12 @@ class BatchWriter:
             return False
         if self._needs_mysql_check:
             mysql.check_tables(connection, self._tables)
-            self._tables.counts.server_columns(connection)  # Warn before the first like.
             self._needs_mysql_check = False
+        if (counts := self._tables.counts) is not None:  # Warn before the first like.
+            counts.warn_about_onupdate()
+            counts.server_columns(connection)
+        if not self._tables.keys.read(connection).on_pair:
+            return True
         try:  # An empty flush makes PostgreSQL check the statement against the real tables.
             if self.single_statement is not None:
                 self.single_statement.commit(connection, Claim("", 0, 0), [], self._ids, {})
@@ -119,7 +127,7 @@ class BatchWriter:
         else:
             done = isolate(connection, fresh)
             settled = [_before_retries(batch, done.poison) for batch in batches]
-            _write_versions(connection, self.new_versions(scope, settled, committed))
+            self._write_versions(connection, self.new_versions(scope, settled, committed))
         rejected = done.poison
         if skipped:
             rejected += dead_letters.recorded_earlier(
@@ -136,7 +144,7 @@ class BatchWriter:
         batches: Sequence[ItemBatch],
     ) -> Committed | None:
         """Apply a batch in one statement, or return None if the caller must use ``commit``."""
-        if self.single_statement is None:
+        if self.single_statement is None or not self._tables.keys.read(connection).on_pair:
             return None
         batches = sorted(batches, key=lambda batch: batch.item)
         result = self.single_statement.commit(
@@ -170,8 +178,8 @@ class BatchWriter:
     ) -> dict[Id, Version]:
         """Lock the items' rows in order, and return the committed version of each found."""
         keys = [self._ids.item_key(item) for item in items]
-        if self._postgres is not None:
-            return self._postgres.lock(connection, scope, items, keys)
+        if self.reads.postgres is not None:
+            return self.reads.postgres.lock(connection, scope, items, keys)
         if self.reads.sqlite is not None:
             with contextlib.suppress(NotEncodable):
                 return self.reads.sqlite.read_versions(connection, scope, items, keys)
@@ -192,28 +200,21 @@ class BatchWriter:
         if not any(fresh.values()):
             return 0
         times = self._timestamps(connection, fresh.values())
-        if self._set_based and self.reads.sqlite is not None:
-            with contextlib.suppress(NotEncodable):
-                return self.reads.sqlite.apply(connection, fresh, times, new_versions)
-        unseen = self._unlikes_of_unseen_rows(connection, fresh)
-        if self._set_based and self._postgres is not None:
+        tables, unseen = self._tables, self._unlikes_of_unseen_rows(connection, fresh)
+        if self._postgres is not None and tables.keys.read(connection).on_pair:
             changed = self._postgres.apply(connection, fresh, times, new_versions)
-            if changed == sum(map(len, fresh.values())):
-                return changed
+            confirmed = changed == sum(map(len, fresh.values()))
         else:
-            changed = self._read_then_write(connection, fresh, times)
-            _write_versions(connection, new_versions)
-        if not dialects.is_mysql(connection.dialect):  # MySQL cannot skip a row silently.
+            changed, confirmed = self._rows.apply(connection, fresh, times)
+            self._write_versions(connection, new_versions)
+        # A policy or a trigger may have skipped rows. MySQL cannot do that silently.
+        if not confirmed and not dialects.is_mysql(connection.dialect):
             wanted = {(item, c.user): c.liked for item, batch in fresh.items() for c in batch}
             if self.reads.find_likes(connection, [*wanted]) != set(filter(wanted.get, wanted)):
-                raise NoEffect(self._tables.likes)
+                raise NoEffect(tables.likes)
         for item, change in unseen:
-            require_absent(
-                connection,
-                self._tables.like_item,
-                self._tables.like_user,
-                self._row(item, change, times),
-            )
+            row = self._rows.trial_row(item, change.user, times.get(change.version))
+            require_absent(connection, tables.likes, row)
         return changed
 
     def _unlikes_of_unseen_rows(
@@ -223,56 +224,20 @@ class BatchWriter:
         unlikes = [(item, c) for item, batch in fresh.items() for c in batch if not c.liked]
         if not unlikes or not may_hide_rows(connection, self._tables.likes):
             return []
-        seen = self.reads.find_likes(connection, [(item, change.user) for item, change in unlikes])
+        pairs = [(item, change.user) for item, change in unlikes]
+        seen = self.reads.find(connection, pairs, true(), lock=False)
         return [(item, change) for item, change in unlikes if (item, change.user) not in seen]
 
-    def _row(
-        self, item: Id, change: Change, times: Mapping[Version, datetime.datetime]
-    ) -> dict[str, Any]:
-        tables = self._tables
-        row: dict[str, Any] = {tables.like_item.key: item, tables.like_user.key: change.user}
-        if tables.liked_at is not None:
-            row[tables.liked_at.key] = times[change.version]
-        return row
-
-    def _read_then_write(
-        self,
-        connection: Connection,
-        fresh: dict[Id, list[Change]],
-        times: Mapping[Version, datetime.datetime],
-    ) -> int:
-        """Apply changes with portable SQL, without relying on affected-row counts.
-
-        Existing rows are locked. If another writer inserts a missing row first, the insert here
-        fails and the caller repeats the batch, which reads again.
-        """
-        tables = self._tables
-        pairs = [(item, change.user) for item, changes in fresh.items() for change in changes]
-        existing = self.reads.find_likes(connection, pairs, lock=True)
-        added, removed, deltas = [], [], {}
-        for item, changes in fresh.items():
-            delta = 0
-            for change in changes:
-                user, liked, _ = change
-                if liked == ((item, user) in existing):
-                    continue
-                delta += 1 if liked else -1
-                if liked:
-                    added.append(self._row(item, change, times))
-                else:
-                    removed.append({"p_item": item, "p_user": user})
-            if delta:
-                deltas[item] = delta
-        if removed:  # Delete first, in case the collation treats an added id as equal.
-            pair = and_(
-                tables.like_item == bindparam("p_item"), tables.like_user == bindparam("p_user")
-            )
-            connection.execute(delete(tables.likes).where(pair), removed)
-        if added:
-            connection.execute(insert(tables.likes), added)
-        if deltas:
-            tables.counts.add(connection, deltas)
-        return len(added) + len(removed)
+    def _write_versions(self, connection: Connection, rows: Sequence[Mapping[str, Any]]) -> None:
+        if not rows:
+            return
+        if self.reads.sqlite is not None:
+            with contextlib.suppress(NotEncodable):
+                self.reads.sqlite.write_versions(connection, rows)
+                return
+        connection.execute(
+            dialects.upsert(connection, versions, ["scope", "item"], ["epoch", "seq"]), rows
+        )
 
     def _timestamps(
         self, connection: Connection, batches: Iterable[Sequence[Change]]
@@ -313,10 +278,3 @@ def _before_retries(batch: ItemBatch, rejected: Sequence[DeadLetter]) -> ItemBat
         return batch
     oldest = min(retried)
     return replace(batch, changes=tuple(c for c in batch.changes if c.version < oldest))
-
-
-def _write_versions(connection: Connection, rows: Sequence[Mapping[str, Any]]) -> None:
-    if rows:
-        connection.execute(
-            dialects.upsert(connection, versions, ["scope", "item"], ["epoch", "seq"]), rows
-        )

@@ -11,10 +11,9 @@ from collections.abc import Callable
 from sqlalchemy import Connection, and_, column, exists, inspect, or_, select, table
 from sqlalchemy.exc import IntegrityError
 
+from fencepost.likes.sql.rows import Changes
 from fencepost.likes.sql.tables import LikeTables
-from fencepost.likes.store import Change, Id
 
-Changes = dict[Id, list[Change]]
 Apply = Callable[[Connection, Changes], int]
 
 

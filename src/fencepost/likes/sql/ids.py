@@ -5,13 +5,28 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
-from sqlalchemy import CHAR, BigInteger, Column, Dialect, Enum, String, Uuid
+from sqlalchemy import (
+    CHAR,
+    BigInteger,
+    Column,
+    ColumnElement,
+    Dialect,
+    Enum,
+    Integer,
+    MetaData,
+    String,
+    Text,
+    Uuid,
+    cast,
+    func,
+)
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
 from fencepost._core.keys import bounded, unescape
 from fencepost.errors import Refused
 from fencepost.likes.store import Id
+from fencepost.sql.dialects import is_mysql
 from fencepost.sql.types import integer_range
 
 
@@ -99,6 +114,49 @@ class IdColumn:
     def id(self, key: str) -> Id:
         """Return the id that ``key`` converted to this string."""
         return self.kind(unescape(key))
+
+
+class _TextIds(TypeDecorator[Any]):
+    """Integers or UUIDs in a text column, as a generic foreign key stores them."""
+
+    impl = String
+    cache_ok = True
+
+    def __init__(self, kind: type[Any]) -> None:
+        super().__init__()
+        self.kind = kind
+
+    def process_bind_param(self, value: Any, dialect: Dialect) -> str | None:
+        return None if value is None else str(value)
+
+    def process_result_value(self, value: Any, dialect: Dialect) -> Any:
+        return None if value is None else self.kind(value)
+
+
+def needs_text(item: Column[Any], reference: Column[Any]) -> bool:
+    """Return whether ``reference`` holds the integers or UUIDs of ``item`` as text."""
+    is_text = isinstance(reference.type, String) and not reference.foreign_keys
+    return is_text and isinstance(on_postgresql(item), Integer | Uuid)
+
+
+def with_text_ids(column: Column[Any], kind: type[Any]) -> Column[Any]:
+    """Return the column in a copy of its table, where it takes and returns ids of ``kind``."""
+    copy: Column[Any] = column.table.to_metadata(MetaData()).c[column.key]
+    copy.type = _TextIds(kind)
+    return copy
+
+
+def as_text(column: Column[Any], dialect: Dialect) -> ColumnElement[str]:
+    """Return an expression that spells an integer or a UUID as ``str()`` does."""
+    # On MySQL, a CAST has a collation of its own, which may conflict with the other column's.
+    text = func.concat(column, type_=Text()) if is_mysql(dialect) else cast(column, Text())
+    if not holds_uuids(column) or dialect.name == "postgresql":
+        return text
+    digits = func.replace(text, "-", "")
+    spelled: ColumnElement[str] = func.substr(digits, 1, 8, type_=Text())
+    for start, length in ((9, 4), (13, 4), (17, 4), (21, 12)):
+        spelled = spelled + "-" + func.substr(digits, start, length, type_=Text())
+    return spelled
 
 
 def holds_uuids(column: Column[Any]) -> bool:

@@ -2,6 +2,7 @@
 
 The control deletes an existing like and inserts it again, under a savepoint that is rolled back.
 The database accepted that row before. If it rejects the row now, the whole table is at fault.
+The ``on_flush`` hook takes part, so the same holds for a hook that fails for every like.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from sqlalchemy.exc import DBAPIError
 
 from fencepost._core.port import run_sync
 from fencepost.journal.policy import Control, Decision, Failure, FailurePolicy, Isolated, isolate
-from fencepost.likes.sql.foreign_keys import Apply, Changes, checking_foreign_keys
+from fencepost.likes.sql.foreign_keys import Apply, checking_foreign_keys
+from fencepost.likes.sql.rows import AFTER_COMMIT, Changes, HookFailed
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Change, Id
 from fencepost.sql import dialects, failures
@@ -103,11 +105,16 @@ class Isolation:
     def _attempt(
         self, step: Hashable, work: Callable[[], object], keep: bool = True
     ) -> Exception | None:
+        callbacks = self._connection.info.get(AFTER_COMMIT, [])
+        earlier = len(callbacks)
         try:
-            return self._fatal.get(step) or attempt(self._connection, work, keep=keep)
+            error = self._fatal.get(step) or attempt(self._connection, work, keep=keep)
         except TransactionLost as lost:
             self._fatal[step] = lost.error
             raise
+        if error is not None or not keep:
+            del callbacks[earlier:]
+        return error
 
     def _control(self, liked: bool, error: Exception) -> Control:
         """Return whether the database accepts other likes, or other unlikes."""
@@ -122,7 +129,8 @@ class Isolation:
         if fails_without_values(self._connection, error):
             return Control.FAILED
         items = {item for (item, _), _ in self.result.failed}
-        control = Control.INCONCLUSIVE
+        # Without evidence, a bug in the hook is more likely than a bad change.
+        control = Control.FAILED if isinstance(error, HookFailed) else Control.INCONCLUSIVE
         for item, user in self._control_rows(items):
             rewrite = partial(self._rewrite, item, user, liked)
             other = self._attempt((item, user, liked), rewrite, keep=False)
@@ -137,7 +145,11 @@ class Isolation:
         """Return up to two existing likes by other users, preferably of other items."""
         item, user = self._tables.like_item, self._tables.like_user
         failing_users = {change.user for (_, change), _ in self.result.failed}
-        some = select(item, user).where(item.is_not(None), user.is_not(None)).limit(20)
+        some = (
+            select(item, user)
+            .where(item.is_not(None), user.is_not(None), self._tables.is_like)
+            .limit(20)
+        )
         others = some.where(item.not_in(failing_items))
 
         def first(query: Any) -> list[Any]:

@@ -5,9 +5,21 @@ from __future__ import annotations
 import datetime
 from typing import Any, Final
 
-from sqlalchemy import Column, ColumnElement, Connection, String, and_, literal, or_, select
+from sqlalchemy import (
+    Column,
+    ColumnElement,
+    Connection,
+    String,
+    and_,
+    func,
+    literal,
+    or_,
+    select,
+    true,
+)
 from sqlalchemy.types import TypeDecorator
 
+from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import NO_TIME, Cursor, Like
 
 _UNIX_EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
@@ -16,8 +28,8 @@ _MICROSECOND: Final = datetime.timedelta(microseconds=1)
 
 def page(
     connection: Connection,
-    id_column: Column[Any],
-    at: Column[Any] | None,
+    tables: LikeTables,
+    id_column: Any,
     where: ColumnElement[bool],
     limit: int,
     after: Cursor | None,
@@ -26,16 +38,22 @@ def page(
 
     Args:
         connection: The connection to query.
+        tables: The store's tables.
         id_column: The column whose values are listed.
-        at: The timestamp column, or None if the table has none.
         where: Selects the item or user whose list this is.
         limit: The maximum number of rows.
         after: The last row of the previous page.
     """
     rows: list[Like] = []
+    at: Any = tables.liked_at
+    where, nullable = and_(where, tables.is_like), at is not None and at.nullable
     if id_column.nullable:
         where = and_(where, id_column.is_not(None))
-    if at is not None and not (at.nullable and after is not None and after.at_us == NO_TIME):
+    if not tables.keys.read(connection).unique:  # List duplicate rows once, at their latest time.
+        latest = [] if at is None else [func.max(at).label(at.name)]
+        merged = select(id_column, *latest).where(where).group_by(id_column).subquery()
+        id_column, at, where = merged.c[0], merged.c[1] if latest else None, true()
+    if at is not None and not (nullable and after is not None and after.at_us == NO_TIME):
         # Rows without a time are read separately: an ordinary index cannot serve NULLS LAST.
         timed = (
             select(id_column, at)
@@ -47,7 +65,7 @@ def page(
                 _after_cursor(id_column, at, after, texts=connection.dialect.name == "sqlite")
             )
         rows = [Like(id_, _micros(time)) for id_, time in connection.execute(timed.limit(limit))]
-        if len(rows) == limit or not at.nullable:
+        if len(rows) == limit or not nullable:
             return rows
         after = None
     untimed = select(id_column).where(where).order_by(id_column.desc()).limit(limit - len(rows))

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from sqlalchemy import (
     Connection,
     delete,
-    func,
+    null,
     select,
 )
 
@@ -15,6 +15,7 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.lookup import equals, rows_in
 from fencepost.likes.sql.reads import Reads
+from fencepost.likes.sql.rows import call_hook
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import (
     Id,
@@ -43,11 +44,12 @@ class Maintenance:
         scope = scope_of(shard)
         if fence is not None and (refused := fencing.advance(connection, scope, epoch, fence)):
             return [Inspected(refused)] * len(users)
-        locked = select(tables.item, tables.count_or_zero).order_by(tables.item).with_for_update()
+        stored = null() if tables.count is None else tables.count_or_zero
+        locked = select(tables.item, stored).order_by(tables.item).with_for_update()
         counts = dict(rows_in(connection, locked, tables.item, sorted(users)))
-        grouped = select(tables.like_item, func.count()).group_by(tables.like_item)
-        totals = rows_in(connection, grouped, tables.like_item, list(counts))
-        row_counts = {str(item): total for item, total in totals}
+        row_counts = count_rows(connection, tables, [*counts])
+        if tables.count is None:
+            counts = row_counts
         liked = self._reads.find_likes(
             connection, [(item, user) for item in counts for user in users[item]]
         )
@@ -55,7 +57,7 @@ class Maintenance:
         results = {
             item: Inspected(
                 count=count,
-                rows=row_counts.get(str(item), 0),
+                rows=row_counts[item],
                 liked=tuple(user for user in users[item] if (item, user) in liked),
                 version=committed.get(item, (0, 0)),
             )
@@ -64,7 +66,7 @@ class Maintenance:
         corrections = {
             item: result.rows for item, result in results.items() if result.rows != result.count
         }
-        if repair and corrections:
+        if repair and corrections and tables.counts is not None:
             tables.counts.correct(connection, corrections)
         return [results.get(item, Inspected()) for item in users]
 
@@ -73,8 +75,20 @@ class Maintenance:
         this_item = equals(connection, tables.item, item)
         # Lock the item before its likes, as a flush does, so that the two cannot deadlock.
         connection.execute(select(tables.item).where(this_item).with_for_update())
-        deleted = connection.execute(
-            delete(tables.likes).where(equals(connection, tables.like_item, item))
-        ).rowcount
+        of_item = equals(connection, tables.like_item, item)
+        likes = select(tables.like_user).where(of_item, tables.is_like).with_for_update()
+        users = set(connection.scalars(likes)) - {None} if tables.on_flush else ()
+        deleted = connection.execute(delete(tables.likes).where(of_item, tables.is_like)).rowcount
+        if tables.where and tables.like_item.foreign_keys:  # Its downvotes cannot outlive it.
+            connection.execute(delete(tables.likes).where(of_item))
+        call_hook(connection, tables, [], [(item, user) for user in sorted(users)])
         connection.execute(delete(tables.items).where(this_item))
         return deleted
+
+
+def count_rows(connection: Connection, tables: LikeTables, items: Sequence[Id]) -> dict[Id, int]:
+    """Return the number of likes that each item has in the like table."""
+    query = select(tables.like_item, tables.number_of_likes).where(tables.is_like)
+    rows = rows_in(connection, query.group_by(tables.like_item), tables.like_item, items)
+    totals = {str(item): total for item, total in rows}
+    return {item: totals.get(str(item), 0) for item in items}

@@ -7,6 +7,7 @@ writer outside fencepost therefore cannot make a delta wrong.
 from __future__ import annotations
 
 import datetime
+import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -15,8 +16,8 @@ from sqlalchemy import (
     BigInteger,
     Boolean,
     Column,
+    ColumnElement,
     Connection,
-    Table,
     Text,
     and_,
     bindparam,
@@ -33,58 +34,33 @@ from sqlalchemy.dialects.postgresql import ARRAY, insert
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.types import TypeEngine
 
-from fencepost.likes.sql.counts import count_after
+from fencepost.likes.sql.counts import Counts, count_after
 from fencepost.likes.sql.effects import NoEffect
 from fencepost.likes.sql.ids import array_element_type
 from fencepost.likes.sql.schema import versions
+from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Change, Id
 from fencepost.sql.dialects import lock_wait_parameters
 
 
-class PostgresBatches:
-    """The statements of one store. The arguments are the columns that ``SqlLikes`` takes."""
+class PostgresLookups:
+    """The queries that find and lock the rows of a batch."""
 
-    def __init__(
-        self,
-        item: Column[Any],
-        count: Column[Any],
-        like_item: Column[Any],
-        like_user: Column[Any],
-        liked_at: Column[Any] | None,
-    ) -> None:
-        self._has_timestamp = liked_at is not None
-        columns: dict[str, TypeEngine[Any]] = {
-            "item": array_element_type(item),
-            "member": array_element_type(like_user),
-            "liked": Boolean(),
-        }
-        if liked_at is not None:
-            columns["at"] = liked_at.type
-        changes = (
-            select(
-                func.unnest(*(array(f"{name}s", type_) for name, type_ in columns.items()))
-                .table_valued(*(column(name, type_) for name, type_ in columns.items()))
-                .render_derived(name="given")
-            )
-        ).cte("want")
-        changed_rows, counts_updated = write_ctes(
-            changes, item, count, like_item, like_user, liked_at
-        )
-        counted = select(func.count()).select_from(changed_rows).scalar_subquery()
-        self._statement = select(counted, counts_updated)
-        self._items = item.table
-        self._with_versions = self._statement.add_cte(_upsert_versions())
-        self._lock_query = _lock_query(item)
-        self._find_query = find_query(item, like_item, like_user)
-        self._locking_find_query = self._find_query.with_for_update(of=like_item.table)
+    def __init__(self, tables: LikeTables) -> None:
+        self._tables = tables
+        self._lock_query = _lock_query(tables.item)
 
     def find(
-        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], lock: bool
+        self,
+        connection: Connection,
+        pairs: Sequence[tuple[Id, Id]],
+        condition: ColumnElement[bool],
+        lock: bool,
     ) -> set[tuple[Id, Id]]:
-        """Return the (item, user) pairs that have a row, and optionally lock those rows."""
+        """Return the pairs that have a row which meets the condition. Optionally lock those rows."""
         items, users = zip(*pairs, strict=True)
         positions = connection.execute(
-            self._locking_find_query if lock else self._find_query,
+            find_query(self._tables, condition, lock),
             {"items": array_literal(items), "members": array_literal(users)},
         )
         return {pairs[position - 1] for position in positions.scalars()}
@@ -99,9 +75,29 @@ class PostgresBatches:
         """
         rows = connection.execute(
             self._lock_query,
-            {"of_scope": scope, "ids": array_literal(items), "keys": array_literal(keys)},
+            {"of_scope": scope, "given_id": array_literal(items), "given_key": array_literal(keys)},
         )
         return {item: (epoch or 0, seq or 0) for item, epoch, seq in rows}
+
+
+class PostgresWriter:
+    """Writes a batch in one statement, if the table holds only likes and is unique on the pair."""
+
+    def __init__(self, tables: LikeTables, counts: Counts) -> None:
+        self._has_timestamp = tables.liked_at is not None
+        types: dict[str, TypeEngine[Any]] = {
+            "item": array_element_type(tables.item),
+            "member": array_element_type(tables.like_user),
+            "liked": Boolean(),
+        }
+        if tables.liked_at is not None:
+            types["at"] = tables.liked_at.type
+        changes = select(unnested("given", types)).cte("want")
+        changed_rows, counts_updated = write_ctes(changes, tables, counts)
+        counted = select(func.count()).select_from(changed_rows).scalar_subquery()
+        self._statement = select(counted, counts_updated)
+        self._items = tables.items
+        self._with_versions = self._statement.add_cte(_upsert_versions())
 
     def apply(
         self,
@@ -120,18 +116,18 @@ class PostgresBatches:
         """
         rows = [(item, change) for item, changes in fresh.items() for change in changes]
         parameters = {
-            "items": array_literal([item for item, _ in rows]),
-            "members": array_literal([change.user for _, change in rows]),
-            "likeds": array_literal([int(change.liked) for _, change in rows]),
+            "given_item": array_literal([item for item, _ in rows]),
+            "given_member": array_literal([change.user for _, change in rows]),
+            "given_liked": array_literal([int(change.liked) for _, change in rows]),
         }
         if self._has_timestamp:
             moments = (times[change.version] for _, change in rows)
-            parameters["ats"] = array_literal([*map(str, moments)])
+            parameters["given_at"] = array_literal([*map(str, moments)])
         statement = self._statement
         if new_versions:
             statement = self._with_versions
             parameters |= {
-                f"v_{name}s": array_literal([row[name] for row in new_versions])
+                f"newer_{name}": array_literal([row[name] for row in new_versions])
                 for name in new_versions[0]
             }
         changed, counts_updated = connection.execute(statement, parameters).one()
@@ -158,7 +154,9 @@ class Precompiled:
                 schema_translate_map=schemas,
                 render_schema_translate=schemas is not None,
             )
-            self._constants = compiled.params  # Set first, for threads that find it compiled.
+            self._constants = _bound_values(
+                compiled
+            )  # Set first, for threads that find it compiled.
             self._compiled = compiled
         values: Any = {**self._constants, **lock_wait_parameters(), **parameters}
         if (names := compiled.positiontup) is not None:  # The driver takes positional parameters.
@@ -166,14 +164,17 @@ class Precompiled:
         return connection.exec_driver_sql(compiled.string, values).one()
 
 
-def write_ctes(
-    changes: CTE,
-    item: Column[Any],
-    count: Column[Any],
-    like_item: Column[Any],
-    like_user: Column[Any],
-    liked_at: Column[Any] | None,
-) -> tuple[Any, Any]:
+def _bound_values(compiled: SQLCompiler) -> dict[str, Any]:
+    """Return a statement's own values, such as those of ``where=``, as the driver takes them."""
+    values, dialect = dict(compiled.params or {}), compiled.dialect
+    for bound, name in compiled.bind_names.items():
+        convert = bound.type.dialect_impl(dialect).bind_processor(dialect)
+        if convert is not None and values.get(name) is not None:
+            values[name] = convert(bound.effective_value)
+    return values
+
+
+def write_ctes(changes: CTE, tables: LikeTables, counts: Counts) -> tuple[Any, Any]:
     """Build the common table expressions that write a batch.
 
     ``changes`` has the columns ``item``, ``member``, ``liked`` and, with ``liked_at``, ``at``.
@@ -182,14 +183,13 @@ def write_ctes(
         A subquery with one row per like inserted or deleted, and an expression that updates the
         counts. The expression is false if a count was skipped.
     """
-    likes: Table = like_item.table
-    targets, values = [like_item, like_user], [changes.c.item, changes.c.member]
-    if liked_at is not None:
-        targets, values = [*targets, liked_at], [*values, changes.c.at]
+    item, count = counts.item, counts.count
+    likes, like_item, like_user = tables.likes, tables.like_item, tables.like_user
+    values = [changes.c[name] for name in ("item", "member", "at")[: len(tables.written)]]
     added = (
         insert(likes)
         .from_select(
-            targets,
+            tables.written,
             select(*values).where(changes.c.liked).order_by(changes.c.item, changes.c.member),
         )
         .on_conflict_do_nothing(index_elements=[like_item, like_user])
@@ -221,28 +221,27 @@ def write_ctes(
     return changed_rows, select(func.count()).select_from(update_counts).scalar_subquery() >= needed
 
 
-def find_query(item: Column[Any], like_item: Column[Any], like_user: Column[Any]) -> Any:
-    """Build the query that returns the position of each given pair that has a row.
+@functools.lru_cache(maxsize=256)
+def find_query(tables: LikeTables, condition: ColumnElement[bool], lock: bool = False) -> Any:
+    """Build the query that returns the position of each given pair whose row meets the condition.
 
     The join makes one index lookup per pair. With an IN list, the planner reads all of an item's
     likes whenever its statistics predate them, which is the case for every item that goes viral.
     """
-    item_type, user_type = array_element_type(item), array_element_type(like_user)
+    item_type, user_type = array_element_type(tables.item), array_element_type(tables.like_user)
     given = (
         func.unnest(array("items", item_type), array("members", user_type))
         .table_valued(column("item", item_type), column("member", user_type), with_ordinality="n")
         .render_derived(name="given")
     )
-    return select(given.c.n).where(like_item == given.c.item, like_user == given.c.member)
+    pair = tables.like_item == given.c.item, tables.like_user == given.c.member
+    query = select(given.c.n).where(*pair, condition)
+    return query.with_for_update(of=tables.likes) if lock else query
 
 
 def _lock_query(item: Column[Any]) -> Any:
     """Build the query that locks the given items and reads their versions."""
-    given = (
-        func.unnest(array("ids", array_element_type(item)), array("keys", Text()))
-        .table_valued(column("id", array_element_type(item)), column("key", Text()))
-        .render_derived(name="given")
-    )
+    given = unnested("given", {"id": array_element_type(item), "key": Text()})
     version = and_(versions.c.scope == bindparam("of_scope"), versions.c.item == given.c.key)
     return (
         select(item, versions.c.epoch, versions.c.seq)
@@ -261,11 +260,7 @@ def _upsert_versions() -> Any:
         "epoch": BigInteger(),
         "seq": BigInteger(),
     }
-    rows = (
-        func.unnest(*(array(f"v_{name}s", type_) for name, type_ in types.items()))
-        .table_valued(*(column(name, type_) for name, type_ in types.items()))
-        .render_derived(name="newer")
-    )
+    rows = unnested("newer", types)
     new = insert(versions).from_select(list(types), select(*(rows.c[name] for name in types)))
     return (
         new.on_conflict_do_update(
@@ -274,6 +269,15 @@ def _upsert_versions() -> Any:
         )
         .returning(versions.c.item)
         .cte("remembered")
+    )
+
+
+def unnested(name: str, types: Mapping[str, TypeEngine[Any]]) -> Any:
+    """Return a table whose columns are the array parameters ``<name>_<column>``."""
+    return (
+        func.unnest(*(array(f"{name}_{part}", type_) for part, type_ in types.items()))
+        .table_valued(*(column(part, type_) for part, type_ in types.items()))
+        .render_derived(name=name)
     )
 
 

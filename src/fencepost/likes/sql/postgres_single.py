@@ -29,7 +29,6 @@ from sqlalchemy import (
     bindparam,
     case,
     cast,
-    column,
     delete,
     exists,
     func,
@@ -43,10 +42,12 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.sql.expression import ColumnClause
 from sqlalchemy.types import TypeEngine
 
+from fencepost.likes.sql.counts import Counts
 from fencepost.likes.sql.effects import NO_EFFECT, qualified_name
 from fencepost.likes.sql.ids import array_element_type
-from fencepost.likes.sql.postgres import Precompiled, array, array_literal, write_ctes
+from fencepost.likes.sql.postgres import Precompiled, array_literal, unnested, write_ctes
 from fencepost.likes.sql.schema import poisoned, versions
+from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Committed, Ids, ItemBatch
 from fencepost.sql.dialects import wait_timeout
 from fencepost.sql.fence import fences
@@ -67,16 +68,11 @@ class Claim:
 
 
 class SingleStatementFlush:
-    """The flush statement of one store. The arguments are the columns that ``SqlLikes`` takes."""
+    """The flush statement of one store, whose tables ``PostgresWriter`` could write."""
 
-    def __init__(
-        self,
-        item: Column[Any],
-        count: Column[Any],
-        like_item: Column[Any],
-        like_user: Column[Any],
-        liked_at: Column[Any] | None,
-    ) -> None:
+    def __init__(self, tables: LikeTables, counts: Counts) -> None:
+        item, like_item, like_user = counts.item, tables.like_item, tables.like_user
+        liked_at = tables.liked_at
         self._has_timestamp = liked_at is not None
         items = item.table
         self._tables = {"items_table": items, "likes_table": like_item.table}
@@ -96,7 +92,7 @@ class SingleStatementFlush:
             .returning(fences.c.scope)
             .cte("held")
         )
-        requested = _unnested(
+        requested = unnested(
             "requested",
             {
                 "id": array_element_type(item),
@@ -147,16 +143,14 @@ class SingleStatementFlush:
         }
         if liked_at is not None:
             types["at"] = liked_at.type
-        given = _unnested("given", types)
+        given = unnested("given", types)
         changes = (
             select(*given.c, locked.c.key)
             .select_from(given.join(locked, locked.c.id == given.c.item))
             .where(snapshot_is_current, _newer(given.c, locked.c))
             .cte("want")
         )
-        changed_rows, counts_updated = write_ctes(
-            changes, item, count, like_item, like_user, liked_at
-        )
+        changed_rows, counts_updated = write_ctes(changes, tables, counts)
         newest = select(bindparam("of_scope", type_=Text()), *(locked.c[n] for n in _VERSION))
         new = insert(versions).from_select(
             ["scope", "item", "epoch", "seq"],
@@ -281,15 +275,6 @@ def _supersede_dead_letters(changes: Any) -> Any:
         tuple_(letters.epoch, letters.seq) <= tuple_(changes.c.epoch, changes.c.seq),
     )
     return obsolete.returning(letters.item).cte("superseded")
-
-
-def _unnested(name: str, types: Mapping[str, TypeEngine[Any]]) -> Any:
-    """Return a table whose columns are the array parameters ``<name>_<column>``."""
-    return (
-        func.unnest(*(array(f"{name}_{part}", type_) for part, type_ in types.items()))
-        .table_valued(*(column(part, type_) for part, type_ in types.items()))
-        .render_derived(name=name)
-    )
 
 
 def _written_by(table: Any) -> ColumnClause[Any]:

@@ -73,7 +73,7 @@ def _query(tables: LikeTables, *, with_likers: bool) -> Any:
         .render_derived(name="wanted")
     )
     rows = (
-        select(tables.like_user)
+        tables.likers()
         .where(tables.like_item == wanted.c.id)
         .order_by(tables.like_user)  # A bare LIMIT would tempt the planner to scan the table.
         # With a constant limit, the planner knows that the subquery is cheap.
@@ -81,13 +81,15 @@ def _query(tables: LikeTables, *, with_likers: bool) -> Any:
         .correlate(wanted)
     )
     count = tables.count_or_zero
-    likers = case((count <= wanted.c.full_max, func.array(rows.scalar_subquery())), else_=null())
+    likers: Any = func.array(rows.scalar_subquery())
+    if tables.count is not None:  # Otherwise this test would count the rows a second time.
+        likers = case((count <= wanted.c.full_max, likers), else_=null())
     items = select(func.json_agg(func.json_build_array(wanted.c.n, count, likers))).select_from(
         wanted.join(tables.items, tables.item == wanted.c.id)
     )
     epochs = select(func.json_object_agg(fences.c.scope, fences.c.epoch)).where(
         fences.c.scope == any_(array("scopes", Text()))
     )
-    liked = find_query(tables.item, tables.like_item, tables.like_user)
+    liked = find_query(tables, tables.is_like)
     parts = epochs.scalar_subquery(), items.scalar_subquery(), func.array(liked.scalar_subquery())
     return select(cast(func.json_build_array(*parts), Text()))

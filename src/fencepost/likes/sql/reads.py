@@ -8,18 +8,18 @@ from typing import Final
 
 from sqlalchemy import (
     URL,
+    ColumnElement,
     Connection,
     func,
     select,
     tuple_,
 )
 
-from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.ids import fits_array
 from fencepost.likes.sql.lists import page
 from fencepost.likes.sql.lookup import equals, ids_in, rows_in
-from fencepost.likes.sql.postgres import PostgresBatches
+from fencepost.likes.sql.postgres import PostgresLookups
 from fencepost.likes.sql.postgres_snapshots import PostgresSnapshots
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.sqlite import NotEncodable, SqliteBatches, is_supported
@@ -46,32 +46,11 @@ class Reads:
     def __init__(self, tables: LikeTables, ids: Ids, url: URL) -> None:
         self._ids = ids
         self._tables = tables
-        self.sqlite = SqliteBatches(*tables.columns) if is_supported(tables.dialect, url) else None
+        self.sqlite = SqliteBatches(tables) if is_supported(tables.dialect, url) else None
         id_columns = tables.item, tables.like_item, tables.like_user
         uses_arrays = tables.dialect.name == "postgresql" and all(map(fits_array, id_columns))
-        self.postgres = PostgresBatches(*tables.columns) if uses_arrays else None
+        self.postgres = PostgresLookups(tables) if uses_arrays else None
         self.single_statement = PostgresSnapshots(tables) if uses_arrays else None
-
-    def snapshot(
-        self, connection: Connection, shard: ShardId, item: Id, user: Id | None, full_max: int
-    ) -> Snapshot:
-        tables = self._tables
-        epoch = fencing.epoch_of(connection, scope_of(shard)) or 0
-        found = rows_in(connection, select(tables.item, tables.count_or_zero), tables.item, [item])
-        if not found:
-            return Snapshot(epoch, None, None, False)
-        count = found[0][1]
-        of_item = equals(connection, tables.like_item, item)
-        if count <= full_max:
-            rows = (
-                connection.execute(select(tables.like_user).where(of_item).limit(full_max + 1))
-                .scalars()
-                .all()
-            )
-            if len(rows) <= full_max:
-                return Snapshot(epoch, count, tuple(rows), user in rows)
-        liked = user is not None and bool(self.find_likes(connection, [(item, user)]))
-        return Snapshot(epoch, count, None, liked)
 
     def snapshot_many(
         self, connection: Connection, requests: Sequence[SnapshotRequest]
@@ -92,7 +71,8 @@ class Reads:
         }
         likers = self._all_likers(connection, limits)
         pairs = {(item, user) for _, item, user, _ in requests if user is not None}
-        liked = self.find_likes(connection, list(pairs))
+        liked = self.find_likes(connection, [pair for pair in pairs if pair[0] not in likers])
+        liked.update(pair for pair in pairs if pair[1] in likers.get(pair[0], ()))
         snapshots = []
         for shard, item, user, full_max in requests:
             complete = item in likers and max(counts[item], len(likers[item])) <= full_max
@@ -114,14 +94,14 @@ class Reads:
         if not limits:
             return {}
         total = sum(limits.values())
-        query = select(tables.like_item, tables.like_user).limit(total + 1)
+        query = tables.likers().add_columns(tables.like_item).limit(total + 1)
         # Inexact matches count towards the LIMIT, so they are dropped only after that check.
         rows = rows_in(connection, query, tables.like_item, list(limits), exact=False)
         if len(rows) <= total:
             likers: dict[Id, list[Id]] = {item: [] for item in limits}
             # The foreign key column may return another Python type than the id column.
             by_text = {str(item): users for item, users in likers.items()}
-            for item, user in rows:
+            for user, item in rows:
                 by_text.get(str(item), []).append(user)
             return {item: tuple(users) for item, users in likers.items()}
         # A count column is far too low, and the result is truncated. Read each item separately.
@@ -135,7 +115,7 @@ class Reads:
         self, connection: Connection, item: Id, limit: int, after: Id | None
     ) -> list[Id]:
         user = self._tables.like_user
-        query = select(user).where(
+        query = self._tables.likers().where(
             equals(connection, self._tables.like_item, item),
             user.is_not(None) if after is None else user > after,
         )
@@ -144,17 +124,28 @@ class Reads:
     def find_likes(
         self, connection: Connection, pairs: Sequence[tuple[Id, Id]], *, lock: bool = False
     ) -> set[tuple[Id, Id]]:
-        """Return the (item, user) pairs that have a row, with an index lookup for each."""
+        """Return the (item, user) pairs that have a like row."""
+        return self.find(connection, pairs, self._tables.is_like, lock=lock)
+
+    def find(
+        self,
+        connection: Connection,
+        pairs: Sequence[tuple[Id, Id]],
+        condition: ColumnElement[bool],
+        *,
+        lock: bool,
+    ) -> set[tuple[Id, Id]]:
+        """Return the pairs that have a row which meets the condition, by an index lookup each."""
         tables = self._tables
         if pairs and self.postgres is not None:
-            return self.postgres.find(connection, pairs, lock)
+            return self.postgres.find(connection, pairs, condition, lock)
         if pairs and self.sqlite is not None:
             with contextlib.suppress(NotEncodable):
-                return self.sqlite.find(connection, pairs)
+                return self.sqlite.find(connection, pairs, condition)
         users_of: dict[Id, list[Id]] = {}
         for item, user in pairs:
             users_of.setdefault(item, []).append(user)
-        query = select(tables.like_user, tables.like_item)
+        query = select(tables.like_user, tables.like_item).where(condition)
         if lock:
             query = query.with_for_update()
         rows, scattered = [], []
@@ -185,7 +176,7 @@ class Reads:
         if after is not None:  # The cursor is caller input, so validate and convert its id.
             after = Cursor(self._ids.user_id(self._ids.user_key(after.id)), after.at_us)
         column, of_item = tables.like_user, equals(connection, tables.like_item, item)
-        rows = page(connection, column, tables.liked_at, of_item, limit, after)
+        rows = page(connection, tables, column, of_item, limit, after)
         liked = self.find_likes(connection, [(item, user) for user in among])
         return Listed(rows, [user for user in among if (item, user) in liked])
 
@@ -201,7 +192,7 @@ class Reads:
         if after is not None:
             after = Cursor(self._ids.item_id(self._ids.item_key(after.id)), after.at_us)
         column, of_user = tables.like_item, equals(connection, tables.like_user, user)
-        rows = page(connection, column, tables.liked_at, of_user, limit, after)
+        rows = page(connection, tables, column, of_user, limit, after)
         liked = self.find_likes(connection, [(item, user) for item in among])
         return Listed(rows, [item for item in among if (item, user) in liked])
 

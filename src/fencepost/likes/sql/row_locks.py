@@ -109,7 +109,7 @@ class LockedItems:
         """Add the items for which one of the like rows is locked to ``found``."""
         key = self._tables.like_item, self._tables.like_user
         existing = self._reads.find_likes(connection, pairs)
-        query = select(*key).with_for_update(skip_locked=True)
+        query = select(*key).where(self._tables.is_like).with_for_update(skip_locked=True)
         free = {
             (str(item), user)
             for item, user in rows_in(connection, query, tuple_(*key), [*existing])

@@ -7,7 +7,7 @@ Each statement here runs in one step and returns at most one row.
 
 from __future__ import annotations
 
-import datetime
+import functools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
@@ -26,13 +26,15 @@ from sqlalchemy import (
     insert,
     literal_column,
     select,
+    type_coerce,
     update,
 )
 
-from fencepost.likes.sql.counts import count_after
+from fencepost.likes.sql.counts import Counts, count_after
 from fencepost.likes.sql.effects import NoEffect
 from fencepost.likes.sql.schema import versions
-from fencepost.likes.store import Change, Id
+from fencepost.likes.sql.tables import LikeTables
+from fencepost.likes.store import Id
 
 MIN_VERSION: Final = (3, 38)
 """The first SQLite version that has the JSON functions built in by default."""
@@ -56,33 +58,20 @@ class NotEncodable(Exception):
 
 
 class SqliteBatches:
-    """The statements of one store. The arguments are the columns that ``SqlLikes`` takes."""
+    """The statements of one store. Each method may raise ``NotEncodable``."""
 
-    def __init__(
-        self,
-        item: Column[Any],
-        count: Column[Any],
-        like_item: Column[Any],
-        like_user: Column[Any],
-        liked_at: Column[Any] | None,
-    ) -> None:
-        self._item = item
-        self._pair = [like_item, like_user]
-        self._inserted = self._pair if liked_at is None else [*self._pair, liked_at]
-        self._find = select(func.json_group_array(_ROWS.c.key)).where(
-            exists().where(like_item == _field(0), like_user == _field(1))
-        )
-        self._insert = insert(like_item.table).from_select(
-            self._inserted, _fields(len(self._inserted))
+    def __init__(self, tables: LikeTables) -> None:
+        self._tables, item = tables, tables.item
+        self._pair = [tables.like_item, tables.like_user]
+        fixed = [type_coerce(value, column.type) for column, value in tables.values.items()]
+        self._insert = insert(tables.likes).from_select(
+            [*tables.written, *tables.values], _fields(len(tables.written)).add_columns(*fixed)
         )
         # One statement per item: SQLite does not use the whole index for `(item, user) IN (...)`.
-        self._delete = delete(like_item.table).where(
-            like_item == bindparam("of_item"), like_user.in_(_fields(1))
-        )
-        self._add_to_counts = (
-            update(item.table)
-            .where(item == _field(0), item.in_(_fields(1).correlate(None)))
-            .values({count: count_after(count, _field(1))})
+        self._delete = delete(tables.likes).where(
+            tables.like_item == bindparam("of_item"),
+            tables.like_user.in_(_fields(1)),
+            tables.is_like,
         )
         has_version = and_(versions.c.scope == bindparam("of_scope"), versions.c.item == _field(1))
         version = func.json_array(_ROWS.c.key, versions.c.epoch, versions.c.seq)
@@ -97,70 +86,68 @@ class SqliteBatches:
             .from_select(["scope", "item", "epoch", "seq"], _fields(4))
         )
 
-    def find(self, connection: Connection, pairs: Sequence[tuple[Id, Id]]) -> set[tuple[Id, Id]]:
-        """Return the (item, user) pairs that have a row."""
-        result = connection.execute(self._find, _encode(connection, self._pair, pairs))
+    def find(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], condition: ColumnElement[bool]
+    ) -> set[tuple[Id, Id]]:
+        """Return the (item, user) pairs that have a row which meets the condition."""
+        query = _find_query(self._tables, condition)
+        result = connection.execute(query, _encode(connection, self._pair, pairs))
         return {pairs[index] for index in msgspec.json.decode(result.scalar_one())}
 
     def read_versions(
         self, connection: Connection, scope: str, items: Sequence[Id], keys: Sequence[str]
     ) -> dict[Id, tuple[int, int]]:
         """Return the committed version of each item that exists."""
-        rows = _encode(connection, [self._item], zip(items, keys, strict=True))
+        rows = _encode(connection, [self._tables.item], zip(items, keys, strict=True))
         result = connection.execute(self._read_versions, {"of_scope": scope, **rows})
         return {
             items[index]: (epoch or 0, seq or 0)
             for index, epoch, seq in msgspec.json.decode(result.scalar_one())
         }
 
-    def apply(
-        self,
-        connection: Connection,
-        changes: Mapping[Id, Sequence[Change]],
-        times: Mapping[tuple[int, int], datetime.datetime],
-        new_versions: Sequence[Mapping[str, Any]],
-    ) -> int:
-        """Write likes, counts and versions under the write lock. Return the rows changed."""
-        pairs = [(item, change.user) for item, batch in changes.items() for change in batch]
-        existing = self.find(connection, pairs)
-        timed = len(self._inserted) > len(self._pair)
-        added: list[tuple[Any, ...]] = []
-        deltas, changed = [], 0
-        # Everything is encoded before the first write, because encoding can fail.
-        writes: list[tuple[Any, dict[str, Any]]] = []
-        for item, batch in changes.items():
-            new = [
-                (item, user, times[version]) if timed else (item, user)
-                for user, liked, version in batch
-                if liked and (item, user) not in existing
-            ]
-            old = [(user,) for user, liked, _ in batch if not liked and (item, user) in existing]
-            if old:
-                users = _encode(connection, self._pair[1:], old)
-                writes.append((self._delete, {"of_item": item, **users}))
-            if len(new) != len(old):
-                deltas.append((item, len(new) - len(old)))
-            added += new
-            changed += len(new) + len(old)
-        if added:
-            writes.append((self._insert, _encode(connection, self._inserted, added)))
-        if deltas:
-            writes.append((self._add_to_counts, _encode(connection, [self._item], deltas)))
-        if new_versions:
-            rows = [(row["scope"], row["item"], row["epoch"], row["seq"]) for row in new_versions]
-            writes.append((self._write_versions, _encode(connection, [], rows)))
-        written = 0
-        for statement, parameters in writes:
-            affected = connection.execute(statement, parameters).rowcount
-            if statement is self._add_to_counts and affected < len(deltas):
-                raise NoEffect(self._item.table)
-            written += affected
-        # A trigger has skipped rows, or has written them itself.
-        if written < changed + len(deltas) + len(new_versions):
-            liked = {(item, c.user) for item, batch in changes.items() for c in batch if c.liked}
-            if self.find(connection, pairs) != liked:
-                raise NoEffect(self._pair[0].table)
-        return changed
+    def insert(self, connection: Connection, rows: Sequence[Mapping[str, Any]]) -> int:
+        """Insert likes, given in the order of ``LikeTables.written``. Return the rows inserted."""
+        values = _encode(connection, self._tables.written, (tuple(row.values()) for row in rows))
+        return connection.execute(self._insert, values).rowcount
+
+    def delete(self, connection: Connection, pairs: Sequence[tuple[Id, Id]]) -> int:
+        """Delete the likes of (item, user) pairs. Return the rows deleted."""
+        users: dict[Id, list[tuple[Id]]] = {}
+        for item, user in pairs:
+            users.setdefault(item, []).append((user,))
+        parameters = [
+            {"of_item": item, **_encode(connection, self._pair[1:], rows)}
+            for item, rows in users.items()
+        ]
+        return connection.execute(self._delete, parameters).rowcount
+
+    def add_to_counts(
+        self, connection: Connection, counts: Counts, deltas: Mapping[Id, int]
+    ) -> None:
+        """Add a number to the count of each item."""
+        values = _encode(connection, [counts.item], deltas.items())
+        if connection.execute(_count_update(counts), values).rowcount < len(deltas):
+            raise NoEffect(counts.item.table)
+
+    def write_versions(self, connection: Connection, rows: Sequence[Mapping[str, Any]]) -> None:
+        """Store rows of the version table."""
+        values = [(row["scope"], row["item"], row["epoch"], row["seq"]) for row in rows]
+        connection.execute(self._write_versions, _encode(connection, [], values))
+
+
+@functools.lru_cache(maxsize=256)
+def _find_query(tables: LikeTables, condition: ColumnElement[bool]) -> Any:
+    pair = tables.like_item == _field(0), tables.like_user == _field(1)
+    return select(func.json_group_array(_ROWS.c.key)).where(exists().where(*pair, condition))
+
+
+@functools.lru_cache(maxsize=256)
+def _count_update(counts: Counts) -> Any:
+    return (
+        update(counts.item.table)
+        .where(counts.item == _field(0), counts.item.in_(_fields(1).correlate(None)))
+        .values({counts.count: count_after(counts.count, _field(1))})
+    )
 
 
 def _field(index: int) -> ColumnElement[Any]:

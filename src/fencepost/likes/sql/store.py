@@ -6,16 +6,17 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 
-from sqlalchemy import URL, Connection, Engine
+from sqlalchemy import Connection, Engine
 
 from fencepost._core.port import run_sync
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import access, dead_letters, epochs
-from fencepost.likes.sql.commits import Commits
+from fencepost.likes.sql.commits import Commits, Run
 from fencepost.likes.sql.flush import BatchWriter
 from fencepost.likes.sql.maintenance import Maintenance
 from fencepost.likes.sql.reads import Reads
+from fencepost.likes.sql.rows import BeforeDelete
 from fencepost.likes.sql.tables import LikeTables, TableOptions
 from fencepost.likes.store import (
     CommitRequest,
@@ -48,11 +49,37 @@ def _read_failed(error: OutcomeUnknown) -> Unavailable:
 class _StoreBase:
     """The id conversions and statements that the sync and async stores share."""
 
-    def __init__(self, tables: LikeTables, url: URL) -> None:
-        self._tables = tables
-        self._reads = Reads(tables, self, url)
-        self._flush = BatchWriter(tables, self._reads, self)
+    _before_delete: BeforeDelete | None = None
+
+    def __init__(
+        self, engine: Engine | AsyncEngine, options: TableOptions, transact: Run, autocommit: Run
+    ) -> None:
+        self._setup = engine, transact, autocommit
+        self._configure(options)
+
+    def _configure(self, options: TableOptions) -> None:
+        engine, transact, autocommit = self._setup
+        self._options = options
+        self._tables = tables = LikeTables(engine.dialect, **options)
+        self._reads = Reads(tables, self, engine.url)
+        self._flush = BatchWriter(tables, self._reads, self, self._before_delete)
         self._maintenance = Maintenance(tables, self._reads)
+        self._commits = Commits(tables, self._flush, self, transact, autocommit)
+
+    @property
+    def counts_rows(self) -> bool:
+        """Whether reading a count takes time in proportion to the item's likers."""
+        return self._tables.count is None
+
+    def apply_defaults(self, defaults: Mapping[str, Any]) -> None:
+        """Take a client's defaults for the options that were not given. ``likes()`` calls this."""
+        options: Any = self._options
+        if missing := {
+            name: value for name, value in defaults.items() if options.get(name) is None
+        }:
+            self._configure(options | missing)
+        if self._tables.counts is not None:
+            self._tables.counts.warn_about_onupdate()
 
     def item_key(self, item: Any) -> str:
         """Return an item id as it appears in Redis keys, or raise ``Refused`` if it is invalid."""
@@ -76,24 +103,33 @@ class SqlLikes(_StoreBase):
 
     Other columns of the like table get their defaults. Defaults that SQLAlchemy computes in Python,
     such as ``default=uuid4``, make flushes slower than server defaults do. Triggers run as usual.
-    Remove any trigger that maintains the count, or every like is counted twice.
+    If a trigger maintains the count, pass ``count=None``, or every like is counted twice.
 
     Args:
         engine: An engine for SQLite, PostgreSQL, MySQL or MariaDB.
 
     Keyword Args:
         item (Column): The item table's id column, such as ``Post.id``. Ids are integers, strings or UUIDs.
-        count (Column): The like count column of the same table.
-        likes (Table): The table or mapped class with one row per like, unique on (item, user).
+        count (Column | None): The like count column of the same table. With None, rows are counted.
+        likes (Table): The table or mapped class with one row per like.
         like_item (str | Column): Its item column. The default is ``"activity_id"`` if that column
             exists, and otherwise the only foreign key to ``item``.
         like_user (str | Column): Its user column. The default is ``"user_id"``.
         liked_at (str | Column | None): Its timestamp column, which is set at the flush. The default is
             ``"liked_at"``. With None, lists are ordered by id, and a like that was on the first page
             before its flush can appear again on a later page.
+        where (dict): The column values that make a row a like, such as ``{"deleted_at": None}``.
+            A like converts another row that holds its unique key, such as a downvote.
+        values (dict): Values for other columns of a new like: constants, SQL expressions or
+            functions without arguments.
+        on_unlike (dict): Values that an unlike sets instead of deleting the row.
+        on_flush (Callable): A plain function that gets ``(connection, added, removed)`` in the
+            transaction that changes likes. The lists hold (item, user) pairs. It may be called
+            again after a rollback, so it must write only through ``connection``.
         preserve_onupdate (bool | None): With True, a like leaves columns such as ``updated_at``
             unchanged, whether they use SQLAlchemy's ``onupdate`` or MySQL's ``ON UPDATE``. With
-            False, it updates them. The default updates them and logs one warning.
+            False, it updates them. The default is True for a client with ``defaults="0.5"``.
+            Otherwise it updates them and logs one warning.
 
     Raises:
         Refused: A column is missing or has an unsupported type.
@@ -105,7 +141,6 @@ class SqlLikes(_StoreBase):
                 f"engine must be an Engine with a sync driver, got {type(engine).__name__}; "
                 "use AsyncSqlLikes for an async driver"
             )
-        super().__init__(LikeTables(engine.dialect, **tables), engine.url)
         self.engine = engine
 
         async def in_transaction(work: Callable[[Connection], T]) -> T:
@@ -114,7 +149,7 @@ class SqlLikes(_StoreBase):
         async def in_one_statement(work: Callable[[Connection], T]) -> T:
             return autocommit(self.engine, work)
 
-        self._commits = Commits(self._tables, self._flush, self, in_transaction, in_one_statement)
+        super().__init__(engine, tables, in_transaction, in_one_statement)
 
     def create_tables(self) -> None:
         """Create or upgrade fencepost's own tables. The application's tables are not touched.
@@ -145,9 +180,7 @@ class SqlLikes(_StoreBase):
 
     def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         """Read the epoch, an item's count, a user's like and up to ``full_max`` likers consistently."""
-        if self._reads.single_statement is not None:
-            return (self._snapshots([SnapshotRequest(place, item, user, full_max)]))[0]
-        return self._read(self._reads.snapshot, place, item, user, full_max)
+        return self._snapshots([SnapshotRequest(place, item, user, full_max)])[0]
 
     def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
         """Read several items in one snapshot. Return a result per request, in order."""
@@ -261,24 +294,33 @@ class AsyncSqlLikes(_StoreBase):
 
     Other columns of the like table get their defaults. Defaults that SQLAlchemy computes in Python,
     such as ``default=uuid4``, make flushes slower than server defaults do. Triggers run as usual.
-    Remove any trigger that maintains the count, or every like is counted twice.
+    If a trigger maintains the count, pass ``count=None``, or every like is counted twice.
 
     Args:
         engine: An engine for SQLite, PostgreSQL, MySQL or MariaDB.
 
     Keyword Args:
         item (Column): The item table's id column, such as ``Post.id``. Ids are integers, strings or UUIDs.
-        count (Column): The like count column of the same table.
-        likes (Table): The table or mapped class with one row per like, unique on (item, user).
+        count (Column | None): The like count column of the same table. With None, rows are counted.
+        likes (Table): The table or mapped class with one row per like.
         like_item (str | Column): Its item column. The default is ``"activity_id"`` if that column
             exists, and otherwise the only foreign key to ``item``.
         like_user (str | Column): Its user column. The default is ``"user_id"``.
         liked_at (str | Column | None): Its timestamp column, which is set at the flush. The default is
             ``"liked_at"``. With None, lists are ordered by id, and a like that was on the first page
             before its flush can appear again on a later page.
+        where (dict): The column values that make a row a like, such as ``{"deleted_at": None}``.
+            A like converts another row that holds its unique key, such as a downvote.
+        values (dict): Values for other columns of a new like: constants, SQL expressions or
+            functions without arguments.
+        on_unlike (dict): Values that an unlike sets instead of deleting the row.
+        on_flush (Callable): A plain function that gets ``(connection, added, removed)`` in the
+            transaction that changes likes. The lists hold (item, user) pairs. It may be called
+            again after a rollback, so it must write only through ``connection``.
         preserve_onupdate (bool | None): With True, a like leaves columns such as ``updated_at``
             unchanged, whether they use SQLAlchemy's ``onupdate`` or MySQL's ``ON UPDATE``. With
-            False, it updates them. The default updates them and logs one warning.
+            False, it updates them. The default is True for a client with ``defaults="0.5"``.
+            Otherwise it updates them and logs one warning.
 
     Raises:
         Refused: A column is missing or has an unsupported type.
@@ -288,11 +330,8 @@ class AsyncSqlLikes(_StoreBase):
         unchecked: object = engine
         if isinstance(unchecked, Engine):
             raise Refused("engine must be an AsyncEngine; use SqlLikes for a sync Engine")
-        super().__init__(LikeTables(engine.dialect, **tables), engine.url)
         self.engine = engine
-        self._commits = Commits(
-            self._tables, self._flush, self, self._write, partial(autocommit_async, engine)
-        )
+        super().__init__(engine, tables, self._write, partial(autocommit_async, engine))
 
     async def create_tables(self) -> None:
         """Create or upgrade fencepost's own tables. The application's tables are not touched.
@@ -323,9 +362,7 @@ class AsyncSqlLikes(_StoreBase):
 
     async def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         """Read the epoch, an item's count, a user's like and up to ``full_max`` likers consistently."""
-        if self._reads.single_statement is not None:
-            return (await self._snapshots([SnapshotRequest(place, item, user, full_max)]))[0]
-        return await self._read(self._reads.snapshot, place, item, user, full_max)
+        return (await self._snapshots([SnapshotRequest(place, item, user, full_max)]))[0]
 
     async def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
         """Read several items in one snapshot. Return a result per request, in order."""

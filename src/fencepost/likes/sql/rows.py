@@ -1,0 +1,161 @@
+"""Applies changes to the like rows and counts of any table, and calls the application's hook.
+
+The caller has locked the items. The writer reads and locks the existing rows, and writes only what
+differs, so it knows exactly which likes have changed. If other code inserts a missing row first, the
+insert here violates the unique key. The caller then repeats the batch, which reads again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from sqlalchemy import Column, Connection, and_, bindparam, delete, insert, update
+from sqlalchemy.exc import DBAPIError
+
+from fencepost.errors import Refused
+from fencepost.journal.policy import describe
+from fencepost.likes.sql.reads import Reads
+from fencepost.likes.sql.sqlite import NotEncodable
+from fencepost.likes.sql.tables import LikeTables, Pairs
+from fencepost.likes.store import Change, Id
+from fencepost.sql import failures
+
+Changes = dict[Id, list[Change]]
+Times = Mapping[tuple[int, int], datetime.datetime]
+BeforeDelete = Callable[[Connection, Pairs], None]
+AFTER_COMMIT: Final = "fencepost_after_commit"
+"""The key in ``Connection.info`` of a list of callbacks, which a rolled-back step must not keep."""
+
+
+class HookFailed(Refused):
+    """The ``on_flush`` hook raised an error, so its changes were rolled back."""
+
+
+class RowWriter:
+    """The statements of one store. ``before_delete`` deletes the rows that refer to likes."""
+
+    def __init__(
+        self, tables: LikeTables, reads: Reads, before_delete: BeforeDelete | None
+    ) -> None:
+        self._tables, self._reads, self._before_delete = tables, reads, before_delete
+        self._pair = and_(
+            tables.like_item == bindparam("p_item"), tables.like_user == bindparam("p_user")
+        )
+        self._insert = insert(tables.likes).values(_fixed(tables.values))
+        marks = _fixed(tables.on_unlike)
+        removal = update(tables.likes).values(marks) if tables.on_unlike else delete(tables.likes)
+        self._removal = removal.where(tables.is_like)
+
+    def apply(self, connection: Connection, fresh: Changes, times: Times) -> tuple[int, bool]:
+        """Return the number of likes changed, and whether the driver confirmed each write."""
+        tables = self._tables
+        changes = {(item, change.user): change for item, batch in fresh.items() for change in batch}
+        existing = self._reads.find_likes(connection, [*changes], lock=True)
+        added = [pair for pair, change in changes.items() if change.liked and pair not in existing]
+        removed = [
+            pair for pair, change in changes.items() if not change.liked and pair in existing
+        ]
+        # Remove first, in case the collation treats an added id as equal.
+        written = self._remove(connection, removed) if removed else 0
+        if added:
+            rows = {pair: self.row(*pair, times.get(changes[pair].version)) for pair in added}
+            written += self._convert(connection, rows)
+            written += self._add(connection, [*rows.values()]) if rows else 0
+        deltas = Counter(item for item, _ in added)
+        deltas.subtract(item for item, _ in removed)
+        self._add_to_counts(connection, {item: delta for item, delta in deltas.items() if delta})
+        call_hook(connection, tables, added, removed)
+        return len(added) + len(removed), written == len(added) + len(removed)
+
+    def row(self, item: Id, user: Id, at: datetime.datetime | None) -> dict[str, Any]:
+        """Return the values of a new like that differ between rows."""
+        columns = (column.key for column in self._tables.written)
+        return dict(zip(columns, (item, user, at), strict=False)) | _computed(self._tables.values)
+
+    def trial_row(self, item: Id, user: Id, at: datetime.datetime | None) -> dict[str, Any]:
+        """Return all values of a new like."""
+        return self.row(item, user, at) | _fixed(self._tables.values)
+
+    def _remove(self, connection: Connection, pairs: Pairs) -> int:
+        marks = self._tables.on_unlike
+        if self._before_delete is not None and not marks:
+            self._before_delete(connection, pairs)
+        if self._reads.sqlite is not None and not marks:
+            with contextlib.suppress(NotEncodable):
+                return self._reads.sqlite.delete(connection, pairs)
+        rows = [{"p_item": item, "p_user": user, **_computed(marks)} for item, user in pairs]
+        return connection.execute(self._removal.where(self._pair), rows).rowcount
+
+    def _convert(self, connection: Connection, rows: dict[tuple[Id, Id], dict[str, Any]]) -> int:
+        """Turn the rows that hold the keys of new likes into likes, and take those out of ``rows``."""
+        tables = self._tables
+        if not tables.where or (in_the_way := tables.keys.read(connection).in_the_way) is None:
+            return 0
+        found = self._reads.find(connection, [*rows], in_the_way, lock=True)
+        if not found:
+            return 0
+        identity = {tables.like_item, tables.like_user, *tables.likes.primary_key}
+        kept = {column.key for column in identity - tables.where.keys()}
+
+        def assigned(values: dict[str, Any]) -> dict[str, Any]:
+            return {key: value for key, value in values.items() if key not in kept}
+
+        statement = update(tables.likes).where(self._pair, in_the_way)
+        return connection.execute(
+            statement.values(assigned(_fixed(tables.values))),
+            [{"p_item": i, "p_user": u, **assigned(rows.pop((i, u)))} for i, u in found],
+        ).rowcount
+
+    def _add(self, connection: Connection, rows: list[dict[str, Any]]) -> int:
+        if self._reads.sqlite is not None and not self._tables.has_python_defaults:
+            with contextlib.suppress(NotEncodable):
+                return self._reads.sqlite.insert(connection, rows)
+        return connection.execute(self._insert, rows).rowcount
+
+    def _add_to_counts(self, connection: Connection, deltas: Mapping[Id, int]) -> None:
+        counts = self._tables.counts
+        if counts is None or not deltas:
+            return
+        if self._reads.sqlite is not None and not self._tables.has_python_defaults:
+            with contextlib.suppress(NotEncodable):
+                self._reads.sqlite.add_to_counts(connection, counts, deltas)
+                return
+        counts.add(connection, deltas)
+
+
+def call_hook(connection: Connection, tables: LikeTables, added: Pairs, removed: Pairs) -> None:
+    """Call ``on_flush``, if there is one and a like has changed.
+
+    Raises:
+        HookFailed: The hook raised an error.
+        DBAPIError: Its SQL met a lock, a deadlock or a lost connection, which is not its fault.
+    """
+    if tables.on_flush is None or not (added or removed):
+        return
+    vars(connection).update(commit=_refuse_to_end, rollback=_refuse_to_end)
+    try:
+        tables.on_flush(connection, [*added], [*removed])
+    except DBAPIError as error:
+        if failures.is_retryable(error) or failures.is_locked(error):
+            raise
+        raise HookFailed(f"on_flush failed: {failures.message(error)}") from error
+    except Exception as error:
+        raise HookFailed(f"on_flush raised {describe(error)}") from error
+    finally:
+        del vars(connection)["commit"], vars(connection)["rollback"]
+
+
+def _refuse_to_end() -> None:
+    raise Refused("the hook must not end the transaction; the flush commits it")
+
+
+def _fixed(values: Mapping[Column[Any], Any]) -> dict[str, Any]:
+    return {column.key: value for column, value in values.items() if not callable(value)}
+
+
+def _computed(values: Mapping[Column[Any], Any]) -> dict[str, Any]:
+    return {column.key: value() for column, value in values.items() if callable(value)}
