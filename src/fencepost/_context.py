@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from fencepost.observe import Hook
     from fencepost.observe.components import Components
     from fencepost.wire.endpoint import Endpoint
+    from fencepost.wire.health import Health
     from fencepost.wire.options import WireOptions
     from fencepost.wire.push.subscriber import Subscriber
     from fencepost.wire.push.tracking import InvalidationListener
@@ -30,6 +31,7 @@ class ClientContext(Protocol):
 
     namespace: str
     defaults: Defaults
+    health: Health
     hook: Hook
     components: Components
     samplers: Samplers

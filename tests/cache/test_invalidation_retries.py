@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from fencepost import AsyncClient
 from fencepost.cache import Loaded
-from fencepost.cache.engine import retries
+from fencepost.cache.protocol import write
 from fencepost.errors import ClientClosed, OutcomeUnknown, RefreshRejected, Refused, Unavailable
-from fencepost.wire.retry import ConnectBackoff
+from fencepost.wire import owed
 from support.adapters.cache import CacheAdapter, Make, both_apis
 from support.servers.valkey import ServerProcess
-from support.until import until
+from support.until import until, until_sync
 
 APPLIED, LOST = "retried invalidations have been applied", "an invalidation was lost"
 CALLS = {
@@ -86,22 +86,31 @@ async def test_control_old_value_survives_without_retries(
 
 
 @both_apis
-async def test_caller_does_not_wait_for_a_server_that_is_known_to_be_down(
-    connect: Make, durable: ServerProcess, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    deadlines: list[float] = []
-    give_up_at = ConnectBackoff.give_up_at
-
-    def record(backoff: ConnectBackoff, start: float) -> float:
-        deadlines.append(give_up_at(backoff, start))
-        return deadlines[-1]
-
-    monkeypatch.setattr(ConnectBackoff, "give_up_at", record)
+async def test_owed_key_is_not_read_while_its_invalidation_keeps_failing(connect: Make) -> None:
     api = connect(retry_invalidations=True)
-    durable.kill()
-    await api.invalidate("a")
-    await api.invalidate("b")
-    assert min(deadlines) < math.inf
+    await api.set_many({"k": "old", "other": "kept"})
+    with mock.patch.object(write, "invalidate", side_effect=OutcomeUnknown("the reply was lost")):
+        await api.invalidate("k")
+        assert await api.get("k", lambda: "new") == "new"
+        values = await api.get_many(["k", "other"], lambda keys: dict.fromkeys(keys, "new"))
+        assert values == {"k": "new", "other": "kept"}
+        assert await api.peek("k") is None
+        assert (await connect().peek("k")).value == "old"  # Negative control: it is still there.
+    await until(lambda: not api.client.health.failing)
+    assert await connect().peek("k") is None
+
+
+@both_apis
+async def test_closing_the_client_makes_a_last_attempt(connect: Make) -> None:
+    api = connect(retry_invalidations=True)
+    await api.set("k", "old")
+    with (
+        mock.patch.object(write, "invalidate", side_effect=OutcomeUnknown("the reply was lost")),
+        mock.patch.object(api.client.health, "_start"),
+    ):
+        await api.invalidate("k")
+    await api.close()
+    assert await connect().peek("k") is None
 
 
 @both_apis
@@ -125,7 +134,7 @@ async def test_too_many_waiting_keys_clear_the_cache(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(retries, "MAX_PENDING", 2)
+    monkeypatch.setattr(owed, "MAX_OWED", 2)
     api = connect(retry_invalidations=True)
     await api.set("other", "old")
     await stop(durable, api)
@@ -150,18 +159,12 @@ async def test_closing_the_client_reports_the_loss(
         await api.invalidate("k")
 
 
-def test_retries_start_again_after_their_task_was_cancelled(
+def test_retries_outlive_the_event_loop(
     durable: ServerProcess, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def main() -> None:
-        async with AsyncClient.from_url(durable.url, reconnect_timeout=0.05) as client:
-            cache: Any = client.cache("c", retry_invalidations=True)
-            durable.kill()
-            await cache.invalidate("a")
-            cache._retries._task.cancel()  # The task has not started yet.
-            await asyncio.wait([cache._retries._task])
-            await cache.invalidate("b")
-            durable.start()
-            await until(lambda: APPLIED in caplog.text)
-
-    asyncio.run(main())
+    client = AsyncClient.from_url(durable.url, defaults="0.5")
+    durable.kill()
+    asyncio.run(client.cache("c").invalidate("a"))
+    durable.start()
+    until_sync(lambda: APPLIED in caplog.text)
+    asyncio.run(client.aclose())

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from fencepost._core.breaker import FAILURES, Breaker
 from fencepost.cache import (
     CacheBypassed,
     Loaded,
@@ -31,6 +30,7 @@ from support.adapters.cache import (
 from support.loops import ASYNCIO
 from support.servers.proxy import Proxy
 from support.servers.valkey import ServerProcess
+from support.until import until
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ async def test_on_down_raise_never_calls_the_loader(proxied: tuple[Proxy, Make],
     api, loader = make(on_down="raise"), Loader(kind)
     await api.command("PING")
     proxy.hold("request")
-    for _ in range(FAILURES + 2):  # The breaker blocks the last attempts.
+    for _ in range(2):  # The second attempts are not sent.
         with pytest.raises((Unavailable, OutcomeUnknown)):
             await api.get("k", loader.load)
         with pytest.raises((Unavailable, OutcomeUnknown)):
@@ -152,27 +152,22 @@ async def test_frozen_before_the_tags_of_a_load_are_known(
 
 @both_apis
 @pytest.mark.extended
-async def test_breaker_opens_probes_and_closes(
-    proxied: tuple[Proxy, Make], kind: str, monkeypatch: pytest.MonkeyPatch
+async def test_bypass_lasts_until_the_probe_succeeds(
+    proxied: tuple[Proxy, Make], kind: str
 ) -> None:
     proxy, make = proxied
     seen: list[Any] = []
     api, loader = make(observe=seen.append), Loader(kind, "v")
     await api.set("k", "cached")
     proxy.hold("request")
-    for _ in range(FAILURES):
-        await api.get("k", loader.load)
+    await api.get("k", loader.load)
     assert api.count["bypassed"]
-    requests = len(proxy.requests)
-    now = [api.client.port.now()]
-    monkeypatch.setattr(type(api.client.port), "now", lambda self: now[0])
     for _ in range(50):
         assert await api.get("k", loader.load) == "v"
-    assert len(proxy.requests) == requests
-    assert api.count["server_failures"] == FAILURES
+    assert api.count["server_failures"] == 1
     proxy.release("request")
-    now[0] += 60
-    assert await api.get("k", loader.load) == "cached"  # The probe succeeds.
+    await until(lambda: len([event for event in seen if isinstance(event, CacheBypassed)]) == 2)
+    assert await api.get("k", loader.load) == "cached"
     assert not api.count["bypassed"]
     assert [event.open for event in seen if isinstance(event, CacheBypassed)] == [True, False]
 
@@ -311,23 +306,6 @@ async def test_thread_exhaustion_leaks_no_lease_and_serves_stale_values(
             await (api.get_many(["k"], loader.load) if many else api.get("k", loader.load))
     assert await api.command("EXISTS", api.key("k").lease) == 0
     assert await api.get("k", loader.load) == {"k": "v"}
-
-
-def test_breaker_counts_failures_in_a_row() -> None:
-    breaker = Breaker(3)
-    assert not breaker.failed(0, 0.5)
-    assert not breaker.failed(0, 0.5)
-    assert not breaker.succeeded()
-    assert [breaker.failed(0, 0.5) for _ in range(3)] == [False, False, True]
-    assert breaker.open
-    assert not breaker.failed(0, 0.5)  # A call from before the breaker opened.
-    assert not breaker.admits(0.01)
-    assert breaker.admits(0.2)
-    assert not breaker.admits(0.2)
-    assert not breaker.admits(0.4)
-    assert breaker.admits(100)
-    assert breaker.succeeded()
-    assert breaker.admits(100)
 
 
 @both_apis

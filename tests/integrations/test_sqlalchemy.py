@@ -11,10 +11,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session
 
 from fencepost import AsyncClient, Client, Refused, Unavailable
-from fencepost.cache.engine import retries
 from fencepost.cache.protocol import write
-from fencepost.integrations.sqlalchemy import _delivery, invalidate_on_commit
+from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from fencepost.testing.proxy import Proxy
+from fencepost.wire import owed
 from support.until import until, until_sync
 
 
@@ -170,7 +170,7 @@ def test_invalid_arguments_register_nothing(session, cache, server_url):
 def test_outage_delays_invalidation(
     session, cache, proxy, namespace, caplog, monkeypatch, limit, left
 ):
-    monkeypatch.setattr(retries, "MAX_PENDING", limit)
+    monkeypatch.setattr(owed, "MAX_OWED", limit)
     proxy.hold("request")  # Even the handshake is held, so only a retry can succeed.
     with Client.from_url(proxy.url, namespace=namespace, timeout=0.3) as client:
         for code, key in enumerate("ab"):
@@ -179,11 +179,12 @@ def test_outage_delays_invalidation(
             session.commit()
         assert session.query(Item).count() == 2
         assert cached(cache) == "abcd"
-        assert [r.levelname for r in caplog.records if r.name == _delivery.log.name].count(
+        assert [r.levelname for r in caplog.records if r.name == "fencepost.cache"].count(
             "WARNING"
         ) == 1
         proxy.release("request")
-        until_sync(lambda: cached(cache) == left)
+        until_sync(lambda: not client.health.failing)
+        assert cached(cache) == left
 
 
 def test_thread_start_failure_spares_the_commit_and_later_retries(session, cache, caplog):
@@ -194,7 +195,8 @@ def test_thread_start_failure_spares_the_commit_and_later_retries(session, cache
         assert "no more threads" in caplog.text
         invalidate_on_commit(session, cache, "b")
         session.commit()
-    until_sync(lambda: cached(cache) == "cd")
+    until_sync(lambda: not cache._health.failing)
+    assert cached(cache) == "cd"
 
 
 def test_closed_client_is_logged_and_spares_other_caches(session, cache, server_url, caplog):
@@ -203,7 +205,7 @@ def test_closed_client_is_logged_and_spares_other_caches(session, cache, server_
     invalidate_on_commit(session, cache, "a")
     session.commit()
     assert cached(cache) == "bcd"
-    assert any(r.levelname == "ERROR" and "other" in r.args for r in caplog.records)
+    assert any(r.levelname == "ERROR" and "'other'" in r.getMessage() for r in caplog.records)
 
 
 async def test_async_session_with_both_kinds_of_cache(async_session, cache, server_url, namespace):

@@ -1,7 +1,6 @@
 """Callers that have a fallback do not each wait for a server that refuses connections."""
 
 import asyncio
-import math
 
 import pytest
 import sqlalchemy as sa
@@ -25,22 +24,21 @@ async def call(method, *args):
 
 @pytest.fixture(params=[Client, AsyncClient])
 async def client(request, own_server):
-    """A client whose server has refused connections for as long as the call timeout."""
+    """A client whose server refuses connections."""
     own_server.kill()
     client = request.param.from_url(own_server.url, timeout=HOUR)
-    backoff = client.transport().backoff
-    backoff.failed()
-    backoff._down_since -= HOUR
     yield client
     await call(client.aclose if request.param is AsyncClient else client.close)
 
 
-async def test_call_fails_early_and_the_first_one_after_the_outage_succeeds(client, own_server):
+async def test_call_fails_at_once_until_the_probe_reaches_the_server(client, own_server):
     with retry.with_fallback():
-        with pytest.raises(Unavailable) as caught:
-            await call(client.command, "PING")
-        assert retry.from_server(caught.value)
+        for message in ("no server answers", "is down"):
+            with pytest.raises(Unavailable, match=message) as caught:
+                await call(client.command, "PING")
+            assert retry.from_server(caught.value)
         own_server.start()
+        await until(lambda: not client.health.failing)
         assert await call(client.command, "PING") == b"PONG"
 
 
@@ -52,9 +50,8 @@ async def test_control_other_calls_wait_for_the_server(client, own_server):
     assert await waiting == b"PONG"
 
 
-async def test_cache_loads_at_once_after_its_first_failure(client):
+async def test_cache_loads_at_once_when_the_connection_is_refused(client):
     cache = client.cache("prices")
-    cache._server_failed(Unavailable("refused"), "a")
     assert await call(cache.get, "a", lambda: 1) == 1
     assert await call(cache.get_many, ["b"], lambda keys: {"b": 2}) == {"b": 2}
 
@@ -81,20 +78,36 @@ async def test_commit_returns_at_once_and_its_invalidation_follows(client, own_s
     await until(lambda: client.command("DBSIZE"))  # An invalidation leaves a record.
 
 
-def test_outage_is_counted_from_its_first_failure(monkeypatch):
-    now = [100.0]
-    monkeypatch.setattr(retry, "monotonic", lambda: now[0])
-    backoff = retry.ConnectBackoff(2.0)
-    with retry.with_fallback():
-        assert backoff.give_up_at(100.0) == math.inf
-        backoff.failed()
-        assert backoff.give_up_at(101.0) == 102.0
-        now[0] = 110.0
-        assert backoff.give_up_at(110.0) == pytest.approx(110.05)
-        for _ in range(10):
-            backoff.failed()
-        assert backoff.not_before <= 110.02  # The next call does not sit out a long pause.
-        backoff.reset()
-        backoff.failed()
-        assert backoff.give_up_at(110.0) == 112.0
-    assert backoff.give_up_at(110.0) == math.inf
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+async def test_one_timeout_bypasses_every_cache_of_the_client(kind, own_server):
+    client = kind.from_url(own_server.url, timeout=0.3)
+    caches = [client.cache(name) for name in "abc"]
+    own_server.pause()
+    for cache in caches * 2:
+        assert await call(cache.get, "k", lambda: 1) == 1
+    assert [cache.stats()["server_failures"] for cache in caches] == [1, 0, 0]
+    assert all(cache.stats()["bypassed"] for cache in caches)
+    own_server.resume()
+    await until(lambda: not any(cache.stats()["bypassed"] for cache in caches))
+    await call(client.aclose if kind is AsyncClient else client.close)
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+async def test_missing_permission_of_one_cache_bypasses_no_other(kind, own_server):
+    client = kind.from_url(own_server.url)
+    allowed, denied = client.cache("allowed"), client.cache("denied")
+    await call(allowed.set, "k", "cached")
+    await call(client.command, "ACL", "SETUSER", "default", "resetkeys", "~*allowed*")
+    for _ in range(5):
+        assert await call(denied.get, "k", lambda: "loaded") == "loaded"
+        assert await call(allowed.get, "k", lambda: "loaded") == "cached"
+    assert not client.health.failing
+    await call(client.aclose if kind is AsyncClient else client.close)
+
+
+async def test_probe_ends_with_its_client(client):
+    with retry.with_fallback(), pytest.raises(Unavailable):
+        await call(client.command, "PING")
+    assert client.health._thread.running
+    await call(client.aclose if isinstance(client, AsyncClient) else client.close)
+    await until(lambda: not client.health._thread.running)

@@ -14,6 +14,7 @@ from fencepost._core.script import SERVER
 from fencepost.observe import Connected, Event, Hook
 from fencepost.wire.address import Address, parse_url
 from fencepost.wire.factory import open_async, open_sync
+from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
 from support.scripted import HANG_UP, HELLO, ScriptedServer, bulk, info
 from support.servers.valkey import ServerProcess
@@ -71,6 +72,13 @@ async def test_demotion_under_load_loses_no_acknowledged_write(
 # -- loading
 
 
+@pytest.fixture
+def no_probe(monkeypatch) -> None:
+    """Leave the scripted server to the connections of the test's own calls."""
+    monkeypatch.setattr(Health, "_start", lambda _: False)
+
+
+@pytest.mark.usefixtures("no_probe")
 async def test_loading_server_is_waited_for(connect) -> None:
     loading = "-LOADING Redis is loading the dataset in memory"
     with ScriptedServer(GET=[loading, loading, bulk("v"), loading]) as scripted:
@@ -274,6 +282,7 @@ async def test_database_is_selected_and_a_wrong_one_is_refused(
         await connect(f"redis://{at}/99").command("PING")
 
 
+@pytest.mark.usefixtures("no_probe")
 async def test_denied_is_raised_without_retry_and_next_call_reconnects(
     connect,
 ) -> None:

@@ -17,7 +17,9 @@ Feature = Literal["cache", "django_cache", "election", "like_store", "likes", "l
 VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
     "0.5": {
         "cache": {"retry_invalidations": True},
-        "django_cache": {},
+        "django_cache": {
+            "invalidate_refills": False,
+        },
         "election": {},
         "like_store": {},
         "likes": {},

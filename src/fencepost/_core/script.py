@@ -121,10 +121,22 @@ class Call(Generic[T]):
     another.
 
     Treat a call as immutable. It is a plain class because a frozen dataclass is slower to build.
-    The exception is ``packed``, which caches the wire encoding of a command that is sent often.
+    There are two exceptions. ``packed`` caches the wire encoding of a command that is sent often.
+    ``fallback`` marks a call whose sender can do without the server, as ``with_fallback()`` does.
     """
 
-    __slots__ = ("args", "keys", "only", "packed", "parse", "resend", "script", "stamped", "verb")
+    __slots__ = (
+        "args",
+        "fallback",
+        "keys",
+        "only",
+        "packed",
+        "parse",
+        "resend",
+        "script",
+        "stamped",
+        "verb",
+    )
 
     def __init__(
         self,
@@ -146,6 +158,7 @@ class Call(Generic[T]):
         self.stamped = stamped
         self.only = only
         self.packed = b""
+        self.fallback = False
 
     def words(
         self, identity: str = "", flagged: bool = True, whole: bool = False

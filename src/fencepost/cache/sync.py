@@ -111,7 +111,7 @@ class Cache(BulkReads[T], Writes[T]):
         if value is not None:
             return value
         began, local = self._io.now(), self._local
-        if read.tags or read.bypass or self._breaker.failing:
+        if read.tags or read.bypass or self._health.failing:
             result = run_sync(self._read_through(name, load, read, began))
             return cast("T | None", result.value)
         # A hit does its I/O here, since each further coroutine adds noticeably to its cost.

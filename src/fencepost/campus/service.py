@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, field
-from random import random
-from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from starlette.concurrency import run_in_threadpool
 
 from fencepost import AsyncClient
-from fencepost._core.breaker import Breaker
 from fencepost.campus.auth.sessions import Sessions
 from fencepost.campus.domain.activities import Activity, Cursor, NewActivity
 from fencepost.campus.domain.catalogue import Catalogue
@@ -26,9 +23,9 @@ from fencepost.errors import (
     OutcomeUnknown,
     Overloaded,
     Refused,
-    Unavailable,
     UnknownItem,
 )
+from fencepost.wire.retry import with_fallback
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -79,7 +76,6 @@ class Campus:
     periodic: PeriodicTasks = field(init=False)
     unflushed: int | None = None
     """The number of activities with unflushed likes after shutdown, or None if unknown."""
-    _breaker: Breaker = field(default_factory=lambda: Breaker(failures=1))
 
     def __post_init__(self) -> None:
         self.periodic = PeriodicTasks(
@@ -197,17 +193,14 @@ class Campus:
         """Return the error that makes Redis unavailable, or None if it responds.
 
         Check this before making several calls, each of which would otherwise wait for its own
-        timeout. During an outage, a circuit breaker lets only an occasional request probe Redis.
+        timeout. While the client knows that Redis is down, this returns at once.
         """
-        if not self._breaker.admits(monotonic()):
-            return Unavailable("Redis failed recently, so the circuit breaker is open")
         try:
-            await self.client.command("PING")
+            with with_fallback():
+                await self.client.command("PING")
         except FencepostError as error:
-            self._breaker.failed(monotonic(), random())
             self.metrics.redis_up.set(0)
             return error
-        self._breaker.succeeded()
         return None
 
     async def statuses(self, ids: Iterable[int], user: str | None) -> dict[int, LikeStatus]:
@@ -227,9 +220,8 @@ class Campus:
         return statuses
 
     def redis_responded(self) -> None:
-        """Record that Redis is up, which closes the circuit breaker."""
+        """Record that Redis is up."""
         self.metrics.redis_up.set(1)
-        self._breaker.succeeded()
 
     async def like(
         self, activity_id: int, user: str, *, liked: bool, durability: Durability = "behind"

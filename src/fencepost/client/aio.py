@@ -74,7 +74,9 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         for old in list(self._servers):
             if old.is_closed():
                 self._drop(old)
-        server = self._servers[loop] = open_async(self.endpoint, self.wire_options, self.hook)
+        server = self._servers[loop] = open_async(
+            self.endpoint, self.wire_options, self.hook, self.health
+        )
         return server
 
     def _drop(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -239,7 +241,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
             await cache._aclose()  # noqa: SLF001
         for likes in list(self._likes):
             await likes._aclose()  # noqa: SLF001
-        if self._subscriber is not None or self._trackers:
+        if self._subscriber is not None or self._trackers or self.health.failing:
             await asyncio.to_thread(self._close_services)
         self._closed = True
         self._last = _NO_LOOP

@@ -29,7 +29,8 @@ from fencepost.observe.components import Components
 from fencepost.wire.address import Address
 from fencepost.wire.config import ServerUrl, WireKwargs, configure, url_text
 from fencepost.wire.endpoint import Endpoint
-from fencepost.wire.factory import open_tracker
+from fencepost.wire.factory import open_sync, open_tracker
+from fencepost.wire.health import Health
 from fencepost.wire.push.subscriber import Subscriber
 from fencepost.wire.resp import SHARED, why_not_shared
 
@@ -91,6 +92,8 @@ class BaseClient(ABC):
         url = source if isinstance(source, str) else None
         self._address, self.wire_options = configure(url, **options)
         self.endpoint: Endpoint = self._address or self._start_embedded
+        self.health = Health(self, open_sync)
+        """The record of which servers are down. It is for internal use."""
         self._data = None if isinstance(source, str) else source
         self._embedded: EmbeddedServer | None = None
         self._records_namespace = False
@@ -250,7 +253,7 @@ class BaseClient(ABC):
         """Return the existing cache with equal settings, or create one.
 
         An application may ask for its cache in every request. It must get the same object, or it
-        would lose single-flight loads, load limits, the circuit breaker and the near cache.
+        would lose single-flight loads, load limits and the near cache.
         """
         try:
             cache: T | None = self._caches_by_settings.get(settings)
@@ -303,6 +306,7 @@ class BaseClient(ABC):
 
     def _close_services(self) -> None:
         """Stop the background services. Call this while the server can still be reached."""
+        self.health.close()
         with self._lock:
             self._closing = True
             services = self._detach_services()

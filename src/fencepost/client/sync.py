@@ -40,7 +40,7 @@ class Client(BaseClient, LockMethods):
 
     def __init__(self, source: str | Path | None, **options: Unpack[ClientKwargs]) -> None:
         super().__init__(source, **options)
-        self._server = open_sync(self.endpoint, self.wire_options, self.hook)
+        self._server = open_sync(self.endpoint, self.wire_options, self.hook, self.health)
         self._barriers: dict[tuple[Endpoint, ReplicationRequirement], Barrier] = {}
         self._replicas: dict[tuple[str, int], Transport] = {}
         self._likes: weakref.WeakSet[Likes] = weakref.WeakSet()
@@ -209,7 +209,7 @@ class Client(BaseClient, LockMethods):
         return self
 
     def _reopen(self) -> None:
-        server = self._server = open_sync(self.endpoint, self.wire_options, self.hook)
+        server = self._server = open_sync(self.endpoint, self.wire_options, self.hook, self.health)
         self.port._bind(server.run, server.all, server.server_ms)  # noqa: SLF001
         self._barriers.clear()
         self._replicas.clear()

@@ -42,6 +42,7 @@ def reopen(client: Client | AsyncClient, stores: Mapping[str, LikeStore]) -> Non
         client.__enter__()
     elif client.closed:
         _run(client.__aenter__())
+    client.health.reset()
     for component in client.components:
         _reset(component, stores)
 
@@ -71,7 +72,6 @@ def _reset(component: Any, stores: Mapping[str, LikeStore]) -> None:
     elif isinstance(component, CacheBase):
         component._flights.detach_all()
         component._failures.clear()
-        component._breaker.failing.clear()
         component._local.drop_all()
         for name in component._counts:
             component._counts[name] = 0

@@ -11,15 +11,16 @@ from abc import ABC, abstractmethod
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from fencepost.errors import FencepostError, Unavailable
+from fencepost.errors import Denied, FencepostError, OutcomeUnknown, Unavailable
 from fencepost.wire.eviction import SAFE_POLICY, EvictionGuard
 from fencepost.wire.resp import AskRedirect, NotPrimary, NoWrites, pack
-from fencepost.wire.retry import ConnectBackoff, RetryAction, RetryState
+from fencepost.wire.retry import ConnectBackoff, RetryAction, RetryState, has_fallback, is_outage
 
 if TYPE_CHECKING:
     from fencepost._core.script import Call
     from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.handshake import ServerInfo
+    from fencepost.wire.health import Health
     from fencepost.wire.options import WireOptions
 
 _DISCOVERY_INTERVAL: Final = 1.0
@@ -48,7 +49,9 @@ class _Connection(Protocol):
 class BaseServer(ABC):
     """The parts of a single-server transport that do no I/O themselves."""
 
-    def __init__(self, endpoint: Endpoint, options: WireOptions) -> None:
+    def __init__(self, endpoint: Endpoint, options: WireOptions, health: Health | None) -> None:
+        self._health = health
+        self._outages = {} if health is None else health.outages
         self.router: Router | None = None
         self._endpoint = endpoint
         self._call_timeout = options.timeout
@@ -86,11 +89,14 @@ class BaseServer(ABC):
             if type(error) is NoWrites and await server.was_replaced():
                 error = NotPrimary(str(error))
             if error is not None:
-                left = 0.0 if self._closed else deadline - monotonic()
+                left = 0.0 if self._closed or server.rejects(call) else deadline - monotonic()
                 if type(error) is Unavailable:
-                    end = min(start + self._reconnect_timeout, server.backoff.give_up_at(start))
-                    left = min(left, end - monotonic())
-                action = state.on_failure(call, error, left=left)
+                    left = min(left, start + self._reconnect_timeout - monotonic())
+                try:
+                    action = state.on_failure(call, error, left=left)
+                except FencepostError:
+                    server.record_end(call, error, monotonic() - start >= 0.9 * timeout)
+                    raise
                 # Once set, this stays set: a redirect may lead to another node without the script.
                 if action is RetryAction.LOAD_SCRIPT and not source:
                     last_resort = state.script_misses >= _MAX_SCRIPT_MISSES
@@ -99,12 +105,44 @@ class BaseServer(ABC):
                     await self._sleep(state.pause)
             if router is not None:
                 server = router.next_for(call, server.endpoint, error)
+            if error is None:
+                server.admit(call)
             try:
-                return await server.attempt(call, deadline, source, type(error) is AskRedirect)
+                reply = await server.attempt(call, deadline, source, type(error) is AskRedirect)
             except FencepostError as caught:
                 error = caught
+                server.record_failure(error)
                 if router is not None:  # The next call needs a current map even if this one ends.
                     router.refresh_soon()
+            else:
+                if self._health is not None and server.endpoint in self._outages:
+                    self._health.replied(server.endpoint)
+                return reply
+
+    def rejects(self, call: Call[Any]) -> bool:
+        """Return whether a call must fail at once, because it has a fallback for this outage."""
+        return bool(self._outages) and self._endpoint in self._outages and has_fallback(call)
+
+    def admit(self, call: Call[Any]) -> None:
+        """Prepare the first attempt of a call, or raise the error of one that must fail at once."""
+        if self._outages and (outage := self._outages.get(self._endpoint)) is not None:
+            if has_fallback(call):
+                raise outage.rejection()
+        elif self.backoff.failures and self._health is not None:
+            self.backoff.reset()  # The probe has reached the server since those failures.
+
+    def record_failure(self, error: FencepostError) -> None:
+        """Record the failure of one attempt, if it shows that the server is down."""
+        if self._health is not None and not self._closed and is_outage(error):
+            self._health.failed(self._endpoint, error)
+
+    def record_end(self, call: Call[Any], error: FencepostError, timed_out: bool) -> None:
+        """Confirm an outage, if a call has waited for the server for as long as it could."""
+        if self._health is None or self._closed or isinstance(error, Denied):
+            return
+        unreachable = is_outage(error) and (timed_out or not has_fallback(call))
+        if unreachable or (timed_out and isinstance(error, OutcomeUnknown)):
+            self._health.failed(self._endpoint, error, confirmed=True, timed_out=timed_out)
 
     def claim_script_load(self, call: Call[Any], start: float) -> bool:
         """Return whether ``call`` must send its script's source after NOSCRIPT.

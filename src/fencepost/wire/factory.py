@@ -13,26 +13,31 @@ if TYPE_CHECKING:
     from fencepost.observe import Hook
     from fencepost.wire.cluster.tracking import Trackers
     from fencepost.wire.endpoint import Endpoint
+    from fencepost.wire.health import Health
     from fencepost.wire.options import WireOptions
     from fencepost.wire.transport import AsyncTransport, Transport
 
 
-def open_async(endpoint: Endpoint, options: WireOptions, hook: Hook) -> AsyncTransport:
+def open_async(
+    endpoint: Endpoint, options: WireOptions, hook: Hook, health: Health | None = None
+) -> AsyncTransport:
     """Create a transport for one event loop. It connects on first use."""
     if isinstance(endpoint, Slots):
         from fencepost.wire.cluster.aio import AsyncCluster
 
-        return AsyncCluster(endpoint, options, hook)
-    return AsyncServer(endpoint, options, hook)
+        return AsyncCluster(endpoint, options, hook, health)
+    return AsyncServer(endpoint, options, hook, health)
 
 
-def open_sync(endpoint: Endpoint, options: WireOptions, hook: Hook) -> Transport:
+def open_sync(
+    endpoint: Endpoint, options: WireOptions, hook: Hook, health: Health | None = None
+) -> Transport:
     """Create a transport for the threads of one process. It connects on first use."""
     if isinstance(endpoint, Slots):
         from fencepost.wire.cluster.sync import SyncCluster
 
-        return SyncCluster(endpoint, options, hook)
-    return SyncServer(endpoint, options, hook)
+        return SyncCluster(endpoint, options, hook, health)
+    return SyncServer(endpoint, options, hook, health)
 
 
 def open_tracker(

@@ -8,7 +8,6 @@ claim that nothing was, so the call ends with that attempt's ``OutcomeUnknown``.
 from __future__ import annotations
 
 import contextlib
-import math
 import random
 from collections.abc import Iterator
 from contextvars import ContextVar
@@ -33,23 +32,38 @@ from fencepost.wire import resp
 RECONNECT: Final = Backoff(0.02, 1.0)
 MIN_ATTEMPT_SECONDS: Final = 0.01
 """An attempt with less time than this would turn a clear rejection into an unknown outcome."""
-_BRIEF_PAUSE: Final = 0.02  # Between connection attempts for callers that have a fallback.
-_BRIEF_RETRY: Final = 0.05  # How long those callers retry in an outage. It allows two attempts.
 _has_fallback: Final = ContextVar("fencepost_has_fallback", default=False)
 
 
 @contextlib.contextmanager
 def with_fallback() -> Iterator[None]:
-    """Keep the calls of this block from waiting for a server that is known to refuse connections.
+    """Make the calls of this block fail at once if their server is down.
 
-    Their ``reconnect_timeout`` counts from the start of the outage. Each call still tries to
-    connect, so the first one after the outage succeeds.
+    Do not run the user's code in the block, because its calls may have no fallback.
     """
     token = _has_fallback.set(True)
     try:
         yield
     finally:
         _has_fallback.reset(token)
+
+
+def has_fallback(call: Call[Any]) -> bool:
+    """Return whether the sender of a call would rather fail than wait for a server that is down."""
+    return call.fallback or _has_fallback.get()
+
+
+def is_outage(error: FencepostError) -> bool:
+    """Return whether the failure of one attempt shows that the server can serve no call."""
+    if type(error) is resp.NotReady:
+        return error.code != "TRYAGAIN"  # That concerns only the keys of a migrating slot.
+    return type(error) in (Unavailable, Denied)
+
+
+def blame_server(error: FencepostError) -> FencepostError:
+    """Mark an error for ``from_server()``, and return it."""
+    vars(error)["_from_server"] = True
+    return error
 
 
 def from_server(error: BaseException) -> bool:
@@ -98,9 +112,7 @@ class RetryState:
             earlier, self._failures = self._failures, self._failures + 1
         self.pause = RECONNECT.delay(earlier, random.random()) if earlier else 0.0
         if action is None or self.pause + MIN_ATTEMPT_SECONDS >= left:
-            final = self._final_error(error, retryable=action is not None)
-            vars(final)["_from_server"] = True
-            raise final
+            raise blame_server(self._final_error(error, retryable=action is not None))
         return action
 
     def _classify(self, call: Call[Any], error: FencepostError) -> RetryAction | None:
@@ -147,24 +159,9 @@ class ConnectBackoff:
         self.failures = 0
         self.not_before = 0.0
         self.last_error = ""
-        self._down_since = self._brief_until = -math.inf
 
     def failed(self) -> None:
         """Record a failed attempt and set ``not_before`` for the next one."""
-        now = monotonic()
-        if not self.failures:
-            self._down_since = now
-        longest = _BRIEF_PAUSE if now < self._brief_until else self._reconnect_timeout / 4
-        self.not_before = now + min(RECONNECT.delay(self.failures, random.random()), longest)
+        pause = min(RECONNECT.delay(self.failures, random.random()), self._reconnect_timeout / 4)
+        self.not_before = monotonic() + pause
         self.failures += 1
-
-    def give_up_at(self, start: float) -> float:
-        """Return when a call inside ``with_fallback`` stops trying to connect. Others get infinity."""
-        if not (self.failures and _has_fallback.get()):
-            return math.inf
-        now = monotonic()
-        end = max(self._down_since + self._reconnect_timeout, start + _BRIEF_RETRY)
-        if end < now + self._reconnect_timeout / 4:  # The next such call must not wait either.
-            self._brief_until = now + RECONNECT.cap
-            self.not_before = min(self.not_before, now + _BRIEF_PAUSE)
-        return end

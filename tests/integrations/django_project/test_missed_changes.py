@@ -1,14 +1,18 @@
 """Cache changes that fail unnoticed, on a server that returns with its data."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.sessions.backends.cache import SessionStore
+from django.core.signals import request_started
 from django.db import transaction
 
 from fencepost import Unavailable
 from fencepost.integrations.django import get_client
 from fencepost.integrations.django.cache import missed
 from fencepost.integrations.django.clients import get_guard
+from fencepost.wire import owed
 from integrations.django_project.like_site import on_sqlite
 from support.servers.valkey import ServerProcess
 from support.until import until_sync
@@ -61,6 +65,65 @@ def test_old_value_returns_without_the_record(own_server, lenient, monkeypatch):
     assert lenient.get("k") == "old"
 
 
+READS = {
+    "get": lambda cache: cache.get("k"),
+    "get_many": lambda cache: cache.get_many(["k"]),
+    "has_key": lambda cache: "k" in cache,
+}
+
+
+@pytest.fixture
+def newest(own_server, configure, make_cache):
+    configure(FENCEPOST={"LOCATION": own_server.unix_url, "DEFAULTS": "0.5"})
+    cache = make_cache(OPTIONS={"IGNORE_EXCEPTIONS": True})
+    cache.set("k", "stored")
+    own_server.kill()
+    return cache
+
+
+@pytest.mark.parametrize("read", READS)
+def test_failed_refill_keeps_the_stored_value(own_server, newest, read):
+    READS[read](newest)
+    newest.set("k", "refill")
+    recover(own_server)
+    assert newest.get("k") == "stored"
+
+
+async def test_failed_refill_of_a_task_keeps_the_stored_value(own_server, newest):
+    await newest.aget("k")
+    await newest.aset("k", "refill")
+    recover(own_server)
+    assert newest.get("k") == "stored"
+
+
+@pytest.mark.parametrize("case", ["other thread", "next request", "second set", "no switch"])
+def test_control_other_failed_sets_delete_the_value(own_server, newest, make_cache, case):
+    if case == "no switch":
+        newest = make_cache(OPTIONS={"IGNORE_EXCEPTIONS": True, "INVALIDATE_REFILLS": True})
+    if case == "other thread":
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(newest.get, "k").result()
+    else:
+        newest.get("k")
+    if case == "next request":
+        request_started.send(None)
+    elif case == "second set":
+        newest.set("k", "refill")
+    newest.set("k", "new")
+    recover(own_server)
+    assert newest.get("k") is None
+
+
+def test_owed_key_is_not_read_while_its_deletion_keeps_failing(lenient):
+    lenient.set_many({"k": "old", "other": "kept"})
+    get_client().command("ACL", "SETUSER", "default", "-evalsha", "-eval")
+    lenient.delete("k")
+    assert (lenient.get("k"), lenient.get("other")) == (None, "kept")
+    get_client().command("ACL", "SETUSER", "default", "+@all")
+    until_sync(lambda: not get_guard().health.failing)
+    assert lenient.get("k") is None
+
+
 def test_change_that_raised_is_not_repeated(own_server, cache):
     cache.set("k", "old")
     own_server.kill()
@@ -91,7 +154,7 @@ def test_session_survives_a_failed_save_but_not_a_failed_logout(own_server, leni
 
 
 def test_failed_sets_leave_room_for_deletions(own_server, lenient, monkeypatch, caplog):
-    monkeypatch.setattr(missed, "MAX_KEYS", 4)
+    monkeypatch.setattr(owed, "MAX_OWED", 4)
     lenient.set("k", "old")
     own_server.kill()
     lenient.set_many(dict.fromkeys("abcdef", 1))

@@ -18,7 +18,7 @@ from fencepost.integrations.django import get_async_client, get_client, get_redi
 from fencepost.integrations.django.cache import sessions
 from fencepost.integrations.django.clients import get_guard
 from fencepost.integrations.django.likes import get_likes
-from fencepost.wire.aio.server import AsyncServer
+from fencepost.wire.aio.pool import AsyncPool
 from fencepost.wire.sync.pool import Pool
 from integrations.django_project.forum import tasks
 from integrations.django_project.like_site import liked_post, members
@@ -40,7 +40,7 @@ def own_server(configure):
 def senders(monkeypatch):
     """The thread of each attempt to reach a server."""
     threads = []
-    for owner, name in ((Pool, "try_acquire"), (AsyncServer, "try_send")):
+    for owner, name in ((Pool, "try_acquire"), (AsyncPool, "acquire")):
         method = getattr(owner, name)
 
         def spy(*args, original=method):
@@ -112,9 +112,10 @@ def test_replicated_like_follows_the_breaker(own_server, database):
     likes, post, [ann] = get_likes("posts"), liked_post(), members(1)
     likes.status(post.pk)
     own_server.kill()
-    for message in (None, "is down"):
-        with pytest.raises(redis.ConnectionError, match=message):
-            likes.like(post.pk, ann.pk, durability="replicated")
+    with pytest.raises(redis.ConnectionError):
+        likes.like(post.pk, ann.pk)
+    with pytest.raises(redis.ConnectionError, match="is down"):
+        likes.like(post.pk, ann.pk, durability="replicated")
 
 
 @pytest.mark.extended
@@ -134,6 +135,15 @@ def test_outage_keeps_the_session_cookie(own_server, monkeypatch, protected):
     request.COOKIES["sessionid"] = "a" * 32
     site = SessionMiddleware(lambda request: HttpResponse(request.session.get("user", "")))
     assert ("sessionid" not in site(request).cookies) == protected
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_new_session_fails_at_once(own_server, make_cache, is_async):
+    cache, session = make_cache(OPTIONS={"IGNORE_EXCEPTIONS": True}), SessionStore()
+    own_server.kill()
+    with pytest.raises(Unavailable):
+        async_to_sync(session.acreate)() if is_async else session.create()
+    assert cache.add("k", 1) is False
 
 
 def test_unread_session_does_not_overwrite_the_real_one(own_server, cache):

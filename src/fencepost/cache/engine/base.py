@@ -14,7 +14,6 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from fencepost._context import ClientContext
 from fencepost._core import commands, keys
-from fencepost._core.breaker import Breakers
 from fencepost._core.codec import Codec
 from fencepost._core.port import Port, Waiter
 from fencepost._core.sampling import Sampler
@@ -30,9 +29,10 @@ from fencepost.cache.protocol.context import UNREACHABLE, CacheContext, CallLate
 from fencepost.cache.protocol.lease import release_leases
 from fencepost.cache.protocol.recorder import CacheRecorder
 from fencepost.cache.sessions import track_sessions
-from fencepost.errors import ClientClosed, ConfigMismatch, Overloaded, ServerError
+from fencepost.errors import ClientClosed, ConfigMismatch, Overloaded, ServerError, Unavailable
 from fencepost.observe import CacheBypassed, OnceAMinute
-from fencepost.wire.endpoint import endpoint_for_key
+from fencepost.wire.health import RECOVERED
+from fencepost.wire.owed import Entries, Owed
 from fencepost.wire.retry import with_fallback
 
 T = TypeVar("T")
@@ -41,6 +41,8 @@ log = logging.getLogger("fencepost.cache")
 SERVER_FAILURES: Final = (*UNREACHABLE, Overloaded, ServerError)
 SHARD_CHECK_INTERVAL: Final = 10.0
 """Seconds between checks of the shard count, which the server may have lost."""
+CLEAR_ALL: Final = ("clear", None, "")
+"""An owed invalidation is a key, ``("tag", name)`` or ``("clear", match, prefix)``."""
 _NO_CONTEXT: Final = nullcontext()
 
 
@@ -84,7 +86,8 @@ class CacheBase(Generic[T]):
             function_codec=self._function_codecs.find,
         )
         self._flights = make_flights(partial(release_leases, self._io, ctx))
-        self._breaker = Breakers(lambda key: endpoint_for_key(client.endpoint, ctx.entry(key)))
+        self._health = client.health
+        self._owed = Owed(f"cache {name!r}", log, self._apply, self._redis_key_of, CLEAR_ALL)
         self._failures = RecentFailures(options.error_ttl)
         self._bypass_warning = OnceAMinute()
         self._refresh_warning = OnceAMinute()
@@ -103,7 +106,7 @@ class CacheBase(Generic[T]):
         """Return the statistics of this cache in this process.
 
         They include counters such as ``hits``, ``misses`` and ``loads``, the load times ``load_p50``
-        and ``load_p99`` in seconds, and ``bypassed``, which is true while the circuit breaker is open.
+        and ``load_p99`` in seconds, and ``bypassed``, which is true while the server is down.
         Reads that the near cache serves are not counted.
         """
         recorder = self._context.recorder
@@ -111,7 +114,7 @@ class CacheBase(Generic[T]):
             **recorder.counts,
             "load_p50": recorder.load_time(0.5),
             "load_p99": recorder.load_time(0.99),
-            "bypassed": self._breaker.open,
+            "bypassed": self._server_down(),
             **self._local.stats(),
         }
 
@@ -137,14 +140,14 @@ class CacheBase(Generic[T]):
     def _shard_check_due(self) -> bool:
         return self._io.now() >= self._shards_checked_at + SHARD_CHECK_INTERVAL
 
-    async def _check_shards(self) -> None:
+    async def _check_shards(self, io: Port | None = None) -> None:
         """Raise ``ConfigMismatch`` if other processes use another shard count, and so other keys.
 
         Caches without shards check too, since omitting the option is the most likely mistake.
         """
         if not self._shard_check_due():
             return
-        io, now = self._io, self._io.now()
+        io, now = io or self._io, self._io.now()
         shards, name = self.options.shards, keys.cache_shards(self._context.prefix)
         if shards:
             await io.run(commands.read("SET", name, shards, "NX"))  # Safe to resend.
@@ -160,27 +163,47 @@ class CacheBase(Generic[T]):
             )
         self._shards_checked_at = now
 
+    async def _apply(self, io: Port, entries: Entries) -> None:
+        """Apply owed invalidations on the server. This may run in another thread."""
+        raise NotImplementedError
+
+    def _redis_key_of(self, entry: object) -> str | None:
+        return self._context.entry(entry) if isinstance(entry, str) else None
+
     def _server_down(self) -> bool:
-        return bool(self._breaker.failing)
+        return bool(self._health.outages)
 
-    def _probing(self) -> AbstractContextManager[None]:
-        """Keep a read that can load instead from waiting again for a server that has just failed."""
-        loads = self._breaker.failing and self.options.on_down == "load"
-        return with_fallback() if loads else _NO_CONTEXT
+    def _with_fallback(self) -> AbstractContextManager[None]:
+        """Keep a read that can load instead from waiting for a server that is down."""
+        return with_fallback() if self.options.on_down == "load" else _NO_CONTEXT
 
-    def _server_failed(self, error: Exception, *names: str) -> None:
-        """Record a failure of the servers that store the keys ``names``."""
+    def _blocked(self, key: str) -> Exception | None:
+        """Return the error for a key that must not be read now. Test ``_health.failing`` first."""
+        outage = self._health.outage(self._context.entry(key))
+        if outage is not None and (outage.confirmed or self.options.on_down == "load"):
+            self._report_bypass(outage.error)
+            return outage.rejection()
+        if self._owed.covers(key):
+            return Unavailable(
+                f"{key!r} is not read until its failed invalidation has been applied"
+            )
+        return None
+
+    def _server_failed(self, error: Exception) -> None:
+        """Count and log a failed call. The transport has recorded any outage."""
         if isinstance(error, ClientClosed):
             raise error  # A closed client must not fall back to the source.
         self._counts["server_failures"] += 1
+        self._report_bypass(error)
+
+    def _report_bypass(self, error: Exception) -> None:
         if self.options.on_down == "load" and self._bypass_warning.due(self._io.now()):
             log.warning(
                 "cache %r is loading without caching; the server failed: %s", self.name, error
             )
-        if self._breaker.failed(names, self._io.now(), self._io.chance()):
-            self._context.recorder.emit(CacheBypassed(self.name, True, str(error)))
+        self._health.watch(self._report_outage)
 
-    def _server_replied(self, key: str) -> None:
-        if self._breaker.failing and self._breaker.succeeded(key):
+    def _report_outage(self, down: bool, reason: str) -> None:
+        if reason == RECOVERED:
             log.info("cache %r has reached the server again", self.name)
-            self._context.recorder.emit(CacheBypassed(self.name, False, "the server has recovered"))
+        self._context.recorder.emit(CacheBypassed(self.name, down, reason))

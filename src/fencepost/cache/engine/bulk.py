@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from fencepost._core.validate import Key
 from fencepost.cache.arguments import ReadOptions, cache_key
 from fencepost.cache.engine.base import SERVER_FAILURES
-from fencepost.cache.engine.reads import Reads, breaker_open, is_wrong_type, refreshes_in_background
+from fencepost.cache.engine.reads import Reads, is_wrong_type, refreshes_in_background
 from fencepost.cache.entry import Missing
 from fencepost.cache.protocol.context import Loader
 from fencepost.cache.protocol.lookup import FRESH, NOT_FOUND, Lookup, evaluate, lookup, still_usable
@@ -79,14 +79,15 @@ class BulkReads(Reads[T]):
         io, ctx, local = self._io, self._context, self._local
         sent = io.now()
         failure: Exception | None = None
-        if self._breaker.failing:
-            failure, keys = breaker_open(), [key for key in keys if self._breaker.admits(key, sent)]
+        if self._health.failing:
+            errors = {key: self._blocked(key) for key in keys}
+            failure = next(filter(None, errors.values()), None)
+            keys = [key for key in keys if errors[key] is None]
         headers = [local.header(key) for key in keys]
         reservations = {key: local.reserve(key, read) for key in keys} if local.near else {}
         found, unparsed = {}, {}
         try:
-            with self._probing():
-                replies = await io.all([header.call for header in headers], True) if keys else []
+            replies = await io.all([header.call for header in headers], True) if keys else []
             now_ms = io.server_ms()
             for key, header, reply in zip(keys, headers, replies, strict=True):
                 if isinstance(reply, Exception):
@@ -95,7 +96,6 @@ class BulkReads(Reads[T]):
                     else:
                         failure = reply
                     continue
-                self._server_replied(key)
                 if (
                     reply is None
                     or read.tags
@@ -114,10 +114,10 @@ class BulkReads(Reads[T]):
             failure = error
         for key, entry in found.items():
             self._remember(entry, reservations.get(key))
-        if failure is not None and (failed := set(keys) - values.keys() - found.keys()):
+        if failure is not None and set(keys) - values.keys() - found.keys():
             if not isinstance(failure, SERVER_FAILURES):
                 raise failure
-            self._server_failed(failure, *failed)
+            self._server_failed(failure)
         return found, failure
 
     async def _load_missing(

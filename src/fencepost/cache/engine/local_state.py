@@ -50,6 +50,7 @@ class LocalState:
 
     def __init__(self, client: ClientContext, prefix: str, options: CacheOptions) -> None:
         self._client, self._prefix, self._beta = client, prefix, options.beta
+        self._has_fallback = options.on_down == "load"
         self._redis_key = partial(keys.cache_entry, prefix, shards=options.shards)
         self._stop_tracker: Callable[[], None] | None = None
         self.headers: dict[str, CachedHeader] = {}
@@ -79,7 +80,10 @@ class LocalState:
 
     def header(self, key: str) -> CachedHeader:
         """Return the cached header of a key, or a new empty one that is not cached yet."""
-        return self.headers.get(key) or CachedHeader(commands.get(self._redis_key(key)))
+        if (header := self.headers.get(key)) is None:
+            header = CachedHeader(commands.get(self._redis_key(key)))
+            header.call.fallback = self._has_fallback
+        return header
 
     def keep_header(self, key: str, header: CachedHeader) -> None:
         """Cache the header of an entry that was just read, if there is room.

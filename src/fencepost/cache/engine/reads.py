@@ -113,17 +113,16 @@ class Reads(CacheBase[T], ABC):
         return value
 
     async def _lookup(self, key: str, read: ReadOptions) -> tuple[Lookup, Exception | None]:
-        """Read an entry through the circuit breaker, and return it or the failure."""
-        if self._breaker.failing and not self._breaker.admits(key, self._io.now()):
-            return NOT_FOUND, breaker_open()
+        """Read an entry unless its server is down, and return it or the failure."""
+        if self._health.failing and (blocked := self._blocked(key)):
+            return NOT_FOUND, blocked
         reservation = self._local.reserve(key, read)
         try:
-            with self._probing():
+            with self._with_fallback():
                 found = await lookup(self._io, self._context, key, read)
         except SERVER_FAILURES as error:
-            self._server_failed(error, key)
+            self._server_failed(error)
             return NOT_FOUND, error
-        self._server_replied(key)
         self._remember(found, reservation)
         return found, None
 
@@ -152,7 +151,7 @@ class Reads(CacheBase[T], ABC):
                 return found, None
         if is_wrong_type(reply):
             return None, None  # A full lookup deletes the foreign key.
-        self._server_failed(reply, key)
+        self._server_failed(reply)
         return NOT_FOUND, reply
 
     async def _read_through(
@@ -267,7 +266,7 @@ class Reads(CacheBase[T], ABC):
                 except SERVER_FAILURES as error:
                     if state.raised_by_loader(error) or isinstance(error, TooManyLoads):
                         raise
-                    self._server_failed(error, *found)
+                    self._server_failed(error)
                     failure = error
                 else:
                     self._record_results(found, results, state)
@@ -291,17 +290,14 @@ class Reads(CacheBase[T], ABC):
     def _record_results(
         self, found: Mapping[str, Lookup], results: dict[str, Result], state: RefreshState
     ) -> None:
-        unreachable = []
         for key in found:
             result = results.get(key)
             if result is not None and result.published and result.status != "stale":
                 self._failures.discard(key)
             elif state.loads and not state.private:
                 self._failures.add(key, self._io.now())
-            if result is not None and result.reason == "unreachable":
-                unreachable.append(key)
-        if unreachable:
-            self._server_failed(Unavailable("a loaded value could not be stored"), *unreachable)
+        if any(result.reason == "unreachable" for result in results.values()):
+            self._server_failed(Unavailable("a loaded value could not be stored"))
 
     def _log_refresh_failure(self, key: str, error: Exception) -> None:
         if not isinstance(error, RefreshRejected) and self._refresh_warning.due(self._io.now()):
@@ -460,10 +456,11 @@ class Reads(CacheBase[T], ABC):
         name = cache_key(key)
         result = self._near_result(name, read)
         if result is None:
-            reservation = self._local.reserve(name, read)
+            reservation, owed = self._local.reserve(name, read), self._owed.covers(name)
             found = await lookup(self._io, self._context, name, read)
-            self._remember(found, reservation)
-            result = found.result()
+            if not owed:
+                self._remember(found, reservation)
+                result = found.result()
         if result is None:
             await self._check_shards()
             return None
@@ -484,8 +481,3 @@ def refreshes_in_background(found: Lookup, read: ReadOptions) -> bool:
 def is_wrong_type(error: object) -> bool:
     """Return whether a ``GET`` failed because the Redis key is not a string."""
     return isinstance(error, ServerError) and error.code == "WRONGTYPE"
-
-
-def breaker_open() -> Unavailable:
-    """Build the error for a read that the circuit breaker blocked."""
-    return Unavailable("the server failed repeatedly and is bypassed until a probe succeeds")

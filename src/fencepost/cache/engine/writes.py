@@ -4,33 +4,45 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from fencepost._core import validate
+from fencepost._core.port import Port
 from fencepost._core.validate import Key
 from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
-from fencepost.cache.engine.base import CacheBase, log
-from fencepost.cache.engine.retries import Invalidation, Retries
+from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.entry import Entry
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.clear import clear
 from fencepost.cache.protocol.context import UNREACHABLE
 from fencepost.cache.protocol.write import WriteResult
 from fencepost.errors import ClientClosed, Denied, FencepostError, Overloaded, Refused
+from fencepost.wire.owed import Entries
 from fencepost.wire.retry import with_fallback
 
 T = TypeVar("T")
 R = TypeVar("R")
-_BATCH: Final = 1_000  # Keeps each call of a large retry well within the call timeout.
+
+
+@dataclass(slots=True)
+class Invalidation:
+    """The keys, each with its newest revision if it has one, and the tags to remove from a cache."""
+
+    keys: dict[str, int | None] = field(default_factory=dict)
+    tags: set[str] = field(default_factory=set)
+
+    def merge(self, other: Invalidation) -> None:
+        """Extend this invalidation to cover another one."""
+        for key, revision in other.keys.items():
+            revisions = [each for each in (revision, self.keys.get(key)) if each is not None]
+            self.keys[key] = max(revisions, default=None)
+        self.tags |= other.tags
 
 
 class Writes(CacheBase[T]):
     """Cache writes. The sync API runs these coroutines with ``run_sync``."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self._retries = Retries(self._io, self.name, self._apply)
 
     async def _change(
         self, names: Collection[str], operation: Callable[..., Awaitable[R]], *args: Any
@@ -77,18 +89,18 @@ class Writes(CacheBase[T]):
     async def _invalidate(self, keys: Iterable[Key], hard: bool, revision: int | None) -> None:
         if names := [cache_key(key) for key in keys]:
             remove = partial(write.invalidate, hard=hard, revision=revision)
-            with self._retrying(lambda: Invalidation(dict.fromkeys(names, revision))):
+            with self._retrying(dict.fromkeys(names, revision)):
                 await self._change(names, remove, names)
 
     async def _invalidate_tags(self, tags: Iterable[str]) -> None:
         names = tag_names(tags)
-        with self._retrying(lambda: Invalidation(tags=set(names))):
+        with self._retrying(_tag_entries(names)):
             await write.invalidate_tags(self._io, self._context, names)
 
     async def _invalidate_read_tags(self, tags: Iterable[str]) -> None:
         """Invalidate tags that no loader returns. Unrelated loads keep their tag epoch."""
         if names := tuple(tags):
-            with self._retrying(lambda: Invalidation(tags=set(names))):
+            with self._retrying(_tag_entries(names)):
                 await write.expire_tags(self._io, self._context, names)
 
     async def _clear(self, match: Callable[[str], bool] | None = None, prefix: str = "") -> None:
@@ -97,11 +109,15 @@ class Writes(CacheBase[T]):
             raise Refused(f"prefix must be a string of at most {MAX_KEY_CHARS} characters")
         if prefix and match is None:
             self._function_keys.check_key(prefix, prefix=True)
-        with self._retrying(lambda: Invalidation(clears={(match, prefix)})):
-            await self._clear_now(match, prefix)
+        entries: Entries = {("clear", match, prefix): None}
+        with self._retrying(entries):
+            try:
+                await self._apply(self._io, entries)
+            finally:
+                self._drop_entries(entries)
 
     @contextlib.contextmanager
-    def _retrying(self, describe: Callable[[], Invalidation]) -> Iterator[None]:
+    def _retrying(self, entries: Entries) -> Iterator[None]:
         """With ``retry_invalidations``, repeat the block's invalidation if the server is down."""
         if not self.options.retry_invalidations:
             yield
@@ -112,28 +128,45 @@ class Writes(CacheBase[T]):
         except (ClientClosed, Denied):
             raise  # Waiting does not cure these.
         except (*UNREACHABLE, Overloaded) as error:
-            self._retries.add(describe(), error, log)
+            self._health.owe(self._owed, entries, error)
+            self._drop_entries(entries)
 
-    async def _apply(self, invalidation: Invalidation) -> None:
-        """Remove everything that ``invalidation`` names. A retried soft invalidation is a hard one."""
-        for match, prefix in invalidation.clears:
-            await self._clear_now(match, prefix)
-        by_revision: dict[int | None, list[str]] = {}
-        for key, revision in invalidation.keys.items():
-            by_revision.setdefault(revision, []).append(key)
-        for revision, keys in by_revision.items():
-            for names in _batches(keys):
-                await self._change(
-                    names, partial(write.invalidate, hard=True, revision=revision), names
-                )
-        for names in _batches([*invalidation.tags]):
-            await write.invalidate_tags(self._io, self._context, tuple(names))
-
-    async def _clear_now(self, match: Callable[[str], bool] | None, prefix: str) -> None:
+    async def _send_invalidation(self, invalidation: Invalidation) -> None:
+        """Apply an invalidation now or later. A failure is logged instead of raised."""
+        keys = invalidation.keys
+        entries = {**keys, **_tag_entries(invalidation.tags)}
         try:
-            await self._check_shards()
-            await clear(self._io, self._context, prefix, match)
-        finally:
+            with with_fallback():
+                await self._change(keys, lambda io, _: self._apply(io, entries))
+        except (ClientClosed, Refused) as error:
+            self._owed.log_loss(error)
+        except FencepostError as error:
+            self._health.owe(self._owed, entries, error)
+            self._drop_entries(entries)
+
+    async def _apply(self, io: Port, entries: Entries) -> None:
+        ctx = self._context
+        await self._check_shards(io)
+        by_revision: dict[int | None, list[str]] = {}
+        tags = []
+        for entry, revision in entries.items():
+            if isinstance(entry, str):
+                by_revision.setdefault(revision, []).append(entry)
+            elif entry[0] == "tag":
+                tags.append(entry[1])
+            else:
+                await clear(io, ctx, match=entry[1], prefix=entry[2])
+        for revision, keys in by_revision.items():  # A retried soft invalidation is a hard one.
+            await write.invalidate(io, ctx, keys, hard=True, revision=revision)
+        if tags:
+            await write.invalidate_tags(io, ctx, tuple(tags))
+
+    def _drop_entries(self, entries: Entries) -> None:
+        """Make later reads ignore what this process has read or begun to load for the entries."""
+        if all(isinstance(entry, str) for entry in entries):
+            for key in entries:
+                self._drop_local(key)
+        else:
             self._flights.detach_all()
             self._failures.clear()
             self._local.drop_all()
@@ -156,5 +189,5 @@ class Writes(CacheBase[T]):
             raise
 
 
-def _batches(names: list[str]) -> Iterator[list[str]]:
-    return (names[start : start + _BATCH] for start in range(0, len(names), _BATCH))
+def _tag_entries(tags: Iterable[str]) -> Entries:
+    return {("tag", tag): None for tag in tags}

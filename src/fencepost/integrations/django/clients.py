@@ -53,7 +53,7 @@ def get_async_client() -> AsyncClient:
 
 
 def get_guard() -> Guard:
-    """Return the circuit breaker for the ``FENCEPOST`` setting."""
+    """Return the guarded ports for the ``FENCEPOST`` setting."""
     return guard_for(None, {})
 
 
@@ -85,7 +85,7 @@ def clients_for(location: str | Path | None, options: Mapping[str, Any]) -> Clie
 
 
 def guard_for(location: str | Path | None, options: Mapping[str, Any]) -> Guard:
-    """Return the circuit breaker for a server. Its clients have timeouts that suit requests."""
+    """Return the guarded ports for a server. Their clients have timeouts that suit requests."""
     location, options = _resolve(location, options)
     defaults = {"reconnect_timeout": _RECONNECT_TIMEOUT}
     if "socket_timeout=" not in str(location):
@@ -119,7 +119,7 @@ def _create(location: str | Path, options: Mapping[str, Any]) -> Clients:
             aio = DjangoAsyncClient.from_url(location, **options)
     except Refused as error:
         raise ImproperlyConfigured(f"invalid fencepost LOCATION or OPTIONS: {error}") from error
-    aio.sync_client = sync
+    aio.sync_client, aio.health = sync, sync.health
     return Clients(sync, aio)
 
 

@@ -9,22 +9,20 @@ succeeded. The cache retries a failed invalidation in the background.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Mapping
 from typing import Any, Final, TypeAlias
 
 from fencepost._core.port import run_sync
 from fencepost.cache import AsyncCache, Cache
-from fencepost.cache.engine.retries import Invalidation
+from fencepost.cache.engine.writes import Invalidation
 
 AnyCache: TypeAlias = Cache[Any] | AsyncCache[Any]
-log = logging.getLogger("fencepost.sqlalchemy")
 _tasks: Final[set[asyncio.Task[None]]] = set()  # An event loop references its tasks only weakly.
 
 
 def send(cache: AnyCache, invalidation: Invalidation) -> None:
     """Apply an invalidation to a sync cache."""
-    run_sync(cache._retries.send(invalidation, log))
+    run_sync(cache._send_invalidation(invalidation))
 
 
 async def send_async(invalidations: Mapping[AnyCache, Invalidation]) -> None:
@@ -43,4 +41,4 @@ async def _send_async(cache: AnyCache, invalidation: Invalidation) -> None:
     if isinstance(cache, Cache):
         await asyncio.to_thread(send, cache, invalidation)
     else:
-        await cache._retries.send(invalidation, log)
+        await cache._send_invalidation(invalidation)

@@ -15,7 +15,7 @@ from sqlalchemy.util import await_only
 from fencepost import Refused
 from fencepost.cache import AsyncCache, Cache
 from fencepost.cache.arguments import cache_key, tag_names
-from fencepost.cache.engine.retries import Invalidation
+from fencepost.cache.engine.writes import Invalidation
 from fencepost.cache.format import revision_text
 from fencepost.cache.sessions.sqlalchemy import mark_written
 from fencepost.integrations.sqlalchemy._delivery import AnyCache, send, send_async

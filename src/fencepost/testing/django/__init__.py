@@ -53,8 +53,6 @@ class Isolation:
                 enter(write_through(self._epochs))
             for pair in list(clients._clients.values()):
                 self._redirect(pair)
-            for guard in clients._guards.values():  # The configured server may be down.
-                guard._breakers.failing.clear()
             self._redirect_old_caches()
             self._stack = stack.pop_all()
         return self

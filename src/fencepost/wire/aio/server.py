@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from fencepost._core.script import Call
     from fencepost.observe import Hook
     from fencepost.wire.address import Address
+    from fencepost.wire.health import Health
     from fencepost.wire.options import WireOptions
     from fencepost.wire.retry import ConnectBackoff
 
@@ -42,10 +43,13 @@ class AsyncServer(BaseServer, AsyncTransport):
         endpoint: Resolves the server's address for each new connection.
         options: Timeouts and limits.
         hook: Receives connection events.
+        health: The client's record of outages. A transport without one always tries.
     """
 
-    def __init__(self, endpoint: Endpoint, options: WireOptions, hook: Hook) -> None:
-        super().__init__(endpoint, options)
+    def __init__(
+        self, endpoint: Endpoint, options: WireOptions, hook: Hook, health: Health | None = None
+    ) -> None:
+        super().__init__(endpoint, options, health)
         self._pool = AsyncPool(endpoint, options, hook)
         self._bulk_pool = AsyncPool(endpoint, options, hook)
         self._pools = (self._pool, self._bulk_pool)
@@ -70,6 +74,8 @@ class AsyncServer(BaseServer, AsyncTransport):
         connection = self._pool.try_acquire()
         if connection is None or (self._large_keys and _key(call) in self._large_keys):
             return None
+        if self._outages and self.rejects(call):
+            return None
         packed = call.packed or self._encode(call, connection)
         if len(packed) > BULK_BYTES:
             return None
@@ -79,6 +85,8 @@ class AsyncServer(BaseServer, AsyncTransport):
         futures: list[asyncio.Future[Any] | None] = [None] * len(calls)
         connection, large = self._pool.try_acquire(len(calls)), self._large_keys
         if connection is None or (large and any(_key(call) in large for call in calls)):
+            return futures
+        if self._outages and any(map(self.rejects, calls)):
             return futures
         with contextlib.suppress(FencepostError):  # retry() handles each call that was not sent.
             requests = [call.packed or self._encode(call, connection) for call in calls]
@@ -90,17 +98,18 @@ class AsyncServer(BaseServer, AsyncTransport):
     async def retry(
         self, call: Call[T], error: FencepostError | None, start: float | None = None
     ) -> T:
-        if await self._start_endpoint() or start is None:
+        if await self._start_endpoint(call) or start is None:
             start = monotonic()
         return call.parse(await self._run_with_retries(call, error, start, self._call_timeout))
 
-    async def _start_endpoint(self) -> bool:
+    async def _start_endpoint(self, call: Call[Any]) -> bool:
         """Start an embedded server or load a slot map on first use. Return whether it waited."""
         task = self._starting
         if is_ready(self._endpoint) or (task is not None and task.done()):
             return False
         if self._closed:
             raise closed()
+        self.admit(call)
         if task is None:
             task = self._starting = new_task(asyncio.to_thread(self._endpoint))
             task.add_done_callback(ignore_result)
@@ -110,6 +119,8 @@ class AsyncServer(BaseServer, AsyncTransport):
         if (error := task.exception()) is not None:
             if self._starting is task:
                 self._starting = None  # The next call tries again.
+            if isinstance(error, FencepostError):
+                self.record_failure(error)
             raise error
         return True
 

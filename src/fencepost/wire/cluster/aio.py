@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from fencepost._core.script import Call
     from fencepost.observe import Hook
     from fencepost.wire.cluster.slots import Slots
+    from fencepost.wire.health import Health
     from fencepost.wire.options import WireOptions
 
 T = TypeVar("T")
@@ -36,11 +37,14 @@ class AsyncCluster(AsyncTransport):
         endpoint: The cluster's slot map.
         options: Timeouts and limits, which apply to each node.
         hook: Receives connection events.
+        health: The client's record of outages. A transport without one always tries.
     """
 
-    def __init__(self, endpoint: Slots, options: WireOptions, hook: Hook) -> None:
+    def __init__(
+        self, endpoint: Slots, options: WireOptions, hook: Hook, health: Health | None = None
+    ) -> None:
         self.endpoint = endpoint
-        self.nodes = Nodes(endpoint, lambda node: AsyncServer(node, options, hook))
+        self.nodes = Nodes(endpoint, lambda node: AsyncServer(node, options, hook, health))
 
     def run(self, call: Call[T]) -> Coroutine[Any, Any, T]:
         key = routing_key(call)

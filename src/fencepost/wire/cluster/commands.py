@@ -78,9 +78,11 @@ def migration_safe(call: Call[T]) -> Call[T]:
     if "}" in tag:  # No hash tag can select the slot of such a user-supplied key.
         return call
     keys, script = (*call.keys, f"{{{tag}}}:never"), _ignoring_last_key(call.script)
-    return Call(
+    safe = Call(
         call.verb, call.args, call.parse, keys, script, call.resend, call.stamped, call.only
     )
+    safe.fallback = call.fallback
+    return safe
 
 
 @lru_cache(1024)

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
     from fencepost._core.script import Call
     from fencepost.observe import Hook
+    from fencepost.wire.health import Health
     from fencepost.wire.options import WireOptions
     from fencepost.wire.retry import ConnectBackoff
     from fencepost.wire.sync.connection import Connection
@@ -57,10 +58,13 @@ class SyncServer(BaseServer, Transport):
         endpoint: Resolves the server's address for each new connection.
         options: Timeouts and limits.
         hook: Receives connection events.
+        health: The client's record of outages. A transport without one always tries.
     """
 
-    def __init__(self, endpoint: Endpoint, options: WireOptions, hook: Hook) -> None:
-        super().__init__(endpoint, options)
+    def __init__(
+        self, endpoint: Endpoint, options: WireOptions, hook: Hook, health: Health | None = None
+    ) -> None:
+        super().__init__(endpoint, options, health)
         self._pool = Pool(endpoint, options, hook)
         self._started = False
         self.forget()
@@ -68,7 +72,7 @@ class SyncServer(BaseServer, Transport):
     def run(self, call: Call[T]) -> T:
         start = monotonic()
         pool = self._pool
-        connection = pool.try_acquire()
+        connection = None if self._outages and self.rejects(call) else pool.try_acquire()
         if connection is None:
             return self.retry(call, None, start, self._call_timeout)
         error = None
@@ -89,7 +93,7 @@ class SyncServer(BaseServer, Transport):
 
     def run_shared(self, call: Call[T]) -> T:
         # Signal handlers raise in the main thread, so other threads must never depend on it.
-        if not self._started or threading.get_ident() == self._main_thread:
+        if not self._started or self._outages or threading.get_ident() == self._main_thread:
             return self.run(call)
         start = monotonic()
         batch = self._combiner.begin(call)
@@ -113,7 +117,7 @@ class SyncServer(BaseServer, Transport):
         timeout = self._call_timeout if within is None else within
         try:
             if calls:
-                self._start_endpoint()
+                self._start_endpoint(calls[0])
         except FencepostError as error:
             return [error] * len(calls)
         start = monotonic()
@@ -145,6 +149,7 @@ class SyncServer(BaseServer, Transport):
 
     def send_chunk(self, calls: Sequence[Call[Any]], deadline: float) -> Chunk:
         """Send the first chunk of ``calls``. Follow with ``read_chunk`` or ``abandon_chunk``."""
+        self.admit(calls[0])
         connection = self._pool.try_acquire() or self._pool.acquire(deadline)
         try:
             packed: list[bytes] = []
@@ -202,15 +207,20 @@ class SyncServer(BaseServer, Transport):
 
     def retry(self, call: Call[T], error: FencepostError | None, start: float, timeout: float) -> T:
         """Finish a call that failed with ``error`` or was not sent, by ``start + timeout``."""
-        if self._start_endpoint():
+        if self._start_endpoint(call):
             start = monotonic()
         return call.parse(run_sync(self._run_with_retries(call, error, start, timeout)))
 
-    def _start_endpoint(self) -> bool:
+    def _start_endpoint(self, call: Call[Any]) -> bool:
         """Start an embedded server or load a slot map on first use. Return whether it did."""
         needed = not self._started and not is_ready(self._endpoint)
         if needed:
-            self._endpoint()
+            self.admit(call)
+            try:
+                self._endpoint()
+            except FencepostError as error:
+                self.record_failure(error)
+                raise
         self._started = True
         return needed
 
@@ -252,7 +262,7 @@ class SyncServer(BaseServer, Transport):
 
     def server_ms(self) -> float:
         pool = self._pool
-        if monotonic() - pool.clock_synced_at > _CLOCK_SYNC_INTERVAL:
+        if monotonic() - pool.clock_synced_at > _CLOCK_SYNC_INTERVAL and not self._outages:
             sent, pool.clock_synced_at = clock(), monotonic()
             with contextlib.suppress(FencepostError):
                 offset = read_time(self.run(commands.read("TIME")), sent, clock())

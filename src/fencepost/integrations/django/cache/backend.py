@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import pickle
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -19,7 +19,6 @@ from fencepost.integrations.django.cache import missed, protocol, serializer, se
 from fencepost.integrations.django.cache.base import (
     SERVER_FAILURES,
     Timeout,
-    log,
 )
 from fencepost.integrations.django.cache.containers import ContainerMethods
 from fencepost.integrations.django.cache.extras import ExtraMethods
@@ -44,7 +43,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         try:
             stored = run_sync(protocol.fetch(self._io, name))
         except SERVER_FAILURES as error:
-            return self._unread(key, default, error)
+            return self._unread(key, default, error, name)
         return serializer.loads(name, stored, default)
 
     async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
@@ -53,7 +52,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         try:
             stored = await protocol.fetch(self._aio, name)
         except SERVER_FAILURES as error:
-            return self._unread(key, default, error)
+            return self._unread(key, default, error, name)
         return serializer.loads(name, stored, default)
 
     def get_or_set(
@@ -159,7 +158,9 @@ class FencepostCache(ExtraMethods, ContainerMethods):
     ) -> bool:
         """Atomically store a value unless the key has one, and return whether it was stored."""
         name = self._key(key, version)
-        return self._run(False, protocol.add, name, value, self._expiry(timeout), self._compressor)
+        return self._run(
+            False, _add_operation(key), name, value, self._expiry(timeout), self._compressor
+        )
 
     async def aadd(
         self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
@@ -167,7 +168,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         """Atomically store a value unless the key has one, and return whether it was stored."""
         name = self._key(key, version)
         return await self._arun(
-            False, protocol.add, name, value, self._expiry(timeout), self._compressor
+            False, _add_operation(key), name, value, self._expiry(timeout), self._compressor
         )
 
     def touch(
@@ -302,13 +303,14 @@ class FencepostCache(ExtraMethods, ContainerMethods):
             return protocol.add if nx else protocol.replace, name, value
         return _save_session if sessions.is_session(key) else protocol.set_many, {name: value}
 
-    def _unread(self, key: Any, default: Any, error: Exception) -> Any:
+    def _unread(self, key: Any, default: Any, error: Exception, *names: str) -> Any:
         """Return the result of a failed ``get``, or raise its error."""
         ignored = self._ignores(error)
         if sessions.is_session(key):
             return sessions.UnreadSession(key)
         if not ignored:
             raise error
+        missed.record_read(self._options.guard, names)
         return default
 
     def _delete(self, names: list[str]) -> int:
@@ -321,8 +323,11 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         try:
             self._run(0, protocol.delete, names, True)
         except SERVER_FAILURES as error:  # The transaction has committed, so it must not fail.
-            log.warning("%d cache keys are deleted when the server is back: %s", len(names), error)
-            missed.record(self._options.guard, protocol.delete, [names])
+            missed.record(self._options.guard, protocol.delete, [names], error)
+
+
+def _add_operation(key: object) -> Callable[..., Coroutine[Any, Any, bool]]:
+    return sessions.create_session if sessions.is_session(key) else protocol.add
 
 
 async def _save_session(*args: Any) -> bool:

@@ -20,6 +20,7 @@ from fencepost._core import forks
 from fencepost.errors import OutcomeUnknown, Overloaded, ServerError, Unavailable
 from fencepost.integrations.django.cache import missed, options
 from fencepost.integrations.django.cache.protocol import Expiry
+from fencepost.integrations.django.cache.sessions import create_session
 from fencepost.observe import OnceAMinute
 from fencepost.port import run_sync
 
@@ -40,7 +41,8 @@ class CacheBase(BaseCache):
         super().__init__(params)
         self._options = options.parse(location, params.get("OPTIONS", {}))
         self._client, guard = self._options.clients.sync, self._options.guard
-        self._io, self._aio = guard.port, guard.async_port
+        lenient = self._options.ignore_exceptions
+        self._io, self._aio = guard.fallback_ports if lenient else (guard.port, guard.async_port)
         self._compressor = self._options.compressor
         self._reverse_key = params.get("REVERSE_KEY_FUNCTION")
         self._prefix = f"{quote(self._client.namespace)}:django:"
@@ -74,9 +76,7 @@ class CacheBase(BaseCache):
         try:
             return run_sync(operation(self._io, *args))
         except SERVER_FAILURES as error:
-            if not self._ignores(error):
-                raise
-            missed.record(self._options.guard, operation, args)
+            self._record_or_raise(error, operation, args)
             return fallback
 
     async def _arun(self, fallback: F, operation: _Operation[T], *args: Any) -> T | F:
@@ -85,10 +85,14 @@ class CacheBase(BaseCache):
         except SynchronousOnlyOperation:  # Pickling met a lazy queryset, so nothing was sent.
             return await sync_to_async(self._run)(fallback, operation, *args)
         except SERVER_FAILURES as error:
-            if not self._ignores(error):
-                raise
-            missed.record(self._options.guard, operation, args)
+            self._record_or_raise(error, operation, args)
             return fallback
+
+    def _record_or_raise(self, error: Exception, operation: object, args: Sequence[Any]) -> None:
+        if not self._ignores(error) or operation is create_session:
+            raise error
+        guard, refills = self._options.guard, self._options.invalidate_refills
+        missed.record(guard, operation, args, error, refills)
 
     def _ignores(self, error: Exception) -> bool:
         if self._options.ignore_exceptions and _failure_warning.due(self._io.now()):

@@ -1,94 +1,105 @@
 """Deletes the values that a change would have removed or replaced, had it not failed unnoticed.
 
 A server that returns with its data would otherwise serve them until they expire. A failed ``set``
-is not repeated, because its value may be outdated by then. A late deletion costs only a miss.
+is not repeated, because its value may be outdated by then. Its key is deleted instead.
+
+A *refill* is a ``set`` that follows the same thread's or task's failed read of that key. The caller
+took the failure for a miss, so the stored value is no more outdated than it was before.
 """
 
 from __future__ import annotations
 
-import contextlib
+import functools
 import logging
-import threading
 from collections.abc import Collection, Sequence
-from itertools import islice
+from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final
 
-from fencepost._core.background import BackgroundThread
-from fencepost._core.forks import PerProcess
-from fencepost.errors import ClientClosed, FencepostError
+from django.core.signals import request_started
+
+from fencepost.integrations.django import errors
 from fencepost.integrations.django.cache import protocol
 from fencepost.integrations.django.outages import Guard
-from fencepost.observe import OnceAMinute
-from fencepost.port import Port, run_sync
+from fencepost.port import Call, Port
+from fencepost.wire.owed import Entries, Owed
 
 log = logging.getLogger("fencepost.django")
-MAX_KEYS: Final = 100_000
-_BATCH: Final = 500
-_RETRY_INTERVAL: Final = 0.25
-_instances: Final[dict[Guard, MissedChanges]] = {}
+_MAX_UNREAD: Final = 1000
+# The dict is replaced and never changed, because a child task inherits it.
+_unread: Final[ContextVar[dict[str, object] | None]] = ContextVar("fencepost_unread", default=None)
 
 
-def record(guard: Guard, operation: object, args: Sequence[Any]) -> None:
-    """Schedule the deletion of the values that a failed operation of ``protocol`` has outdated."""
-    missed = _instances.get(guard) or _instances.setdefault(guard, MissedChanges(guard))
-    if operation is protocol.delete:
-        missed.add(args[0], MAX_KEYS)
+def record_read(guard: Guard, names: Collection[str]) -> None:
+    """Remember that this thread or task could not read some keys, and during which outage."""
+    earlier = _unread.get() or {}
+    outages: dict[str, object] = {name: guard.health.outage(name) for name in names}
+    _unread.set(earlier | outages if len(earlier) < _MAX_UNREAD else outages)
+
+
+def record(
+    guard: Guard, operation: object, args: Sequence[Any], error: Exception, refills: bool = True
+) -> None:
+    """Owe the deletion of the values that a failed operation of ``protocol`` has outdated.
+
+    ``refills`` states whether a failed refill outdates its key.
+    """
+    owe = partial(guard.health.owe, _owed(guard), error=error)
+    if operation is protocol.get_many:
+        record_read(guard, args[0])
+    elif operation is protocol.contains:
+        record_read(guard, args[:1])
+    elif operation is protocol.delete:
+        owe(dict.fromkeys(args[0]))
     elif operation is protocol.delete_matching:
-        missed.add(args[:1], MAX_KEYS, pattern=True)
+        owe({("pattern", args[0]): None})
     elif operation is protocol.touch and args[1] == 0:
-        missed.add(args[:1], MAX_KEYS)
-    # In an outage, every read is a miss that leads to a set. Those must leave room for deletions.
-    elif operation is protocol.set_many:
-        missed.add(args[0], MAX_KEYS // 2)
-    elif operation is protocol.replace:
-        missed.add(args[:1], MAX_KEYS // 2)
+        owe({args[0]: None})
+    elif operation is protocol.set_many or operation is protocol.replace:
+        names = args[0] if operation is protocol.set_many else args[:1]
+        if not refills and args[-2] != 0:  # A timeout of 0 is a deletion.
+            names = _without_refills(guard, names)
+        if names:
+            # In an outage, every read is a miss that leads to a set. Deletions need room too.
+            owe(dict.fromkeys(names), share=0.5)
 
 
-class MissedChanges(PerProcess):
-    """The keys and patterns that this process has yet to delete on one server."""
+def _without_refills(guard: Guard, names: Collection[str]) -> list[str]:
+    """Return the keys whose ``set`` is no refill. One failed read accounts for one ``set``."""
+    unread = dict(_unread.get() or {})
+    changed = [name for name in names if unread.pop(name, False) is not guard.health.outage(name)]
+    _unread.set(unread)
+    return changed
 
-    def __init__(self, guard: Guard) -> None:
-        super().__init__()
-        self._guard = guard
-        self._thread = BackgroundThread("fencepost-django-deletions", self._retry)
-        self._overflow_warning = OnceAMinute()
 
-    def _init_process_state(self) -> None:
-        self._lock = threading.Lock()
-        self._deleting = threading.Lock()
-        self._keys: set[str] = set()
-        self._patterns: set[str] = set()
+@functools.cache
+def _owed(guard: Guard) -> Owed:
+    owed = Owed("Django's cache", log, _delete, lambda entry: entry if type(entry) is str else None)
+    guard.check_owed = partial(_check_owed, owed)
+    return owed
 
-    def add(self, names: Collection[str], limit: int, pattern: bool = False) -> None:
-        """Remember keys or patterns, as long as fewer than ``limit`` are waiting."""
-        with self._lock:
-            waiting = self._patterns if pattern else self._keys
-            new, room = set(names) - waiting, max(limit - len(waiting), 0)
-            waiting.update(islice(new, room))
-        if len(new) > room and self._overflow_warning.due(self._guard.port.now()):
-            log.warning("too many cache changes have failed, so some keys may keep an old value")
-        self._guard.before_recovery = self._delete
-        with contextlib.suppress(RuntimeError):  # The next failure starts the thread.
-            self._thread.start()
 
-    def _retry(self) -> float | None:
-        return None if self._delete(self._guard.port) else _RETRY_INTERVAL
+def _check_owed(owed: Owed, call: Call[Any]) -> None:
+    # A change that was rejected here would be owed again, so a busy key would never recover.
+    if call.script is protocol.REMOVE or (call.script is None and call.args[0] == "SET"):
+        return
+    keys = call.args[1:] if call.script is None and call.args[0] == "MGET" else call.args[1:2]
+    for key in map(str, call.keys[:1] or keys):
+        if ":django:" in key and owed.covers(key):
+            raise errors.Unavailable(
+                "the key is not read until its failed deletion has been applied"
+            )
 
-    def _delete(self, io: Port) -> bool:
-        """Delete what is waiting, and return whether that is finished."""
-        with self._deleting:
-            while self._keys or self._patterns:
-                # Names leave the set first, so that a change which fails meanwhile adds them again.
-                with self._lock:
-                    waiting, size = (self._keys, _BATCH) if self._keys else (self._patterns, 1)
-                    names = [waiting.pop() for _ in range(min(size, len(waiting)))]
-                try:
-                    if waiting is self._keys:
-                        run_sync(protocol.delete(io, names))
-                    else:
-                        run_sync(protocol.delete_matching(io, names[0]))
-                except FencepostError as error:
-                    with self._lock:
-                        waiting.update(names)
-                    return isinstance(error, ClientClosed)
-        return True
+
+async def _delete(io: Port, entries: Entries) -> None:
+    await protocol.delete(io, [entry for entry in entries if isinstance(entry, str)])
+    for entry in entries:
+        if not isinstance(entry, str):
+            await protocol.delete_matching(io, entry[1])
+
+
+def _forget_reads(**_: object) -> None:
+    _unread.set(None)
+
+
+request_started.connect(_forget_reads)

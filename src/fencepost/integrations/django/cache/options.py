@@ -48,6 +48,7 @@ class BackendOptions(NamedTuple):
     clients: Clients
     lease: float
     ignore_exceptions: bool
+    invalidate_refills: bool
     guard: Guard
     compressor: Any
     raw: dict[str, Any]
@@ -85,6 +86,7 @@ def parse(location: str | Path | Sequence[str], configured: Mapping[str, Any]) -
     ignore_exceptions = options.pop(
         "ignore_exceptions", getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False)
     )
+    invalidate_refills = bool(options.pop("invalidate_refills", True))
 
     if options.get("connection_class") in (redis.Connection, redis.SSLConnection):
         options["ssl"] = options.pop("connection_class") is redis.SSLConnection or options.get(
@@ -100,7 +102,9 @@ def parse(location: str | Path | Sequence[str], configured: Mapping[str, Any]) -
     if server and isinstance(server, str) and (query := _pop_url_options(options)):
         server += ("&" if "?" in server else "?") + query
     clients, guard = clients_for(server, options), guard_for(server, options)
-    return BackendOptions(clients, lease, bool(ignore_exceptions), guard, compressor, raw)
+    return BackendOptions(
+        clients, lease, bool(ignore_exceptions), invalidate_refills, guard, compressor, raw
+    )
 
 
 @functools.cache

@@ -33,7 +33,9 @@ class _GuardedReplication(LikesBase):
     """Replication has connections of its own, which bypass the guarded port."""
 
     async def _check_replication(self, number: int) -> None:
-        with get_guard().guarding(self._shards[number].keys.barrier):
+        if rejection := get_guard().rejection(self._shards[number].keys.barrier):
+            raise rejection
+        with translating():
             await super()._check_replication(number)  # type: ignore[safe-super]
 
     async def _wait_for_replication(self, number: int, server: str) -> None:
@@ -108,10 +110,6 @@ class ModelLikes(_GuardedReplication, TransactionLikes):
         like_deletions.after_commit(schema, self._cleanup.submit, changed=saved)
         transaction.on_commit(partial(super().forget_user, user), schema.using)
         return sum(status.liked for status in statuses.values())
-
-    def _close(self) -> None:
-        super()._close()
-        self._cleanup.thread.stop(timeout=1.0)
 
 
 class AsyncModelLikes(_GuardedReplication, AsyncLikes):

@@ -1,0 +1,259 @@
+"""A client's record of which servers are down, and the thread that finds out when they are back.
+
+The transport writes the record. A server is down from the moment that it refuses a connection, says
+that it is not ready, or lets a call time out. An error reply or one reset connection is no outage.
+
+While a server is down, a call that has a fallback fails at once, and other calls still try. One
+thread probes the server, so that no request waits for a probe. It applies the owed invalidations
+before it ends the outage, so reads that resume cannot return a value that this process has removed.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import threading
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from fencepost._core import commands
+from fencepost._core.background import BackgroundThread, FailureLog
+from fencepost._core.forks import PerProcess
+from fencepost._core.sync import SyncPort
+from fencepost.errors import Denied, FencepostError, OutcomeUnknown, Unavailable
+from fencepost.observe import Hook
+from fencepost.wire.endpoint import Endpoint, endpoint_for_key, one_key_per_primary
+from fencepost.wire.retry import blame_server
+
+if TYPE_CHECKING:
+    from fencepost.wire.options import WireOptions
+    from fencepost.wire.owed import Entries, Owed
+    from fencepost.wire.transport import Transport
+
+RECOVERED: Final = "the server has recovered"
+_FIRST_INTERVAL: Final = 0.05
+_LONGEST_INTERVAL: Final = 0.5
+_CLOSE_WAIT: Final = 0.2  # A probe of an unresponsive server ends later, by its own timeout.
+
+
+class _Client(Protocol):
+    endpoint: Endpoint
+    wire_options: WireOptions
+
+    @property
+    def closed(self) -> bool: ...
+
+
+@dataclass(slots=True)
+class Outage:
+    """The record of one server that is down.
+
+    Attributes:
+        error: The latest failure.
+        confirmed: Whether a call has waited for the server in vain, for as long as it could.
+        timed_out: Whether that call ended at its timeout.
+    """
+
+    error: FencepostError
+    confirmed: bool = False
+    timed_out: bool = False
+    since: float = field(default_factory=monotonic)
+
+    def rejection(self) -> FencepostError:
+        """Return the error for a call that is not sent because of this outage."""
+        kind = Denied if isinstance(self.error, Denied) else Unavailable
+        return blame_server(kind(f"the server is down, so nothing was sent: {self.error}"))
+
+
+class Health(PerProcess):
+    """The outages and owed invalidations of one client. All methods are thread-safe.
+
+    Args:
+        client: The client. It is referenced weakly, so the probes of a discarded client end.
+        open_transport: Creates the transport of the background thread.
+
+    Attributes:
+        failing: Whether a server is down or an invalidation is owed. A hit tests only this.
+        outages: The servers that are down, by endpoint.
+    """
+
+    def __init__(
+        self, client: _Client, open_transport: Callable[[Endpoint, WireOptions, Hook], Transport]
+    ) -> None:
+        self._client, self._open_transport = weakref.ref(client), open_transport
+        self.outages: dict[Endpoint, Outage] = {}
+        self._thread = BackgroundThread("fencepost-health", self._step)
+        self._log = FailureLog("the probe of the server")
+        super().__init__()
+
+    def _init_process_state(self) -> None:
+        self._lock = threading.RLock()
+        self.failing = False
+        self.outages.clear()  # The transports hold this dict.
+        self._owed: set[Owed] = set()
+        self._watchers: set[Callable[[bool, str], None]] = set()
+
+    def outage(self, key: str) -> Outage | None:
+        """Return the outage of the server that stores ``key``, if it is down."""
+        return self.outages.get(self._server_of(key)) if self.outages else None
+
+    def watch(self, watcher: Callable[[bool, str], None]) -> None:
+        """If a server is down, call ``watcher(True, reason)`` now, and with False when none is.
+
+        Further calls during the same outage do nothing.
+        """
+        with self._lock:
+            if self.outages and watcher not in self._watchers:
+                self._watchers.add(watcher)
+                watcher(True, str(next(iter(self.outages.values())).error))
+
+    def failed(
+        self,
+        server: Endpoint,
+        error: FencepostError,
+        *,
+        confirmed: bool = False,
+        timed_out: bool = False,
+    ) -> None:
+        """Record that a server is down. ``Outage`` describes the arguments."""
+        with self._lock:
+            outage = self.outages.setdefault(server, Outage(error))
+            # A copy has no traceback, which would keep the caller's objects alive.
+            outage.error = (Denied if isinstance(error, Denied) else Unavailable)(str(error))
+            if confirmed:
+                outage.confirmed, outage.timed_out = True, timed_out
+            started, self.failing = self.failing and self._thread.running, True
+        if not started and not self._start():
+            self._end_outage(server)  # Nothing else would end it.
+
+    def replied(self, server: Endpoint) -> None:
+        """Record a reply from a server that was down."""
+        if self._owed:
+            self._thread.wake()
+        else:
+            self._end_outage(server)
+
+    def owe(self, owed: Owed, entries: Entries, error: Exception, share: float = 1.0) -> None:
+        """Repeat invalidations that have failed with ``error``, until they succeed.
+
+        The entries may fill the fraction ``share`` of the queue.
+        """
+        with self._lock:
+            owed.add(entries, self._server_of, monotonic(), share)
+            new, self.failing = owed not in self._owed, True
+            self._owed.add(owed)
+            _owing.add(self)
+        if new:
+            owed.log.warning("%s: an invalidation failed; retrying: %s", owed.subject, error)
+        if new or not self._thread.running:
+            self._start()  # If that fails, reads of these keys stay blocked until the next attempt.
+
+    def close(self) -> None:
+        """Make a last attempt at the owed invalidations, and log those that are lost."""
+        self._thread.stop(_CLOSE_WAIT)
+        if self._owed and (client := self._client()) is not None and not client.closed:
+            with contextlib.closing(self._connect(client)) as transport:
+                silent = {
+                    server for server, outage in self.outages.copy().items() if outage.timed_out
+                }
+                self._apply_owed(transport, silent)
+        for owed in self._owed.copy():
+            if owed.by_server:
+                owed.log_loss("the client was closed")
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the outages and the owed invalidations."""
+        with self._lock:
+            for owed in self._owed:
+                owed.by_server = {}
+            self._owed.clear()
+            self.outages.clear()
+        self._update("the client was closed")
+
+    def _start(self) -> bool:
+        try:
+            self._thread.start()
+        except RuntimeError as error:  # The process cannot start another thread.
+            self._log.failed(error)
+            return False
+        return True
+
+    def _server_of(self, key: str) -> Any:
+        client = self._client()
+        return client and endpoint_for_key(client.endpoint, key)
+
+    def _connect(self, client: _Client) -> Transport:
+        options = replace(client.wire_options, reconnect_timeout=0.001)  # One attempt per call.
+        return self._open_transport(client.endpoint, options, Hook())
+
+    def _step(self) -> float | None:
+        client = self._client()
+        if client is None or client.closed:
+            self.close()
+        elif self.failing:
+            with contextlib.closing(self._connect(client)) as transport:
+                down = set(self.outages.copy())
+                self._apply_owed(transport, down)  # These must not wait for another node's probe.
+                if back := self._probe(client, transport, down):
+                    self._apply_owed(transport, down - back)
+            for server in back:
+                self._end_outage(server)
+            self._update()
+        if not self.failing:
+            return None
+        ages = [monotonic() - outage.since for outage in self.outages.copy().values()]
+        return min(_FIRST_INTERVAL + min(ages, default=10) / 50, _LONGEST_INTERVAL)
+
+    def _probe(self, client: _Client, transport: Transport, down: set[Endpoint]) -> set[Endpoint]:
+        """Return the servers that reply again, or that are no longer primaries of the cluster."""
+        endpoint = client.endpoint
+        keys = {endpoint_for_key(endpoint, key): key for key in one_key_per_primary(endpoint)}
+        keys[endpoint] = ""
+        probed = [server for server in down if server in keys]
+        replies = transport.outcomes([commands.read("EXISTS", keys[each]) for each in probed])
+        back = set(down)
+        for server, reply in zip(probed, replies, strict=True):
+            if isinstance(reply, Unavailable | OutcomeUnknown):
+                back.remove(server)
+                self._log.failed(reply)
+        return back
+
+    def _apply_owed(self, transport: Transport, down: set[Endpoint]) -> None:
+        io = SyncPort(transport.run, transport.all, transport.server_ms)
+        for owed in self._owed.copy():
+            for server in owed.by_server.copy():
+                if not (down if server is None else server in down):
+                    owed.apply(io, server)
+            with self._lock:
+                if owed.by_server or owed not in self._owed:
+                    continue
+                self._owed.remove(owed)
+            owed.log.info("%s: the retried invalidations have been applied", owed.subject)
+
+    def _end_outage(self, server: Endpoint) -> None:
+        with self._lock:
+            self.outages.pop(server, None)
+            if not self.outages:
+                self._log.succeeded()
+        self._update()
+
+    def _update(self, reason: str = RECOVERED) -> None:
+        with self._lock:
+            self.failing = bool(self.outages or self._owed)
+            watchers = set() if self.outages else self._watchers.copy()
+            self._watchers -= watchers
+        for watcher in watchers:
+            watcher(False, reason)
+
+
+_owing: Final[weakref.WeakSet[Health]] = weakref.WeakSet()
+
+
+@atexit.register
+def _apply_at_exit() -> None:
+    for health in list(_owing):
+        health.close()

@@ -1,0 +1,112 @@
+"""Invalidations that have failed, and that this process must still apply.
+
+A server that returns with its data still has the entries that callers failed to remove. Invalidations
+are safe to repeat and to reorder. They are merged, so an outage needs a bounded amount of memory.
+``Health.owe()`` queues them, and its thread applies them.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Awaitable, Callable, Hashable, Mapping
+from itertools import count, islice
+from typing import Any, Final
+
+from fencepost._core.forks import PerProcess
+from fencepost._core.port import Port, run_sync
+from fencepost.errors import FencepostError, Refused
+from fencepost.observe import OnceAMinute
+
+MAX_OWED: Final = 100_000
+"""The number of entries that one feature can owe."""
+_BATCH: Final = 500  # Keeps each call well within the call timeout.
+
+Entries = Mapping[Any, int | None]
+"""What to invalidate, in a feature's own terms. Each entry has its newest revision, if any."""
+
+
+class Owed(PerProcess):
+    """The queue of one cache or like cache. After a fork, the parent continues its own.
+
+    Args:
+        subject: Names the feature in the log.
+        log: The feature's logger.
+        apply: Makes one attempt to apply some entries. It runs in a thread, on a sync port.
+        key_of: Returns the Redis key of an entry, or None if the entry concerns many keys.
+        everything: An entry that replaces all others when the queue is full. Without it, a full
+            queue drops new entries.
+
+    Attributes:
+        by_server: The entries of each server. Those that concern many keys are under None.
+    """
+
+    def __init__(
+        self,
+        subject: str,
+        log: logging.Logger,
+        apply: Callable[[Port, Entries], Awaitable[object]],
+        key_of: Callable[[Any], str | None],
+        everything: Hashable | None = None,
+    ) -> None:
+        self.subject, self.log = subject, log
+        self._apply, self._key_of, self._everything = apply, key_of, everything
+        self._serials = count()
+        self._overflow_warning = OnceAMinute()
+        super().__init__()
+
+    def _init_process_state(self) -> None:
+        self._lock = threading.Lock()
+        self.by_server: dict[object, dict[Any, tuple[int | None, int]]] = {}
+
+    def covers(self, entry: Hashable) -> bool:
+        """Return whether ``entry`` is owed, or may be part of an owed entry for many keys."""
+        groups = self.by_server
+        return None in groups or any(entry in group for group in [*groups.values()])
+
+    def add(
+        self, entries: Entries, server_of: Callable[[str], object], now: float, share: float
+    ) -> None:
+        """Merge entries into the queue, of whose capacity they may use the fraction ``share``."""
+        with self._lock:
+            room = int(MAX_OWED * share) - sum(map(len, self.by_server.values()))
+            overflowed = False
+            for entry, revision in entries.items():
+                key = self._key_of(entry)
+                server = None if key is None else server_of(key)
+                earlier = self.by_server.get(server, {}).get(entry)
+                if earlier is None and (room := room - 1) < 0:
+                    overflowed = True
+                    continue
+                known = [each for each in (revision, earlier and earlier[0]) if each is not None]
+                merged = max(known, default=None), next(self._serials)
+                self.by_server.setdefault(server, {})[entry] = merged
+            if overflowed and self._everything is not None:
+                self.by_server = {None: {self._everything: (None, next(self._serials))}}
+            elif overflowed and self._overflow_warning.due(now):
+                message = "%s: too many changes have failed, so some keys may keep an old value"
+                self.log.warning(message, self.subject)
+
+    def apply(self, io: Port, server: object) -> None:
+        """Apply the entries that a server has now, until one attempt fails."""
+        waiting = iter(self.by_server.get(server, {}).copy().items())
+        while batch := dict(islice(waiting, _BATCH)):
+            try:
+                run_sync(self._apply(io, {entry: each[0] for entry, each in batch.items()}))
+            except Exception as error:
+                if isinstance(error, FencepostError) and not isinstance(error, Refused):
+                    return
+                self.log_loss(error)  # Another attempt would fail in the same way.
+            with self._lock:
+                group = self.by_server.get(server, {})
+                for entry, sent in batch.items():
+                    # An entry that has failed again meanwhile has a new serial number, and stays.
+                    if group.get(entry) == sent:
+                        del group[entry]
+                if not group:
+                    self.by_server.pop(server, None)
+
+    def log_loss(self, reason: object) -> None:
+        """Report that an invalidation will never be applied."""
+        message = "%s may serve stale entries until they expire; an invalidation was lost: %s"
+        self.log.error(message, self.subject, reason)
