@@ -4,6 +4,7 @@ import pytest
 from django.conf import settings
 from django.db import connections
 
+from fencepost import OutcomeUnknown, Unavailable
 from fencepost.integrations.django.tasks import outages
 from fencepost.integrations.django.tasks.framework import task_backends
 from fencepost.integrations.django.tasks.records import Attempt
@@ -84,15 +85,28 @@ def test_task_survives_a_persistent_connection_from_before_a_restart(
         own_postgres.restart()
         connections.settings["default"]["CONN_MAX_AGE"] = 0
         result = tasks.query.enqueue()
-        assert (outcome(result), result.attempts, result.errors) == ("SUCCESSFUL", 2, [])
+        assert (outcome(result), result.attempts, result.errors) == ("SUCCESSFUL", 1, [])
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_statement_timeout_is_an_ordinary_failure(database, one_retry, atomic):
-    result = tasks.query.enqueue("SET statement_timeout = 1; SELECT pg_sleep(60)", atomic)
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SET statement_timeout = 1; SELECT pg_sleep(60)",
+        "SELECT pg_terminate_backend(pg_backend_pid())",
+    ],
+    ids=["timeout", "lost connection"],
+)
+def test_error_of_a_healthy_database_is_an_ordinary_failure(database, one_retry, sql, atomic):
+    result = tasks.query.enqueue(sql, atomic)
     with worker():
         assert (outcome(result), result.attempts) == ("FAILED", 2)
     assert result.errors[0].exception_class_path == "django.db.utils.OperationalError"
+
+
+def test_lost_reply_of_a_healthy_server_is_not_an_outage(one_retry):
+    assert not outages.is_outage(OutcomeUnknown("the task's own request timed out"))
+    assert outages.is_outage(Unavailable("the connection was refused"))
 
 
 def test_task_waits_for_a_cache_server(make_cache, one_retry):

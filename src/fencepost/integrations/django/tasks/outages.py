@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import takewhile
-from typing import Any, Final
+from typing import Final
 
 from django import db
 
 from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Unavailable
+from fencepost.integrations.django.clients import get_client
 from fencepost.integrations.django.tasks.records import Attempt
 
 _MIN_DELAY: Final = 1.0
@@ -16,14 +17,29 @@ _MAX_DELAY: Final = 30.0
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether a lost connection caused an error. Call this in the task's thread."""
-    for cause in _causes(error):
-        if isinstance(cause, Unavailable | OutcomeUnknown):
+    """Return whether an error comes from a server that is down. Call this in the task's thread.
+
+    A task can break its own connection, for example by leaving it idle or by a slow request. A lost
+    connection is therefore an outage only if a new one fails too.
+    """
+    causes = list(_causes(error))
+    if any(isinstance(cause, db.OperationalError | db.InterfaceError) for cause in causes):
+        used = db.connections.all(initialized_only=True)
+        aliases = [connection.alias for connection in used if connection.errors_occurred]
+        return not all(map(_database_is_up, aliases or db.connections))
+    for cause in causes:
+        if isinstance(cause, OutcomeUnknown):
+            return not _server_is_up()
+        if isinstance(cause, Unavailable):
             return not isinstance(cause, Denied | ClientClosed)
-        # A deadlock or a statement timeout has the same class, but leaves the connection usable.
-        if isinstance(cause, db.OperationalError | db.InterfaceError):
-            return any(map(_is_lost, db.connections.all(initialized_only=True)))
     return False
+
+
+def close_broken_connections() -> None:
+    """Close the persistent connections that a restart of the database has broken."""
+    for connection in db.connections.all(initialized_only=True):
+        if connection.connection is not None and not connection.is_usable():
+            connection.close()
 
 
 def delay(earlier: Sequence[Attempt], now: float, limit: float) -> float | None:
@@ -41,7 +57,21 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__
 
 
-def _is_lost(connection: Any) -> bool:
-    return bool(connection.errors_occurred) and (
-        connection.connection is None or not connection.is_usable()
-    )
+def _database_is_up(alias: str) -> bool:
+    connection = db.connections.create_connection(alias)
+    try:
+        with connection.cursor() as cursor:  # A pooler accepts connections without a database.
+            cursor.execute("SELECT 1" + connection.features.bare_select_suffix)
+    except db.Error:
+        return False
+    finally:
+        connection.close()
+    return True
+
+
+def _server_is_up() -> bool:
+    try:
+        get_client().command("PING")
+    except (Unavailable, OutcomeUnknown):
+        return False
+    return True

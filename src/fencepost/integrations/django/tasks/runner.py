@@ -60,6 +60,8 @@ class Runner:
                 "task %s is postponed, because its start was not recorded: %s", job.id, error
             )
             raise Snooze(1) from error
+        if self.outage_wait:
+            outages.close_broken_connections()
         result = record.result("RUNNING")
         signals.task_started.send_robust(self.sender, task_result=result)
         try:
@@ -67,7 +69,7 @@ class Runner:
         except Snooze:
             raise
         except BaseException as error:
-            if not isinstance(error, Cancel) and outages.is_outage(error):
+            if self.outage_wait and not isinstance(error, Cancel) and outages.is_outage(error):
                 self._postpone(record, attempt, error)
             attempt.error = _describe(error)
             final = job.tries >= self.retries or isinstance(error, Cancel)
