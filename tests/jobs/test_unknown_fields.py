@@ -1,6 +1,7 @@
 """Jobs whose arguments have fields that a worker's release of the application does not know."""
 
 from dataclasses import dataclass, make_dataclass
+from datetime import UTC, datetime, timedelta
 from typing import TypedDict
 from uuid import UUID
 
@@ -71,9 +72,12 @@ def work(task, handle):
 )
 def test_job_with_a_new_field_is_left_to_a_newer_worker(client, kind, place, caplog):
     old, known = release(client, ["order"], kind, place)
+    strict, _ = release(client, ["order"], kind, place, deploy_wait=600)
     new, value = release(client, ["order", "cents"], kind, place)
     # A job that is sent by name has no ignored fields, which could hide a false alarm.
-    handle, control = new.send(value), client.jobs("q").task("refund").send(known)
+    control = client.jobs("q").task("refund").send(known)
+    work(strict, control)
+    handle = new.send(value)
     status = work(old, handle)
     assert (status.state, status.counts.tries, control.result()) == ("due", 0, ["order"])
     assert ("Refund.2" if kind == "array" else "cents").lower() in status.counts.reason.lower()
@@ -91,6 +95,42 @@ def test_job_with_a_removed_field_runs_after_one_wait_with_a_warning(client, cap
     until_sync(lambda: work(hasty, handle).counts.tries == 1)
     assert "runs without its unknown fields: Refund.cents" in caplog.text
     assert work(patient, handle).state == "done"
+
+
+@pytest.mark.parametrize("sender", ["name", "dict"])
+@pytest.mark.parametrize("kind", ["dataclass", "typeddict", "pydantic"])
+def test_extra_key_that_nobody_declares_causes_no_wait(client, kind, sender, caplog):
+    task, _ = release(client, ["order"], kind)
+    send = client.jobs("q").task("refund").send
+    if sender == "dict":
+        send = client.jobs("q").job(name="refund")(lambda argument: None).send
+    handles = [send({"order": 7, "cents": 5}) for _ in range(2)]
+    task.queue.worker().run(burst=True)
+    assert [handle.result() for handle in handles] == [["order"]] * 2
+    assert caplog.text.count("without their unknown fields") == 1
+
+
+@pytest.mark.parametrize("reason", ["deploy_wait", "live worker"])
+def test_job_sent_by_name_can_wait_for_a_newer_worker(client, reason):
+    old, _ = release(client, ["order"], deploy_wait=600 if reason == "deploy_wait" else None)
+    new, _ = release(client, ["order", "cents"])
+    if reason == "live worker":
+        new.queue.worker().run(burst=True)
+    handle = client.jobs("q").task("refund").send({"order": 7, "cents": 7})
+    assert work(old, handle).state == "due"
+    assert work(new, handle).state == "done"
+
+
+@pytest.mark.parametrize("problem", ["field", "task"])
+def test_postponed_job_keeps_its_expiry(client, problem):
+    new, value = release(client, ["order", "cents"])
+    old, _ = release(client, ["order"], name="refund" if problem == "field" else "other")
+    due_at = datetime.now(UTC) - timedelta(hours=1)
+    handle = new.at(due_at).expires(3601).send(value)
+    with old.queue.worker():
+        until_sync(lambda: handle.status().state in ("due", "cancelled"))
+    until_sync(lambda: datetime.now(UTC) > due_at + timedelta(seconds=3601.2))
+    assert work(new, handle).state == "cancelled"
 
 
 @pytest.mark.parametrize("names", ["*", ["cents", "note"], ["Refund.cents", "note"]])

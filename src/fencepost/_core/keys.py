@@ -321,6 +321,7 @@ class JobKeys:
     - ``t`` is the token that wakes a worker.
     - ``g`` lists the jobs that have limits, ``n`` the open counters and ``z`` the sleeping groups.
     - ``a`` holds the usage of the limits, and ``i`` its expiry times.
+    - ``f`` lists the argument fields that live workers declare.
     - ``ended`` is the pub/sub channel that announces finished jobs.
     """
 
@@ -363,6 +364,11 @@ class JobKeys:
     def schedules(self) -> str:
         """The key that records the time up to which each schedule has been processed."""
         return f"{self.bodies[:-1]}s"
+
+    @property
+    def fields(self) -> str:
+        """The key that records until when a worker declares each field of a task's arguments."""
+        return f"{self.bodies[:-1]}f"
 
 
 def job_keys(namespace: str, queue: str) -> JobKeys:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import typing
 from collections.abc import Callable, Sequence
@@ -17,7 +18,7 @@ from fencepost.errors import Refused
 from fencepost.jobs.changed_classes import rebuild
 from fencepost.jobs.log import log
 from fencepost.jobs.record import Body, Unreadable, error_message, from_plain, unpack
-from fencepost.jobs.unknown_fields import unknown_fields
+from fencepost.jobs.unknown_fields import declared_fields, unknown_fields
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 
@@ -55,6 +56,11 @@ class ArgumentConverter:
             name: LossLog(f"argument {name!r} of task {task!r}", "annotate its exact type", log)
             for name in signature.parameters
         }
+
+    @functools.cached_property
+    def fields(self) -> set[str]:
+        """The fields that the annotations declare, at any depth."""
+        return declared_fields(self._declared.values())
 
     def is_plain(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
         """Return whether a call is valid and survives encoding without any conversion.

@@ -47,6 +47,7 @@ class Job:
 
     __slots__ = (
         "args",
+        "claimed_at",
         "crashes",
         "due",
         "ended",
@@ -82,6 +83,7 @@ class Job:
         self.keep_ms = keep_ms  # The result's TTL.
         self.renewed_at = sent  # When the last successful claim or renewal request was sent.
         self.due = sent + lease / 3  # When the next renewal is due.
+        self.claimed_at = sent
         self.started_at = 0.0
         self.task: asyncio.Task[Any] | None = None  # None while a thread runs the handler.
         self.ended = False

@@ -203,7 +203,8 @@ class QueueOptions:
         max_dead: Number of dead jobs above which workers delete the oldest. None keeps all.
         dead_ttl: Time after which workers delete a dead job. None keeps it indefinitely.
         deploy_wait: How long a job with an unknown task, argument or field is left to newer workers.
-            None means 10 minutes.
+            None means 10 minutes, or no wait for a field that neither the sender nor a live worker
+            declares.
     """
 
     limit: int = 0

@@ -63,6 +63,9 @@ class Metadata(msgspec.Struct, omit_defaults=True):
         exact: Type-preserving copies, by position, of the objects that plain msgpack would alter.
         ignored: Fields of the arguments that a worker may drop; see ``unknown_fields``.
         deferred_ms: Server time at which a worker first found other fields that it does not know.
+        declared: Whether the sender's task declares the fields of its arguments.
+        deadline: The number of failed attempts, and the Unix time in milliseconds at which the next
+            attempt expires. It is set when a worker postpones a job, which changes its due time.
     """
 
     headers: dict[str, str] = {}
@@ -71,6 +74,8 @@ class Metadata(msgspec.Struct, omit_defaults=True):
     exact: dict[int, bytes] = {}
     ignored: list[str] = []
     deferred_ms: int = 0
+    declared: bool = False
+    deadline: tuple[int, int] | None = None
 
 
 class Body(msgspec.Struct, array_like=True):

@@ -123,13 +123,15 @@ class Task(Generic[P, R]):
             key = validate.key("the unique key", self._key(*args, **kwargs))
             header = self._encode_header(self._window, bounded(key))
         expires = expires or self._expires
-        metadata = Metadata(headers, expires) if headers or expires else None
+        declared = not plain and bool(self.converter.fields)
+        has_metadata = headers or expires or declared
+        metadata = Metadata(headers, expires, declared=declared) if has_metadata else None
         max_body = self.binding.options.max_body
         record = header + pack(self.name, args, kwargs, max_body, metadata)
         if not plain and self.function is not remote_function:
             exact, ignored = self.converter.verify(record, (*args, *kwargs.values()))
             if exact or ignored:
-                metadata = Metadata(headers, expires, exact=exact, ignored=ignored)
+                metadata = Metadata(headers, expires, [], exact, ignored, declared=declared)
                 record = header + pack(self.name, args, kwargs, max_body, metadata)
         return self.add_limits(record, "", args, kwargs) if self.has_limits else record
 

@@ -1,9 +1,12 @@
 """Find the fields of a job's arguments that were dropped by the conversion to their annotations.
 
-Such a field was either added by a newer release of the application, or removed since the job was
-sent. A worker cannot tell which, so it leaves the job to other workers for a while. After that, it
-logs the fields and adds them to the job's ``ignored`` metadata. A sender adds the fields that its own
-annotations drop, such as the extra keys of a dict.
+If the sender's task declared such a field, a newer release of the application has added it, or it was
+removed since the job was sent. A worker cannot tell which, so it leaves the job to other workers for
+a while. After that, it logs the fields and adds them to the job's ``ignored`` metadata. A sender adds
+the fields that its own annotations drop, such as the extra keys of a dict.
+
+Any other job, such as one sent by name, waits only if a live worker declares the field, or if the
+queue sets ``deploy_wait``. Workers publish their fields in ``worker/maintenance.py``.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from fencepost._core.hints import field_names
+from fencepost._core.hints import declared_types, field_names
 from fencepost.jobs.record import from_plain
 
 
@@ -26,6 +29,16 @@ def unknown_fields(stored: Iterable[Any], converted: Iterable[Any]) -> set[str]:
     for plain, value in zip(stored, converted, strict=False):
         if plain is not value and isinstance(plain, dict | list):
             found |= _dropped(plain, value)
+    return found
+
+
+def declared_fields(annotations: Iterable[Any]) -> set[str]:
+    """Return the stored names of the fields in annotations, as ``Class.field`` and as ``field``."""
+    found: set[str] = set()
+    for cls in {cls for annotation in annotations for _, cls in declared_types(annotation)}:
+        is_typed_dict = hasattr(cls, "__required_keys__")
+        for name in cls.__annotations__ if is_typed_dict else _attributes(cls) or ():
+            found |= {name, f"{cls.__name__}.{name}"}
     return found
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from fencepost._core.aio import clock, new_task
 from fencepost.jobs.binding import QueueBinding
@@ -14,9 +14,10 @@ from fencepost.jobs.options import TaskOptions, as_seconds
 from fencepost.jobs.protocol import Ack
 from fencepost.jobs.record import Metadata, parse_header, unpack, with_metadata
 from fencepost.jobs.scripts import NO_FAILURES, Claim
-from fencepost.jobs.task import Tasks
+from fencepost.jobs.task import Task, Tasks
 from fencepost.jobs.worker.execution import Executor
 from fencepost.jobs.worker.isolation import is_suspect, isolation
+from fencepost.jobs.worker.maintenance import Maintenance
 from fencepost.jobs.worker.outcome import (
     EXPIRED,
     RETURNED,
@@ -33,6 +34,7 @@ UNKNOWN_TASK_WAIT: Final = 600.0
 UNKNOWN_TASK_DELAY: Final = 5.0
 CANCEL_TIMEOUT: Final = 5.0
 """Seconds after which a coroutine that ignores its cancellation is abandoned."""
+_NO_METADATA: Final = Metadata()
 _STOPPING: Final = "its worker is shutting down"
 
 
@@ -41,6 +43,7 @@ class Poller(Protocol):
 
     burst: bool
     stop_requested: bool
+    maintenance: Maintenance
 
     def wake(self) -> None:
         """Poll soon."""
@@ -84,6 +87,7 @@ class Attempts:
         self.interrupted = False
         self.forced = False
         self._abandoned: set[Job] = set()
+        self._reported_fields: set[str] = set()
         self._unreadable_since: dict[str, float] = {}
 
     @property
@@ -105,7 +109,7 @@ class Attempts:
         return job
 
     async def _run(self, job: Job) -> None:
-        outcome, backstop = RETURNED, None
+        outcome, backstop, metadata = RETURNED, None, _NO_METADATA
         try:
             if isolation.suspect is job:
                 self._reporter.log.warning(
@@ -115,8 +119,8 @@ class Attempts:
             if job.lost:  # For example, the reply to the poll arrived after the lease had expired.
                 return
             body = unpack(job.record)
-            job.name = body.task
-            if body.metadata is not None and self._has_expired(job, body.metadata.expires):
+            job.name, metadata = body.task, body.metadata or metadata
+            if metadata.expires and self._time_left(job, metadata) < 0:
                 outcome = EXPIRED
                 return
             task = self._tasks.find(body.task)
@@ -134,19 +138,31 @@ class Attempts:
             self._reporter.started(job)
             outcome = await self._executor.execute(job, task, body)
             if outcome.unknown_fields:
-                outcome = self._defer_fields(job, body.metadata or Metadata(), outcome)
+                outcome = await self._handle_unknown_fields(job, task, metadata, outcome)
         except Exception as error:  # The executor handles every exception of the handler itself.
             outcome = unreadable(error)
         finally:
             if backstop is not None:
                 backstop.cancel()
             self._abandoned.discard(job)
+            if outcome.verdict in "PU" and metadata.expires.startswith("+"):
+                outcome = self._keep_deadline(job, metadata, outcome)
             self._finish(job, outcome)
 
-    def _has_expired(self, job: Job, expires: str) -> bool:
-        if expires.startswith("+"):
-            return job.late * 1000 > int(expires)
-        return bool(expires) and self._poller.server_ms() > int(expires)
+    def _time_left(self, job: Job, metadata: Metadata) -> float:
+        """Return the milliseconds until a job that has an expiry expires."""
+        if metadata.deadline and metadata.deadline[0] == job.tries:
+            return metadata.deadline[1] - self._poller.server_ms()
+        if metadata.expires.startswith("+"):
+            return int(metadata.expires) - (job.late + clock() - job.claimed_at) * 1000
+        return int(metadata.expires) - self._poller.server_ms()
+
+    def _keep_deadline(self, job: Job, metadata: Metadata, outcome: Outcome) -> Outcome:
+        """Store a relative expiry as a time before the job is postponed, and its due time changes."""
+        if metadata.deadline and metadata.deadline[0] == job.tries:
+            return outcome
+        deadline_ms = int(self._poller.server_ms() + self._time_left(job, metadata))
+        return rewritten(with_metadata(job.record, deadline=(job.tries, deadline_ms)))
 
     def _finish(self, job: Job, outcome: Outcome) -> None:
         if job.ended:
@@ -180,6 +196,26 @@ class Attempts:
         if since == now:
             self._reporter.log.warning("job %s is left to other workers: %s", job.id, dead.reason)
         return Outcome("returned", "U", dead.reason, UNKNOWN_TASK_DELAY)
+
+    async def _handle_unknown_fields(
+        self, job: Job, task: Task[..., Any], metadata: Metadata, outcome: Outcome
+    ) -> Outcome:
+        """Run a job without its unknown fields, unless a newer worker may need them."""
+        fields, explicit_wait = outcome.unknown_fields, self._queue.options.deploy_wait is not None
+        try:
+            waits = metadata.declared or explicit_wait
+            if waits or await self._poller.maintenance.known_elsewhere(task, fields):
+                return self._defer_fields(job, metadata, outcome)
+        except asyncio.CancelledError:  # The claim is lost.
+            return RETURNED
+        if metadata.expires and self._time_left(job, metadata) < 0:
+            return EXPIRED
+        report = f"{job.name} run without their unknown fields: {', '.join(fields)[:300]}"
+        if report not in self._reported_fields and len(self._reported_fields) < 1000:
+            self._reported_fields.add(report)
+            self._reporter.log.warning("jobs of %s", report)
+        job.record = with_metadata(job.record, ignored=[*metadata.ignored, *fields])
+        return await self._executor.execute(job, task, unpack(job.record))
 
     def _defer_fields(self, job: Job, metadata: Metadata, outcome: Outcome) -> Outcome:
         """Leave a job with unknown fields to other workers for a while, and then drop the fields.

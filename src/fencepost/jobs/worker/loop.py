@@ -139,10 +139,10 @@ class WorkerLoop:
         self._scheduler = Scheduler(
             self._port, self._queue.context, self._tasks.schedules, self.reporter.counts
         )
-        self._maintenance = Maintenance(self._port, self._queue)
+        self.maintenance = Maintenance(self._port, self._queue, self._tasks)
         steps: dict[str, Callable[[], Awaitable[float | None]]] = {"wakeup": self._wait_for_token}
         if not self.burst:
-            steps |= {"scheduler": self._scheduler.step, "maintenance": self._maintenance.step}
+            steps |= {"scheduler": self._scheduler.step, "maintenance": self.maintenance.step}
         for name, step in steps.items():
             failures = FailureLog(f"the {name} task of queue {self._queue.name!r}", log)
             await stack.enter_async_context(
@@ -221,7 +221,7 @@ class WorkerLoop:
         attempts = self.attempts
         if self.burst:
             await self._run_once(self._scheduler.step)
-            await self._run_once(self._maintenance.catch_up)
+            await self._run_once(self.maintenance.catch_up)
         while True:
             self._woken.clear()
             self._stop_if_client_closed()
@@ -239,7 +239,7 @@ class WorkerLoop:
                 if self.stop_requested:
                     return
                 if self.burst and wait != 0 and (slots or attempts.abandoned > MAX_ABANDONED):
-                    await self._run_once(self._maintenance.catch_up)
+                    await self._run_once(self.maintenance.catch_up)
                     return
             await self._sleep(0 if not slots and self._free_slots() else wait)
 

@@ -1,16 +1,23 @@
-"""The part of a worker that trims the dead set and recovers orphaned jobs."""
+"""The part of a worker that trims the dead set, recovers orphaned jobs and publishes its fields."""
 
 from __future__ import annotations
 
-from typing import Final
+import contextlib
+from collections.abc import Iterable
+from typing import Any, Final
 
+from fencepost._core import commands
 from fencepost._core.port import Port
+from fencepost.errors import FencepostError
 from fencepost.jobs import protocol
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.log import ThrottledLog
 from fencepost.jobs.options import as_seconds
+from fencepost.jobs.task import Task, Tasks
 
 INTERVAL: Final = 10.0
+FIELDS_TTL: Final = 25.0
+"""Seconds for which a worker counts as live after it has published its fields."""
 DEAD_WARNING: Final = 100
 """Size of the dead set at the first warning. Each doubling causes another one."""
 
@@ -18,7 +25,9 @@ DEAD_WARNING: Final = 100
 class Maintenance:
     """Checks one page of jobs per step, and hurries while the server reports more to do."""
 
-    def __init__(self, port: Port, queue: QueueBinding) -> None:
+    def __init__(self, port: Port, queue: QueueBinding, tasks: Tasks) -> None:
+        self._tasks = tasks
+        self._publish_at = 0.0
         self._port = port
         self._queue = queue
         self._cursor = 0
@@ -31,6 +40,8 @@ class Maintenance:
         ttl = None if options.dead_ttl is None else as_seconds(options.dead_ttl)
         result = await protocol.maintain(self._port, queue, self._cursor, options.max_dead, ttl)
         self._cursor = result.cursor
+        if self._port.now() >= self._publish_at:
+            await self.publish_fields()
         if result.recovered:
             self._log.warning(
                 "queue %s: recovered %d jobs with incomplete bookkeeping; was a key evicted or deleted?",
@@ -55,3 +66,34 @@ class Maintenance:
         """Repeat the step until nothing is left to do."""
         while not await self.step():
             pass
+
+    async def publish_fields(self) -> None:
+        """Record that this worker knows the fields of its tasks' arguments."""
+        io, key = self._port, self._queue.context.keys.fields
+        self._publish_at = io.now() + INTERVAL / 2
+        tasks = list(self._tasks.by_name.values())
+        members = [f"{task.name} {field}" for task in tasks for field in task.converter.fields]
+        with contextlib.suppress(FencepostError):  # A full server must still be drained.
+            for start in range(0, len(members), protocol.MAX_BATCH):
+                now_ms = await protocol.server_time_ms(io)
+                until_ms = now_ms + protocol.ms(FIELDS_TTL)
+                batch = members[start : start + protocol.MAX_BATCH]
+                rows = [part for member in batch for part in (until_ms, member)]
+                await io.run(commands.raw("ZADD", key, *rows))
+                await io.run(commands.raw("ZREMRANGEBYSCORE", key, "-inf", now_ms))
+
+    async def known_elsewhere(self, task: Task[..., Any], fields: Iterable[str]) -> bool:
+        """Return whether another live worker may declare one of the fields for a task."""
+        # The bare name finds a field of a class that was renamed.
+        names = {name for field in fields for name in (field, field.rpartition(".")[2])}
+        members = [f"{task.name} {name}" for name in names - task.converter.fields]
+        key, io = self._queue.context.keys.fields, self._port
+        try:
+            for start in range(0, len(members), protocol.MAX_BATCH):
+                batch = members[start : start + protocol.MAX_BATCH]
+                scores = await io.run(commands.read("ZMSCORE", key, *batch))
+                if any(float(score or 0) > io.server_ms() for score in scores):
+                    return True
+        except FencepostError:
+            return True
+        return False
