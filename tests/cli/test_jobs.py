@@ -142,11 +142,19 @@ def test_dead_jobs_are_replayed_or_discarded(run: Any, mail: Mail) -> None:
         mail.welcome.send(13)
     mail.work()
     assert run("dead", "ma:il").output.count("ValueError: no such user") == 3
-    assert run("dead", "ma:il", "--most", "1", "--discard").output.endswith("1 discarded\n")
+    assert run("dead", "ma:il", "--most", "1", "--discard").stdout.endswith("1 discarded\n")
     assert run("dead", "ma:il", "--replay").output.endswith("2 replayed\n")
     assert json.loads(run("dead", "ma:il", json=True).output) == []
     assert mail.jobs.count().ready == 2
     assert run("dead", "ma:il", "--replay", "--discard").exit_code == 2
+
+
+def test_replay_reports_the_remaining_dead_jobs_or_takes_all(run: Any, mail: Mail) -> None:
+    mail.jobs.add_many([mail.welcome.message(13) for _ in range(150)])
+    mail.work()
+    assert "130 other jobs are dead; pass --all" in run("dead", "ma:il", "--replay").stderr
+    assert run("dead", "ma:il", "--replay", "--all").output.endswith("130 replayed\n")
+    assert (mail.jobs.count().ready, mail.jobs.count().dead) == (150, 0)
 
 
 def test_usage_errors_are_one_line() -> None:

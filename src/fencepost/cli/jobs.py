@@ -26,6 +26,7 @@ from fencepost.jobs.record import Unreadable, unpack_value
 from fencepost.jobs.worker.api import MAX_SILENCE, name_prefix
 
 T = TypeVar("T")
+_PAGE: Final = 100
 _STATE_LABELS: Final = {
     "due": "due",
     "ready": "ready since",
@@ -318,20 +319,28 @@ def move(settings: _Settings, queue: str, id: str, at: str | None, seconds: floa
 @jobs.command()
 @click.argument("queue")
 @_limit_option
+@click.option("--all", "every", is_flag=True, help="Act on all dead jobs, whatever --limit is.")
 @click.option("--replay", is_flag=True, help="Requeue the listed jobs.")
 @click.option("--discard", is_flag=True, help="Delete the listed jobs.")
 @click.pass_obj
-def dead(settings: _Settings, queue: str, limit: int, replay: bool, discard: bool) -> None:
+def dead(
+    settings: _Settings, queue: str, limit: int, every: bool, replay: bool, discard: bool
+) -> None:
     """List the dead jobs of QUEUE, newest first."""
     if replay and discard:
         raise click.UsageError("pass either --replay or --discard")
 
-    def apply(target: Jobs) -> tuple[list[DeadJob], int]:
-        found = target.dead.list(limit=limit)
+    def apply(target: Jobs) -> tuple[list[DeadJob], int, int]:
+        # All pages are read first, so a job that dies again is not replayed twice.
+        found = target.dead.list(limit=_PAGE if every else limit)
+        while every and (page := target.dead.list(first=len(found), limit=_PAGE)):
+            found += page
+        found = list({job.id: job for job in found}.values())
         action = target.dead.replay if replay else target.dead.discard
-        return found, action(*[job.id for job in found]) if replay or discard else 0
+        count = action(*[job.id for job in reversed(found)]) if replay or discard else 0
+        return found, count, target.count().dead
 
-    found, count = settings.run(queue, apply)
+    found, count, left = settings.run(queue, apply)
     lines = [
         f"{quote(job.id)} {format_call(job.task, job.args)} dead since {utc(job.at)}, "
         f"{job.tries} failed, {job.crashes} crashed: {job.reason}"
@@ -340,3 +349,6 @@ def dead(settings: _Settings, queue: str, limit: int, replay: bool, discard: boo
     if replay or discard:
         lines.append(f"{count} {'replayed' if replay else 'discarded'}")
     settings.print(found, lines)
+    if (others := left if replay or discard else left - len(found)) > 0:
+        hint = "" if every else "; pass --all to include them"
+        click.echo(f"{others} other jobs are dead{hint}", err=True)
