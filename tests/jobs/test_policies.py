@@ -172,3 +172,13 @@ def test_unique_without_a_key_logs_a_warning(client, caplog):
     assert "key=" not in caplog.text
     queue.job(name="unkeyed", unique="pending")(lambda: None)
     assert "unkeyed" in caplog.text
+
+
+def test_recommended_retries_start_quickly_and_last_for_a_day(server_url, namespace):
+    with Client.from_url(server_url, namespace=namespace, defaults="0.5") as client:
+        queue = client.jobs("q")
+        options = queue.job(name="default")(lambda: None).options
+        assert sum(options.backoff.delay(n + 1, 1) for n in range(5)) < 60
+        assert sum(options.backoff.delay(n + 1, 0) for n in range(options.retries)) > 86_400
+        assert queue.job(name="explicit", retries=1)(lambda: None).options.retries == 1
+        assert queue.every(60, name="schedule")(lambda: None).options.retries == 10

@@ -12,7 +12,9 @@ from typing import Any, Final, Literal
 
 from fencepost.errors import Refused
 
-Feature = Literal["cache", "django_cache", "election", "like_store", "likes", "lock", "task"]
+Feature = Literal[
+    "cache", "django_cache", "election", "like_store", "likes", "lock", "schedule", "task"
+]
 
 VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
     "0.5": {
@@ -24,7 +26,9 @@ VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
         "like_store": {},
         "likes": {},
         "lock": {},
-        "task": {},
+        # A run that is being retried makes a schedule skip its next runs, so it gives up sooner.
+        "schedule": {"retries": 10},
+        "task": {"retries": 60},
     },
 }
 

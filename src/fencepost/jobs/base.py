@@ -85,7 +85,7 @@ class QueueBase:
         """Register a sync or async function that receives a ``DeadJob`` when a job becomes dead.
 
         The call is a job of this queue with the highest priority. It runs at least once, inside the
-        middleware, and is retried three times. Its own failure does not call the hooks again.
+        middleware, and is retried like a task with default options. Its own failure does not call the hooks again.
         """
         hooks = self.binding.hooks
         self.tasks.add(DeadHookTask(self, function, hooks.dead_count + 1))
@@ -95,7 +95,7 @@ class QueueBase:
     def _task_decorator(
         self, task_type: type[Task[..., Any]], key: Callable[..., Key] | None, options: TaskKwargs
     ) -> Callable[[Any], Any]:
-        validated = TaskOptions(**options)
+        validated = TaskOptions(**{**self.binding.client.defaults.of("task"), **options})
 
         def decorate(function: Callable[..., Any]) -> Task[..., Any]:
             task = task_type(self, function, validated, key)
@@ -123,7 +123,8 @@ class QueueBase:
             raise Refused(f"a schedule does not take {', '.join(sorted(rejected))}; use overlap=")
         if not isinstance(args, list | tuple):
             raise Refused(f"args must be a tuple or a list, got {args!r}")
-        validated = TaskOptions(**options, unique="running")
+        defaults = self.binding.client.defaults.of("schedule")
+        validated = TaskOptions(**{**defaults, **options}, unique="running")
 
         def decorate(function: Callable[..., Any]) -> Task[..., Any]:
             def key(*_args: Any, **_kwargs: Any) -> str:

@@ -26,7 +26,9 @@ class DeadHookTask(Task[[DeadJob], Any]):
     """The task of a queue's hook with the given number, counting from 1."""
 
     def __init__(self, queue: Any, function: DeadHook, number: int) -> None:
-        super().__init__(queue, function, TaskOptions(name=f"fencepost.on_dead.{number}"), None)
+        defaults = queue.binding.client.defaults.of("task")
+        options = TaskOptions(name=f"fencepost.on_dead.{number}", **defaults)
+        super().__init__(queue, function, options, None)
         try:
             self._signature.bind(None)
         except TypeError:

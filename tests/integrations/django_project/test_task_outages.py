@@ -129,3 +129,12 @@ def test_wait_is_counted_from_the_start_of_the_current_outage():
     ]
     delays = [outages.delay(earlier, now, 600) for now in (1002, 1040, 1599, 1600)]
     assert delays == [1, 10, 30, None]
+
+
+@pytest.mark.parametrize(("options", "retries"), [({}, 60), ({"retries": 0}, 0)])
+def test_versioned_defaults_select_the_retries(configure, options, retries):
+    configure(
+        FENCEPOST={**settings.FENCEPOST, "DEFAULTS": "0.5"},
+        TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}},
+    )
+    assert task_backends["default"].queue().tasks.find("app.task").options.retries == retries

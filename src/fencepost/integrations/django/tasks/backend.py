@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 import contextlib
+import dataclasses
 import functools
 import json
 import re
@@ -87,7 +88,7 @@ class FencepostBackend(BaseTaskBackend):
         """
         self.validate_task(task)
         call = self._call(task, args, kwargs, time.time())
-        # Jobs that are due in the same millisecond run in the order of their ids.
+        # Workers of release 0.4.0 run the jobs of one millisecond in the order of their ids.
         id = f"{time.time_ns():016x}{secrets.token_hex(16)}"
         result = Record(id, call, []).result("READY")
         self._send(id, call)
@@ -139,8 +140,11 @@ class FencepostBackend(BaseTaskBackend):
     ) -> None:
         """Register a cron schedule for a task. Applications use ``@cron`` instead."""
         call, tasks = self._call(task, args, kwargs, 0.0), self._tasks(task.queue_name)
-        options = {**tasks.options, **policies, "name": name, "priority": _level(call.priority)}
-        tasks.queue.cron(expression, args=[call], **options)(tasks.runner.run)
+        explicit = {key: self.options[key] for key in _TASK_OPTIONS if key in self.options}
+        options = {**tasks.options, **get_client().defaults.of("schedule"), **explicit, **policies}
+        options |= {"name": name, "priority": _level(call.priority)}
+        runner = dataclasses.replace(tasks.runner, retries=options["retries"])
+        tasks.queue.cron(expression, args=[call], **options)(runner.run)
 
     def check(self, **kwargs: object) -> list[Any]:
         """Report invalid settings to Django's system checks."""
@@ -153,7 +157,8 @@ class FencepostBackend(BaseTaskBackend):
 
     def _create_queue(self, name: str) -> Jobs:
         reject_unknown("OPTIONS", self.options, (*_TASK_OPTIONS, *_QUEUE_OPTIONS, "outage_wait"))
-        client, options = get_client(), {**_DEFAULTS, **self.options}
+        client = get_client()
+        options = {**_DEFAULTS, **client.defaults.of("task"), **self.options}
         queue_options = {key: options.pop(key) for key in _QUEUE_OPTIONS if key in options}
         # A task without retries may not be safe to repeat, and postponing it would do that many times.
         default_wait = _OUTAGE_WAIT if options["retries"] else 0
