@@ -33,6 +33,7 @@ class ClientContext(Protocol):
     defaults: Defaults
     health: Health
     hook: Hook
+    closers: dict[object, Callable[[], None]]
     components: Components
     samplers: Samplers
     endpoint: Endpoint

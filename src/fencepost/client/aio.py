@@ -241,7 +241,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
             await cache._aclose()  # noqa: SLF001
         for likes in list(self._likes):
             await likes._aclose()  # noqa: SLF001
-        if self._subscriber is not None or self._trackers or self.health.failing:
+        if self._subscriber or self._trackers or self.closers or self.health.failing:
             await asyncio.to_thread(self._close_services)
         self._closed = True
         self._last = _NO_LOOP

@@ -89,6 +89,8 @@ class BaseClient(ABC):
         self.components = Components()
         """The caches, queues and other objects that use this client, for monitoring."""
         self.samplers = Samplers()
+        self.closers: dict[object, Callable[[], None]] = {}
+        """Functions that run once when the client closes, by any key. It is for internal use."""
         url = source if isinstance(source, str) else None
         self._address, self.wire_options = configure(url, **options)
         self.endpoint: Endpoint = self._address or self._start_embedded
@@ -310,6 +312,8 @@ class BaseClient(ABC):
         with self._lock:
             self._closing = True
             services = self._detach_services()
+        while self.closers:
+            self.closers.popitem()[1]()
         for service in services:
             service.close()
 
@@ -318,6 +322,7 @@ class BaseClient(ABC):
         self._lock = threading.RLock()
         self._embedded_lock = threading.Lock()
         self.samplers.forget()
+        self.closers.clear()
         self.__dict__.pop("hotkeys", None)
         for service in self._detach_services():
             service.forget()
