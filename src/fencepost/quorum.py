@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, Generic, Self, TypeVar, Unpack, cast
 
 from fencepost._core import validate
+from fencepost._core.defaults import Defaults
 from fencepost._core.forks import after_fork
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration, Key
@@ -50,6 +51,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         urls: Iterable[ServerUrl],
         *,
         namespace: str = "fp",
+        defaults: str | None = None,
         max_ttl: Duration = MAX_TTL,
         timeout: Duration = 0.5,
         observe: Callable[[Event], None] | None = None,
@@ -60,6 +62,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         if isinstance(urls, str):
             raise Refused("urls must be a list of server URLs, got one string")
         self.namespace = namespace
+        self.defaults = Defaults(defaults)
         self.max_ttl = validate.seconds("max_ttl", max_ttl, limits.MIN_TTL, limits.MAX_TTL)
         self.hook = Hook(observe)
         if patience is not None:
@@ -88,6 +91,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         urls: Iterable[ServerUrl],
         *,
         namespace: str = "fp",
+        defaults: str | None = None,
         max_ttl: Duration = MAX_TTL,
         timeout: Duration = 0.5,
         observe: Callable[[Event], None] | None = None,
@@ -100,6 +104,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
             urls: At least three independent servers, which are neither replicas nor cluster nodes.
                 Three tolerate one failure, and five tolerate two.
             namespace: Prefix of every key.
+            defaults: ``"0.5"`` selects the recommended defaults of locks and elections.
             max_ttl: The longest ``ttl`` of any lock. A new or restarted server does not vote for
                 this long, unless you call ``init()``. Use the same value in every process.
             timeout: Seconds to wait for each server's reply.
@@ -113,6 +118,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         return cls(
             urls,
             namespace=namespace,
+            defaults=defaults,
             max_ttl=max_ttl,
             timeout=timeout,
             observe=observe,
@@ -131,6 +137,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         fair: bool = False,
         reentrant: bool = False,
         owner: str | None = None,
+        counter_ttl: Duration | None = None,
     ) -> LockT:
         """Create a lock that is held on a majority of the servers. Does no I/O.
 
@@ -143,12 +150,20 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
             fair: Must be False, because the servers have no common queue.
             reentrant: Allow the holder to enter this lock object again.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
+            counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
+                or ten minutes with ``defaults="0.5"``.
 
         Raises:
             Refused: The name or an option is invalid.
         """
         options = LockOptions(
-            ttl=ttl, wait=wait, max_hold=max_hold, fair=fair, reentrant=reentrant, owner=owner
+            ttl=ttl,
+            wait=wait,
+            max_hold=max_hold,
+            fair=fair,
+            reentrant=reentrant,
+            owner=owner,
+            counter_ttl=self._counter_ttl(counter_ttl),
         )
         return self._new_lock(validate.key("name", name), options)
 

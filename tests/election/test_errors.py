@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import time
 
 import pytest
 
@@ -116,3 +117,42 @@ def test_oversized_description_is_rejected_before_it_is_encoded(client, monkeypa
     for options in ({"identity": "{" * 5000}, {"metadata": {"key": "x" * 5000}}):
         with pytest.raises(errors.Refused, match="at most 4096 bytes"):
             client.election("x", **options)
+
+
+@each_api
+@pytest.mark.parametrize("failing", ["work", "started", "stopped", "new_leader"])
+async def test_newest_defaults_back_off_and_campaign_after_any_error(
+    open_adapter, kind, caplog, failing
+):
+    api = open_adapter(kind, defaults="0.5")
+    election, times = api.election(retry=0.01), []
+
+    def fail(term):
+        times.append(time.monotonic())
+        if len(times) == 5:
+            election.stop()
+        raise ConnectionRefusedError
+
+    await api.call(election.run, **{"work": id, failing: fail})
+    assert times[4] - times[3] >= 8 * 0.01
+    failures = [record.exc_info[0] for record in caplog.records if record.levelname == "ERROR"]
+    assert failures == [ConnectionRefusedError] * 5
+    with pytest.raises(ConnectionRefusedError):  # Negative control: the explicit option wins.
+        await api.call(api.election(on_error="raise").run, fail)
+
+
+async def test_error_during_a_cancellation_does_not_continue_the_campaign(rival):
+    began = asyncio.Event()
+
+    async def work(term):
+        try:
+            began.set()
+            await asyncio.Event().wait()
+        finally:
+            raise ConnectionRefusedError
+
+    task = asyncio.create_task(rival.election(on_error="retry").run(work))
+    await began.wait()
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task

@@ -22,10 +22,14 @@ VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
         "django_cache": {
             "invalidate_refills": False,
         },
-        "election": {},
+        "election": {
+            "on_error": "retry",
+        },
         "like_store": {},
         "likes": {},
-        "lock": {},
+        "lock": {
+            "counter_ttl": 600,
+        },
         # A run that is being retried makes a schedule skip its next runs, so it gives up sooner.
         "schedule": {"retries": 10},
         "task": {"retries": 60},
@@ -46,6 +50,10 @@ class Defaults:
     def of(self, feature: Feature) -> Mapping[str, Any]:
         """Return the options that this version sets for ``feature``."""
         return self._features.get(feature, {})
+
+    def value(self, feature: Feature, option: str, given: Any, otherwise: Any) -> Any:
+        """Return ``given`` unless it is None, or else this version's value, or else ``otherwise``."""
+        return self.of(feature).get(option, otherwise) if given is None else given
 
     def __repr__(self) -> str:
         return f"Defaults({self.version!r})"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Generic, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
 
 from fencepost._core import validate
 from fencepost._core.port import run_sync
@@ -28,8 +28,10 @@ from fencepost.lock import (
 )
 from fencepost.lock.fenced import fenced_set
 from fencepost.lock.multi import ordered
+from fencepost.lock.options import COUNTER_TTL
 
 if TYPE_CHECKING:
+    from fencepost._core.defaults import Defaults
     from fencepost._core.script import Argument
     from fencepost.lock.context import LockContext
 
@@ -44,6 +46,7 @@ ScriptT = TypeVar("ScriptT")
 class MutexMethods(Generic[LockT, LocksT, ElectionT]):
     """The methods that build on ``lock()``. Clients and quorums share them."""
 
+    defaults: Defaults
     _lock_class: Callable[..., LockT]
     _locks_class: Callable[..., LocksT]
     _election_class: Callable[..., ElectionT]
@@ -51,6 +54,9 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
     @abstractmethod
     def _new_lock(self, name: str, options: LockOptions) -> LockT:
         """Create a lock on this client or quorum."""
+
+    def _counter_ttl(self, given: Duration | None) -> Any:
+        return self.defaults.value("lock", "counter_ttl", given, COUNTER_TTL)
 
     def lock_all(
         self,
@@ -61,6 +67,7 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
         max_hold: Duration = 3600.0,
         fair: bool = False,
         owner: str | None = None,
+        counter_ttl: Duration | None = None,
     ) -> LocksT:
         """Create a group of locks that are acquired together or not at all.
 
@@ -73,11 +80,20 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
             max_hold: Seconds after which the leases are no longer renewed.
             fair: Serve waiters in order of arrival. A quorum does not support this.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
+            counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
+                or ten minutes with ``defaults="0.5"``.
 
         Raises:
             Refused: ``names`` is empty or has a duplicate, or an option is invalid.
         """
-        options = LockOptions(ttl=ttl, wait=wait, max_hold=max_hold, fair=fair, owner=owner)
+        options = LockOptions(
+            ttl=ttl,
+            wait=wait,
+            max_hold=max_hold,
+            fair=fair,
+            owner=owner,
+            counter_ttl=self._counter_ttl(counter_ttl),
+        )
         return self._locks_class([self._new_lock(name, options) for name in ordered(names)])
 
     def election(
@@ -90,6 +106,7 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
         drain: Duration = 5.0,
         identity: str | None = None,
         metadata: Mapping[str, str] | None = None,
+        on_error: Literal["raise", "retry"] | None = None,
     ) -> ElectionT:
         """Create a candidate in a leader election. Call its ``run()`` or ``lead()`` to campaign.
 
@@ -103,6 +120,9 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
             drain: Seconds that the work gets to finish after ``stop()`` or ``resign()``.
             identity: Candidate name shown to observers. Defaults to ``host:pid``.
             metadata: Strings to publish while leading, such as an address or a version.
+            on_error: What ``run()`` does when the work raises an error, such as a database's.
+                ``"raise"`` leaves the election, and is the default. ``"retry"`` logs the error,
+                backs off and campaigns again, and is the default with ``defaults="0.5"``.
 
         Raises:
             Refused: The name or an option is invalid.
@@ -114,6 +134,7 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
             drain=drain,
             identity=identity,
             metadata=metadata,
+            on_error=self.defaults.value("election", "on_error", on_error, "raise"),
         )
         return self._election_class(self, validate.key("name", name), options)
 
@@ -141,6 +162,7 @@ class _ClientMethods(
         fair: bool = False,
         reentrant: bool = False,
         owner: str | None = None,
+        counter_ttl: Duration | None = None,
         after_restart: Literal["trust", "wait"] = "trust",
         max_ttl: Duration = 30.0,
     ) -> LockT:
@@ -155,6 +177,8 @@ class _ClientMethods(
             fair: Serve waiters in order of arrival.
             reentrant: Allow the holder to enter this lock object again.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
+            counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
+                or ten minutes with ``defaults="0.5"``.
             after_restart: With ``"wait"``, a new or restarted server grants no lock for
                 ``max_ttl``, so that any lease it lost has expired. ``"trust"`` grants at once.
             max_ttl: The longest ``ttl`` of any lock with ``after_restart="wait"``. Use the same
@@ -170,6 +194,7 @@ class _ClientMethods(
             fair=fair,
             reentrant=reentrant,
             owner=owner,
+            counter_ttl=self._counter_ttl(counter_ttl),
             after_restart=after_restart,
             max_ttl=max_ttl,
         )
@@ -185,6 +210,7 @@ class _ClientMethods(
         max_hold: Duration = 3600.0,
         fair: bool = False,
         owner: str | None = None,
+        counter_ttl: Duration | None = None,
     ) -> SemaphoreT:
         """Create a semaphore that limits concurrency across all processes. Does no I/O.
 
@@ -197,12 +223,20 @@ class _ClientMethods(
             max_hold: Seconds after which a lease is no longer renewed.
             fair: Serve waiters in order of arrival.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
+            counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
+                or ten minutes with ``defaults="0.5"``.
 
         Raises:
             Refused: The name or an option is invalid.
         """
         options = SemaphoreOptions(
-            permits=permits, ttl=ttl, wait=wait, max_hold=max_hold, fair=fair, owner=owner
+            permits=permits,
+            ttl=ttl,
+            wait=wait,
+            max_hold=max_hold,
+            fair=fair,
+            owner=owner,
+            counter_ttl=self._counter_ttl(counter_ttl),
         )
         return self._semaphore_class(self, validate.key("name", name), options)
 
@@ -214,6 +248,7 @@ class _ClientMethods(
         wait: Duration = 10.0,
         max_hold: Duration = 3600.0,
         owner: str | None = None,
+        counter_ttl: Duration | None = None,
     ) -> RWLockT:
         """Create a read/write lock, which admits many readers or one writer. Does no I/O.
 
@@ -224,11 +259,19 @@ class _ClientMethods(
             wait: Seconds to wait for the lock. 0 tries once and ``math.inf`` waits forever.
             max_hold: Seconds after which a lease is no longer renewed.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
+            counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
+                or ten minutes with ``defaults="0.5"``.
 
         Raises:
             Refused: The name or an option is invalid.
         """
-        options = LeaseOptions(ttl=ttl, wait=wait, max_hold=max_hold, owner=owner)
+        options = LeaseOptions(
+            ttl=ttl,
+            wait=wait,
+            max_hold=max_hold,
+            owner=owner,
+            counter_ttl=self._counter_ttl(counter_ttl),
+        )
         return self._rwlock_class(self, validate.key("name", name), options)
 
     def fenced_script(self, text: str) -> ScriptT:

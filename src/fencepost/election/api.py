@@ -67,8 +67,9 @@ class AsyncElection(ElectionBase[AsyncTerm]):
 
         A lost term starts a new campaign at once. If the work returns, the term is released and
         the next campaign starts after ``retry``. The same happens if the work or a callback raises
-        a transient fencepost error, such as ``Unavailable``. Any other exception releases the term,
-        is logged and propagates. Only the async API accepts coroutine functions.
+        a transient fencepost error, such as ``Unavailable``. Any other exception releases the term
+        and is logged. It then propagates, unless ``on_error`` is ``"retry"``. Only the async API
+        accepts coroutine functions.
 
         Args:
             work: The leader's work.
@@ -172,8 +173,9 @@ class Election(ElectionBase[Term]):
 
         A lost term starts a new campaign at once. If the work returns, the term is released and
         the next campaign starts after ``retry``. The same happens if the work or a callback raises
-        a transient fencepost error, such as ``Unavailable``. Any other exception releases the term,
-        is logged and propagates. Only the async API accepts coroutine functions.
+        a transient fencepost error, such as ``Unavailable``. Any other exception releases the term
+        and is logged. It then propagates, unless ``on_error`` is ``"retry"``. Only the async API
+        accepts coroutine functions.
 
         Args:
             work: The leader's work.

@@ -11,9 +11,10 @@ from collections.abc import Callable
 from typing import Any, Generic, NamedTuple
 
 from fencepost._core.aio import clock, new_task
+from fencepost._core.backoff import Backoff
 from fencepost.election.base import ElectionBase, TermT
 from fencepost.election.leader import Leader
-from fencepost.election.protocol import is_recoverable
+from fencepost.election.protocol import survives
 from fencepost.election.term import AsyncTerm, Term
 from fencepost.errors import Refused
 from fencepost.lock.lease.scope import Scope
@@ -40,6 +41,9 @@ class CandidateBase(ABC, Generic[TermT]):
         scope: Scope | None = None,
     ) -> None:
         self.reported_fence = 0
+        options = election.options
+        retries = options.on_error == "retry"
+        self.backoff = Backoff(options.retry, options.ttl) if retries else None
         self._election = election
         self._callbacks = callbacks or Callbacks()
         self._closed = False
@@ -68,7 +72,7 @@ class CandidateBase(ABC, Generic[TermT]):
             try:
                 await self._call(self._callbacks.stopped, term)
             except BaseException as stop_error:
-                if error is None or (is_recoverable(error) and not is_recoverable(stop_error)):
+                if error is None or (survives(self, error) and not survives(self, stop_error)):
                     error = stop_error
         return error
 
@@ -105,8 +109,8 @@ class AsyncCandidate(CandidateBase[AsyncTerm]):
         task = term.holder = new_task(self._work(term), f"leads-{term.name}")
         cancellation = await self._wait_for(task, term)
         error = None if task.cancelled() else task.exception()
-        # A recoverable error would continue the campaign, so it must not replace a cancellation.
-        if error is None or (cancellation and is_recoverable(error)):
+        # An error that the campaign survives must not replace a cancellation.
+        if error is None or (cancellation and survives(self, error)):
             return cancellation
         return error
 
@@ -151,7 +155,7 @@ class SyncCandidate(CandidateBase[Term]):
             while isinstance(earlier, Exception):
                 earlier = earlier.__context__
             exiting = isinstance(earlier, KeyboardInterrupt | SystemExit)
-            return earlier if exiting and is_recoverable(error) else error
+            return earlier if exiting and survives(self, error) else error
         return None
 
     async def _call(self, callback: Callback | None, argument: object) -> None:

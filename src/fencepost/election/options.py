@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
 from fencepost._core import validate
 from fencepost._core.validate import Duration
@@ -13,6 +13,7 @@ from fencepost.errors import Refused
 from fencepost.lock.options import MAX_TTL, MIN_TTL
 from fencepost.lock.protocol import drift
 
+OnError = Literal["raise", "retry"]
 _set: Final = object.__setattr__  # The dataclass is frozen.
 
 
@@ -29,6 +30,9 @@ class ElectionOptions:
         drain: Time that the work gets to finish after ``stop()`` or ``resign()``.
         identity: Candidate name shown to observers. Defaults to ``host:pid``.
         metadata: Strings to publish while leading, such as an address or a version.
+        on_error: What ``run()`` does when the work or a callback raises an error that is not a
+            transient fencepost error. ``"raise"`` leaves the election. ``"retry"`` logs the error
+            and campaigns again after a delay that doubles from ``retry`` up to ``ttl``.
 
     Raises:
         Refused: An option is invalid.
@@ -40,6 +44,7 @@ class ElectionOptions:
     drain: float
     identity: str | None
     metadata: Mapping[str, str]
+    on_error: OnError
 
     def __init__(
         self,
@@ -50,6 +55,7 @@ class ElectionOptions:
         drain: Duration = 5.0,
         identity: str | None = None,
         metadata: Mapping[str, str] | None = None,
+        on_error: OnError = "raise",
     ) -> None:
         _set(self, "ttl", validate.seconds("ttl", ttl, MIN_TTL, MAX_TTL))
         _set(self, "renew_deadline", validate.seconds("renew_deadline", renew_deadline))
@@ -57,6 +63,8 @@ class ElectionOptions:
         _set(self, "drain", validate.seconds("drain", drain, 0, MAX_TTL))
         _set(self, "identity", identity)
         _set(self, "metadata", {} if metadata is None else metadata)
+        _set(self, "on_error", on_error)
+        validate.choice("on_error", on_error, ("raise", "retry"))
         if self.slack <= 0:
             raise Refused(
                 f"renew_deadline must be less than {self.ttl - drift(self.ttl):g} s (ttl minus "

@@ -11,7 +11,8 @@ the same conditions as the lock's:
    after the term has been released.
 5. After a crash, a new leader is elected within the old leader's ``ttl`` plus one ``retry``.
 6. Candidates and observers poll, so a lost notification only delays them.
-7. An error that an outage can cause ends the term, and the campaign continues.
+7. An error that an outage can cause ends the term, and the campaign continues. With
+   ``on_error="retry"``, so does every other error.
 
 Candidates do not queue, so a dead one costs the others nothing. The end of a term wakes all of them.
 """
@@ -21,6 +22,7 @@ from __future__ import annotations
 import math
 from typing import Any, Final, Protocol
 
+from fencepost._core.backoff import Backoff
 from fencepost._core.port import Port, Waiter
 from fencepost.election.leader import Leader
 from fencepost.errors import (
@@ -51,6 +53,8 @@ class Candidate(Protocol):
 
     reported_fence: int
     """The fencing token of the leader that was last passed to ``new_leader``."""
+    backoff: Backoff | None
+    """The delays after errors that are not recoverable. Without it, they end the campaign."""
 
     @property
     def stopping(self) -> bool:
@@ -72,8 +76,13 @@ class Candidate(Protocol):
         """Release the term."""
 
 
-def is_recoverable(error: BaseException) -> bool:
+def survives(candidate: Candidate, error: BaseException) -> bool:
     """Return whether the campaign continues after the work or a callback has raised ``error``."""
+    return is_recoverable(error) or (candidate.backoff is not None and isinstance(error, Exception))
+
+
+def is_recoverable(error: BaseException) -> bool:
+    """Return whether an outage of the server can have caused ``error``."""
     return all(
         isinstance(leaf, _RECOVERABLE) and not isinstance(leaf, _PERMANENT)
         for leaf in _leaves(error)
@@ -146,7 +155,7 @@ async def _report_leader(candidate: Candidate) -> None:
         try:
             await candidate.report(leader)
         except Exception as error:
-            if not is_recoverable(error):
+            if not survives(candidate, error):
                 raise
             log.warning("new_leader of election %r will be called again: %r", leader.name, error)
         else:
@@ -155,24 +164,34 @@ async def _report_leader(candidate: Candidate) -> None:
 
 async def run(io: Port, candidate: Candidate, waiter: Waiter, retry: float) -> None:
     """Campaign, lead and resign repeatedly, until the candidate is stopped or cannot recover."""
-    floor = 0
+    floor = failures = 0
     while True:
         term = await campaign(io, candidate, waiter, retry, floor=floor)
         if term is None:
             return
+        began = io.now()
         error = await candidate.serve(term)
         lost = term.lost
         await candidate.resign(term)  # The work has stopped, so another leader may start.
+        delay = 0.0
         if error is not None and not is_recoverable(error):
-            raise error
+            if (backoff := candidate.backoff) is None or not survives(candidate, error):
+                raise error
+            failures = 1 if io.now() - began > backoff.cap else failures + 1
+            delay = backoff.delay(failures, io.chance())
+            log.error("%r failed; the campaign continues in %.1f s", term, delay, exc_info=error)
         for leaf in () if error is None else _leaves(error):
             if isinstance(leaf, FenceRefused):
                 # A server that lost its data and whose clock is behind keeps issuing old tokens.
                 floor = min(max(floor, leaf.fence + 1), MAX_FENCE)
                 log.warning("the term ended because a fencing check rejected it: %s", leaf)
-            elif not (lost and isinstance(leaf, LeaseLost)):
+            elif not delay and not (lost and isinstance(leaf, LeaseLost)):
                 log.warning("%r ended with %r; the campaign continues", term, leaf)
-        if not candidate.stopping and not lost:
+        if delay:
+            until = io.now() + delay
+            while not candidate.stopping and (left := until - io.now()) > 0:
+                await io.call(waiter.wait, left)
+        elif not candidate.stopping and not lost:
             await io.call(waiter.wait, retry)  # Let the other candidates try first.
 
 

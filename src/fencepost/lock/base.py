@@ -66,6 +66,7 @@ class LockBase(Manager[L]):
             0 if getattr(options, "fair", False) else OVERTAKES,
             validate.integer("floor", floor, 0, MAX_FENCE),
             retry_errors,
+            options.counter_ttl,
         )
         progress = target.new_attempt()
         waiter = self._waiter_class(services.subscriber, target.keys.channel, request.attempt)

@@ -15,6 +15,7 @@ from fencepost.errors import Refused
 
 MIN_TTL: Final = 0.1
 MAX_TTL: Final = 86_400.0
+COUNTER_TTL: Final = 86_400.0
 MAX_FENCE: Final = 2**53
 """The largest fencing token. Lua numbers are exact up to this value."""
 MAX_PERMITS: Final = 100_000
@@ -33,6 +34,8 @@ class LeaseOptions:
         max_hold: Seconds after which a lease is no longer renewed, so that a hung holder cannot
             block others forever. ``math.inf`` removes the limit.
         owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
+        counter_ttl: Seconds that the server keeps the last fencing token, from a minute to a year.
+            After that, only the server's clock keeps the tokens increasing.
 
     Raises:
         Refused: An option is invalid.
@@ -42,6 +45,7 @@ class LeaseOptions:
     wait: float
     max_hold: float
     owner: str | None
+    counter_ttl: float
 
     def __init__(
         self,
@@ -50,11 +54,13 @@ class LeaseOptions:
         wait: Duration = 10.0,
         max_hold: Duration = 3600.0,
         owner: str | None = None,
+        counter_ttl: Duration = COUNTER_TTL,
     ) -> None:
         _set(self, "ttl", validate.seconds("ttl", ttl, MIN_TTL, MAX_TTL))
         _set(self, "wait", validate.seconds("wait", wait))
         _set(self, "max_hold", validate.seconds("max_hold", max_hold))
         _set(self, "owner", owner)
+        _set(self, "counter_ttl", validate.seconds("counter_ttl", counter_ttl, 60, 366 * 86_400))
         if self.max_hold < self.ttl:
             raise Refused(f"max_hold must be at least ttl ({self.ttl:g} s), got {self.max_hold:g}")
         if owner is not None:
@@ -88,12 +94,15 @@ class LockOptions(LeaseOptions):
         wait: Duration = 10.0,
         max_hold: Duration = 3600.0,
         owner: str | None = None,
+        counter_ttl: Duration = COUNTER_TTL,
         fair: bool = False,
         reentrant: bool = False,
         after_restart: Literal["trust", "wait"] = "trust",
         max_ttl: Duration = 30.0,
     ) -> None:
-        LeaseOptions.__init__(self, ttl=ttl, wait=wait, max_hold=max_hold, owner=owner)
+        LeaseOptions.__init__(
+            self, ttl=ttl, wait=wait, max_hold=max_hold, owner=owner, counter_ttl=counter_ttl
+        )
         validate.choice("after_restart", after_restart, ("trust", "wait"))
         _set(self, "fair", _boolean("fair", fair))
         _set(self, "reentrant", _boolean("reentrant", reentrant))
@@ -124,9 +133,12 @@ class SemaphoreOptions(LeaseOptions):
         wait: Duration = 10.0,
         max_hold: Duration = 3600.0,
         owner: str | None = None,
+        counter_ttl: Duration = COUNTER_TTL,
         fair: bool = False,
     ) -> None:
-        LeaseOptions.__init__(self, ttl=ttl, wait=wait, max_hold=max_hold, owner=owner)
+        LeaseOptions.__init__(
+            self, ttl=ttl, wait=wait, max_hold=max_hold, owner=owner, counter_ttl=counter_ttl
+        )
         _set(self, "permits", validate.integer("permits", permits, 1, MAX_PERMITS))
         _set(self, "fair", _boolean("fair", fair))
 

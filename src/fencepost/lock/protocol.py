@@ -45,6 +45,7 @@ from fencepost.errors import (
     Overloaded,
     Unavailable,
 )
+from fencepost.lock.options import COUNTER_TTL
 from fencepost.lock.scripts import (
     SCRIPTS,
     Acquired,
@@ -59,8 +60,6 @@ from fencepost.lock.scripts import (
 
 WAITER_TTL: Final = 1.5
 """Seconds until a queue entry expires unless its waiter polls again."""
-FENCE_TTL: Final = 86_400.0
-"""Seconds that an unused lock keeps its token counter. After that, tokens rely on the clock."""
 TOMBSTONE_TTL: Final = 60.0
 """Seconds that an abandoned attempt stays blocked. This must exceed any network delay."""
 OVERTAKES: Final = 16
@@ -176,6 +175,7 @@ class AcquireRequest(Struct, frozen=True):
         floor: Minimum fencing token.
         retry_errors: Retry connection errors and overload until ``wait`` has passed. One lost
             reply is always retried.
+        counter_ttl: Seconds that the token counter is kept after the server's clock has reached it.
     """
 
     attempt: str
@@ -185,6 +185,7 @@ class AcquireRequest(Struct, frozen=True):
     overtakes: int = OVERTAKES
     floor: int = 0
     retry_errors: bool = True
+    counter_ttl: float = COUNTER_TTL
 
     def arguments(self) -> tuple[Argument, ...]:
         """Return the arguments that the single-server acquire scripts share."""
@@ -196,7 +197,7 @@ class AcquireRequest(Struct, frozen=True):
             self.floor,
             self.overtakes,
             waiter_ttl_ms,
-            _FENCE_TTL_MS,
+            ms(self.counter_ttl),
         )
 
 
@@ -265,7 +266,6 @@ def ms(seconds: float) -> int:
 
 
 _WAITER_TTL_MS: Final = ms(WAITER_TTL)
-_FENCE_TTL_MS: Final = ms(FENCE_TTL)
 
 
 async def acquire(

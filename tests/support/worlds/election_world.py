@@ -111,6 +111,8 @@ class ElectionWorld(LockWorld):
         check_exclusion: Treat two leaders as a violation. Disable it if leases can expire.
     """
 
+    backoff = None
+
     def __init__(self, scripts: Scripts = SCRIPTS, *, check_exclusion: bool = True) -> None:
         super().__init__(scripts, check_exclusion=check_exclusion)
         self.work: Cell[tuple[tuple[str, str], ...]] = Cell(())

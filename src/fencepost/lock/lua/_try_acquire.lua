@@ -31,6 +31,6 @@ local function try_acquire(lock, record, fences, queue, alive, ended, attempt, o
   local fence = math.max(tonumber(last) + 1, clock_us or now_us, tonumber(floor))
   local text = string.format('%.0f', fence)
   set_holder(lock, record, attempt, text, now_ms, owner, now_ms, ttl_ms)
-  save_fence(fences, text, overtaken, remember_ms)
+  save_fence(fences, text, overtaken, remember_ms, now_us)
   return {'TAKEN', text}
 end

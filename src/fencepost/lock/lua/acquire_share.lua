@@ -37,7 +37,7 @@ if used <= room and overtaken <= overtakes then
   local share = table.concat({weight, permits, text, string.format('%.0f', now_ms), owner}, ' ')
   redis.call('HSET', shares, attempt, share, '#used', used, '#bounds', update_limits(bounds, permits, 1))
   extend_share(shares, ends, attempt, now_ms, ttl_ms)
-  save_fence(fences, text, overtaken, remember_ms)
+  save_fence(fences, text, overtaken, remember_ms, now_us)
   if head then leave_queue(queue, alive, attempt, channel, used < room) end
   return {'TAKEN', text}
 end

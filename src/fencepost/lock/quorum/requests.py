@@ -11,7 +11,6 @@ from fencepost._core.port import Port
 from fencepost._core.script import SERVER, Call
 from fencepost.errors import OutcomeUnknown
 from fencepost.lock.protocol import (
-    FENCE_TTL,
     TOMBSTONE_TTL,
     WAITER_TTL,
     AcquireAttempt,
@@ -143,7 +142,7 @@ class QuorumRequests:
             # Servers can order waiters differently. Enforcing each order could block every majority.
             request.overtakes if len(self.keys) == 1 else _UNLIMITED_OVERTAKES,
             ms(WAITER_TTL) if request.wait > 0 else 0,
-            ms(FENCE_TTL),
+            ms(request.counter_ttl),
             ms(self.max_ttl),
             SERVER,
         )
