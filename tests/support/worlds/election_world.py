@@ -52,6 +52,7 @@ class SimCandidate:
     reported_fence: int = 0
     fences: tuple[int, ...] = ()
     cleans_up = True
+    backoff = None
 
     @property
     def stopping(self) -> bool:
@@ -110,8 +111,6 @@ class ElectionWorld(LockWorld):
         scripts: The lock scripts, possibly mutated.
         check_exclusion: Treat two leaders as a violation. Disable it if leases can expire.
     """
-
-    backoff = None
 
     def __init__(self, scripts: Scripts = SCRIPTS, *, check_exclusion: bool = True) -> None:
         super().__init__(scripts, check_exclusion=check_exclusion)
