@@ -60,7 +60,7 @@ def test_control_wrong_database_loses_pending_changes(
     async def skip_check(*_: Any) -> None: ...
 
     monkeypatch.setattr(protocol, "_check_same_source", skip_check)
-    monkeypatch.setattr("fencepost.sql.identity.identifier", lambda *_: None)
+    monkeypatch.setattr("fencepost.sql.leases.SqlLeases", lambda *_: None)
     right, wrong = (likes_in(client, engine) for engine in engines)
     right.like(1, "ann")
     assert wrong.drain() == 0

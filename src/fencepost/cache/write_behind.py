@@ -97,6 +97,7 @@ class WriteBehindBase(ABC, Generic[T]):
         ]
         self._owner = owner_of(self._shards, cache._local._client)  # noqa: SLF001
         self._epochs: list[ShardEpoch | None] = [None] * shards
+        self._owner.epochs = self._epochs
         self._flush_stats = FlushStats(SaveReport())
         self._backpressure = Backpressure(options, shards, "the source")
         self._flush_forever = partial(

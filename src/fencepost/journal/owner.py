@@ -1,24 +1,28 @@
-"""Keep a journal with the database that it belongs to.
+"""Keep a journal, its Redis server and its database together.
 
-Two checks run whenever a process opens a shard.
+Each live process renews a lease in the database, and notes that renewal in the journal's record.
+Three checks run whenever a process opens a shard.
 
-1. The first shard's record describes the journal's database. Another database replaces it only if
-   nothing is pending and no process of the current one is alive, or through ``adopt``.
-2. ``bind.lua`` assigns the shard itself. It refuses while the shard has pending changes for another
+1. The record describes the journal's database. A process that cannot see a fresh renewal uses another
+   database. If no live process renews, the names of the databases decide. Another database replaces
+   the record only if nothing is pending and no process of the current one is alive, or through
+   ``adopt``.
+2. The leases name the journal's server. A process of another server is rejected while any is live.
+3. ``bind.lua`` assigns the shard itself. It refuses while the shard has pending changes for another
    database, and otherwise ends the epoch in the same step.
 
-The first check gives an early, clear error, but its evidence can be outdated. The second is atomic,
-so a change is never saved to another database than that of the process which accepted it.
+The first two checks give an early, clear error, but their evidence can be outdated. The third is
+atomic, so a change is never saved to another database than that of the process which accepted it.
+``open_now`` protects the pending changes of a server whose leases have expired.
 """
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import MutableSequence, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -27,81 +31,107 @@ from fencepost._core.port import Port
 from fencepost._core.script import Script, load_script
 from fencepost._core.text import printable
 from fencepost.errors import ConfigMismatch
+from fencepost.journal.leases import (
+    LEASE_TIME,
+    RENEWAL_INTERVAL,
+    Database,
+    Lease,
+    Leases,
+    digest,
+    rival,
+)
 from fencepost.journal.presence import Presence
-from fencepost.journal.protocol import Shard, ensure_open, read_record, retries_exhausted
+from fencepost.journal.protocol import (
+    Shard,
+    ShardEpoch,
+    ensure_open,
+    logger_of,
+    read_record,
+    retries_exhausted,
+)
 
 BIND: Final[Script[bytes]] = load_script(__package__, "bind", lambda reply: reply[0])
 SET_OWNER: Final[Script[bytes]] = load_script(__package__, "set_owner", lambda reply: reply[0])
 _MAX_NAMES: Final = 200
-_REFRESH_INTERVAL: Final = 60.0
-
-
-@dataclass(frozen=True, slots=True)
-class Database:
-    """A database's address for messages, without secrets, and other names that identify it."""
-
-    address: str
-    aliases: tuple[str, ...] = ()
-
-    @property
-    def names(self) -> list[str]:
-        """A hash of each name. The last one is the least likely to depend on the process."""
-        texts = (self.address, *self.aliases)
-        return [hashlib.sha256(ascii(text).encode()).hexdigest()[:16] for text in texts]
+_POLL_DELAYS: Final = (0.01, 0.02, 0.05, 0.1, 0.2, 0.4, 0.6, 0.6)
 
 
 class _Record(msgspec.Struct):
-    """The stored description. ``retired`` has the names of a database that ``adopt`` replaced."""
+    """The stored description.
+
+    ``retired`` has the names of a database that ``adopt`` replaced. ``holder`` and ``renewed``
+    identify the latest renewal of a lease.
+    """
 
     id: str = ""
     address: str = ""
     names: list[str] = []
     retired: list[str] = []
+    holder: str = ""
+    renewed: int = 0
 
 
 @dataclass
 class Owner:
-    """Checks that one journal object's database is the journal's database.
+    """Checks that one journal object has the journal's database and the database's server.
 
     Args:
         shards: All shards of the journal.
-        identify: Returns the object's ``Database``. With None, nothing is checked.
-        presence: Detects the other processes.
+        leases: The object's database. With None, nothing is checked.
+        presence: Detects the other processes, and runs renewals.
         bind_script: Tests substitute a mutant.
+        epochs: The object's known epochs. They are reset if another server takes the database.
     """
 
     shards: Sequence[Shard]
-    identify: Callable[[], Any] | None
+    leases: Leases | None
     presence: Presence
     bind_script: Script[bytes] = BIND
-    _database: Database = field(default=Database(""), init=False)
+    epochs: MutableSequence[ShardEpoch | None] = field(default_factory=list)
+    _database: Database = field(default=Database("", "", ()), init=False)
+    _renew_at: float = field(default=-math.inf, init=False)
     _refresh_at: float = field(default=-math.inf, init=False)
     _admitted_as: str = field(default="", init=False)
+    _same_as: str = field(default="", init=False)
     _rejected_by: str = field(default="", init=False)
+
+    async def examine(self, io: Port) -> None:
+        """Raise ``ConfigMismatch`` for a wrong database or server. This needs and writes no table."""
+        if self.leases is not None:
+            self._database = await self.leases.identify(io)
+            _, current = await self._read(io)
+            await self._next_record(io, current, force=False)
+            await self._lease(io, self.leases, current, store=False)
 
     async def bind(self, io: Port, shard: Shard) -> bool:
         """Assign a shard to this database. Return false if that changed the shard's record.
 
         Raises:
-            ConfigMismatch: The journal belongs to another database.
+            ConfigMismatch: The journal belongs to another database, or the database to another server.
         """
-        if self.identify is None:
+        if self.leases is None:
             return True
-        reply = await self._bind(io, shard, await self._admit(io), force=False)
+        reply = await self._bind(io, shard, await self._admit(io, self.leases), force=False)
         if reply == b"PENDING":
             raise self._mismatch("", "It has pending changes")
         return reply == b"BOUND"
 
     async def refresh(self, io: Port) -> None:
-        """Occasionally record the database's names again, because a failover can change one."""
-        if self._admitted_as and io.now() >= self._refresh_at:
+        """Renew the lease if that is overdue. This restarts renewals after a fork or on a new loop."""
+        if io.now() >= self._refresh_at:
+            await self.renew(io)
+
+    async def renew(self, io: Port) -> None:
+        """Renew the lease, and record the database's names again. A failover can change one."""
+        self._refresh_at = io.now() + LEASE_TIME / 2
+        if self.leases is not None and self._admitted_as:
             with contextlib.suppress(Exception):  # The next flush reports any lasting failure.
-                await self._admit(io)
+                await self._admit(io, self.leases, renewal=True)
 
     async def verify(self, io: Port) -> None:
-        """Raise ``ConfigMismatch`` if another database has taken the journal since it was opened."""
-        if self._admitted_as:
-            await self._admit(io)
+        """Raise ``ConfigMismatch`` if another database or server has taken over since the opening."""
+        if self.leases is not None and self._admitted_as:
+            await self._admit(io, self.leases)
 
     async def adopt(self, io: Port) -> None:
         """Assign the journal and its pending changes to this database. It is safe to repeat."""
@@ -109,50 +139,103 @@ class Owner:
             await read_record(io, shard)  # This rejects a newer format.
             if await io.call(shard.store.epoch, shard.shard_id) == 0:
                 await io.call(shard.store.raise_epoch, shard.shard_id, 0, 1)
-        if self.identify is not None:
-            database_id = await self._admit(io, force=True)
+        if self.leases is not None:
+            database_id = await self._admit(io, self.leases, force=True)
             for shard in self.shards:
                 await self._bind(io, shard, database_id, force=True)
         for shard in self.shards:
             await ensure_open(io, shard)
 
+    def close_shards(self) -> None:
+        """Make the object's next call open its shard again, which repeats the checks."""
+        self._renew_at = -math.inf
+        for number in range(len(self.epochs)):
+            self.epochs[number] = None
+
     async def _bind(self, io: Port, shard: Shard, database_id: str, *, force: bool) -> bytes:
         keys = (shard.keys.epoch_record, shard.keys.due)
         return await io.run(self.bind_script(keys, (database_id, int(force))))
 
-    async def _admit(self, io: Port, *, force: bool = False) -> str:
-        """Record this database as the journal's, and return its id."""
-        if self.identify is not None and io.now() >= self._refresh_at:
-            self._database = await io.call(self.identify)
-            self._refresh_at = io.now() + _REFRESH_INTERVAL
-        first = self.shards[0]
-        key = first.keys.epoch_record
+    async def _read(self, io: Port) -> tuple[bytes, _Record]:
+        seen = await io.run(commands.read("HGET", self.shards[0].keys.epoch_record, "owner")) or b""
+        return seen, msgspec.json.decode(seen or b"{}", type=_Record)
+
+    async def _admit(
+        self, io: Port, leases: Leases, *, force: bool = False, renewal: bool = False
+    ) -> str:
+        """Take or renew the lease, record this database as the journal's, and return its id."""
+        due, first, lease = renewal or io.now() >= self._renew_at, self.shards[0], None
+        if due:
+            self._database = await leases.identify(io)
         for _ in range(first.options.rounds):
-            seen = await io.run(commands.read("HGET", key, "owner")) or b""
-            current = msgspec.json.decode(seen or b"{}", type=_Record)
+            seen, current = await self._read(io)
+            if renewal and current.id != self._admitted_as:
+                # Only a call of the application may take the journal back, or create its record.
+                if not current.id:
+                    await self._lease(io, leases, current, store=True)
+                return ""
             record = await self._next_record(io, current, force)
-            store = SET_OWNER((key,), (seen, msgspec.json.encode(record)))
+            if lease is None and (due or record.id != current.id):
+                lease = await self._lease(io, leases, current, store=True)
+            if lease is not None and lease.renewed > record.renewed:
+                record = msgspec.structs.replace(record, holder=lease.holder, renewed=lease.renewed)
+            store = SET_OWNER((first.keys.epoch_record,), (seen, msgspec.json.encode(record)))
             if record == current or await io.run(store) == b"STORED":
                 self._admitted_as, self._rejected_by = record.id, ""
-                self.presence.join(self._channel(record))
+                if due:
+                    self._renew_at = io.now() + RENEWAL_INTERVAL
+                    self._refresh_at = io.now() + LEASE_TIME / 2
+                self.presence.join(self._channel(record), self, io)
                 return record.id
         raise retries_exhausted(first, "opening the journal")
 
+    async def _lease(
+        self, io: Port, leases: Leases, current: _Record, *, store: bool
+    ) -> Lease | None:
+        """Reject another server's database. With ``store``, return the renewed lease if possible."""
+        shard = self.shards[0]
+        server = (await read_record(io, shard)).server
+        own = self.presence.lease(server, digest(self._database.identity))
+        own = own._replace(renewed=current.renewed)  # A renewal is newer even if a clock is behind.
+
+        async def attempt(peer: str) -> Lease | None:
+            stored = await leases.renew(io, own, peer, current.holder) if store else None
+            return stored or rival(await leases.read(io) or (), own, peer)
+
+        # The record's holder has used this server, unless the server is a copy.
+        found = await attempt("" if own.server else current.holder)
+        if found and found.holder != own.holder:
+            # A proxy can hide that two addresses lead to one server. A reply through it is proof.
+            peer = await self._await_renewal(io, leases, current)
+            found = await attempt(peer) if peer else found
+        if found is None or found.holder == own.holder:
+            return found
+        error = ConfigMismatch(
+            f"{shard.feature} {shard.name!r}: this process uses the server {printable(own.address)}, "
+            f"but processes of another server, {printable(found.address)}, are using the "
+            f"{printable(self._database.address)}. Correct the server's URL, or use another "
+            "namespace. To change servers, drain the journal and stop those processes first. A "
+            f"killed process counts for up to {LEASE_TIME:g} s"
+        )
+        if any(self.epochs):  # Its lease has expired, so it must stop accepting changes.
+            logger_of(shard).error("%s", error)
+        self.close_shards()
+        raise error
+
     async def _next_record(self, io: Port, current: _Record, force: bool) -> _Record:
         names, address = self._database.names, printable(self._database.address)
-        unknown = [name for name in names if name not in current.names]
-        if not unknown:
-            return current
+        if current.id and await self._is_same_database(io, current, force):
+            self._same_as = current.id
+            if set(names).issubset(current.names):
+                return current
+            merged = [name for name in current.names if name not in names] + names
+            return msgspec.structs.replace(current, address=address, names=merged[-_MAX_NAMES:])
         # The id stays the same if only the first shard's server has lost its data.
         own = _Record(self._admitted_as or names[-1], address, names, current.retired)
-        if len(unknown) < len(names):
-            # Either this is a new route to the same database, or a clone that shares one name.
-            if not force and self._admitted_as != current.id and await self._is_behind(io):
-                await self._reject_if_in_use(io, current)
-            own.id, own.names = current.id, [n for n in current.names if n not in names] + names
-            del own.names[:-_MAX_NAMES]
-        elif force:
-            own.retired = current.names
+        if own.id == current.id:  # The two databases report the same identity.
+            own.id = digest(own.id + address)
+        if force:
+            own.retired = [name for name in current.names if name not in names]
         elif not set(names).isdisjoint(current.retired):
             raise self._mismatch(current.address, "That database was adopted in place of this one")
         elif current.id:
@@ -163,6 +246,52 @@ class Owner:
         else:
             own.id = await self._surviving_id(io) or own.id
         return own
+
+    async def _is_same_database(self, io: Port, current: _Record, force: bool) -> bool:
+        if current.id in (self._admitted_as, self._same_as) or self.leases is None:
+            return True
+        database, known = self._database, set(current.names)
+        same_route = not known.isdisjoint(map(digest, database.routes))
+        same_identity = digest(database.identity) in known
+        visible = await self._sees(io, self.leases, current)
+        if not same_route and visible is False:
+            return False
+        if visible and known.issuperset(database.names):
+            return True
+        # A recent copy has the last renewal too, and a restored database may lack it.
+        peer = None if visible is None else await self._await_renewal(io, self.leases, current)
+        if peer is not None:
+            return bool(peer)
+        # Processes of earlier releases do not renew. A clone falls behind as they flush.
+        doubtful = same_route != same_identity and not force and visible is not False
+        others = doubtful and await self.presence.notify(io, self._channel(current), "")
+        if others and await self._is_behind(io):
+            await self._reject_if_in_use(io, current)
+        return same_route or same_identity
+
+    async def _sees(self, io: Port, leases: Leases, record: _Record) -> bool | None:
+        """Return whether this database has the record's renewal, or None if that is unknown."""
+        stored = await leases.read(io) if record.holder else None
+        if stored is None:
+            return None
+        return any(row.holder == record.holder and row.renewed >= record.renewed for row in stored)
+
+    async def _await_renewal(self, io: Port, leases: Leases, current: _Record) -> str | None:
+        """Ask the journal's live processes to renew their leases.
+
+        Returns:
+            The holder of a new renewal that this database has. An empty string if it lacks the
+            renewal, and None if no process replied.
+        """
+        reply = None
+        if current.holder and await self.presence.notify(io, self._channel(current)):
+            for delay in _POLL_DELAYS:  # The later rounds allow for a replica's lag.
+                await io.sleep(delay)
+                if reply is None and (now := (await self._read(io))[1]).renewed > current.renewed:
+                    reply = now
+                if reply is not None and await self._sees(io, leases, reply):
+                    return reply.holder
+        return None if reply is None else ""
 
     async def _surviving_id(self, io: Port) -> str:
         """Return the id in the shards of a journal without a description, or an empty string."""

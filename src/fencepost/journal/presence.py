@@ -1,64 +1,161 @@
-"""Detect whether other processes are using a journal.
+"""Show that this process uses a journal, and detect the other processes that do.
 
-Each process subscribes to a channel, and ``PUBLISH`` counts the subscribers. Unlike a heartbeat, a
-subscription ends as soon as its process is killed, and it lasts while its process is paused.
+Each process subscribes to a channel, and ``PUBLISH`` counts the subscribers. A subscription ends as
+soon as its process is killed, and it lasts while its process is paused.
+
+Processes of other servers cannot see that channel, so each client also holds a lease in the database.
+One thread renews all leases of a process, regularly and when a message on the channel asks for it.
 """
 
 from __future__ import annotations
 
+import asyncio
+import atexit
 import contextlib
+import secrets
+import socket
+import threading
 import weakref
-from collections.abc import Iterator
-from typing import Protocol
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any, Final, Protocol
 
+from fencepost._core.aio import AsyncPort, clock
+from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import after_fork
-from fencepost._core.port import Port
+from fencepost._core.port import Port, run_sync
 from fencepost._core.script import Call
 from fencepost.errors import ClientClosed, Denied, ServerError
+from fencepost.journal.leases import RENEWAL_INTERVAL, Lease, Leases
 from fencepost.wire.endpoint import Endpoint, one_key_per_primary
-from fencepost.wire.push.subscriber import Subscriber
+from fencepost.wire.push.subscriber import BROADCAST, Subscriber
+
+LOCAL_HOSTS: Final = ("", "localhost", "127.0.0.1", "::1")
+_RELEASE_TIMEOUT: Final = 2.0
 
 
 class _Client(Protocol):
     endpoint: Endpoint
+    closers: dict[object, Callable[[], None]]
 
     @property
-    def closed(self) -> bool: ...
+    def port(self) -> Port: ...
+    @property
+    def location(self) -> str: ...
     @property
     def subscriber(self) -> Subscriber: ...
 
 
-_in_this_process: weakref.WeakSet[Presence] = weakref.WeakSet()
-after_fork(_in_this_process.clear)
+class _Owner(Protocol):
+    async def renew(self, io: Port) -> None: ...
+    def close_shards(self) -> None: ...
+
+
+class _Holder:
+    """Holds one client's lease of one journal. Calling it releases the lease."""
+
+    def __init__(self, leases: Leases) -> None:
+        self.token = secrets.token_hex(16)
+        self.leases = leases
+        self.loop: asyncio.AbstractEventLoop | None = None
+        self._released = threading.Event()
+        _holders.add(self)
+
+    def __call__(self) -> None:
+        _holders.discard(self)
+        for presence in list(_in_this_process):
+            if presence.holder is self:
+                presence.close()
+        # The thread orders this after a renewal in flight, and limits the wait for the database.
+        _to_release.append(self)
+        with contextlib.suppress(RuntimeError):  # No thread may be available.
+            _renewer.start()
+            self._released.wait(_RELEASE_TIMEOUT)
+
+    def release(self) -> None:
+        with contextlib.suppress(Exception):  # The lease then expires.
+            if result := self.leases.release(self.token):
+                self.run(result)
+        self._released.set()
+
+    def run(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a protocol from the renewal thread, on the client's event loop if it has one."""
+        if self.loop is None:
+            run_sync(work)
+        elif self.loop.is_running():
+            asyncio.run_coroutine_threadsafe(work, self.loop).result(_RELEASE_TIMEOUT)
+        else:
+            work.close()
 
 
 class Presence:
-    """The subscription of one journal object. It ends with the object or with its client."""
+    """The subscription and the renewals of one journal object. They end with it or its client."""
 
-    def __init__(self, client: _Client) -> None:
-        self._client = client
+    def __init__(self, client: _Client, leases: Leases | None) -> None:
+        self._client, self._leases = client, leases
         self._subscriber: Subscriber | None = None
         self._unsubscribe: weakref.finalize[..., Presence] | None = None
+        self._joined: tuple[_Owner, Port] | None = None
+        self.holder: _Holder | None = None
         self.channel = ""
         self.flushers = 0
+        self.renew_at = 0.0
 
-    def join(self, channel: str) -> None:
-        """Subscribe to ``channel`` in the background, instead of any earlier channel."""
+    def lease(self, server: str, database: str) -> Lease:
+        """Return the client's lease, given the identities of its server and of the database."""
+        client = self._client
+        assert self._leases is not None  # noqa: S101 - only an owner with a database calls this
+        holder: Any = client.closers.get(self._leases)
+        self.holder = holder = holder or client.closers.setdefault(
+            self._leases, _Holder(self._leases)
+        )
+        address, endpoint = client.location, client.endpoint
+        local = getattr(endpoint, "host", None) in LOCAL_HOSTS or address.startswith("embedded:")
+        address += f" on {socket.gethostname()}" if local else ""
+        number = getattr(getattr(endpoint, "primary", endpoint), "db", 0)
+        if number and address.startswith("unix:"):
+            address += f", database {number}"
+        server = f"{server}/{number}" if server.strip("?:") else ""
+        return Lease(holder.token, address[:255], server, database)
+
+    def join(self, channel: str, owner: _Owner, io: Port) -> None:
+        """Subscribe to ``channel`` instead of any earlier one, and keep calling ``owner.renew``."""
+        self._joined = owner, io
+        if self.holder is not None and isinstance(self._client.port, AsyncPort):
+            self.holder.loop = asyncio.get_running_loop()
+        self._subscribe(channel)
+
+    def _subscribe(self, channel: str) -> None:
         with contextlib.suppress(ClientClosed, RuntimeError):  # No thread may be available.
             subscriber, name = self._client.subscriber, f"presence:{id(self)}"
             if (subscriber, channel) != (self._subscriber, self.channel):
-                self.leave()
+                self._leave()
                 self._subscriber, self.channel = subscriber, channel
                 self._unsubscribe = weakref.finalize(self, subscriber.remove, channel, name)
                 self._unsubscribe.atexit = False
+                self.renew_at = clock() + RENEWAL_INTERVAL
                 _in_this_process.add(self)
-                subscriber.add(channel, name, _ignore, _ignore)
+                subscriber.add(channel, name, _renewal_request(weakref.ref(self)), lambda: None)
+                _renewer.start()
 
-    def leave(self) -> None:
-        """End the subscription."""
+    def _leave(self) -> None:
         self.channel = ""
         if self._unsubscribe is not None:
             self._unsubscribe()
+
+    def close(self) -> None:
+        """End the subscription and the renewals, until the object is used again."""
+        _in_this_process.discard(self)
+        self._leave()
+        if self._joined is not None:
+            self._joined[0].close_shards()
+
+    def renew(self) -> None:
+        """Renew the lease. This runs in the renewal thread."""
+        self.renew_at = clock() + RENEWAL_INTERVAL
+        if self.holder in _holders and self.holder and self._joined:
+            with contextlib.suppress(Exception):  # The event loop is blocked or has ended.
+                self.holder.run(self._joined[0].renew(self._joined[1]))
 
     @contextlib.contextmanager
     def flushing(self) -> Iterator[None]:
@@ -69,29 +166,63 @@ class Presence:
         finally:
             self.flushers -= 1
 
+    async def notify(self, io: Port, channel: str, message: str = BROADCAST) -> bool:
+        """Ask the subscribers of ``channel`` to renew their leases. Return whether there are any."""
+        calls = [
+            Call("publish", ("PUBLISH", channel, message), int, (key,), resend=True)
+            for key in one_key_per_primary(self._client.endpoint)
+        ]
+        try:
+            subscribers = await io.all(calls)
+        except (Denied, ServerError):  # Without pub/sub, only pending changes are protected.
+            return False
+        return any(subscribers)
+
     async def in_use(self, io: Port, channel: str) -> bool:
         """Return whether another process, or a flusher in this one, has joined ``channel``."""
         # A test suite creates one database after another, and need not close the earlier clients.
         idle = [p for p in list(_in_this_process) if p.channel == channel and not p.flushers]
         for presence in idle:
-            presence.leave()
+            presence._leave()  # noqa: SLF001
         try:
             for _ in range(10):  # The server may not have seen a disconnection yet.
-                calls = [
-                    Call("publish", ("PUBLISH", channel, ""), int, (key,), resend=True)
-                    for key in one_key_per_primary(self._client.endpoint)
-                ]
-                subscribers = await io.all(calls)
-                if not any(subscribers):
+                if not await self.notify(io, channel, ""):
                     return False
                 await io.sleep(0.1)
-        except (Denied, ServerError):  # Without pub/sub, only pending changes are protected.
-            return False
         finally:
             for presence in idle:
-                presence.join(channel)
+                presence._subscribe(channel)  # noqa: SLF001
         return True
 
 
-def _ignore() -> None:
-    """Nobody waits for a message on this channel."""
+def _renewal_request(reference: weakref.ref[Presence]) -> Callable[[], None]:
+    def request() -> None:
+        if (presence := reference()) is not None:
+            presence.renew_at = 0.0
+            _renewer.wake()
+
+    return request
+
+
+def _renew_all() -> float | None:
+    while _to_release:
+        _to_release.popleft().release()
+    for presence in list(_in_this_process):
+        if presence.renew_at <= clock():
+            presence.renew()
+    times = [presence.renew_at for presence in list(_in_this_process)]
+    return max(0.0, min(times) - clock()) if times else None
+
+
+@atexit.register
+def _release_all() -> None:
+    for holder in list(_holders):
+        holder()
+
+
+_in_this_process: Final[weakref.WeakSet[Presence]] = weakref.WeakSet()
+_holders: Final[weakref.WeakSet[_Holder]] = weakref.WeakSet()
+_to_release: Final[deque[_Holder]] = deque()
+_renewer: Final = BackgroundThread("fencepost-journal-leases", _renew_all)
+for _inherited in (_in_this_process, _holders, _to_release):
+    after_fork(_inherited.clear)

@@ -44,6 +44,7 @@ FORMAT: Final = "1"
 A release that changes the format must also start a new epoch. Running processes of older releases
 then read the record again and stop.
 """
+_ITEMS_PER_QUERY: Final = 500
 MAX_BATCH: Final = 1900
 """The limit on items or changes per request.
 
@@ -258,6 +259,8 @@ async def open_now(
     if not await io.call(shard.store.raise_epoch, shard.shard_id, epoch or 0, new_epoch):
         await io.sleep(0.02 + io.chance() * 0.08)  # Another process is opening the shard.
         return None
+    if record.identity and epoch and epoch > int(record.epoch):
+        await _keep_overtaken(io, shard, record)
     arguments = (record.epoch, new_epoch, record.server)
     try:
         reply = await io.run(
@@ -330,6 +333,29 @@ async def _find_incident(
         epoch in (None, int(record.epoch)) and await stopped_cleanly(io, record.identity)
     )
     return None if unchanged else Incident.SERVER_CHANGED
+
+
+async def _keep_overtaken(io: Port, shard: Shard, record: EpochRecord) -> None:
+    """Report pending changes that are older than what another server has saved since.
+
+    The source skips such changes as repetitions. If this server has lost nothing, they are not, and
+    a store can choose to accept them. The new epoch already excludes the other server's flushers.
+    """
+    overtaken = getattr(shard.store, "overtaken", None)
+    if overtaken is None or not (items := await all_dirty(io, shard)):
+        return
+    intact = record.identity == record.server or await stopped_cleanly(io, record.identity)
+    found, kept = 0, False
+    for start in range(0, len(items), _ITEMS_PER_QUERY):
+        chunk = items[start : start + _ITEMS_PER_QUERY]
+        count, kept = await io.call(overtaken, shard.shard_id, chunk, int(record.epoch), intact)
+        found += count
+    if found:
+        logger_of(shard).warning(
+            "%s %r: another server has saved %d items for which this one has pending changes. %s",
+            *(shard.feature, shard.name, found),
+            "The changes will be saved on top" if kept else "The changes will be skipped",
+        )
 
 
 async def _check_eviction(io: Port, shard: Shard, policy: str) -> None:

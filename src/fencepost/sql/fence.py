@@ -27,7 +27,20 @@ fences = Table(
     Column("shards", Integer, nullable=False),
 )
 
-SCHEMA: Final = Schema("fence", [fences], Path(__file__).parent / "revisions" / "fence")
+# The processes that use each journal. See ``fencepost.sql.leases``.
+leases = Table(
+    "fencepost_lease",
+    MetaData(),
+    Column("scope", exact_string(255), primary_key=True),
+    Column("holder", exact_string(32), primary_key=True),
+    Column("address", exact_string(255), nullable=False),
+    Column("server", exact_string(255), nullable=False),
+    Column("database_id", exact_string(16), nullable=False),
+    Column("renewed_ms", BigInteger, nullable=False),
+    Column("expires_ms", BigInteger, nullable=False),
+)
+
+SCHEMA: Final = Schema("fence", [fences], Path(__file__).parent / "revisions" / "fence", [leases])
 
 #: The schemas of all tables on ``metadata``. Like stores and write-behind gates add theirs on import,
 #: so an application that uses both needs only one call of ``create_tables``.

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from fencepost.journal.protocol import ShardId
 
 _KEYS_PER_QUERY: Final = 500
+_SEQUENCE_BITS: Final = 32  # The bits of a version below its epoch.
 
 saved = Table(
     "fencepost_saved",
@@ -111,6 +112,15 @@ def _raise_epoch(shard: ShardId, seen: int, epoch: int, connection: Connection) 
     return fence.raise_epoch(connection, _scope(shard), seen, epoch)
 
 
+def _overtaken(
+    shard: ShardId, keys: list[str], epoch: int, connection: Connection
+) -> tuple[int, bool]:
+    """Count the keys that were saved after ``epoch``. Those newer values stay."""
+    rows = select(saved.c.key).where(saved.c.scope == _scope(shard))
+    newer = saved.c.key.in_(map(shorten, keys)), saved.c.version >= (epoch + 1) << _SEQUENCE_BITS
+    return len(connection.execute(rows.where(*newer)).all()), False
+
+
 def _probe(shard: ShardId, error: Exception, connection: Connection) -> Control:
     columns = fence.fences.c
     rewrite = update(fence.fences).where(columns.scope == _scope(shard)).values(fence=columns.fence)
@@ -135,6 +145,10 @@ class SqlGate:
     def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         """Set the shard's epoch if it is still ``seen``, and return whether it was set."""
         return transact(self.engine, partial(_raise_epoch, place, seen, epoch), write=True)
+
+    def overtaken(self, place: ShardId, keys: list[str], epoch: int, _intact: bool) -> Any:
+        """Count the pending values that another server has overtaken. The journal calls this."""
+        return transact(self.engine, partial(_overtaken, place, keys, epoch), write=False)
 
     def probe(self, place: ShardId, error: Exception) -> Control:
         """Test the database after ``save_many`` raised ``error``. The journal calls this.
@@ -171,6 +185,11 @@ class AsyncSqlGate:
         """Set the shard's epoch if it is still ``seen``, and return whether it was set."""
         work = partial(_raise_epoch, place, seen, epoch)
         return await transact_async(self.engine, work, write=True)
+
+    async def overtaken(self, place: ShardId, keys: list[str], epoch: int, _intact: bool) -> Any:
+        """Count the pending values that another server has overtaken. The journal calls this."""
+        work = partial(_overtaken, place, keys, epoch)
+        return await transact_async(self.engine, work, write=False)
 
     async def probe(self, place: ShardId, error: Exception) -> Control:
         """Test the database after ``save_many`` raised ``error``. The journal calls this.

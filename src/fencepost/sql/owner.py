@@ -13,9 +13,10 @@ from fencepost.journal.protocol import Shard
 
 def owner_of(shards: Sequence[Shard], client: Any) -> Owner:
     """Return the check for a journal. It does nothing unless the store has an SQLAlchemy engine."""
-    engine, identify = getattr(shards[0].store, "engine", None), None
-    if engine is not None and "sqlalchemy" in sys.modules:
-        from fencepost.sql.identity import identifier
+    engine, leases = getattr(shards[0].store, "engine", None), None
+    engine_type = getattr(sys.modules.get("sqlalchemy"), "Engine", ())
+    if isinstance(getattr(engine, "sync_engine", engine), engine_type):
+        from fencepost.sql.leases import SqlLeases
 
-        identify = identifier(engine, client.location)
-    return Owner(shards, identify, Presence(client))
+        leases = SqlLeases(engine, shards[0].shard_id.scope, client.location)
+    return Owner(shards, leases, Presence(client, leases))

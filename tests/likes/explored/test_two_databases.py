@@ -7,7 +7,8 @@ import pytest
 
 from fencepost import Unavailable
 from fencepost._core import keys
-from fencepost.journal.owner import BIND, Database, Owner
+from fencepost.journal.leases import Database, Lease
+from fencepost.journal.owner import BIND, Owner
 from fencepost.journal.protocol import ShardId, open_now, open_shard
 from fencepost.likes import LikeOptions
 from fencepost.likes.protocol import flush, state
@@ -19,11 +20,26 @@ from support.explore import clean, found, mutate_script
 
 @dataclasses.dataclass(frozen=True)
 class Undetected:
-    def join(self, channel):
+    """A database without leases, and a server without pub/sub."""
+
+    name: str
+
+    def join(self, *_):
         pass
+
+    def lease(self, server, database):
+        return Lease(self.name, "", server, database)
 
     async def in_use(self, io, channel):
         return False
+
+    async def identify(self, io):
+        return Database(self.name, self.name, (self.name,))
+
+    async def read(self, io, *_):
+        return None
+
+    renew = read
 
 
 async def give_up():
@@ -36,7 +52,7 @@ def scenario(bind=BIND, attempts=2, **options):
 
     async def process(name, io):
         async def shared_open():
-            owner = Owner([shard], lambda: Database(name), Undetected(), bind)
+            owner = Owner([shard], Undetected(name), Undetected(name), bind)
             return await open_now(io, shard, bind=owner.bind)
 
         shard = Shard(

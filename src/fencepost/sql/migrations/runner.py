@@ -15,8 +15,9 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import Connection, Engine, delete, func, select
+from sqlalchemy import Connection, Engine, Table, delete, func, inspect, select
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
+from sqlalchemy.schema import CreateTable
 
 from fencepost.errors import Refused, Unavailable
 from fencepost.sql import dialects, engines, failures
@@ -77,6 +78,12 @@ def upgrade_sql(engine: Engine, *schemas: Schema) -> str:
         for schema, status in _pending(connection, schemas):
             output.write(f"-- Schema: {schema.name}\n")
             _run_revisions(connection, schema, status, output)
+        translation = {None: name} if (name := database_schema(connection)) else None
+        for table in _absent(connection, schemas):
+            statement = CreateTable(table).compile(
+                connection, schema_translate_map=translation, render_schema_translate=bool(name)
+            )
+            output.write(f"{str(statement).strip()};\n\n")
     script = output.getvalue()
     if script and not dialects.is_mysql(engine.dialect):
         return f"BEGIN;\n\n{script}COMMIT;\n"
@@ -104,16 +111,25 @@ def _pending(
     return [(schema, status) for schema, status in statuses if not status.current]
 
 
+def _absent(connection: Connection, schemas: Sequence[Schema]) -> list[Table]:
+    """Return the optional tables that the database lacks."""
+    inspector, db_schema = inspect(connection), database_schema(connection)
+    optional = [table for schema in schemas for table in schema.optional]
+    return [table for table in optional if not inspector.has_table(table.name, db_schema)]
+
+
 def upgrade_in(connection: Connection, schemas: Sequence[Schema]) -> None:
     """Upgrade the schemas in the caller's transaction. The caller must exclude other upgrades."""
     for schema, status in _pending(connection, schemas):
         _apply(connection, schema, status)
+    for table in _absent(connection, schemas):
+        table.create(connection)
 
 
 def _try_upgrade(connection: Connection, schemas: Sequence[Schema], strict: bool = False) -> bool:
     """Upgrade the schemas, or return False if another connection holds the lock."""
     try:
-        if _pending(connection, schemas):
+        if _pending(connection, schemas) or _absent(connection, schemas):
             connection.rollback()
             with _locked_transaction(connection):
                 upgrade_in(connection, schemas)

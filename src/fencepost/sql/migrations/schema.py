@@ -53,9 +53,13 @@ class Schema:
         name: A short name, which becomes part of the version table's name.
         tables: The current table definitions.
         revisions: The folder of revision files, named ``r<revision>_<description>.py``.
+        optional: Tables that an upgrade creates, but that no revision includes or requires.
     """
 
-    def __init__(self, name: str, tables: Iterable[Table], revisions: Path) -> None:
+    def __init__(
+        self, name: str, tables: Iterable[Table], revisions: Path, optional: Iterable[Table] = ()
+    ) -> None:
+        self.optional = tuple(optional)
         self.name = name
         self.tables = tuple(tables)
         self.folder = revisions

@@ -1,0 +1,227 @@
+"""Store a journal's leases, and identify the database that holds them.
+
+``fencepost.journal.owner`` explains the checks. The table belongs to no schema revision, so releases
+without leases can still use the database.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, cast
+
+from sqlalchemy import Connection, Engine, delete, select, update
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
+
+from fencepost._core.port import Port
+from fencepost._core.text import printable
+from fencepost.errors import Unavailable
+from fencepost.journal.leases import LEASE_TIME, Database, Lease, rival
+from fencepost.journal.presence import LOCAL_HOSTS
+from fencepost.sql import dialects, failures
+from fencepost.sql.fence import fences, leases
+from fencepost.sql.transactions import Work, transact, transact_async
+
+_POSTGRES: Final = (
+    "SELECT current_database(), current_setting('port'), current_schema(), "
+    "(SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass('fencepost_fence')), "
+    "has_function_privilege(to_regproc('pg_control_system')::oid, 'EXECUTE')"
+)
+_NOW_MS: Final = {
+    "postgresql": "SELECT extract(epoch FROM clock_timestamp()) * 1000",
+    "sqlite": "SELECT (julianday('now') - 2440587.5) * 86400000",
+}
+_MYSQL_NOW_MS: Final = "SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) / 1000"
+_VALUES: Final = ["address", "server", "database_id", "renewed_ms", "expires_ms"]
+
+
+@dataclass(unsafe_hash=True)
+class SqlLeases:
+    """The ``Leases`` of journal ``scope`` on a sync or async engine.
+
+    Args:
+        engine: The application's engine.
+        scope: The journal's name in the database.
+        location: The client's ``location``.
+    """
+
+    engine: Any
+    scope: str
+    location: str
+    _file: str = field(default="", compare=False)
+    _warned: bool = field(default=False, compare=False)
+
+    def __post_init__(self) -> None:
+        self._pool = self.engine.pool
+
+    async def identify(self, io: Port) -> Database:
+        """Return the names of the database."""
+        return cast("Database", await io.call(self._transaction(self._identify)))
+
+    async def read(self, io: Port) -> list[Lease] | None:
+        """Return all leases, or None if the database cannot store any."""
+        work = partial(self._if_usable, lambda connection: self._read(connection)[1], warn=False)
+        return cast("list[Lease] | None", await io.call(self._transaction(work)))
+
+    async def renew(self, io: Port, own: Lease, peer: str, keep: str) -> Lease | None:
+        """Store and return ``own``, or return its rival. Return None if it cannot be stored."""
+        write = self._writing(partial(self._renew, own, peer, keep))
+        return cast("Lease | None", await io.call(write))
+
+    def release(self, holder: str) -> Any:
+        """End a lease, and keep its row. For an async engine, return a coroutine that does so."""
+        row = update(leases).where(leases.c.scope == self.scope, leases.c.holder == holder)
+        self._warned = True
+        return self._writing(lambda c: c.execute(row.values(expires_ms=0)).close())()
+
+    def _transaction(self, work: Work[Any], *, write: bool = False) -> Callable[[], Any]:
+        if self._file and not os.path.exists(self._file):  # Connecting would create it again.
+            raise Unavailable(f"the database file {self._file} no longer exists")
+        engine, pool = self.engine, self.engine.pool
+        replaced = pool is not self._pool and isinstance(pool, QueuePool)
+        # After the application has disposed of its engine, nobody would close a new connection.
+        disposed = replaced and not pool.checkedin() + pool.checkedout()
+
+        def run() -> Any:
+            try:
+                return transact(engine, work, write=write)
+            finally:
+                if disposed and not pool.checkedout():
+                    engine.dispose()
+
+        async def run_async() -> Any:
+            try:
+                return await transact_async(engine, work, write=write)
+            finally:
+                if disposed and not pool.checkedout():
+                    await engine.dispose()
+
+        return run if isinstance(engine, Engine) else run_async
+
+    def _writing(self, work: Work[Any]) -> Callable[[], Any]:
+        sqlite = self.engine.dialect.name == "sqlite"
+        work = partial(_write_briefly, work) if sqlite else work
+        return self._transaction(partial(self._if_usable, work), write=not sqlite)
+
+    def _if_usable(self, work: Work[Any], connection: Connection, *, warn: bool = True) -> Any:
+        """Return the result of ``work``, or None if the table is missing, read-only or locked."""
+        if isinstance(connection.engine.pool, StaticPool | SingletonThreadPool):
+            return None  # The database is in memory, or its only connection is the application's.
+        try:
+            return work(connection)
+        except DBAPIError as error:
+            if failures.is_retryable(error):
+                raise
+            if connection.dialect.name == "postgresql":
+                connection.rollback()
+            if warn and not self._warned and not failures.is_locked(error):
+                self._warned = True
+                logging.getLogger("fencepost.sql").warning(
+                    "%s cannot use the table fencepost_lease, so a second Redis server or a copy of "
+                    "the database may go unnoticed. Call create_tables() or run `fencepost db "
+                    "upgrade`, and grant SELECT, INSERT, UPDATE and DELETE on it: %s",
+                    *(printable(self.scope), printable(failures.message(error))),
+                )
+            return None
+
+    def _read(self, connection: Connection) -> tuple[int, list[Lease]]:
+        clock = _NOW_MS.get(connection.dialect.name, _MYSQL_NOW_MS)
+        now = int(connection.exec_driver_sql(clock).scalar_one())
+        rows = select(leases.c.holder, *leases.c[tuple(_VALUES)])
+        found = connection.execute(rows.where(leases.c.scope == self.scope, leases.c.holder != ""))
+        return now, [Lease._make((*row[:-1], row.expires_ms > now)) for row in found]
+
+    def _renew(self, own: Lease, peer: str, keep: str, connection: Connection) -> Lease:
+        def store(lease: Lease, expires: int) -> None:
+            row = dict(zip(["holder", *_VALUES], (*lease[:-1], expires), strict=True))
+            statement = dialects.upsert(connection, leases, ["scope", "holder"], _VALUES)
+            connection.execute(statement, {"scope": self.scope, **row})
+
+        store(
+            Lease("", "", "", ""), 0
+        )  # The lock on this row makes the check and the write atomic.
+        now, stored = self._read(connection)
+        if other := rival(stored, own, peer):
+            return other
+        own = own._replace(renewed=max([now, *(lease.renewed + 1 for lease in (own, *stored))]))
+        store(own, now + int(LEASE_TIME * 1000))
+        if ended := {lease.holder for lease in stored if not lease.live} - {own.holder, keep}:
+            rows = delete(leases).where(leases.c.scope == self.scope, leases.c.holder.in_(ended))
+            connection.execute(rows)
+        return own
+
+    def _identify(self, connection: Connection) -> Database:
+        if connection.dialect.name != "sqlite":
+            return _identify_server(connection)
+        files = {row[1]: row[2] for row in connection.exec_driver_sql("PRAGMA database_list")}
+        host = socket.gethostname()
+        if not files["main"]:
+            address = f"in-memory SQLite database of process {os.getpid()} on {host}"
+            return Database(address, address, (address,))
+        path = os.path.realpath(files["main"])
+        routes = [identity := f"SQLite file {path} on {host}"]
+        if os.path.exists(path):  # Containers can mount one file under different paths.
+            status, self._file = os.stat(path), path
+            identity = f"inode {status.st_dev}:{status.st_ino}"
+        if self.location.startswith("embedded:"):  # A data folder can be moved as a whole.
+            folder = os.path.realpath(self.location.removeprefix("embedded:"))
+            routes.append(os.path.relpath(path, folder))
+        return Database(routes[0], identity, tuple(routes))
+
+
+def _write_briefly(work: Work[Any], connection: Connection) -> Any:
+    """Write to SQLite without a long wait, because the caller may hold the database's only lock."""
+    execute = connection.exec_driver_sql
+    busy_timeout = execute("PRAGMA busy_timeout").scalar_one()
+    execute("ROLLBACK")
+    execute("PRAGMA busy_timeout = 250").close()
+    try:
+        execute("BEGIN IMMEDIATE")
+        result = work(connection)
+        execute("COMMIT")
+        return result
+    finally:
+        if not connection.invalidated:
+            with contextlib.suppress(DBAPIError):  # There is no transaction after a COMMIT.
+                execute("ROLLBACK")
+            execute(f"PRAGMA busy_timeout = {busy_timeout}").close()
+            execute("BEGIN")
+
+
+def _identify_server(connection: Connection) -> Database:
+    query, schema = connection.exec_driver_sql, connection.schema_for_object(fences)
+    if connection.dialect.name == "postgresql":
+        kind, (database, port, default, found, permitted) = "PostgreSQL", query(_POSTGRES).one()
+        name = f"{database}.{schema or found or default}"
+        system = "SELECT system_identifier FROM pg_control_system()"
+        instance = [port, query(system).scalar() if permitted else ""]
+    else:
+        database, *instance = query("SELECT DATABASE(), @@hostname, @@port, @@datadir").one()
+        kind, name = "MySQL", schema or database
+    identity, (host, port) = f"{instance}/{name}", _address_of(connection)
+    if not host:
+        return Database(f"{kind} database {name} on server {instance}", identity, (identity,))
+    address = f"{kind} database {name} at {host}:{port or ''}".rstrip(":")
+    if host not in LOCAL_HOSTS and not host.startswith("/"):
+        return Database(address, identity, (address,))
+    # A local address can lead to the same server from every machine, as a sidecar proxy does.
+    local = f"{address} on {socket.gethostname()}"
+    return Database(local, identity, (local, address + identity))
+
+
+def _address_of(connection: Connection) -> tuple[str, object]:
+    """Return the URL's host and port, or else the driver's. The host is empty if it is unknown."""
+    url, driver = connection.engine.url, connection.connection.driver_connection
+    if host := url.query.get("unix_socket") or url.query.get("host") or url.host:
+        return str(host), url.port or url.query.get("port")
+    if peer := getattr(driver, "_addr", None):  # asyncpg
+        return (peer, None) if isinstance(peer, str) else peer
+    info = getattr(driver, "info", driver)  # psycopg has `info`, and PyMySQL has attributes.
+    host = getattr(info, "unix_socket", None) or getattr(info, "host", None)
+    return str(host or ""), getattr(info, "port", None)
