@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fencepost import AsyncClient
 from fencepost._core.keys import escape
@@ -22,10 +22,10 @@ _FSYNC_TIMEOUT: Final = 4.0
 
 def open_client(settings: Settings) -> AsyncClient:
     """Return a Redis client, which connects on first use."""
-    namespace, timeout = settings.namespace, settings.budget
+    options: Any = {"namespace": settings.namespace, "timeout": settings.budget, "defaults": "0.5"}
     if settings.url is None:
-        return AsyncClient.embedded(settings.server_dir, namespace=namespace, timeout=timeout)
-    return AsyncClient.from_url(settings.url, namespace=namespace, timeout=timeout)
+        return AsyncClient.embedded(settings.server_dir, **options)
+    return AsyncClient.from_url(settings.url, **options)
 
 
 def open_store(engine: Engine) -> SqlLikes:

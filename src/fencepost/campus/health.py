@@ -46,7 +46,7 @@ async def check(campus: Campus) -> dict[str, str]:
         _probe("database", schema), _probe("Redis", _ping(campus)), _is_replaced(campus)
     )
     if replaced:
-        database = "the likes have moved to another database; restart this process with its URL"
+        database = "the likes have moved to another database or server; restart with its URL"
     campus.metrics.redis_up.set(redis == "ok")
     return {"database": database, "likes": redis}
 

@@ -18,12 +18,13 @@ from fencepost.campus.domain.activities import Activities
 from fencepost.campus.domain.catalogue import Catalogue
 from fencepost.campus.domain.reservations import Reservations
 from fencepost.campus.domain.samples import samples
-from fencepost.campus.domain.tables import open_engine
+from fencepost.campus.domain.tables import open_engine, use_wal
 from fencepost.campus.health import PROBE_TIMEOUT, SCHEMAS
 from fencepost.campus.installation import remember
 from fencepost.campus.logs import log
 from fencepost.campus.service import Campus
 from fencepost.errors import (
+    ConfigMismatch,
     FencepostError,
     Refused,
     Unavailable,
@@ -32,11 +33,14 @@ from fencepost.hotkeys import HotKeysOptions
 from fencepost.server import installation, start
 from fencepost.server.directory import server_folder
 from fencepost.server.format import ensure_format
-from fencepost.sql import migrations
+from fencepost.sql import fence, migrations
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from sqlalchemy import Engine
+
+    from fencepost import AsyncClient
     from fencepost.campus.auth.oidc import Provider
     from fencepost.campus.settings import Settings
     from fencepost.likes import AsyncLikes, SqlLikes
@@ -66,12 +70,8 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         engine = open_engine(settings)
         stack.callback(engine.dispose)
         store = open_store(engine)
-        # One call checks every version first, so a newer database is left untouched.
-        await run_in_threadpool(migrations.upgrade, engine, *SCHEMAS)
-        shards = await run_in_threadpool(stored_shards, engine, settings.namespace)
-        table = Activities(engine)
-        if settings.samples:
-            await run_in_threadpool(table.add_once, "samples", samples(datetime.now(UTC)))
+        # Nothing is written to the database until it is known to be the journal's.
+        shards = await run_in_threadpool(_inspect_database, engine, settings.namespace)
         if settings.url is None:
             # Start the server explicitly, because loading its data can exceed the call timeout.
             stack.callback((await run_in_threadpool(start, settings.server_dir)).close)
@@ -80,6 +80,14 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         client = open_client(settings)
         stack.push_async_callback(client.aclose)
         await client.command("PING")  # Report a wrong address at start-up.
+        likes = open_likes(client, store, embedded=settings.url is None, shards=shards)
+        await _require_own_database(client, likes, is_new=shards is None)
+        await run_in_threadpool(use_wal, engine)
+        await run_in_threadpool(migrations.upgrade, engine, *SCHEMAS)
+        await check_with_retries(likes)
+        table = Activities(engine)
+        if settings.samples:
+            await run_in_threadpool(table.add_once, "samples", samples(datetime.now(UTC)))
         reservations = Reservations(client, engine, settings.hold)
         table.changed, table.removed = reservations.changed, reservations.removed
         campus = Campus(
@@ -88,11 +96,10 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
             settings=settings,
             activities=Catalogue(table, client),
             client=client,
-            likes=open_likes(client, store, embedded=settings.url is None, shards=shards),
+            likes=likes,
             sessions=Sessions(secret, settings),
             provider=provider,
         )
-        await check_with_retries(campus.likes)
         remember(settings)
         # The database may have been restored from a backup, which check() cannot always detect.
         await campus.likes.invalidate_all()
@@ -106,6 +113,31 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         await stack.enter_async_context(_flushing(campus))
         await stack.enter_async_context(_background_work(campus))
         yield campus
+
+
+def _inspect_database(engine: Engine, namespace: str) -> int | None:
+    """Reject the tables of a newer version, and return the stored number of shards, if any."""
+    with engine.connect() as connection:
+        for schema in SCHEMAS:
+            schema.status(connection).reject_if_too_new()
+        if fence.SCHEMA.missing(connection):
+            return None
+    return stored_shards(engine, namespace)
+
+
+async def _require_own_database(client: AsyncClient, likes: AsyncLikes, *, is_new: bool) -> None:
+    """Refuse a database that does not belong with the server. It need not have any tables."""
+    try:
+        await likes._owner.examine(client.port)  # noqa: SLF001
+    except Refused as error:
+        if isinstance(error, ConfigMismatch) or not is_new:
+            raise
+    if is_new and (pending := (await likes.backlog()).items):
+        raise ConfigMismatch(
+            f"{pending} activities have pending likes for another database; correct the database "
+            "URL, or use another namespace. To save them here, run `fencepost db upgrade --campus` "
+            "and `fencepost likes adopt`"
+        )
 
 
 async def _require_drained_embedded(

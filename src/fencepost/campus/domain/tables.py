@@ -168,6 +168,13 @@ def open_engine(settings: Settings) -> Engine:
     return engine
 
 
+def use_wal(engine: Engine) -> None:
+    """Switch a SQLite file to write-ahead logging. A restored file may have another mode."""
+    if engine.dialect.name == "sqlite":
+        with engine.connect() as connection:
+            connection.exec_driver_sql("PRAGMA journal_mode = WAL")
+
+
 def _prepare_psycopg(connection: Any, _record: object) -> None:
     """Use prepared statements, unless a pooler may move the connection to another session."""
     # A pooler announces a process id of its own in the handshake.
@@ -184,7 +191,8 @@ def _prepare_mysql(connection: Any, _record: object) -> None:
 def _prepare_sqlite(connection: Any, _record: object) -> None:
     cursor = connection.cursor()
     cursor.execute("PRAGMA busy_timeout = 5000")
-    cursor.execute("PRAGMA journal_mode = WAL")
+    if not cursor.execute("PRAGMA page_count").fetchone()[0]:  # Other files may not be ours.
+        cursor.execute("PRAGMA journal_mode = WAL")
     # A like leaves the journal once COMMIT returns, so the commit must survive a power cut.
     cursor.execute("PRAGMA synchronous = FULL")
     # Successive flushes change the same index pages. These settings keep up to 16 MB of them in

@@ -1,0 +1,109 @@
+"""Each pairing of right and wrong servers and databases, for SQLAlchemy, Django and campus."""
+
+import contextlib
+import sqlite3
+import subprocess
+import sys
+
+import pytest
+
+from support.programs import __file__ as programs
+from support.servers.valkey import ServerProcess
+
+pytestmark = pytest.mark.extended
+MODELS = """
+from django.db import models
+class Activity(models.Model):
+    id = models.AutoField(primary_key=True)
+    like_count = models.IntegerField(default=0)
+    class Meta:
+        db_table = "activities"
+class Like(models.Model):
+    pk = models.CompositePrimaryKey("activity", "user")
+    activity = models.ForeignKey(Activity, models.DO_NOTHING)
+    user = models.CharField(max_length=64, db_column="user_id")
+    liked_at = models.DateTimeField(auto_now_add=True)
+    class Meta:
+        db_table = "activities_likes"
+"""
+
+
+def connect(path):
+    return contextlib.closing(sqlite3.connect(path))
+
+
+def copy(source, target):
+    with connect(source) as old, connect(target) as new:
+        old.backup(new)
+
+
+def likers(path):
+    with connect(path) as database:
+        return {user for (user,) in database.execute("SELECT user_id FROM activities_likes")}
+
+
+def dump(path):
+    with connect(path) as database:
+        return list(database.iterdump())
+
+
+def ask(site, line):
+    with contextlib.suppress(BrokenPipeError):
+        site.stdin.write(f"{line}\n".encode())
+    return site.stdout.readline().decode().strip()
+
+
+@pytest.mark.parametrize("kind", ["sqlalchemy", "django", "campus"])
+def test_every_acknowledged_like_ends_in_the_right_database(
+    kind, tmp_path, server_url, namespace, migrated_database
+):
+    def start(url, database):
+        program = programs.replace("__init__", "paired_site")
+        command = [sys.executable, program, kind, url, namespace, database]
+        return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+
+    (tmp_path / "board").mkdir()
+    (tmp_path / "board" / "models.py").write_text(MODELS)
+    right, wrong = tmp_path / "right.db", tmp_path / "wrong.db"
+    copy(migrated_database, right)
+    with connect(right) as database, database:
+        database.execute(
+            "INSERT INTO activities (id, title, place, starts_at, capacity, created_at) "
+            "VALUES (1, 'Chess', 'Hall', '2030-01-01 12:00:00', 5, '2020-01-01 12:00:00')"
+        )
+    with ServerProcess() as other, start(server_url, right) as live:
+        assert ask(live, "first") == "done"
+        copy(right, wrong)
+        before = dump(wrong)
+        for url, database, reply in [
+            (server_url, wrong, "belongs to another database"),
+            (other.url, right, "processes of another server"),
+        ]:
+            with start(url, database) as site:
+                assert reply in ask(site, "rejected")
+        assert dump(wrong) == before
+        for url, database, user in [(other.url, wrong, "staging"), (server_url, right, "second")]:
+            with start(url, database) as site:
+                assert [ask(site, user), ask(site, "")] == ["done"] * 2
+        assert [ask(live, "last"), ask(live, "")] == ["done"] * 2
+        live.stdin.close()
+        live.wait()
+        with start(other.url + "?db=1", right) as moved:  # An exit ends the lease.
+            assert [ask(moved, "moved"), ask(moved, "")] == ["done"] * 2
+    assert likers(right) == {"first", "second", "last", "moved"}
+    assert likers(wrong) == {"staging"}
+
+
+def test_refused_campus_leaves_a_foreign_database_unchanged(tmp_path, server_url, namespace):
+    foreign = tmp_path / "payroll.db"
+    with connect(foreign) as database:
+        database.execute("CREATE TABLE salaries (id INTEGER PRIMARY KEY)")
+    before = foreign.read_bytes()
+    program = programs.replace("__init__", "paired_site")
+    command = [sys.executable, program, "campus", server_url, namespace]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+    with subprocess.Popen([*command, tmp_path / "campus.db"], **pipes) as live:
+        assert ask(live, "ann") == "done"
+        with subprocess.Popen([*command, foreign], **pipes) as refused:
+            assert "another database" in ask(refused, "bob")
+    assert foreign.read_bytes() == before
