@@ -61,7 +61,7 @@ nav:
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, cron.md]
   - Integrations: [django.md, django-likes.md, fastapi.md, flask.md, migrating.md]
-  - Production: [deployment.md, operations.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
+  - Production: [defaults.md, deployment.md, operations.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
   - Testing: [testing.md, explorer.md]
   - Guarantees:
       - guarantees/client.md

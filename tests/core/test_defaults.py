@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from fencepost import AsyncClient, Client, Refused
+from fencepost._core.defaults import VERSIONS
 
 URL = "redis://127.0.0.1:1"  # No test here connects.
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
@@ -66,3 +69,11 @@ def test_token_that_is_ahead_of_the_clock_outlasts_it(server_url: str, namespace
         client.lock("a").acquire(floor=in_an_hour).release()
         [counter] = client.command("KEYS", f"*{namespace}*:n")
         assert client.command("TTL", counter) > 3600
+
+
+def test_manual_lists_every_row_of_the_table() -> None:
+    page = (Path(__file__).parents[2] / "docs" / "defaults.md").read_text()
+    section = page.partition('## What `"0.5"` selects')[2].partition("\n## ")[0]
+    listed = re.findall(r"^\|[^|]+\| `(.+?)` \|", section, re.MULTILINE)
+    rows = [row for options in VERSIONS["0.5"].values() for row in options.items()]
+    assert sorted(listed) == sorted(f"{name}={value!r}".replace("'", '"') for name, value in rows)

@@ -19,17 +19,11 @@ Feature = Literal[
 VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
     "0.5": {
         "cache": {"retry_invalidations": True},
-        "django_cache": {
-            "invalidate_refills": False,
-        },
-        "election": {
-            "on_error": "retry",
-        },
+        "django_cache": {"invalidate_refills": False},
+        "election": {"on_error": "retry"},
         "like_store": {},
         "likes": {},
-        "lock": {
-            "counter_ttl": 600,
-        },
+        "lock": {"counter_ttl": 600},
         # A run that is being retried makes a schedule skip its next runs, so it gives up sooner.
         "schedule": {"retries": 10},
         "task": {"retries": 60},

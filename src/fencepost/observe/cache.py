@@ -56,7 +56,7 @@ class EntryDiscarded(Event):
 
 @dataclass(frozen=True, slots=True)
 class CacheBypassed(Event):
-    """The circuit breaker of a cache opened or closed. Reads skip the server while it is open."""
+    """A cache began (``open`` is true) or ceased to skip a server that is down."""
 
     cache: str
     open: bool

@@ -56,7 +56,7 @@ _CACHE: Final = _define(
     gauges={
         "load_p50": "Median duration of recent loads, in seconds.",
         "load_p99": "99th percentile of the duration of recent loads, in seconds.",
-        "bypassed": "1 while the circuit breaker bypasses the server.",
+        "bypassed": "1 while reads skip a server that is down.",
         "near_entries": "Entries in the near cache.",
         "near_listening": "1 while the near cache receives invalidations.",
     },
