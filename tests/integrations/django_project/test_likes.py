@@ -64,7 +64,6 @@ def test_system_check_explains_mistakes(database, configure):
     for change, phrase in [
         ({"MODEL": "forum.Typo"}, "forum.Typo"),
         ({"ITEM": "note"}, "ForeignKey"),
-        ({"USER": "note"}, "UniqueConstraint"),
         ({"COUNT": "typo"}, "typo"),
         ({"LIKED_AT": "extra"}, "JSONField"),
         ({"TYPO": 1}, "TYPO"),

@@ -11,6 +11,8 @@ from django.apps import AppConfig
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
+from django.db import connections
+from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.db.models.signals import post_migrate
 
 from fencepost.errors import Refused
@@ -30,6 +32,7 @@ class FencepostConfig(AppConfig):
         """Register the system check, the migration step and the receivers for deletions."""
         checks.register(check_settings)
         post_migrate.connect(create_tables, sender=self)
+        post_migrate.connect(forget_flushed_likes, sender=self)
         like_signals.connect()
         setting_changed.connect(like_signals.connect)
 
@@ -45,7 +48,7 @@ def check_settings(**_: object) -> list[Any]:
         for name in config.get("LIKES", ()):
             from fencepost.integrations.django.likes import get_likes
 
-            get_likes(name)
+            _ = get_likes(name), LikeModels(name).hook
     except ImportError as error:
         return [checks.Error(str(error), "Install fencepost's sql extra.", id="fencepost.E002")]
     except (ImproperlyConfigured, Refused) as error:
@@ -59,7 +62,7 @@ def check_settings(**_: object) -> list[Any]:
             id="fencepost.W001",
         )
         for count in counts
-        if not isinstance(count, LikeCountField)
+        if count is not None and not isinstance(count, LikeCountField)
     ]
 
 
@@ -76,3 +79,22 @@ def create_tables(using: str, **_: object) -> None:
 
         if database_of(name) == using:
             likes.store_of(name).create_tables()
+
+
+def forget_flushed_likes(using: str, **details: object) -> None:
+    """Empty the like caches after ``manage.py flush``, because new rows will reuse the old ids."""
+    # Only migrate sends a plan. A test database may share its Redis with a running site.
+    if "plan" in details or _is_test_database(connections[using]):
+        return
+    for schema in map(LikeModels, project_settings().get("LIKES", ())):
+        from fencepost.integrations.django.likes import get_likes
+
+        if schema.using == using and not schema.objects(schema.item_model).exists():
+            get_likes(schema.name)._cleanup.forget_all()  # noqa: SLF001
+
+
+def _is_test_database(connection: Any) -> bool:
+    config = connection.settings_dict
+    name = str(config["NAME"])
+    in_memory = connection.vendor == "sqlite" and connection.is_in_memory_db()
+    return name.startswith(TEST_DATABASE_PREFIX) or name == config["TEST"]["NAME"] or in_memory

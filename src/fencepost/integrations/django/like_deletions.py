@@ -34,17 +34,17 @@ class Deletions:
 
 def lock_liked_items(schema: LikeModels, user: Any) -> set[Any]:
     """Return the items that a user likes in SQL. No flush can change that until the commit."""
-    rows = schema.likes(users=[user]).values_list(schema.item.attname, flat=True)
+    rows = schema.likes(users=[user])
     if not schema.connection.features.has_select_for_update:
         # SQLite waits for its write lock only if the transaction has not read anything yet.
         rows.update(**{schema.user.attname: user})
-        return set(rows) - {None}
+        return schema.item_ids(rows)
     # A flush locks items before it checks their users. The same order avoids a deadlock.
-    schema.lock_items(set(rows) - {None})
+    schema.lock_items(schema.item_ids(rows))
     if schema.user.is_relation and schema.user.db_constraint:
         users = schema.objects(schema.user.related_model).select_for_update()
         list(users.filter((schema.user.target_field.attname, user)).values_list("pk"))
-    return set(rows.select_for_update()) - {None}
+    return schema.item_ids(rows.select_for_update())
 
 
 def after_commit(

@@ -6,45 +6,108 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
+from inspect import iscoroutinefunction
 from typing import Any, Final, TypeVar
 
 from django.apps import apps
 from django.core.exceptions import FieldDoesNotExist, ImproperlyConfigured
 from django.db import connections, models, router
-from django.db.models.functions import Coalesce
+from django.db.models.deletion import Collector, get_candidate_relations_to_delete
+from django.db.models.functions import Coalesce, Concat, Replace, Substr
+from django.utils.module_loading import import_string
 
 from fencepost.integrations.django.clients import project_settings, reject_unknown
+from fencepost.integrations.django.fields import LikeCountField
 from fencepost.integrations.django.transactions import open_transaction
 
 T = TypeVar("T")
-_SETTINGS: Final = ("MODEL", "ITEM", "USER", "COUNT", "LIKED_AT", "PRESERVE_ONUPDATE", "OPTIONS")
+Pairs = list[tuple[Any, Any]]
+_SETTINGS: Final = (
+    *("MODEL", "ITEM", "ITEM_MODEL", "USER", "COUNT", "LIKED_AT"),
+    *("WHERE", "VALUES", "ON_UNLIKE", "ON_FLUSH", "PRESERVE_ONUPDATE", "OPTIONS"),
+)
 _BATCH: Final = 500
 
 
 class LikeModels:
     """The fields of one like cache, and queries on the caller's own connection.
 
+    Attributes:
+        item: The like model's field that holds the item's id.
+        content_type: Its content type field, if ``ITEM`` is a generic foreign key.
+        target: The field of ``item_model`` that ``item`` refers to.
+        item_id: The same id in the table that a flush locks, which also holds the count.
+        unique_sets: The fields of each unique key that includes the item and the user.
+        recounts: Whether fencepost sets the count after the ORM has changed like rows.
+
     Raises:
         ImproperlyConfigured: The setting does not match the models.
     """
 
     def __init__(self, name: str) -> None:
-        config, model = _config(name), _model(name)
-        item, user = _field(model, config["ITEM"]), _field(model, config.get("USER", "user"))
-        if not isinstance(item, models.ForeignKey):
-            raise ImproperlyConfigured(f"ITEM must name a ForeignKey, got {item}")
-        if {item, user} not in _unique_sets(model):
-            raise ImproperlyConfigured(
-                f"{model.__name__} needs a UniqueConstraint on ({item.name}, {user.name}) "
-                "that is neither conditional nor deferrable"
-            )
+        config, model = _config(name), _model(name, "MODEL")
         self.name, self.config, self.model, self.using = name, config, model, database_of(name)
-        self.item, self.user = item, user
-        self.count = _field(item.related_model, config.get("COUNT", "like_count"))
+        self.item, self.user = (
+            _field(model, config["ITEM"]),
+            _field(model, config.get("USER", "user")),
+        )
+        self.content_type = None
+        if isinstance(self.item, models.ForeignKey):
+            self.item_model, self.target = self.item.related_model, self.item.target_field
+        elif hasattr(self.item, "ct_field") and "ITEM_MODEL" in config:
+            self.content_type = _field(model, self.item.ct_field)
+            self.item, self.item_model = (
+                _field(model, self.item.fk_field),
+                _model(name, "ITEM_MODEL"),
+            )
+            self.target = self.item_model._meta.pk
+        else:
+            raise ImproperlyConfigured(
+                "ITEM must name a ForeignKey, or a GenericForeignKey together with ITEM_MODEL, "
+                f"got {self.item}"
+            )
+        usual = any(field.name == "like_count" for field in self.item_model._meta.concrete_fields)
+        count = config.get("COUNT", "like_count" if usual else None)
+        self.count = None if count is None else _field(self.item_model, count)
         # With multi-table inheritance, the count may be in a parent's table.
-        target = item.target_field
-        self.item_id = self.count.model._meta.pk if target.primary_key else target
+        in_parent = self.count is not None and self.target.primary_key
+        self.item_id = self.count.model._meta.pk if in_parent else self.target
         self.liked_at = _field(model, config["LIKED_AT"]) if config.get("LIKED_AT") else None
+        self.where, self.values, self.on_unlike = (
+            _by_field(model, config, key) for key in ("WHERE", "VALUES", "ON_UNLIKE")
+        )
+        pair = {self.item, self.user}
+        self.unique_sets = [key for key in _unique_sets(model) if pair <= key]
+        self.is_unique = any(
+            key <= {*pair, *self.where, self.content_type} for key in self.unique_sets
+        )
+        self.is_abstract_like = hasattr(model, "_changing_likes")
+        # With an ordinary count field, the project's own code adjusts it.
+        self.recounts = self.count is not None and (
+            self.is_abstract_like or isinstance(self.count, LikeCountField)
+        )
+
+    @cached_property
+    def hook(self) -> Any:
+        """The ``ON_FLUSH`` function, or None."""
+        hook = self.config.get("ON_FLUSH")
+        try:
+            hook = import_string(hook) if isinstance(hook, str) else hook
+        except ImportError as error:
+            raise ImproperlyConfigured(f"ON_FLUSH cannot be imported: {error}") from error
+        if hook is not None and (not callable(hook) or iscoroutinefunction(hook)):
+            raise ImproperlyConfigured(f"ON_FLUSH must name a plain function, got {hook!r}")
+        return hook
+
+    @property
+    def has_dependents(self) -> bool:
+        """Whether Django must handle other rows when a like is deleted."""
+        meta = self.model._meta
+        keys = get_candidate_relations_to_delete(meta)
+        return any(key.on_delete is not models.DO_NOTHING for key in keys) or any(
+            hasattr(field, "bulk_related_objects") for field in meta.private_fields
+        )
 
     @property
     def connection(self) -> Any:
@@ -57,12 +120,69 @@ class LikeModels:
 
     def items(self, ids: Iterable[Any]) -> Any:
         """Return the rows that hold the items' counts."""
-        return self.objects(self.count.model).filter((f"{self.item_id.attname}__in", ids))
+        return self.objects(self.item_id.model).filter((f"{self.item_id.attname}__in", ids))
 
     def likes(self, items: Iterable[Any] | None = None, users: Iterable[Any] | None = None) -> Any:
         """Return the like rows of the given items and users. None matches all."""
         filters = (f"{self.item.attname}__in", items), (f"{self.user.attname}__in", users)
-        return self.objects(self.model).filter(*(pair for pair in filters if pair[1] is not None))
+        rows = self.objects(self.model).filter(**self.conditions())
+        return rows.filter(*(pair for pair in filters if pair[1] is not None))
+
+    def conditions(self) -> dict[str, Any]:
+        """Return the field values that make a row a like of this cache."""
+        values = {field.attname: value for field, value in self.where.items()}
+        if (field := self.content_type) is not None:
+            types = field.related_model.objects.db_manager(self.using)
+            values[field.attname] = types.get_for_model(self.item_model).pk
+        return values
+
+    def item_ids(self, rows: Any) -> set[Any]:
+        """Return the items of like rows. A generic foreign key may hold their ids as text."""
+        return set(map(self.target.to_python, rows.values_list(self.item.attname, flat=True))) - {
+            None
+        }
+
+    def items_of(self, objects: Iterable[Any], rows: Any = None) -> set[Any]:
+        """Return this cache's items that like objects, or the rows of a queryset, refer to."""
+        key, kind = self.item.attname, self.content_type and self.content_type.attname
+        references = [(getattr(each, key), getattr(each, kind or key)) for each in objects]
+        if rows is not None:
+            references += rows.using(self.using).values_list(key, kind or "pk")
+        wanted = kind and self.conditions()[kind]
+        found = {item for item, its_kind in references if not kind or its_kind == wanted}
+        return set(map(self.target.to_python, found)) - {None}
+
+    def pairs(self, rows: Any) -> Pairs:
+        """Return the (item, user) pairs of like rows, if there is a hook that needs them."""
+        if self.hook is None:
+            return []
+        found = rows.select_for_update().values_list(self.item.attname, self.user.attname)
+        return sorted({(self.target.to_python(i), u) for i, u in found if None not in (i, u)})
+
+    def call_hook(self, added: Pairs, removed: Pairs) -> None:
+        """Call ``ON_FLUSH`` in the current transaction, if a like has changed."""
+        if self.hook is not None and (added or removed):
+            self.hook(self.connection, added, removed)
+
+    def remove(self, rows: Any) -> None:
+        """Take likes back as a flush does: without their signals, but with ``on_delete``."""
+        removed = self.pairs(rows)
+        if self.on_unlike:
+            rows.update(**evaluate(self.on_unlike))
+        else:
+            self.delete_dependents(rows)
+            rows._raw_delete(self.using)
+        self.call_hook([], removed)
+
+    def delete_dependents(self, rows: Any) -> None:
+        """Apply ``on_delete`` to the rows that refer to these likes."""
+        if not self.has_dependents:
+            return
+        likes, collector = list(rows), Collector(self.using)
+        collector.collect(likes, keep_parents=True)
+        if others := collector.data.pop(self.model, set()).difference(likes):
+            collector.data[self.model] = others
+        collector.delete()
 
     def user_is_missing(self, user: Any) -> bool:
         """Return whether a like would refer to a user that does not exist."""
@@ -87,22 +207,64 @@ class LikeModels:
                 list(rows.select_for_update().values_list("pk"))
 
     def recount(self, ids: Iterable[Any]) -> None:
-        """Set the counts of locked items to their numbers of rows."""
-        rows = self.likes().filter((self.item.attname, models.OuterRef(self.item_id.attname)))
-        for batch in batches(ids):
-            self.items(batch).update(**{self.count.attname: count_of(rows)})
+        """Lock the items and set their counts to their numbers of likes, if ``recounts`` is set."""
+        if self.recounts:
+            self.lock_items(ids)
+            total = self.count_of(self.of_outer_item(self.likes()))
+            for batch in batches(ids):
+                self.items(batch).update(**{self.count.attname: total})
+
+    def count_or_zero(self) -> Any:
+        """Return the expression for an item's count, in a query of ``items()``."""
+        if self.count is None:
+            return self.count_of(self.of_outer_item(self.likes()))
+        return Coalesce(self.count.attname, 0)
+
+    def count_of(self, rows: Any) -> Any:
+        """Return a subquery that counts like rows. A user's duplicate rows count once."""
+        users = "COUNT(*) + COUNT(DISTINCT %(expressions)s) - COUNT(%(expressions)s)"
+        total = models.Func(
+            self.user.attname,
+            template="COUNT(*)" if self.is_unique else users,
+            output_field=models.IntegerField(),
+        )
+        return models.Subquery(rows.values_list(total))
+
+    def of_outer_item(self, rows: Any) -> Any:
+        """Limit like rows in a subquery to those of the outer query's item."""
+        item: Any = models.OuterRef(self.item_id.attname)
+        if isinstance(self.item, models.CharField | models.TextField):
+            item = _as_text(item, self.target)
+        return rows.filter((self.item.attname, item))
 
     def add_to_counts(self, ids: Iterable[Any], change: int) -> None:
         """Add 1 or -1 to the items' counts, which stop at 0."""
+        if self.count is None:
+            return
         name = self.count.attname
         for batch in batches(ids):
             rows = self.items(batch).filter((f"{name}__gt", 0)) if change < 0 else self.items(batch)
             rows.update(**{name: Coalesce(name, 0) + change})
 
 
-def count_of(rows: Any) -> Any:
-    """Return a subquery that counts a queryset."""
-    return models.Subquery(rows.values_list(models.Func(models.Value(1), function="COUNT")))
+def evaluate(values: Mapping[Any, Any]) -> dict[str, Any]:
+    """Return ``VALUES`` or ``ON_UNLIKE`` as keyword arguments, with its functions called."""
+    return {field.attname: value() if callable(value) else value for field, value in values.items()}
+
+
+def _as_text(item: Any, target: Any) -> Any:
+    """Spell an id as ``str()`` does. On MySQL, a Cast could have a conflicting collation."""
+    text = models.TextField()
+    spelled = Concat(item, models.Value(""), output_field=text)
+    if not isinstance(target, models.UUIDField):
+        return spelled
+    digits = Replace(spelled, models.Value("-"), output_field=text)
+    spelled = Substr(digits, 1, 8)
+    for start, length in ((9, 4), (13, 4), (17, 4), (21, 12)):
+        spelled = Concat(
+            spelled, models.Value("-"), Substr(digits, start, length), output_field=text
+        )
+    return spelled
 
 
 def batches(values: Iterable[T]) -> Iterator[list[T]]:
@@ -113,7 +275,7 @@ def batches(values: Iterable[T]) -> Iterator[list[T]]:
 
 def database_of(name: str) -> str:
     """Return the alias of the database to which the routers write these likes."""
-    return str(router.db_for_write(_model(name)))
+    return str(router.db_for_write(_model(name, "MODEL")))
 
 
 def _config(name: str) -> Mapping[str, Any]:
@@ -125,13 +287,13 @@ def _config(name: str) -> Mapping[str, Any]:
     return config
 
 
-def _model(name: str) -> Any:
-    label = _config(name)["MODEL"]
+def _model(name: str, key: str) -> Any:
+    label = _config(name)[key]
     try:
         return apps.get_model(label)._meta.concrete_model
     except (LookupError, ValueError):
         raise ImproperlyConfigured(
-            f"MODEL must name an installed model as 'app_label.Model', got {label!r}"
+            f"{key} must name an installed model as 'app_label.Model', got {label!r}"
         ) from None
 
 
@@ -140,6 +302,21 @@ def _field(model: Any, name: str) -> Any:
         return model._meta.get_field(name)
     except FieldDoesNotExist as error:
         raise ImproperlyConfigured(f"{error}; check FENCEPOST['LIKES']") from None
+
+
+def _by_field(model: Any, config: Mapping[str, Any], key: str) -> dict[Any, Any]:
+    values = config.get(key) or {}
+    if not isinstance(values, Mapping):
+        raise ImproperlyConfigured(
+            f"{key} must be a dict of field names and values, got {values!r}"
+        )
+    found = {_field(model, name): value for name, value in values.items()}
+    for field, value in found.items():
+        if hasattr(value, "resolve_expression") or not getattr(field, "concrete", False):
+            raise ImproperlyConfigured(
+                f"{key} needs ordinary fields and values, but {field} is given {value!r}"
+            )
+    return found
 
 
 def _unique_sets(model: Any) -> list[set[Any]]:

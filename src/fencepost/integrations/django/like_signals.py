@@ -1,8 +1,8 @@
 """Keeps likes right when the ORM deletes items and users, or changes like rows.
 
 Django applies ``on_delete`` as usual. The receivers lock rows and adjust counts in the same
-transaction, and Redis is updated only after the commit. The like model itself has no receiver, so
-Django still deletes an item's likes with one statement.
+transaction, and Redis is updated only after the commit. An ``AbstractLike`` model has no
+receiver for deletions, so Django still deletes an item's likes with one statement.
 """
 
 # Django documents Model._meta as public API.
@@ -12,16 +12,15 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import wraps
 from typing import Any, Final
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
-from django.db import models, transaction
-from django.db.models.signals import m2m_changed, post_delete, pre_delete
+from django.db import models, router, transaction
+from django.db.models.signals import m2m_changed, post_delete, post_save, pre_delete, pre_save
 
 from fencepost.integrations.django.clients import project_settings
-from fencepost.integrations.django.fields import LikeCountField
 from fencepost.integrations.django.like_deletions import Deletions, after_commit, lock_liked_items
 from fencepost.integrations.django.like_models import LikeModels
 
@@ -45,56 +44,174 @@ def connect(setting: str = "FENCEPOST", **_: object) -> None:
     with contextlib.suppress(ImproperlyConfigured):  # The system check reports it.
         for schema in map(LikeModels, project_settings().get("LIKES", ())):
             _schemas.append(schema)
-            _listen(pre_delete, schema, schema.item, _before_item_delete)
-            _listen(post_delete, schema, schema.item, _after_item_delete)
+            _listen(schema, schema.item_model, pre_delete, _before_item_delete)
+            _listen(schema, schema.item_model, post_delete, _after_item_delete)
+            _listen(schema, schema.item_model, post_save, _after_item_save)
+            _watch_like_rows(schema)
             if not schema.user.is_relation:
                 continue
-            if isinstance(schema.count, LikeCountField):  # Other projects adjust counts themselves.
-                receiver = partial(_on_m2m_change, schema)
-                m2m_changed.connect(receiver, schema.model, weak=False)
-                _receivers.callback(m2m_changed.disconnect, receiver, schema.model)
+            _listen(schema, schema.model, m2m_changed, _on_m2m_change)
             if schema.user.remote_field.on_delete is not models.DO_NOTHING:
-                _listen(pre_delete, schema, schema.user, _before_user_delete)
-                _listen(post_delete, schema, schema.user, _after_user_delete)
+                _listen(schema, schema.user.related_model, pre_delete, _before_user_delete)
+                _listen(schema, schema.user.related_model, post_delete, _after_user_delete)
 
 
-def _listen(signal: Any, schema: LikeModels, key: Any, handler: Callable[..., None]) -> None:
-    """Call ``handler`` for the model that a foreign key refers to, and for its proxies."""
+def _watch_like_rows(schema: LikeModels) -> None:
+    model = schema.model
+    if not model._meta.auto_created:
+        _listen(schema, model, pre_save, _before_like_save)
+        _listen(schema, model, post_save, _after_like_save)
+        if not schema.is_abstract_like:
+            _listen(schema, model, pre_delete, _before_like_delete)
+            _listen(schema, model, post_delete, _after_like_delete)
+        return
+    # Django sends no signals for the model of a many-to-many field, which admin inlines edit.
+    for name in {"save", "delete"} - vars(model).keys():
+        setattr(model, name, _watched(getattr(model, name)))
+        _receivers.callback(delattr, model, name)
 
-    def receiver(instance: Any, using: str, **_: object) -> None:
+
+def _watched(method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def watched(like: Any, *args: Any, **kwargs: Any) -> Any:
+        with changing_like(like, kwargs.get("using")):
+            return method(like, *args, **kwargs)
+
+    return watched
+
+
+def _listen(schema: LikeModels, target: Any, signal: Any, handler: Callable[..., None]) -> None:
+    """Call ``handler`` for a model and for its proxies."""
+
+    def receiver(instance: Any, using: str, **details: object) -> None:
         if using == schema.using:
-            handler(schema, instance)
+            handler(schema, instance, **details)
 
-    target = key.related_model._meta.concrete_model
-    for model in apps.get_models():
-        if model._meta.concrete_model is target:  # Deleting a child model signals its parent too.
+    for model in apps.get_models(include_auto_created=True):
+        # Deleting a child model signals its parent too.
+        if model._meta.concrete_model is target._meta.concrete_model:
             signal.connect(receiver, model, weak=False)
             _receivers.callback(signal.disconnect, receiver, model)
 
 
-def _id(key: Any, instance: Any) -> Any:
-    return key.to_python(getattr(instance, key.target_field.attname))
+def _item(schema: LikeModels, instance: Any) -> Any:
+    return schema.target.to_python(getattr(instance, schema.target.attname))
 
 
-def _before_item_delete(schema: LikeModels, instance: Any) -> None:
+def _user(schema: LikeModels, instance: Any) -> Any:
+    return schema.user.to_python(getattr(instance, schema.user.target_field.attname))
+
+
+def _noted(schema: LikeModels, what: str) -> set[Any]:
+    """Return a set that lasts for one deletion, which Django runs in an atomic block of its own."""
+    notes: dict[str, set[Any]] = vars(schema.connection.atomic_blocks[-1])
+    return notes.setdefault(f"_{what}_{schema.name}", set())
+
+
+def _report_cascade(schema: LikeModels, rows: Any) -> None:
+    """Call the hook for likes that will be deleted. One deletion can reach a like twice."""
+    if pairs := schema.pairs(rows):
+        reported = _noted(schema, "reported")
+        schema.call_hook([], [pair for pair in pairs if pair not in reported])
+        reported.update(pairs)
+
+
+def _before_item_delete(schema: LikeModels, instance: Any, **_: object) -> None:
     # Otherwise a flush could insert a like between the deletion of the likes and that of the item.
-    schema.lock_items([_id(schema.item, instance)])
+    schema.lock_items([_item(schema, instance)])
+    if schema.content_type is None:
+        cascades = schema.item.remote_field.on_delete in _CASCADES
+    else:  # Only a GenericRelation makes Django delete them.
+        cascades = any(f.related_model is schema.model for f in instance._meta.private_fields)
+    if cascades:
+        _report_cascade(schema, schema.likes([_item(schema, instance)]))
 
 
-def _after_item_delete(schema: LikeModels, instance: Any) -> None:
-    after_commit(schema, _submit, items=[_id(schema.item, instance)])
+def _after_item_delete(schema: LikeModels, instance: Any, **_: object) -> None:
+    after_commit(schema, _submit, items=[_item(schema, instance)])
 
 
-def _before_user_delete(schema: LikeModels, instance: Any) -> None:
-    items = lock_liked_items(schema, _id(schema.user, instance))
+def _after_item_save(schema: LikeModels, instance: Any, raw: bool, **_: object) -> None:
+    if raw:  # A fixture has overwritten the count. Without likes, that value stays.
+        items = {_item(schema, instance)}
+        with transaction.atomic(schema.using):
+            schema.recount(items if schema.recounts and schema.likes(items).exists() else ())
+            after_commit(schema, _submit, changed=items)
+
+
+def _before_user_delete(schema: LikeModels, instance: Any, **_: object) -> None:
+    items = lock_liked_items(schema, _user(schema, instance))
     if schema.user.remote_field.on_delete in _CASCADES:
         schema.add_to_counts(items, -1)
+        _report_cascade(schema, schema.likes(users=[_user(schema, instance)]))
     vars(instance)[f"_liked_{schema.name}"] = items
 
 
-def _after_user_delete(schema: LikeModels, instance: Any) -> None:
+def _after_user_delete(schema: LikeModels, instance: Any, **_: object) -> None:
     items = vars(instance).pop(f"_liked_{schema.name}", ())
-    after_commit(schema, _submit, users=[_id(schema.user, instance)], changed=items)
+    after_commit(schema, _submit, users=[_user(schema, instance)], changed=items)
+
+
+def _before_like_save(schema: LikeModels, like: Any, raw: bool, **_: object) -> None:
+    if raw or not schema.is_abstract_like:  # A fixture bypasses AbstractLike.save().
+        items = vars(like)[f"_liked_{schema.name}"] = schema.items_of([like], _stored(like))
+        _lock(schema, items)
+
+
+def _after_like_save(schema: LikeModels, like: Any, **_: object) -> None:
+    _changed(schema, vars(like).pop(f"_liked_{schema.name}", set()))
+
+
+def _before_like_delete(schema: LikeModels, like: Any, **_: object) -> None:
+    noted = _noted(schema, "items")
+    items = schema.items_of([like]) - noted
+    _lock(schema, items)
+    noted.update(items)
+
+
+def _after_like_delete(schema: LikeModels, like: Any, **_: object) -> None:
+    # Django has deleted all of the model's rows by now, so the first call covers them.
+    noted = _noted(schema, "items")
+    _changed(schema, noted)
+    noted.clear()
+
+
+def _on_m2m_change(
+    schema: LikeModels, instance: Any, action: str, pk_set: Any, **_: object
+) -> None:
+    if action.startswith("post_"):
+        _changed(schema, vars(instance).pop(f"_liked_{schema.name}"))
+        return
+    items = set()
+    if isinstance(instance, schema.item_model):
+        items.add(_item(schema, instance))
+    if isinstance(instance, schema.user.related_model):
+        items |= lock_liked_items(schema, _user(schema, instance)) if pk_set is None else pk_set
+    items = vars(instance)[f"_liked_{schema.name}"] = set(map(schema.target.to_python, items))
+    _lock(schema, items)
+
+
+def _lock(schema: LikeModels, items: set[Any]) -> None:
+    """Lock items that will be recounted before their likes are written, as a flush does."""
+    if schema.recounts and schema.connection.in_atomic_block:
+        schema.lock_items(items)
+
+
+def _changed(schema: LikeModels, items: set[Any]) -> None:
+    if items:
+        with transaction.atomic(schema.using, savepoint=False):
+            schema.recount(items)
+            after_commit(schema, _submit, changed=items)
+
+
+def _stored(like: Any) -> Any:
+    return None if like.pk is None else models.QuerySet(type(like)).filter(pk=like.pk)
+
+
+def changing_like(like: Any, using: str | None) -> contextlib.AbstractContextManager[None]:
+    """Lock the old and the new item of a like object, and recount them after the block."""
+    using = using or router.db_for_write(type(like), instance=like)
+    return changing_likes(type(like), using, [like], _stored(like))
 
 
 @contextlib.contextmanager
@@ -102,37 +219,14 @@ def changing_likes(
     model: Any, using: str, objects: Sequence[Any] = (), rows: Any = None
 ) -> Iterator[None]:
     """Lock the items of like objects and of a queryset, and recount them after the block."""
-    affected = []
-    for schema in _schemas:
-        if issubclass(model, schema.model) and using == schema.using:
-            key = schema.item.attname
-            items = {schema.item.to_python(getattr(each, key)) for each in objects}
-            if rows is not None:
-                items.update(rows.using(using).values_list(key, flat=True))
-            affected.append((schema, items - {None}))
+    affected = [
+        (schema, schema.items_of(objects, rows))
+        for schema in _schemas
+        if issubclass(model, schema.model) and using == schema.using
+    ]
     with transaction.atomic(using):
         for schema, items in affected:
-            schema.lock_items(items)
+            _lock(schema, items)
         yield
         for schema, items in affected:
-            schema.recount(items)
-            after_commit(schema, _submit, changed=items)
-
-
-def _on_m2m_change(
-    schema: LikeModels, instance: Any, action: str, pk_set: Any, using: str, **_: object
-) -> None:
-    if using != schema.using:
-        return
-    if action.startswith("post_"):
-        items = vars(instance).pop(f"_liked_{schema.name}")
-        schema.recount(items)
-        after_commit(schema, _submit, changed=items)
-        return
-    items = set()
-    if isinstance(instance, schema.item.related_model):
-        items.add(_id(schema.item, instance))
-    if isinstance(instance, schema.user.related_model):
-        items |= lock_liked_items(schema, _id(schema.user, instance)) if pk_set is None else pk_set
-    schema.lock_items(items)
-    vars(instance)[f"_liked_{schema.name}"] = items
+            _changed(schema, items)

@@ -7,7 +7,7 @@ from typing import Any
 
 from django.db import models, router
 
-from fencepost.integrations.django.like_signals import changing_likes
+from fencepost.integrations.django.like_signals import changing_like, changing_likes
 
 __all__ = ["AbstractLike", "LikeQuerySet"]
 
@@ -44,17 +44,13 @@ class AbstractLike(models.Model):
 
     def save(self, *args: Any, **kwargs: Any) -> None:
         """Save the like and recount its item."""
-        with self._changing(kwargs.get("using")):
+        with self._changing_likes(kwargs.get("using")):
             super().save(*args, **kwargs)
 
     def delete(self, using: str | None = None, keep_parents: bool = False) -> Any:
         """Delete the like and recount its item."""
-        with self._changing(using):
+        with self._changing_likes(using):
             return super().delete(using, keep_parents)
 
-    def _changing(self, using: str | None) -> Any:
-        model = type(self)
-        stored = None if self.pk is None else models.QuerySet(model).filter(pk=self.pk)
-        return changing_likes(
-            model, using or router.db_for_write(model, instance=self), [self], stored
-        )
+    def _changing_likes(self, using: str | None) -> Any:
+        return changing_like(self, using)

@@ -11,12 +11,12 @@ from typing import Any, Final
 from unittest import mock
 
 from asgiref.sync import sync_to_async
-from django.db import transaction
+from django.db import IntegrityError, models, transaction
 from django.utils import timezone
 
 from fencepost._core.port import Port
 from fencepost.integrations.django import likes as registry
-from fencepost.integrations.django.like_models import LikeModels
+from fencepost.integrations.django.like_models import LikeModels, evaluate
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import AsyncLikes
@@ -106,7 +106,7 @@ class _OrmStore:
         repair: bool,
     ) -> Inspected:
         count, likers = self._read(item)
-        if repair:
+        if repair and self.schema.count is not None:
             self.schema.items([item]).update(**{self.schema.count.attname: len(likers)})
         return Inspected("", count, len(likers), tuple(user for user in users if user in likers))
 
@@ -130,24 +130,37 @@ class _OrmStore:
         rows = schema.likes([item], [change.user])
         if rows.exists() == change.liked:
             return False
-        if change.liked:
-            values = {schema.item.attname: item, schema.user.attname: change.user}
-            if schema.liked_at is not None:
-                values[schema.liked_at.attname] = timezone.now()
-            rows.bulk_create([schema.model(**values)])
-        else:
-            rows._raw_delete(schema.using)
         schema.add_to_counts([item], 1 if change.liked else -1)
+        if change.liked:
+            self._add({schema.item.attname: item, schema.user.attname: change.user})
+            schema.call_hook([(item, change.user)], [])
+        else:
+            schema.remove(rows)
         return True
+
+    def _add(self, pair: dict[str, Id]) -> None:
+        """Insert a like, or convert the row that holds its unique key."""
+        schema, rows = self.schema, models.QuerySet(self.schema.model).using(self.schema.using)
+        values = schema.conditions() | evaluate(schema.values)
+        if schema.liked_at is not None:
+            values[schema.liked_at.attname] = timezone.now()
+        try:
+            with transaction.atomic(schema.using) if schema.where else contextlib.nullcontext():
+                rows.bulk_create([schema.model(**pair, **values)])
+        except IntegrityError:
+            keyed = {field.attname for key in schema.unique_sets for field in key} & values.keys()
+            held = rows.filter(**pair, **{name: values[name] for name in keyed})
+            if not schema.where or not (latest := held.order_by("pk").last()):
+                raise
+            held.filter(pk=latest.pk).update(**values)
 
     def _ids(self) -> Any:
         schema = self.schema
-        return schema.objects(schema.count.model).values_list(schema.item_id.attname, flat=True)
+        return schema.objects(schema.item_id.model).values_list(schema.item_id.attname, flat=True)
 
     def _read(self, item: Id) -> tuple[int | None, tuple[Id, ...]]:
         schema = self.schema
-        for count in schema.items([item]).values_list(schema.count.attname, flat=True):
-            return count or 0, tuple(
-                schema.likes([item]).values_list(schema.user.attname, flat=True)
-            )
+        for count in schema.items([item]).values_list(schema.count_or_zero(), flat=True):
+            likers = schema.likes([item]).values_list(schema.user.attname, flat=True)
+            return count, tuple(likers.distinct())
         return None, ()

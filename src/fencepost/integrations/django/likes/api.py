@@ -100,13 +100,13 @@ class ModelLikes(_GuardedReplication, TransactionLikes):
         user, items = store.user_id(key), set(self._deferred())
         for shard in self._shards:
             items.update(map(store.item_id, run_sync(pending_items(self._io, shard, key))))
-        items.update(schema.likes(users=[user]).values_list(schema.item.attname, flat=True))
+        items.update(schema.item_ids(schema.likes(users=[user])))
         if not self._deferred() and not self._may_hold_locks([*items]):
             return super().forget_user(user)
         statuses = run_sync(self._read_uncached(self._io, [*items], user))
         saved = like_deletions.lock_liked_items(schema, user)
         schema.add_to_counts(saved, -1)
-        schema.likes(users=[user]).delete()
+        schema.remove(schema.likes(users=[user]))
         like_deletions.after_commit(schema, self._cleanup.submit, changed=saved)
         transaction.on_commit(partial(super().forget_user, user), schema.using)
         return sum(status.liked for status in statuses.values())
@@ -143,16 +143,16 @@ class _Page:
 
     def __init__(self, store: ModelStore, objects: Iterable[Any], user: Any, to_attr: str) -> None:
         self._schema = schema = store.schema
-        if hasattr(schema.item.related_model, to_attr):
+        if hasattr(schema.item_model, to_attr):
             raise Refused(
                 f"to_attr={to_attr!r} is already an attribute of the model; choose another"
             )
         self._objects, self._to_attr = list(objects), to_attr
-        self._ids = [_id_of(schema.item, each) for each in self._objects]
+        self._ids = [_id_of(schema.item_model, schema.target, each) for each in self._objects]
         self.items = [each for each in self._ids if each is not None]
         if isinstance(user, models.Model):
             user = (
-                _id_of(schema.user, user)
+                _id_of(schema.user.related_model, schema.user.target_field, user)
                 if schema.user.is_relation
                 else schema.user.to_python(user.pk)
             )
@@ -171,8 +171,8 @@ class _Page:
         )
 
 
-def _id_of(key: Any, instance: Any) -> Any:
-    model = key.related_model._meta.concrete_model  # noqa: SLF001
+def _id_of(model: Any, target: Any, instance: Any) -> Any:
+    model = model._meta.concrete_model  # noqa: SLF001
     if not isinstance(instance, model):
         raise Refused(f"attach() expected a {model.__name__}, got {type(instance).__name__}")
-    return getattr(instance, key.target_field.attname)
+    return getattr(instance, target.attname)

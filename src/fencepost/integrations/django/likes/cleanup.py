@@ -50,6 +50,19 @@ class Cleanup:
             entries += [("user", each) for each in deletions.users]
             self._likes._client.health.owe(self._owed, dict.fromkeys(entries), error)
 
+    def forget_all(self) -> None:
+        """Drop the cached state, pending changes and dead letters of a database that was emptied."""
+        likes, io = self._likes, self._likes._io
+        try:
+            likes.check()  # It fails if the pending changes belong to another database.
+            pending = [key for shard in likes._shards for key in run_sync(all_dirty(io, shard))]
+            rejected = {letter.item for letter in likes.dead_letters(MAX_DEAD_LETTERS)}
+            items = {*map(self._store.item_id, pending), *rejected}
+            run_sync(self._apply(io, Deletions(likes.name, self.submit, items)))
+            likes.invalidate_all()
+        except FencepostError as error:
+            log.warning("the like cache %r could not be emptied: %s", likes.name, error)
+
     async def _retry(self, io: Port, entries: Entries) -> None:
         # By now, a new item may have the id of a deleted one. It must keep its likes.
         changed = {each for kind, each in entries if kind == "item"}

@@ -9,7 +9,7 @@ from typing import Any, Final
 from django.conf import settings
 from django.db.models import Exists, F, OuterRef, Q, Value
 
-from fencepost.integrations.django.like_models import LikeModels, batches, count_of
+from fencepost.integrations.django.like_models import LikeModels, batches
 from fencepost.likes import LikeStatus
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like, Listed
 
@@ -24,21 +24,21 @@ def statuses(schema: LikeModels, pending: Pending, user: Id | None) -> dict[Id, 
     key, found = schema.item_id.attname, {}
 
     def likes_by(users: Sequence[Id]) -> Any:
-        return schema.likes(users=users).filter((schema.item.attname, OuterRef(key)))
+        return schema.of_outer_item(schema.likes(users=users))
 
     has_row = Value(False) if user is None else Exists(likes_by([user]))
     for batch in batches(item for item, changes in pending.items() if not changes):
         for item, count, liked in schema.items(batch).values_list(
-            key, schema.count.attname, has_row
+            key, schema.count_or_zero(), has_row
         ):
             found[item] = LikeStatus(liked, count or 0)
     for item, changes in pending.items():
         if not changes:
             continue
         # One statement reads the count and the rows, so a concurrent flush is not counted twice.
-        saved = count_of(likes_by([*changes]))
+        saved = schema.count_of(likes_by([*changes]))
         for count, rows, liked in schema.items([item]).values_list(
-            schema.count.attname, saved, has_row
+            schema.count_or_zero(), saved, has_row
         ):
             total = max(0, (count or 0) - rows) + sum(changes.values())
             found[item] = LikeStatus(user is not None and changes.get(user, liked), total)
@@ -51,11 +51,15 @@ def page(
     """List ``field`` of like rows, in the order and with the cursors of ``SqlLikes``."""
     key = field.attname
     ids = rows.filter((f"{key}__isnull", False)).values_list(key, flat=True)
-    there = [each for batch in batches(among) for each in ids.filter((f"{key}__in", batch))]
+    ids = ids if schema.is_unique else ids.distinct()
+    convert = (schema.target if field is schema.item else field).to_python
+    there = [
+        convert(each) for batch in batches(among) for each in ids.filter((f"{key}__in", batch))
+    ]
     rest = Q() if after is None else Q((f"{key}__lt", after.id))
     if schema.liked_at is None:
         untimed = ids.filter(rest).order_by(f"-{key}")[:limit]
-        return Listed([Like(each, NO_TIME) for each in untimed], there)
+        return Listed([Like(convert(each), NO_TIME) for each in untimed], there)
     at = schema.liked_at.attname
     origin = _UNIX_EPOCH if settings.USE_TZ else _UNIX_EPOCH.replace(tzinfo=None)
     if after is not None and after.at_us == NO_TIME:
@@ -63,9 +67,12 @@ def page(
     elif after is not None:
         moment = origin + after.at_us * _MICROSECOND
         rest = rest & Q((at, moment)) | Q((f"{at}__lt", moment)) | Q((at, None))
+    if not schema.is_unique:  # List duplicate rows once, at their latest time.
+        later = rows.filter((key, OuterRef(key)), (f"{at}__gt", OuterRef(at)))
+        ids = ids.exclude(Exists(later))
     timed = ids.filter(rest).order_by(F(at).desc(nulls_last=True), f"-{key}").values_list(key, at)
     listed = [
-        Like(each, NO_TIME if time is None else (time - origin) // _MICROSECOND)
+        Like(convert(each), NO_TIME if time is None else (time - origin) // _MICROSECOND)
         for each, time in timed[:limit]
     ]
     return Listed(listed, there)

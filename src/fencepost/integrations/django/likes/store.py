@@ -5,9 +5,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
-from typing import Any, Final
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar, TypeVarTuple
+from uuid import UUID
 
 import sqlalchemy as sa
 from django.core.exceptions import ImproperlyConfigured
@@ -15,12 +16,14 @@ from django.db import connections, models, transaction
 from django.db.backends.utils import split_identifier
 
 from fencepost.integrations.django.database import get_engine
-from fencepost.integrations.django.like_models import LikeModels
-from fencepost.integrations.django.likes import queries
+from fencepost.integrations.django.like_models import LikeModels, Pairs, batches
+from fencepost.integrations.django.likes import orm, queries
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import SqlLikes
 from fencepost.likes.store import Cursor, Id, Listed
 
+T = TypeVar("T")
+Args = TypeVarTuple("Args")
 _COLUMN_TYPES: Final = (  # Subclasses precede their bases.
     (models.BigIntegerField, sa.BigInteger()),
     (models.SmallIntegerField, sa.SmallInteger()),
@@ -39,25 +42,42 @@ class ModelStore(SqlLikes):
 
     def __init__(self, schema: LikeModels) -> None:
         self.schema = schema
-        item, user, count, liked_at = schema.item, schema.user, schema.count, schema.liked_at
-        written = [field for field in (item, user, liked_at) if field is not None]
-        defaults = [
-            _default_column(field, schema.using)
-            for field in schema.model._meta.concrete_fields
-            if field not in written and not _database_fills(field)
-        ]
-        items = _table(count.model, _column(schema.item_id, primary_key=True), _column(count))
-        unique = sa.UniqueConstraint(item.column, user.column)
+        engine, count, liked_at = get_engine(schema.using), schema.count, schema.liked_at
+        items = _table(schema.item_id.model, _column(schema.item_id, primary_key=True))
+        if count is not None:
+            items.append_column(_column(count))
+        where = _by_column(schema.where)
+        if schema.content_type is not None:
+            where[schema.content_type.column] = _content_type_id(schema)
+        has_hook = schema.config.get("ON_FLUSH") is not None
+        if schema.has_dependents:
+            self._before_delete = self._delete_dependents
+        uses_orm = has_hook or schema.has_dependents
+        self._orm_engine = orm.engine_like(engine, schema.using) if uses_orm else None
         super().__init__(
-            get_engine(schema.using),
+            engine,
             item=items.c[schema.item_id.column],
-            count=items.c[count.column],
-            likes=_table(schema.model, *map(_column, written), *defaults, unique),
-            like_item=item.column,
-            like_user=user.column,
+            count=None if count is None else items.c[count.column],
+            likes=_like_table(schema),
+            like_item=schema.item.column,
+            like_user=schema.user.column,
             liked_at=None if liked_at is None else liked_at.column,
+            where=where,
+            values=_by_column(schema.values),
+            on_unlike=_by_column(schema.on_unlike) or None,
+            on_flush=self._call_hook if has_hook else None,
             preserve_onupdate=schema.config.get("PRESERVE_ONUPDATE"),
         )
+
+    def item_key(self, item: Any) -> str:
+        """Return an item id as it appears in Redis keys. As in the ORM, "1" and 1 are the same."""
+        ids = self._tables.item_ids
+        return ids.key(item if type(item) is ids.kind else _converted(item, ids.kind))
+
+    def user_key(self, user: Any) -> str:
+        """Return a user id as it appears in Redis keys. As in the ORM, "1" and 1 are the same."""
+        ids = self._tables.user_ids
+        return ids.key(user if type(user) is ids.kind else _converted(user, ids.kind))
 
     def in_transaction(self) -> bool:
         """Return whether the caller is in a transaction that this store does not take part in."""
@@ -96,12 +116,90 @@ class ModelStore(SqlLikes):
     def remove_item(self, place: ShardId, item: Id) -> int:
         """Delete an item's likes and then the item, with ``on_delete``. Return the likes deleted."""
         schema = self.schema
-        rows = schema.objects(schema.item.related_model)
         with transaction.atomic(schema.using):
             schema.lock_items([item])
+            removed = schema.pairs(schema.likes([item]))
             _, deleted = schema.likes([item]).delete()
-            rows.filter((schema.item.target_field.attname, item)).delete()
+            if schema.where and schema.content_type is None:  # Its downvotes cannot outlive it.
+                schema.objects(schema.model).filter((schema.item.attname, item)).delete()
+            schema.call_hook([], removed)
+            schema.objects(schema.item_model).filter((schema.target.attname, item)).delete()
         return int(deleted.get(schema.model._meta.label, 0))
+
+    def _write(self, work: Callable[[sa.Connection, *Args], T], *args: *Args) -> T:
+        if self._orm_engine is None:
+            return super()._write(work, *args)
+        return orm.transact(self._orm_engine, lambda connection: work(connection, *args))
+
+    def _call_hook(self, connection: sa.Connection, added: Pairs, removed: Pairs) -> None:
+        with orm.lent(connection):
+            self.schema.call_hook(added, removed)
+
+    def _delete_dependents(self, connection: sa.Connection, pairs: Pairs) -> None:
+        users: dict[Id, list[Id]] = {}
+        for item, user in pairs:
+            users.setdefault(item, []).append(user)
+        with orm.lent(connection):
+            for item, of_item in users.items():
+                for batch in batches(of_item):
+                    self.schema.delete_dependents(self.schema.likes([item], batch))
+
+
+class _FieldValue(sa.TypeDecorator[Any]):
+    """The type of a column that the store only writes and compares. Its field converts the values."""
+
+    impl = sa.types.NullType
+    cache_ok = True
+
+    def __init__(self, field: Any, using: str) -> None:
+        super().__init__()
+        self.field, self.using = field, using
+
+    def process_bind_param(self, value: Any, dialect: sa.Dialect) -> Any:
+        return self.field.get_db_prep_save(value, connections[self.using])
+
+
+def _converted(value: Any, kind: type[Any]) -> Any:
+    """Convert between an id and its text. The caller rejects anything else."""
+    if kind is int and isinstance(value, str):
+        with contextlib.suppress(ValueError):
+            return int(value)
+    return str(value) if kind is str and type(value) in (int, UUID) else value
+
+
+def _by_column(values: dict[Any, Any]) -> dict[str, Any]:
+    return {field.column: value for field, value in values.items()}
+
+
+def _content_type_id(schema: Any) -> Any:
+    """Return a subquery, because building a store does no I/O and a test database has other ids."""
+    columns = (
+        sa.Column("id", sa.Integer),
+        sa.Column("app_label", sa.Text),
+        sa.Column("model", sa.Text),
+    )
+    types, meta = _table(schema.content_type.related_model, *columns).c, schema.item_model._meta
+    named = types.app_label == meta.app_label, types.model == meta.model_name
+    return sa.select(types.id).where(*named).scalar_subquery()
+
+
+def _like_table(schema: LikeModels) -> sa.Table:
+    written = [field for field in (schema.item, schema.user, schema.liked_at) if field is not None]
+    given = {*schema.where, *schema.values, schema.content_type}
+    columns = [*map(_column, written)]
+    for field in schema.model._meta.concrete_fields:
+        filled = field in given or _database_fills(field)
+        if field not in written and (not filled or field in given or field in schema.on_unlike):
+            kind, default = _FieldValue(field, schema.using), None if filled else _default(field)
+            columns.append(
+                sa.Column(field.column, kind, default=default, primary_key=field.primary_key)
+            )
+    keys = [key for key in schema.unique_sets if key <= {*written, *given}]
+    unique = [sa.UniqueConstraint(*(field.column for field in key)) for key in keys]
+    # ON CONFLICT cannot use a deferrable key, so the store must know that there is one.
+    if any(getattr(each, "deferrable", None) for each in schema.model._meta.constraints):
+        unique.append(sa.UniqueConstraint(deferrable=True))
+    return _table(schema.model, *columns, *unique)
 
 
 def _table(model: Any, *contents: Any) -> sa.Table:
@@ -135,14 +233,12 @@ def _has_python_default(field: Any) -> bool:
     return bool(is_timestamp or field.has_default())
 
 
-def _default_column(field: Any, using: str) -> sa.Column[Any]:
-    """Return a column that receives the value that ``save()`` would give a new row."""
+def _default(field: Any) -> Any:
+    """Return the value that ``save()`` would give a new row, or a function that computes it."""
     if not _has_python_default(field) and field.get_default() is None:
         raise ImproperlyConfigured(
-            f"{field} needs a default or null=True, since likes do not set it"
+            f"{field} needs a default or null=True, or a value in WHERE or VALUES"
         )
-    return sa.Column(field.column, default=partial(_default_value, field, using))
-
-
-def _default_value(field: Any, using: str, _context: object = None) -> Any:
-    return field.get_db_prep_save(field.pre_save(field.model(), add=True), connections[using])
+    if field.has_default() and isinstance(field.default, bool | int | str):
+        return field.default
+    return lambda: field.pre_save(field.model(), add=True)

@@ -1,0 +1,1 @@
+"""Like tables that a site had before it used fencepost."""

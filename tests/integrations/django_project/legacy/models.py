@@ -1,0 +1,60 @@
+import uuid
+
+from django.contrib.contenttypes.fields import GenericForeignKey, GenericRelation
+from django.contrib.contenttypes.models import ContentType
+from django.db import models
+
+from fencepost.integrations.django.fields import LikeCountField
+
+
+class Person(models.Model):
+    given = models.IntegerField(default=0)
+
+
+class Favorite(models.Model):
+    """A generic like, with the ids as text."""
+
+    user = models.ForeignKey(Person, models.CASCADE)
+    content_type = models.ForeignKey(ContentType, models.CASCADE)
+    object_id = models.CharField(max_length=40)
+    target = GenericForeignKey()
+    at = models.DateTimeField(auto_now_add=True)
+
+    class Meta:
+        unique_together = (("user", "content_type", "object_id"),)
+
+
+class Story(models.Model):
+    author = models.ForeignKey(Person, models.CASCADE, null=True, related_name="+")
+    readers = models.ManyToManyField(Person)
+    upvotes = LikeCountField()
+    favorites = GenericRelation(Favorite)
+
+
+class Image(models.Model):
+    id = models.UUIDField(primary_key=True, default=uuid.uuid4)
+    favorites = GenericRelation(Favorite)
+
+
+class Vote(models.Model):
+    story = models.ForeignKey(Story, models.CASCADE)
+    user = models.ForeignKey(Person, models.CASCADE)
+    value = models.SmallIntegerField()
+
+    class Meta:
+        unique_together = (("story", "user"),)
+
+
+class Notice(models.Model):
+    vote = models.ForeignKey(Vote, models.CASCADE)
+    details = models.JSONField(default=dict)
+    at = models.DateTimeField(auto_now_add=True)
+
+
+class Reaction(models.Model):
+    """Soft-deleted, and without a unique key."""
+
+    story = models.ForeignKey(Story, models.CASCADE)
+    user = models.ForeignKey(Person, models.CASCADE)
+    source = models.GenericIPAddressField()
+    deleted = models.DateTimeField(null=True)

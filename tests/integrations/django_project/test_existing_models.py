@@ -1,0 +1,307 @@
+"""Likes on the models that a site already has."""
+
+import json
+import unittest
+
+import pytest
+from django import test
+from django.apps import apps
+from django.conf import settings
+from django.core import checks
+from django.core.management import call_command
+from django.db import transaction
+from django.db.models import F
+from django.forms import inlineformset_factory
+from django.utils import timezone
+
+from fencepost import Refused
+from fencepost.integrations.django.likes import get_async_likes, get_likes
+from fencepost.likes import LikeStatus
+from fencepost.testing.django import FencepostTestMixin
+from integrations.django_project.forum.models import Post
+from integrations.django_project.like_site import (
+    counts,
+    liked_post,
+    members,
+    on_every_database,
+    on_sqlite,
+)
+
+
+class Site:
+    """The models of the legacy app, and a hook that keeps a total per person."""
+
+    def __init__(self):
+        self.committed, self.fails_for = [], set()
+
+    def __getattr__(self, name):
+        return apps.get_model("legacy", name)
+
+    def hook(self, connection, added, removed):
+        assert connection.in_atomic_block
+        for pairs, step in ((added, 1), (removed, -1)):
+            for item, user in pairs:
+                self.Person.objects.filter(pk=user).update(given=F("given") + step)
+                transaction.on_commit(
+                    lambda change=(item, user, step): self.committed.append(change)
+                )
+                assert user not in self.fails_for
+
+    def people(self, number):
+        return [self.Person.objects.create().pk for _ in range(number)]
+
+    def totals(self):
+        return list(self.Person.objects.order_by("pk").values_list("given", flat=True))
+
+
+@pytest.fixture
+def site(request, configure, database_url):
+    added = ["django.contrib.contenttypes", "integrations.django_project.legacy"]
+    configure(INSTALLED_APPS=[*settings.INSTALLED_APPS, *added])
+    request.getfixturevalue("database")
+    site = Site()
+    generic = {"MODEL": "legacy.Favorite", "ITEM": "target", "LIKED_AT": "at"}
+    likes = {
+        "readers": {"MODEL": "legacy.Story_readers", "ITEM": "story", "USER": "person"},
+        "stories": {**generic, "ITEM_MODEL": "legacy.Story"},
+        "images": {**generic, "ITEM_MODEL": "legacy.Image"},
+        "votes": {
+            "MODEL": "legacy.Vote",
+            "ITEM": "story",
+            "COUNT": "upvotes",
+            "WHERE": {"value": 1},
+            "ON_FLUSH": site.hook,
+            "OPTIONS": {"dead_letter_after": 0.01},
+        },
+        "reactions": {
+            "MODEL": "legacy.Reaction",
+            "ITEM": "story",
+            "WHERE": {"deleted": None},
+            "VALUES": {"source": "127.0.0.1"},
+            "ON_UNLIKE": {"deleted": timezone.now},
+        },
+    }
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": likes})
+    return site
+
+
+def use_every_cache(site):
+    """Like and unlike through each cache. They share the ids of items, and two share a table."""
+    ann, bob, cy = site.people(3)
+    story, image = site.Story.objects.create(), site.Image.objects.create()
+    site.Vote.objects.create(story=story, user_id=bob, value=-1)
+    site.Vote.objects.create(story=story, user_id=cy, value=-1)
+    for name in settings.FENCEPOST["LIKES"]:
+        likes, item = get_likes(name), image if name == "images" else story
+        assert likes.status(item.pk, bob) == LikeStatus(False, 0), name
+        likes.like(str(item.pk), str(ann), durability="committed")
+        likes.like(item.pk, bob)
+        likes.unlike(item.pk, ann)
+        likes.unlike(item.pk, cy)
+        assert likes.drain(60) == 0
+        likes.invalidate(item.pk)
+        with transaction.atomic():  # SQLite answers this through the ORM.
+            assert likes.attach([item], bob)[0].like_status == LikeStatus(True, 1), name
+            assert likes.liked_by(bob).items == [item.pk]
+        assert likes.status(item.pk, ann) == LikeStatus(False, 1)
+        assert likes.likers(item.pk).items == [bob]
+        assert not likes.audit().differences
+    assert story.readers.get().pk == story.favorites.get().user_id == bob
+    assert image.favorites.get().target == image
+    assert dict(site.Vote.objects.values_list("user", "value")) == {bob: 1, cy: -1}
+    assert site.Reaction.objects.exclude(deleted=None).get().user_id == ann
+    assert (site.Story.objects.get().upvotes, site.totals()) == (1, [0, 1, 0])
+    return story, image, bob
+
+
+@on_every_database
+def test_many_to_many_generic_vote_and_soft_deleted_models(site):
+    assert checks.run_checks() == []
+    story, image, bob = use_every_cache(site)
+    for name in ("votes", "stories", "reactions"):
+        with transaction.atomic():
+            story.save()
+            assert get_likes(name).forget_user(bob) == 1
+        assert get_likes(name).status(story.pk, bob) == LikeStatus(False, 0)
+    assert (site.totals(), site.Vote.objects.count(), site.Reaction.objects.count()) == (
+        [0] * 3,
+        1,
+        2,
+    )
+    assert get_likes("images").status(image.pk).count == 1
+    get_likes("images").forget_item(image.pk)
+    assert not site.Favorite.objects.exists()
+
+
+@on_sqlite
+def test_the_test_helper_follows_the_same_settings(site):
+    class Case(FencepostTestMixin, test.TestCase):
+        def test_all(self):
+            use_every_cache(site)
+
+    result = unittest.defaultTestLoader.loadTestsFromTestCase(Case).run(unittest.TestResult())
+    assert result.wasSuccessful(), "".join(text for _, text in result.errors + result.failures)
+
+
+@on_every_database
+def test_hook_commits_with_its_likes_and_only_then_runs_its_callbacks(site):
+    likes, (ann, bob, cy) = get_likes("votes"), site.people(3)
+    story = site.Story.objects.create().pk
+    likes.like(story, cy, durability="committed")
+    site.fails_for = {bob}
+    likes.like(story, bob)
+    assert likes.drain(60) == 0  # The control has removed and restored the like of cy.
+    likes.like(story, ann, durability="committed")
+    assert [letter.user for letter in likes.dead_letters()] == [bob]
+    assert (site.totals(), site.committed) == ([1, 0, 1], [(story, cy, 1), (story, ann, 1)])
+    site.fails_for = set()
+    assert likes.replay_dead_letters() == 1
+    assert site.totals() == [1, 1, 1]
+
+
+@on_every_database
+def test_hook_reads_and_writes_fields_as_the_orm_does_elsewhere(site, configure):
+    seen = []
+
+    def notify(_connection, added, _removed):
+        for item, user in added:
+            with transaction.atomic():
+                vote = site.Vote.objects.get(story=item, user=user)
+                site.Notice.objects.create(vote=vote, details={"a": [1]})
+            seen.append(site.Notice.objects.values_list("details", "at", "at__year").get(vote=vote))
+
+    votes = {**settings.FENCEPOST["LIKES"]["votes"], "ON_FLUSH": notify}
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": {"votes": votes}})
+    likes, (ann,), story = get_likes("votes"), site.people(1), site.Story.objects.create().pk
+    likes.like(story, ann, durability="committed")
+    assert seen == [site.Notice.objects.values_list("details", "at", "at__year").get()]
+    likes.unlike(story, ann, durability="committed")  # The notice refers to the vote.
+    assert not site.Notice.objects.exists()
+    assert not site.Vote.objects.exists()
+
+
+@on_every_database
+def test_deleting_items_and_users_calls_the_hook_once_per_like(site):
+    likes, (ann, bob) = get_likes("votes"), site.people(2)
+    stories = [site.Story.objects.create(author_id=author) for author in (ann, bob, bob, bob)]
+    for story in stories:
+        for user in (ann, bob):
+            likes.like(story.pk, user)
+    assert likes.drain(60) == 0
+    likes.forget_item(stories[3].pk)
+    stories[2].delete()
+    assert site.totals() == [2, 2]
+    site.committed.clear()
+    site.Person.objects.get(pk=ann).delete()  # Her own story goes too.
+    own, other = stories[0].pk, stories[1].pk
+    assert sorted(site.committed) == [(own, ann, -1), (own, bob, -1), (other, ann, -1)]
+    assert (site.totals(), site.Story.objects.get().upvotes) == ([1], 1)
+
+
+@on_every_database
+def test_old_code_may_keep_writing_through_the_orm(site):
+    (ann, bob), story = site.people(2), site.Story.objects.create()
+
+    def shown():
+        return [get_likes(name).status(story.pk).count for name in ("readers", "stories", "votes")]
+
+    assert shown() == [0, 0, 0]
+    for user in (ann, bob):
+        story.readers.add(user)
+        story.favorites.create(user_id=user)
+        vote = site.Vote.objects.create(story=story, user_id=user, value=1)
+    assert shown() == [2, 2, 2]
+    story.readers.remove(ann)
+    story.favorites.filter(user=ann).delete()
+    vote.value = -1
+    vote.save()
+    assert shown() == [1, 1, 1]
+    site.Vote.objects.all().delete()
+    assert (shown()[2], site.Story.objects.get().upvotes, site.totals()) == (0, 0, [0, 0])
+
+
+@on_sqlite
+def test_duplicate_rows_count_once(site):
+    likes, (ann,), story = get_likes("reactions"), site.people(1), site.Story.objects.create()
+    for _ in range(2):
+        site.Reaction.objects.create(story=story, user_id=ann, source="::1")
+    with transaction.atomic():
+        assert likes.status(story.pk, ann) == LikeStatus(True, 1)
+        assert likes.likers(story.pk).items == [ann]
+    assert likes.unlike(story.pk, ann, durability="committed").count == 0
+    assert not site.Reaction.objects.filter(deleted=None).exists()
+
+
+@on_sqlite
+async def test_async_api_runs_the_hook(site):
+    story, ann = await site.Story.objects.acreate(), await site.Person.objects.acreate()
+    await get_async_likes("votes").like(str(story.pk), ann.pk, durability="committed")
+    assert site.committed == [(story.pk, ann.pk, 1)]
+
+
+@on_sqlite
+@pytest.mark.parametrize("likes_first", [True, False])
+def test_loaddata_recounts(site, tmp_path, likes_first):
+    (ann,), story = site.people(1), site.Story.objects.create()
+    assert get_likes("votes").status(story.pk).count == 0
+    rows = [
+        {"model": "legacy.story", "pk": story.pk, "fields": {"upvotes": 7}},
+        {"model": "legacy.vote", "pk": 1, "fields": {"story": story.pk, "user": ann, "value": 1}},
+    ]
+    (tmp_path / "rows.json").write_text(json.dumps(rows[::-1] if likes_first else rows))
+    call_command("loaddata", tmp_path / "rows.json", verbosity=0)
+    assert get_likes("votes").status(story.pk, ann) == LikeStatus(True, 1)
+    assert site.Story.objects.get().upvotes == 1
+
+
+@on_sqlite
+@pytest.mark.usefixtures("database")
+def test_admin_inline_of_a_many_to_many_field_recounts():
+    ann, bob, cy = members(3)
+    post = liked_post(saved=[ann, bob])
+    data = {"f-TOTAL_FORMS": 3, "f-INITIAL_FORMS": 2, "f-2-member": cy.pk}
+    for n, row in enumerate(Post.fans.through.objects.order_by("pk")):
+        data |= {f"f-{n}-id": row.pk, f"f-{n}-member": row.member_id, f"f-{n}-DELETE": True}
+    inline = inlineformset_factory(Post, Post.fans.through, fields=["member"])
+    formset = inline(data, instance=post, prefix="f")
+    assert formset.is_valid()
+    formset.save()
+    assert counts(post) == (1, 1, 1)
+
+
+@on_sqlite
+@pytest.mark.usefixtures("database")
+def test_flush_command_forgets_cached_and_pending_likes():
+    ann, bob = members(2)
+    old = liked_post(saved=[ann], pending=[bob])
+    call_command("flush", interactive=False, verbosity=0)
+    members(2)
+    assert counts(Post.objects.create(pk=old.pk)) == (0, 0, 0)
+
+
+@on_sqlite
+@pytest.mark.parametrize("text", ["", "one", "1.5", None, True])
+@pytest.mark.usefixtures("database")
+def test_text_that_is_no_id_is_refused(text):
+    with pytest.raises(Refused, match="item id must be int"):
+        get_likes("posts").like(text, 1)
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"WHERE": {}}, "needs a default"),
+        ({"WHERE": {"valu": 1}}, "no field named 'valu'"),
+        ({"WHERE": {"value": [1, 2]}}, "one fixed value"),
+        ({"ON_UNLIKE": {"value": 1}}, "would stay a like"),
+        ({"ON_FLUSH": "missing.hook"}, "cannot be imported"),
+        ({"COUNT": "likes"}, "no field named 'likes'"),
+        ({"MODEL": "legacy.Favorite", "ITEM": "target"}, "ITEM_MODEL"),
+    ],
+)
+def test_system_check_reports_wrong_settings(site, configure, change, message):
+    votes = {**settings.FENCEPOST["LIKES"]["votes"], **change}
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": {"votes": votes}})
+    (error,) = checks.run_checks()
+    assert message in error.msg
