@@ -21,7 +21,14 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.port import run_sync
-from fencepost.errors import FencepostError, OutcomeUnknown, Refused, ServerError, Unavailable
+from fencepost.errors import (
+    Denied,
+    FencepostError,
+    OutcomeUnknown,
+    Refused,
+    ServerError,
+    Unavailable,
+)
 from fencepost.wire.aio.pool import AsyncPool
 from fencepost.wire.failures import closed
 from fencepost.wire.resp import NotPrimary, pack
@@ -98,9 +105,20 @@ class _Barrier:
         self._requirement = requirement
         self._keep_fsync = keep_fsync
         self._wait = pack(requirement.command())
-        self._verified: set[str] = set()  # Identities of servers whose WAITAOF is reliable.
+        self._verified: set[str] = set()  # Identities of servers that can meet the requirement.
 
-    async def _verify_waitaof(self, request: Request, info: ServerInfo, key: str) -> None:
+    async def _verify(self, request: Request, info: ServerInfo, key: str) -> None:
+        """Raise ``Refused`` if the server can never confirm the requirement."""
+        if self._requirement.where == "aof":
+            await self._verify_waitaof(request, key)
+        elif isinstance(reply := await request(pack(("WAIT", 0, 1))), ServerError | Denied):
+            raise Refused(
+                f"waiting for replicas cannot succeed, because the server rejects WAIT: {reply}. "
+                "Use another durability level. Nothing was changed"
+            )
+        self._verified.add(info.identity)
+
+    async def _verify_waitaof(self, request: Request, key: str) -> None:
         """Check that WAITAOF on this server really waits for the disk.
 
         Raises:
@@ -126,7 +144,6 @@ class _Barrier:
                     "replication to disk needs `appendfsync always` on this server: with everysec, "
                     "its WAITAOF answers before the sync (redis/redis#13793). Nothing was changed"
                 )
-        self._verified.add(info.identity)
 
     async def _confirms_two_writes(self, request: Request, key: str) -> bool:
         """Return whether WAITAOF quickly confirms two consecutive writes."""
@@ -195,16 +212,16 @@ class AsyncBarrier(_Barrier):
             Unavailable: The server could not be reached.
         """
         connection = await self._pool.acquire(monotonic() + self._call_timeout)
-        if self._requirement.where == "aof" and connection.info.identity not in self._verified:
+        if connection.info.identity not in self._verified:
 
             async def request(packed: bytes) -> Any:
                 try:
                     return await connection.send(packed)
-                except ServerError as error:
+                except (ServerError, Denied) as error:
                     return error
 
             try:
-                await self._verify_waitaof(request, connection.info, key)
+                await self._verify(request, connection.info, key)
             except OutcomeUnknown as error:
                 raise _unresponsive(error) from error
 
@@ -270,17 +287,17 @@ class Barrier(_Barrier):
 
     def ready(self, key: str) -> None:
         """Connect and check that the server supports the requirement, using the scratch ``key``."""
-        if self._connection is not None and self._requirement.where == "memory":
+        if self._verified and self._requirement.where == "memory":
             return  # The connection is checked again when it is used.
         with self._lock:
             connection = self._open()
-            if self._requirement.where == "aof" and connection.info.identity not in self._verified:
+            if connection.info.identity not in self._verified:
 
                 async def request(packed: bytes) -> Any:
                     return connection.request(packed, monotonic() + self._options.timeout)
 
                 try:
-                    run_sync(self._verify_waitaof(request, connection.info, key))
+                    run_sync(self._verify(request, connection.info, key))
                 except OutcomeUnknown as error:
                     raise _unresponsive(error) from error
 
