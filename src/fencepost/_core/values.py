@@ -16,6 +16,7 @@ import gc
 import logging
 import marshal
 import operator
+import sys
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -27,6 +28,9 @@ from fencepost._core import orm_rows
 from fencepost._core.columns import Column, is_table, positions
 from fencepost._core.hints import CONTAINERS, field_names
 from fencepost.observe import log
+
+if sys.platform != "win32":
+    import resource
 
 PLAIN_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, list, dict})
 """The types that msgpack represents directly."""
@@ -64,10 +68,20 @@ def minimum_size(value: Any) -> int:
     """Return a lower bound of a value's encoded size, from its strings and containers.
 
     msgspec crashes the process if it cannot grow its buffer, so callers check this first. Only a
-    sample is measured, unless the sample suggests that the value is very large.
+    sample is measured, unless the sample suggests that the value is very large, or the process has a
+    memory limit at which an allocation can fail.
     """
     size, estimate = _measure(value, _SAMPLED_PARTS, _SMALL_CONTAINER)
+    if size > _SMALL_CONTAINER and _has_memory_limit():
+        return _measure(value, 10 * _MAX_PARTS, sys.maxsize)[0]
     return size if estimate < _VERY_LARGE else _measure(value, _MAX_PARTS, _MAX_PARTS)[0]
+
+
+def _has_memory_limit() -> bool:
+    if sys.platform == "win32":
+        return False
+    limits = resource.getrlimit(resource.RLIMIT_AS)[0], resource.getrlimit(resource.RLIMIT_DATA)[0]
+    return limits != (resource.RLIM_INFINITY, resource.RLIM_INFINITY)
 
 
 def _measure(value: Any, max_parts: int, max_items: int) -> tuple[int, float]:
