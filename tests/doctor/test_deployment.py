@@ -105,7 +105,7 @@ def test_replica_is_a_danger(healthy):
     ("rules", "broken", "working"),
     [
         ("~{fp:cache:* &* +@all", "jobs", "cache"),
-        ("~* resetchannels +@all", "locks", "likes"),
+        ("~* &* +@all -zmscore", "jobs", "locks"),
         ("~* &* +@all -@list", "jobs", "locks"),
     ],
 )

@@ -1,40 +1,57 @@
-"""Check that the user may use each feature's keys, channels and kinds of command.
+"""Check that the user may run each feature's commands on its keys.
 
-Managed servers rarely allow the ACL command, so the check sends real commands. Each one names a
-random key that does not exist and leaves it nonexistent.
+Managed servers rarely allow the ACL command, and some restrict commands only inside scripts. A script
+therefore tries every command that the feature's own scripts contain, without writing anything.
 """
 
 from __future__ import annotations
 
+import re
 import secrets
+from importlib import resources
 from typing import Final
 
 from fencepost._core import commands
 from fencepost._core.keys import escape
 from fencepost._core.port import Port
-from fencepost._core.script import Call
-from fencepost.doctor.findings import Finding
+from fencepost._core.script import Call, load_script
+from fencepost.doctor.findings import Finding, Level
 from fencepost.errors import Denied, Overloaded, ServerError
 
-_COMMON: Final = (
-    "EVAL return 1 KEY",
-    f"EVALSHA {'0' * 40} 1 KEY",
-    "HGET KEY field",
-    "HDEL KEY field",
-    "ZSCORE KEY member",
-    "ZADD KEY XX 0 member",
-    "PEXPIRE KEY 1",
-    "DEL KEY",
+PROBE: Final = load_script(__package__, "probe", lambda reply: [text.decode() for text in reply])
+#: By package, which is also the second part of its keys: the features, the other packages whose
+#: scripts they run, and the commands that they also send outside scripts.
+PACKAGES: Final = {
+    "cache": (("cache", "write-behind"), ("journal",), "GET MGET HLEN HSCAN PTTL ZSCAN"),
+    "likes": (("likes",), ("journal",), "HMGET HRANDFIELD HSCAN SET ZREMRANGEBYSCORE ZSCAN"),
+    "lock": (("locks", "elections"), (), "GET"),
+    "jobs": (("jobs",), (), "BLPOP EXISTS LRANGE ZCOUNT ZMSCORE ZREVRANGE"),
+    "hotkeys": (("hotkeys",), (), "GET"),
+}
+#: Features work without these commands, at the stated cost. INFO has a check of its own.
+OPTIONAL: Final[dict[str, tuple[Level, str, tuple[str, ...]]]] = {
+    "PUBLISH KEY message": (
+        "warning",
+        "waiters poll and react later, and a wrong database is detected less reliably",
+        ("cache", "write-behind", "likes", "locks", "elections", "jobs"),
+    ),
+    "SCAN 0 MATCH KEY COUNT 1": ("warning", "caches cannot be cleared", ("cache", "likes")),
+    "CLIENT TRACKING off": ("warning", "the near cache is disabled", ("cache",)),
+    "WAIT 0 1": ("note", 'durability="replicated" cannot succeed', ("likes",)),
+}
+_REJECTED: Final = re.compile(
+    r"NOPERM|ACL failure|can't (run|access)|unknown .*command|command is not allowed", re.IGNORECASE
 )
-_STRINGS_AND_CHANNELS: Final = ("GET KEY", "SET KEY value XX", "PUBLISH KEY message")
-# The second part of a key, the features that use such keys, and their probes.
-_PROBES: Final = (
-    ("cache", ("cache", "write-behind"), (*_COMMON, *_STRINGS_AND_CHANNELS)),
-    ("likes", ("likes",), _COMMON),
-    ("lock", ("locks", "elections"), (*_COMMON, *_STRINGS_AND_CHANNELS)),
-    ("jobs", ("jobs",), (*_COMMON, *_STRINGS_AND_CHANNELS, "LTRIM KEY 0 0")),
-    ("hotkeys", ("hotkeys",), _COMMON),
-)
+
+
+def required_commands(package: str) -> list[str]:
+    """Return the commands without which a package's features fail."""
+    _, shared, direct = PACKAGES[package]
+    found = set(direct.split())
+    for name in (package, *shared, "_core"):
+        for script in resources.files("fencepost").joinpath(name).joinpath("lua").iterdir():
+            found.update(re.findall(r"redis\.p?call\('(\w+)'", script.read_text(encoding="utf-8")))
+    return sorted(found - {"INFO", "PUBLISH"})
 
 
 async def check_permissions(io: Port, namespace: str) -> list[Finding]:
@@ -43,24 +60,44 @@ async def check_permissions(io: Port, namespace: str) -> list[Finding]:
     fix = f"Grant ~{prefix}:* ~{prefix}}}:* resetchannels &{prefix}:* +@all -@dangerous +info, or check --namespace."
     findings = []
     allowed: tuple[str, ...] = ()
-    for part, features, probes in _PROBES:
-        key = f"{prefix}:{part}:doctor-{secrets.token_hex(8)}}}"
-        denied = [probe.split()[0] for probe in probes if await _is_denied(io, probe, key)]
-        if denied:
-            text = f"The user may not run {', '.join(denied)} on {prefix}:{part}:*."
+    for package, (features, _, _) in PACKAGES.items():
+        key = f"{prefix}:{package}:doctor-{secrets.token_hex(8)}}}"
+        if denied := await _denied_commands(io, required_commands(package), key):
+            text = f"The user may not run {', '.join(denied)} on {prefix}:{package}:*."
             findings.append(Finding("danger", "permissions", text, fix, features))
         else:
             allowed += features
-    if allowed:
-        text = f"Scripts, reads and writes are allowed in the namespace {namespace!r}."
-        if findings:
-            text = f"Scripts, reads and writes are allowed for {', '.join(allowed)}."
-        findings.append(Finding("ok", "permissions", text, features=allowed))
-    if await _is_denied(io, "CLIENT TRACKING off", key):
-        text = "CLIENT TRACKING is unavailable, so the near cache is disabled."
-        fix = "Add +client|tracking to the user's ACL if you use near=."
-        findings.append(Finding("warning", "permissions", text, fix, ("cache",)))
+            usable_key = key
+    if not allowed:
+        return findings
+    scope = f"for {', '.join(allowed)}" if findings else f"in the namespace {namespace!r}"
+    text = f"Scripts, reads and writes are allowed {scope}."
+    findings.append(Finding("ok", "permissions", text, features=allowed))
+    for probe, (level, cost, features) in OPTIONAL.items():
+        if await _is_denied(io, probe, usable_key):
+            name = "CLIENT TRACKING" if probe.startswith("CLIENT") else probe.split()[0]
+            text = f"{name} is unavailable, so {cost}."
+            findings.append(Finding(level, "permissions", text, fix, features))
     return findings
+
+
+async def _denied_commands(io: Port, names: list[str], key: str) -> list[str]:
+    runners = ("EVAL return 1 KEY", f"EVALSHA {'0' * 40} 1 KEY")
+    if denied := [probe.split()[0] for probe in runners if await _is_denied(io, probe, key)]:
+        return denied
+    if "BLPOP" in names:  # Older servers reject it in scripts.
+        names = [name for name in names if name != "BLPOP"]
+        denied = ["BLPOP"] * await _is_denied(io, "BLPOP KEY 0.01", key)
+    try:
+        errors = await io.run(PROBE((key,), names))
+    except (ServerError, Denied) as error:  # A server may end the script instead.
+        return [f"scripts ({error})"]
+    # The other commands may well complain about their arguments. TIME has none.
+    return denied + [
+        name
+        for name, error in zip(names, errors, strict=True)
+        if _REJECTED.search(error) or (error and name == "TIME")
+    ]
 
 
 async def _is_denied(io: Port, probe: str, key: str) -> bool:
