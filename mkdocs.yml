@@ -56,7 +56,7 @@ nav:
   - index.md
   - tutorial.md
   - concepts.md
-  - Likes: [likes.md, campus.md]
+  - Likes: [likes.md, adopting-likes.md, campus.md]
   - Caching: [cache.md, cached-functions.md, cache-writes.md, near-cache.md, hotkeys.md, eviction.md]
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, cron.md]

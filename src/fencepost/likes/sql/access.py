@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import Final
 
 from sqlalchemy import Connection, select
@@ -12,7 +13,7 @@ from fencepost.likes.sql.lookup import rows_in
 from fencepost.likes.sql.maintenance import count_rows
 from fencepost.likes.sql.schema import SCHEMA
 from fencepost.likes.sql.tables import LikeTables
-from fencepost.sql import fence
+from fencepost.sql import controls, fence
 from fencepost.sql.roles import Access, check_access, check_writable, schema_access
 
 log = logging.getLogger("fencepost.likes")
@@ -40,19 +41,22 @@ def write_problems(connection: Connection, tables: LikeTables) -> list[str]:
         needed += [Access(table, "UPDATE") for table in ([likes] if counts else [items, likes])]
     try:
         problems = [*check_writable(connection), *check_access(connection, needed)]
-        if not problems:
-            tables.keys.read(connection)  # It warns if there is no unique key.
-            _compare_counts(connection, tables)
     except DBAPIError as error:  # A database may hide its catalog and still accept every flush.
         if error.connection_invalidated:
             raise
         connection.rollback()
         return [f"Its role could not be checked: {error.orig}"]
+    if not problems:
+        try:  # These are only warnings, so a table that cannot be read yet is no error.
+            controls.attempt(connection, partial(_examine_tables, connection, tables))
+        except controls.TransactionLost as lost:
+            raise lost.error from None
     return [f"{problem.text} {problem.fix}" for problem in problems]
 
 
-def _compare_counts(connection: Connection, tables: LikeTables) -> None:
-    """Warn if a count differs from its rows, among the newest items and a few that have likes."""
+def _examine_tables(connection: Connection, tables: LikeTables) -> None:
+    """Warn about a missing unique key, and about a wrong count among a few items."""
+    tables.keys.read(connection)
     if tables.count is None:
         return
     newest = select(tables.item).order_by(tables.item.desc()).limit(_SAMPLE)
