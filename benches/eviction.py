@@ -27,7 +27,7 @@ CACHED_SHARE = 0.05
 
 
 def run(settings: Settings) -> Iterator[Row]:
-    """Replay a generated Zipf trace and the traces in ``settings.traces``."""
+    """Replay two generated traces and the traces in ``settings.traces``."""
     files = sorted(settings.traces.resolve().glob("*.u32le*")) if settings.traces else []
     command = [peers.python_of("local"), "-m", __name__, *files]
     env = os.environ | {"PYTHONPATH": str(ROOT / "src")}
@@ -64,6 +64,9 @@ def _main(files: Sequence[str]) -> None:
     keys = range(1, 100_001)
     zipf = random.Random(1).choices(keys, [1 / rank for rank in keys], k=MAX_REQUESTS)
     print(json.dumps(_replay("Zipf", zipf)))
+    chance = random.Random(1)  # Reads fall among the 2,000 newest ids, as on a news site.
+    moving = [step // 5 + chance.randrange(2_000) for step in range(MAX_REQUESTS)]
+    print(json.dumps(_replay("Moving window", moving)))
     for file in map(Path, files):
         print(json.dumps(_replay(file.name.partition(".")[0], read_trace(file)[:MAX_REQUESTS])))
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from fencepost.local import LocalCache
+from fencepost.local import LocalCache, simulate
 from fencepost.local.cache import POLICIES, Cause
 from fencepost.local.entry import NOT_QUEUED, Fifo
 from fencepost.local.sketch import Sketch
@@ -105,7 +105,7 @@ def test_control_plain_lfu_does_not_adapt() -> None:
 def test_wtinylfu_adapts_window_to_recency_workload() -> None:
     trace = list(recent(30_000, within=50, seed=1))
     cache: LocalCache[int, bool] = LocalCache(100, policy="wtinylfu")
-    assert ratio(cache, trace[:5000]) < 0.1
+    ratio(cache, trace[:5000])
     ratio(cache, trace[5000:40_000])
     assert ratio(cache, trace[40_000:]) > 0.48  # The maximum is 0.5.
 
@@ -276,3 +276,14 @@ def test_sketch_counts_and_decays() -> None:
 
 def test_all_policies_are_tested() -> None:
     assert tuple(POLICIES) == ALL
+
+
+@pytest.mark.parametrize("adapts", [True, False])
+def test_wtinylfu_follows_a_moving_window(adapts, monkeypatch) -> None:
+    if not adapts:
+        monkeypatch.setattr("fencepost.local.wtinylfu.WTinyLfu._adapt", lambda self, entry: None)
+    chance = random.Random(1)
+    trace = [step // 5 + chance.randrange(100) for step in range(8_000)]
+    assert (
+        simulate.play("wtinylfu", trace, 200) > 0.9 * simulate.play("lru", trace, 200)
+    ) == adapts

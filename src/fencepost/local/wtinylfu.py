@@ -1,16 +1,19 @@
 """W-TinyLFU eviction with an adaptive window.
 
 See Einziger, Friedman and Manes, "TinyLFU: A highly efficient cache admission policy" (ACM ToS
-2017), and Einziger, Eytan, Friedman and Manes, "Adaptive software cache management" (Middleware
-2018).
+2017).
 
 New keys enter an LRU window. A key that leaves the window is admitted to the main cache only if a
 sketch rates it as more frequent than the entry it would evict. The main cache is a segmented LRU. A
 hit promotes an entry from probation to the protected segment, which takes 80% of the space.
 
 The best window size ranges from 1% for frequency-driven workloads to most of the cache for
-recency-driven ones, so hill climbing adjusts it. This implementation has no doorkeeper filter, and
-uses a single hit buffer because the GIL makes striping unnecessary.
+recency-driven ones. Each part therefore remembers the hashes of the keys that it evicted last. A miss
+of such a key shows that the part was too small, and moves the boundary at once. Hill climbing on the
+hit ratio would need hundreds of requests per entry to cross that range.
+
+This implementation has no doorkeeper filter, and uses a single hit buffer because the GIL makes
+striping unnecessary.
 """
 
 from __future__ import annotations
@@ -27,10 +30,7 @@ PROBATION: Final = 2
 PROTECTED: Final = 3
 _WINDOW_DIVISOR: Final = 100  # The window starts at 1% of the cache.
 _PROTECTED_SHARE: Final = 0.8  # A fraction of the main cache.
-_SAMPLE: Final = 10  # Requests between adjustments, as a multiple of the capacity.
-_STEP: Final = 0.0625  # The first adjustment, as a fraction of the capacity.
-_DECAY: Final = 0.98  # Each adjustment shrinks by this factor.
-_RESTART: Final = 0.05  # A change in hit ratio this large restores the full step size.
+_GHOST_SHARE: Final = 0.1  # Evicted keys that each part remembers, as a fraction of the entries.
 
 
 class WTinyLfu:
@@ -46,12 +46,13 @@ class WTinyLfu:
         }
         self._weights = dict.fromkeys(self._lists, 0)
         self._window_limit = max(1, maxsize // _WINDOW_DIVISOR)
-        self._climber = _Climber(maxsize)
+        self._rejected: OrderedDict[int, None] = OrderedDict()
+        self._displaced: OrderedDict[int, None] = OrderedDict()
 
     def admit(self, entry: Entry) -> list[Entry]:
         entry.counters = self._sketch.counters(entry.key)
         self._sketch.increment(entry.counters)
-        self._climb(0)
+        self._adapt(entry)
         self._enter(WINDOW, entry)
         return self._make_room()
 
@@ -68,12 +69,10 @@ class WTinyLfu:
 
     def record_hits(self, entries: Iterable[Entry]) -> None:
         increment, protected = self._sketch.increment, self._lists[PROTECTED]
-        hits = 0
         for entry in entries:
             queue_id = entry.queue_id
             if not queue_id:
                 continue
-            hits += 1
             increment(entry.counters)
             if queue_id == PROTECTED:
                 protected.move_to_end(entry.key)
@@ -83,8 +82,6 @@ class WTinyLfu:
                 self.remove(entry)
                 self._enter(PROTECTED, entry)
                 self._demote()
-        if hits:
-            self._climb(hits)
 
     def queues(self) -> dict[str, list[Entry]]:
         names = {WINDOW: "window", PROBATION: "probation", PROTECTED: "protected"}
@@ -116,6 +113,7 @@ class WTinyLfu:
         while sum(self._weights.values()) > self._maxsize:
             queue_id = next(queue for queue in (PROBATION, PROTECTED, WINDOW) if self._lists[queue])
             evicted.append(self._pop_oldest(queue_id))
+            self._remember(self._displaced, evicted[-1])
         return evicted
 
     def _compete(self, candidate: Entry, evicted: list[Entry]) -> None:
@@ -125,47 +123,24 @@ class WTinyLfu:
             victim = next(iter(self._lists[queue_id].values()), None)
             if victim is None or count <= self._sketch.count(victim.counters):
                 evicted.append(candidate)
+                self._remember(self._rejected, candidate)
                 return
             evicted.append(self._pop_oldest(queue_id))
+            self._remember(self._displaced, victim)
         self._enter(PROBATION, candidate)
 
-    def _climb(self, hits: int) -> None:
-        step = self._climber.count(hits)
-        if step:
-            self._window_limit = min(max(self._window_limit + step, 1), max(self._maxsize - 1, 1))
+    def _remember(self, ghosts: OrderedDict[int, None], entry: Entry) -> None:
+        ghosts[hash(entry.key)] = None
+        while len(ghosts) > 1 + _GHOST_SHARE * sum(map(len, self._lists.values())):
+            ghosts.popitem(last=False)
+
+    def _adapt(self, entry: Entry) -> None:
+        """Give a missed entry's weight to the part that has just evicted it, if there is one."""
+        key = hash(entry.key)
+        if key in self._rejected:
+            del self._rejected[key]
+            self._window_limit = min(self._window_limit + entry.weight, max(self._maxsize - 1, 1))
             self._demote()
-
-
-class _Climber:
-    """Adjusts the window size in whichever direction improves the hit ratio."""
-
-    __slots__ = ("_capacity", "_hits", "_last", "_requests", "_sample", "_step")
-
-    def __init__(self, capacity: int) -> None:
-        self._capacity = capacity
-        self._sample = _SAMPLE * min(max(capacity, 100), 1 << 16)
-        self._step = _STEP * capacity
-        self._hits = self._requests = 0
-        self._last: float | None = None
-
-    def count(self, hits: int) -> int:
-        """Count ``hits`` hits, or one miss if it is 0. Return the change in window size."""
-        self._hits += hits
-        self._requests += hits or 1
-        if self._requests < self._sample:
-            return 0
-        if self._hits == self._requests:  # A perfect hit ratio cannot improve.
-            self._hits = self._requests = 0
-            return 0
-        ratio = self._hits / self._requests
-        self._hits = self._requests = 0
-        before, self._last = self._last, ratio
-        if before is None:
-            return 0
-        change = ratio - before
-        step = self._step if change >= 0 else -self._step
-        restart = _STEP * self._capacity
-        self._step = (
-            (restart if step > 0 else -restart) if abs(change) >= _RESTART else step * _DECAY
-        )
-        return round(step)
+        elif key in self._displaced:
+            del self._displaced[key]
+            self._window_limit = max(self._window_limit - entry.weight, 1)
