@@ -764,3 +764,13 @@ def test_no_read_is_staler_than_its_bound_over_100_000_writes(
     assert reads > 10_000
     assert outdated == 0
     assert counts["losses"] > 5
+
+
+@pytest.mark.parametrize(("size", "kept"), [(1, 10), (2_400, 4), (20_000, 0)])
+def test_near_cache_is_bounded_in_bytes_and_entries(size, kept):
+    near = NearCache(NearOptions(maxsize=10, max_bytes=10_000, ttl=3600), str)
+    near.on_connect()
+    entry = NearEntry(Result.from_stored(unpacked(packed("x" * size)), "hit", 0.0), None)
+    for key in map(str, range(30)):
+        near.store(key, near.reserve(key), entry, clock(), 3600)
+    assert near.stats()["entries"] == kept

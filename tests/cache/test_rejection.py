@@ -202,7 +202,7 @@ async def test_publication_without_a_reply(make, open_client, monkeypatch, bulk,
 @both_apis
 @single_and_bulk
 async def test_uncached_load_respects_the_revision_floor(make, open_client, bulk):
-    api, other, revisions = make(rounds=1), open_client().cache("products"), [6, 7]
+    api, other, revisions = make(rounds=1, wait=0), open_client().cache("products"), [6, 7]
 
     def load():
         other.invalidate("k", revision=7)

@@ -73,6 +73,24 @@ def test_old_snapshot_is_not_cached(engine, cache, kind):
     assert (cache.peek("credit:1") is None) == (kind != "control")
 
 
+@pytest.mark.parametrize("engine", ["postgres", "mariadb"], indirect=True)
+@pytest.mark.parametrize("state", ["no rows", "holds a row", "changed level"])
+def test_read_committed_session_is_only_as_old_as_its_rows(engine, cache, credit, state):
+    with engine.execution_options(isolation_level="READ COMMITTED").connect() as connection:
+        if state == "changed level":
+            engine.dialect.set_isolation_level(
+                connection.connection.dbapi_connection, "REPEATABLE READ"
+            )
+        with Session(connection) as reader:
+            held = reader.scalar(
+                select(User if state == "holds a row" else User.id).filter_by(id=1)
+            )
+            raise_credit(engine, cache)
+            assert credit(reader, 1) == (59 if state == "no rows" else 49), held
+        connection.invalidate()
+    assert (cache.peek("credit:1") is not None) == (state == "no rows")
+
+
 @pytest.mark.parametrize("kept", ["in its transaction", "after a commit", "from another session"])
 def test_old_row_of_the_identity_map_is_not_cached(engine, cache, credit, kept):
     with Session(engine, expire_on_commit=False) as first, Session(engine) as second:

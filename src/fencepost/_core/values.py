@@ -139,13 +139,14 @@ def rows_in(value: Any) -> list[Any]:
         if type(item) in _SCALARS or isinstance(item, type) or id(item) in seen:
             continue
         seen[id(item)] = item
+        kind: Any = type(item)
         attributes = getattr(item, "__dict__", {})
         if orm_rows.STATE in attributes:
             states.append(attributes[orm_rows.STATE])
             pending += attributes.values()
-        elif isinstance(item, (*CONTAINERS, deque)) or field_names(type(item)) is not None:
+        elif isinstance(item, (*CONTAINERS, deque)) or field_names(kind) is not None:
             pending += gc.get_referents(item)
-        elif not type(item).__module__.startswith("sqlalchemy."):
+        elif not kind.__module__.startswith("sqlalchemy."):
             pending += () if callable(item) or ismodule(item) else attributes.values()
         elif isinstance(item, Sequence | Mapping):  # It is a Row or a RowMapping.
             pending += item.values() if isinstance(item, Mapping) else item

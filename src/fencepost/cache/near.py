@@ -54,8 +54,16 @@ class NearCache(PerProcess):
 
     def _init_process_state(self) -> None:
         options = self.options
+        limit, weigher = options.maxsize, None
+        if (max_bytes := options.max_bytes) is not None:
+            # No entry weighs less than its share, so that one limit enforces maxsize too.
+            limit, share = max_bytes, -(-max_bytes // options.maxsize)
+
+            def weigher(key: str, entry: Any) -> int:
+                return max(len(key) + len(entry.result.payload[1]), share)
+
         self.entries: LocalCache[str, Any] = LocalCache(
-            options.maxsize, options.policy, ttl=options.ttl, timer=self._now
+            limit, options.policy, ttl=options.ttl, weigher=weigher, timer=self._now
         )
         self.get = self.entries.get
         self._lock = threading.Lock()

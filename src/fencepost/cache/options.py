@@ -34,7 +34,7 @@ class CacheKwargs(TypedDict, total=False):
     load_limit: Duration  # The name of load_timeout in earlier releases.
     soft_limit: Duration
     error_ttl: Duration
-    wait: Duration
+    wait: Duration | None
     on_timeout: OnTimeout
     on_rejected: OnRejected
     on_down: OnDown
@@ -70,7 +70,8 @@ class CacheOptions:
         error_ttl: How long this process raises a loader's exception again instead of retrying.
             A failed bulk load counts for each of its keys.
         wait: How long a caller waits for another caller's load or for a lagging replica. Callers in
-            one process share a wait, so a later caller may time out after half of this time.
+            one process share a wait, so a later caller may time out after half of this time. With None,
+            a caller waits as long as each load may take, and ``load_timeout`` for a replica.
         on_timeout: Policy after ``wait``: ``"raise"`` raises ``WaitTimeout``, ``"stale"``
             returns a stale value if there is one, and ``"load"`` loads without caching.
         on_rejected: Policy when the server rejects a loaded value: ``"reread"`` tries again,
@@ -108,7 +109,7 @@ class CacheOptions:
     load_timeout: float = 30.0
     soft_limit: float = 0.0
     error_ttl: float = 0.0
-    wait: float = 10.0
+    wait: float | None = 10.0
     on_timeout: OnTimeout = "raise"
     on_rejected: OnRejected = "reread"
     on_down: OnDown = "load"
@@ -138,7 +139,9 @@ class CacheOptions:
 
     def __post_init__(self) -> None:
         _store_seconds(self, "ttl", "lease", "load_timeout", "remember", "intent")
-        _store_seconds(self, "stale", "wait", "soft_limit", "error_ttl", minimum=0)
+        _store_seconds(self, "stale", "soft_limit", "error_ttl", minimum=0)
+        if self.wait is not None:
+            _store_seconds(self, "wait", minimum=0)
         if self.negative_ttl is not None:
             _store_seconds(self, "negative_ttl")
         validate.number("jitter", self.jitter, 0, 1)
@@ -172,6 +175,11 @@ class CacheOptions:
             )
 
     @property
+    def max_wait(self) -> float:
+        """Seconds to wait for one load of another process, or for a replica."""
+        return self.load_timeout if self.wait is None else self.wait
+
+    @property
     def load_limit(self) -> float:
         """The name of ``load_timeout`` in earlier releases."""
         return self.load_timeout
@@ -183,6 +191,7 @@ class NearOptions:
 
     Args:
         maxsize: Maximum number of entries.
+        max_bytes: Maximum total size of the entries in their stored form, or None for no limit.
         ttl: How long an entry is kept, up to an hour. This bounds staleness if an invalidation
             message is lost.
         policy: Eviction policy, as for ``fencepost.local.LocalCache``.
@@ -194,6 +203,7 @@ class NearOptions:
     """
 
     maxsize: int = 10_000
+    max_bytes: int | None = None
     ttl: float = 5.0
     policy: PolicyName = "s3fifo"
     values: Literal["copied", "shared"] = "copied"
@@ -204,6 +214,7 @@ class NearOptions:
             self,
             *,
             maxsize: int = ...,
+            max_bytes: int | None = ...,
             ttl: Duration = ...,
             policy: PolicyName = ...,
             values: Literal["copied", "shared"] = ...,
@@ -211,6 +222,8 @@ class NearOptions:
 
     def __post_init__(self) -> None:
         validate.integer("maxsize", self.maxsize, 1)
+        if self.max_bytes is not None:
+            validate.integer("max_bytes", self.max_bytes, 1)
         _store_seconds(self, "ttl", maximum=3600)
         validate.choice("policy", self.policy, POLICIES)
         validate.choice("values", self.values, ("copied", "shared"))

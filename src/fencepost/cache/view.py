@@ -33,11 +33,16 @@ def may_write(sql: str) -> bool:
     return not all(map(_READ.match, sql.split(";")))
 
 
+def may_set_isolation(sql: str) -> bool:
+    """Return whether a statement may give its transaction a snapshot that settings do not show."""
+    return not sql.startswith("SELECT ") and "isolation" in sql[:200].lower()
+
+
 class SourceView(ABC):
     """A transaction or session as its loader sees it. Pass one to a read as ``session=``.
 
-    The cache calls both methods before and after a load. They must not do I/O. Other callers
-    of the cache may call ``age()`` from other threads.
+    The cache calls these methods before and after a load. They must not do I/O. Other callers
+    of the cache may call ``has_connection()`` from other threads.
     """
 
     __slots__ = ()
@@ -46,12 +51,16 @@ class SourceView(ABC):
     def age(self) -> float | None:
         """Return the seconds since the snapshot or the oldest retained row was read.
 
-        Return None if nothing was read yet, and ``math.inf`` if the age is unknown.
+        Return None if the loader can only read current data, and ``math.inf`` if the age is unknown.
         """
 
     @abstractmethod
     def has_written(self) -> bool:
         """Return whether the loader can see changes that are not committed."""
+
+    def has_connection(self) -> bool:
+        """Return whether the transaction keeps a connection from the pool."""
+        return self.age() is not None
 
     def _sessions(self) -> list[Any]:
         """Return the ORM sessions whose rows the loader may return."""
@@ -70,6 +79,9 @@ class _Combined(SourceView):
 
     def has_written(self) -> bool:
         return any(view.has_written() for view in self._views)
+
+    def has_connection(self) -> bool:
+        return any(view.has_connection() for view in self._views)
 
 
 def combine(views: Iterable[SourceView | None]) -> SourceView | None:

@@ -1,6 +1,7 @@
 """Fencing and stampede protection."""
 
 import asyncio
+import collections
 import contextlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +13,7 @@ from fencepost import OutcomeUnknown
 from fencepost.integrations.django.cache import protocol
 from fencepost.testing import Cell, Faults, Scenario, expiry, explore
 from support.explore import clean, found, mutate_script
+from support.until import until
 
 INVALIDATIONS = {
     "delete": lambda cache: cache.delete("k"),
@@ -94,6 +96,33 @@ async def test_waiters_continue_as_soon_as_the_load_ends(make_cache, ending):
     with contextlib.suppress(KeyError, asyncio.CancelledError):
         await task
     assert set(await asyncio.wait_for(waiters, 30)) == {"first" if ending == "value" else "second"}
+
+
+async def test_waiters_run_side_by_side_after_two_failed_loads(make_cache, monkeypatch):
+    cache, loads, polls = make_cache(OPTIONS={"lease": 3600}), [], collections.defaultdict(set)
+    sleep = cache._aio.sleep
+
+    async def poll(seconds):
+        polls[len(loads)].add(asyncio.current_task())
+        await sleep(0.001)
+
+    async def load():
+        loads.append(outcome := asyncio.Future())
+        return await outcome
+
+    monkeypatch.setattr(cache._aio, "sleep", poll)
+    callers = asyncio.gather(
+        *(cache.aget_or_set("k", load) for _ in range(6)), return_exceptions=True
+    )
+    for number in (1, 2):
+        for _ in range(3):  # Each waiter has then seen the current marker.
+            polls.clear()
+            await until(lambda number=number: len(polls[number]) == 6 - number)
+        loads[-1].set_exception(KeyError())
+    await until(lambda: len(loads) == 6)
+    for outcome in loads[2:]:
+        outcome.set_result("v")
+    assert (await callers).count("v") == 4
 
 
 @pytest.mark.parametrize("winner", [0, 1], ids=["slow loader", "successor"])

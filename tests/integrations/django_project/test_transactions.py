@@ -8,6 +8,7 @@ from django.core.cache.backends.base import BaseCache
 from django.db import connection, connections, transaction
 
 from fencepost.integrations.django import get_async_client, get_client
+from fencepost.integrations.django.cache import protocol
 from integrations.django_project.forum.models import Member
 
 sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
@@ -108,3 +109,25 @@ def test_async_methods_store_lazy_querysets(database, cache):
     async_to_sync(cache.aset_many)({"c": Member.objects.all()})
     async_to_sync(cache.aget_or_set)("d", Member.objects.all)
     assert [list(cache.get(key)) for key in "abcd"] == [[member]] * 4
+
+
+@pytest.mark.parametrize("database_url", ["postgres", "mariadb"], indirect=True)
+def test_transaction_without_a_snapshot_fills_the_cache_after_a_write(database, cache):
+    with transaction.atomic():
+        count()
+        in_another_request(lambda: (Member.objects.create(), cache.delete("count")))
+        assert cache.get_or_set("count", count) == cache.get("count") == 1
+
+
+@sqlite_only
+def test_writing_request_does_not_wait_for_a_load_that_is_never_stored(
+    database, make_cache, caplog
+):
+    cache = make_cache(OPTIONS={"lease": 3600})
+    protocol._warn_uncommitted.cache_clear()
+    with transaction.atomic():
+        Member.objects.create()
+        cache.get_or_set("k", count)
+        # The inner call meets the marker of the outer one, as a concurrent request would.
+        assert cache.get_or_set("k", lambda: cache.get_or_set("k", count)) == 1
+    assert caplog.text.count("did not store") == 1

@@ -164,7 +164,7 @@ class BulkReads(Reads[T]):
                 results, _ = await self._flights.share(
                     name,
                     None if background else work,
-                    self.options.wait,
+                    self.options.max_wait,
                     inline=read.view is not None,
                 )
                 for key, result in (results or {}).items():

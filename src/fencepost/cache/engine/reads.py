@@ -25,7 +25,12 @@ from fencepost.cache.header_cache import CachedHeader
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.context import Loader
 from fencepost.cache.protocol.current_load import LoadContext, limiter_for, starves_a_loader
-from fencepost.cache.protocol.fallback import fresh_result, load_uncommitted, load_without_waiting
+from fencepost.cache.protocol.fallback import (
+    dismiss_waiters_if_private,
+    fresh_result,
+    load_uncommitted,
+    load_without_waiting,
+)
 from fencepost.cache.protocol.lease import RefreshState
 from fencepost.cache.protocol.lookup import (
     EARLY,
@@ -40,12 +45,12 @@ from fencepost.cache.protocol.lookup import (
 )
 from fencepost.cache.protocol.publish import load_uncached
 from fencepost.cache.protocol.refresh import refresh_keys
-from fencepost.cache.protocol.view_check import ViewCheck
 from fencepost.cache.view import current_view
 from fencepost.errors import RefreshRejected, ServerError, Unavailable, WaitTimeout
 
 T = TypeVar("T")
 _CONNECTION_POLL: Final = 0.01
+_FLIGHTS_PER_READ: Final = 3
 
 
 class Reads(CacheBase[T], ABC):
@@ -167,8 +172,8 @@ class Reads(CacheBase[T], ABC):
         if read.bypass:
             return (await self._bypass([key], load, read))[key]
         io, options = self._io, self.options
-        deadline = began + options.wait
-        for _ in range(options.rounds):
+        deadline = began + options.max_wait
+        for _ in range(max(options.rounds, _FLIGHTS_PER_READ)):
             if found is None:
                 found, failure = await self._lookup(key, read)
             if found.state is not GONE and (
@@ -180,7 +185,7 @@ class Reads(CacheBase[T], ABC):
             if failure is not None:
                 # Without the server, nothing proves that a load from before this call is current.
                 # The caller may need the next load too, so each load gets the full wait.
-                deadline = io.now() + options.wait
+                deadline = io.now() + options.max_wait
             name = object() if options.coalesce == "none" else self._flight_name(key, read)
             if read.view is not None and await self._starves_flight(name, read, deadline):
                 load = self._prepare(load, read, RefreshState())
@@ -189,10 +194,10 @@ class Reads(CacheBase[T], ABC):
                 )
                 return own[key]
             work = partial(self._refresh, {key: found}, load, read, failure, deadline)
-            found = None
+            found, max_wait = None, None if options.wait is None else max(deadline - io.now(), 0)
             try:
                 results, started = await self._flights.share(
-                    name, work, max(deadline - io.now(), 0), inline=read.view is not None
+                    name, work, max_wait, inline=read.view is not None
                 )
             except (RefreshRejected, WaitTimeout) as error:
                 if error.as_of >= began:
@@ -203,7 +208,7 @@ class Reads(CacheBase[T], ABC):
             if result := self._accept((results, started), key, read, began):
                 return result
             if key in results and not results[key].published:
-                deadline = io.now() + options.wait
+                deadline = io.now() + options.max_wait
         work = partial(self._refresh, {key: NOT_FOUND}, load, read, failure, deadline)
         return (await self._run_unshared(work, read))[key]
 
@@ -216,7 +221,7 @@ class Reads(CacheBase[T], ABC):
             state = flight.state
             if state.load is None or not state.load.borrows or state.view is None:
                 break
-            if state.view.age() is not None or read.view is None or read.view.age() is None:
+            if state.view.has_connection() or read.view is None or not read.view.has_connection():
                 break
             if starves_a_loader(self._context, read):
                 return True
@@ -234,11 +239,6 @@ class Reads(CacheBase[T], ABC):
         state.view = current_view(read.view)
         state.load = LoadContext(self._context.limiter, borrows=read.view is not None)
         return self._with_timeout(load, state.load)
-
-    def _without_lease(self, state: RefreshState) -> None:
-        """Dismiss a flight's other callers if its load cannot be shared without a lease."""
-        if state.view is not None and ViewCheck(self._io, self._context, state.view).needs_proof():
-            state.make_private()
 
     async def _refresh(
         self,
@@ -275,7 +275,7 @@ class Reads(CacheBase[T], ABC):
                 return {}
             if self.options.on_down == "raise":
                 raise failure
-            self._without_lease(state)
+            dismiss_waiters_if_private(io, ctx, state)
             return await load_uncached(io, ctx, found, load, read, "unreachable")
         except Exception as error:
             if read.optional:
@@ -340,13 +340,13 @@ class Reads(CacheBase[T], ABC):
         self._counts["wait_timeouts"] += 1
         if options.on_timeout != "load":
             raise WaitTimeout(
-                f"timed out after {options.wait:g} s waiting for this process to load {key!r}; "
+                f"timed out after {options.max_wait:g} s waiting for this process to load {key!r}; "
                 "increase wait or use on_timeout='load'"
             )
 
         async def work(state: RefreshState) -> dict[str, Result]:
             loader, owner = self._prepare(load, read, state), ""
-            self._without_lease(state)
+            dismiss_waiters_if_private(io, ctx, state)
             if not self._server_down():
                 with contextlib.suppress(*SERVER_FAILURES):
                     token = await io.run(commands.get_text(ctx.keys(key).lease))
@@ -381,7 +381,7 @@ class Reads(CacheBase[T], ABC):
             if background:
                 if found.state is not EARLY:
                     cancelled = self._flights.background_cancelled
-                    max_wait = self.options.wait if cancelled else self.options.soft_limit
+                    max_wait = self.options.max_wait if cancelled else self.options.soft_limit
                 if work is not None:
                     self._flights.start_background(key, work)
                     work = None

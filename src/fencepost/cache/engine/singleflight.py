@@ -5,7 +5,8 @@ cancelled when its last caller leaves. In the sync API the first caller runs the
 loader may use that thread's connection or request. If that caller is interrupted, another takes over.
 
 An async loader that uses its caller's session runs *inline*, in that caller's task, for the same reason.
-Another caller also takes over from a flight that has become private.
+Another caller also takes over from a flight that has become private. After two such loads, the
+remaining callers run side by side.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from msgspec import Struct, field
 from fencepost._core.aio import clock, new_task
 from fencepost._core.forks import PerProcess
 from fencepost._core.port import run_sync
-from fencepost.cache.protocol.lease import RefreshState
+from fencepost.cache.protocol.lease import SHARED_LOADS, RefreshState
 from fencepost.cache.protocol.lookup import Result
 from fencepost.errors import Unavailable
 
@@ -35,6 +36,7 @@ Outcome = tuple[dict[str, Result] | None, bool]
 
 MAX_BACKGROUND_THREADS: Final = 64
 """Background refreshes per sync cache. Further refreshes are left to later reads."""
+_OVERDUE_CHECK: Final = 1.0
 
 
 class _Flight(Struct, eq=False, kw_only=True):
@@ -45,6 +47,16 @@ class _Flight(Struct, eq=False, kw_only=True):
     def overdue(self) -> bool:
         """Whether the loader has exceeded ``load_timeout``. New callers then start a new flight."""
         return self.state.load is not None and self.state.load.over
+
+    @property
+    def joinable(self) -> bool:
+        return not (self.overdue or self.state.closed)
+
+    def next_wait(self, arrived: float, max_wait: float | None) -> float:
+        """Return how long a waiter may sleep. Without ``max_wait``, it waits until it is overdue."""
+        if max_wait is None:
+            return 0.0 if self.overdue else _OVERDUE_CHECK
+        return max(arrived + max_wait - clock(), 0.0)
 
     def must_repeat(self, arrived: float, *, failed: bool) -> bool:
         """Return whether a caller that joined this flight needs another one.
@@ -80,10 +92,6 @@ def _results(task: asyncio.Future[dict[str, Result]]) -> dict[str, Result]:
     return task.result()
 
 
-def _time_left(arrived: float, max_wait: float | None) -> float | None:
-    return None if max_wait is None else max(arrived + max_wait - clock(), 0.0)
-
-
 class AsyncFlights:
     """The flights of an async cache. ``release`` releases the leases of a cancelled flight.
 
@@ -104,48 +112,61 @@ class AsyncFlights:
         """Return the flight that a new caller on the running loop would join."""
         by_loop = self._by_name.get(name)
         flight = by_loop.get(asyncio.get_running_loop()) if by_loop else None
-        return None if flight is None or flight.overdue else flight
+        return flight if flight is not None and flight.joinable else None
 
     async def share(
         self, name: Hashable, work: Work | None, max_wait: float | None, *, inline: bool = False
     ) -> Outcome:
         """Wait up to ``max_wait`` seconds for an existing flight, or else run ``work``, if given."""
-        arrived = clock()
+        arrived, wasted = clock(), 0
         while (flight := self.find(name)) is not None:
-            await self._wait(flight, _time_left(arrived, max_wait))
+            await self._wait(flight, arrived, max_wait)
             task = flight.task
             failed = task.done() and not task.cancelled() and task.exception() is not None
             if not flight.must_repeat(arrived, failed=failed):
                 return _results(task) if task.done() else None, False
+            if (wasted := wasted + flight.state.wasted) >= SHARED_LOADS:
+                name = object()
         if work is None:
             return None, False
         if inline:
-            return await self._run_inline(name, work), True
+            return await self._run_inline(name, work, wasted), True
         flight = self._start(name, work, background=False)
-        await self._wait(flight, None, started=True)
+        flight.state.waited_for = wasted
+        await self._wait(flight, None, None)
         return _results(flight.task), True
 
     async def _wait(
-        self, flight: _AsyncFlight, max_wait: float | None, *, started: bool = False
+        self, flight: _AsyncFlight, arrived: float | None, max_wait: float | None
     ) -> None:
+        """Wait for a flight. The caller that started it has no time of arrival, and no limit."""
         # Awaiting the task itself would pass this caller's cancellation on to it.
         task, loop = flight.task, flight.task.get_loop()
-        waiter = loop.create_future()
-        timer = None if max_wait is None else loop.call_later(max_wait, _wake, waiter)
-        flight.waiters[waiter] = started
         try:
-            await waiter
+            while True:
+                waiter, timer = loop.create_future(), None
+                if arrived is not None:
+                    timer = loop.call_later(flight.next_wait(arrived, max_wait), _wake, waiter)
+                flight.waiters[waiter] = arrived is None
+                try:
+                    await waiter
+                finally:
+                    del flight.waiters[waiter]
+                    if timer is not None:
+                        timer.cancel()
+                if arrived is None or task.done() or flight.state.private:
+                    return
+                if not flight.next_wait(arrived, max_wait):
+                    return
         finally:
-            del flight.waiters[waiter]
-            if timer is not None:
-                timer.cancel()
             if not task.done() and not flight.callers and not flight.background:
                 self._remove(flight)
                 task.cancel()
 
-    async def _run_inline(self, name: Hashable, work: Work) -> dict[str, Result]:
+    async def _run_inline(self, name: Hashable, work: Work, wasted: int) -> dict[str, Result]:
         outcome = asyncio.get_running_loop().create_future()
         flight = _AsyncFlight(name, background=False, inline=True, task=outcome)
+        flight.state.waited_for = wasted
         self._add(flight)
         try:
             results = await work(flight.state)
@@ -154,7 +175,7 @@ class AsyncFlights:
             outcome.exception()  # Mark it as retrieved, since there may be no other caller.
             raise
         except asyncio.CancelledError:
-            flight.state.private = True
+            flight.state.make_private()
             if flight.state.leases:  # A cancelled caller does not wait for the server.
                 release = new_task(self._release_surely(flight.state), "fencepost-release")
                 self._releases.add(release)
@@ -289,25 +310,28 @@ class SyncFlights(PerProcess):
     def find(self, name: Hashable) -> _SyncFlight | None:
         """Return the flight that a new caller would join."""
         flight = self._by_name.get(name)
-        return None if flight is None or flight.overdue else flight
+        return flight if flight is not None and flight.joinable else None
 
     async def share(
         self, name: Hashable, work: Work | None, max_wait: float | None, *, inline: bool = True
     ) -> Outcome:
         """Wait up to ``max_wait`` seconds for an existing flight, or else run ``work``, if given."""
-        arrived = clock()
+        arrived, wasted = clock(), 0
         while True:  # Repeats if a flight was interrupted or cannot serve this caller.
             with self._lock:
                 flight = self.find(name)
                 if flight is not None:
                     flight.callers += 1
                 elif work is not None:
-                    own = self._by_name[name] = _SyncFlight()
+                    own = self._by_name[name] = _SyncFlight(state=RefreshState(waited_for=wasted))
             if flight is None:
                 return (None, False) if work is None else (await self._run(name, own, work), True)
-            if not flight.finished.wait(_time_left(arrived, max_wait)):
-                return None, False
+            while not flight.finished.wait(delay := flight.next_wait(arrived, max_wait)):
+                if not delay:
+                    return None, False
             if flight.must_repeat(arrived, failed=flight.error is not None):
+                if (wasted := wasted + flight.state.wasted) >= SHARED_LOADS:
+                    name = object()
                 continue
             if flight.error is not None:
                 # Restore the original traceback, which would otherwise grow with each caller.

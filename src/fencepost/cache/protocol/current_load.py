@@ -139,9 +139,9 @@ def starves_a_loader(ctx: CacheContext, read: ReadOptions) -> bool:
 
 def _without_connection(ctx: CacheContext, read: ReadOptions) -> list[LoadContext]:
     """Return the refreshes whose session has run no query, if this caller's session has."""
-    if read.view is None or read.view.age() is None:
+    if read.view is None or not read.view.has_connection():
         return []
-    return [load for load, view in ctx.borrowers.copy().items() if view.age() is None]
+    return [load for load, view in ctx.borrowers.copy().items() if not view.has_connection()]
 
 
 def this_load() -> LoadContext | None:

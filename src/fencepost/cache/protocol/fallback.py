@@ -12,6 +12,7 @@ from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.entry import Status
 from fencepost.cache.format import TOKEN_CHARS, TOKEN_RANGE, UNSAVED
 from fencepost.cache.protocol.context import CacheContext, Loader
+from fencepost.cache.protocol.lease import RefreshState
 from fencepost.cache.protocol.lookup import (
     EARLY,
     FRESH,
@@ -22,6 +23,7 @@ from fencepost.cache.protocol.lookup import (
     still_usable,
 )
 from fencepost.cache.protocol.publish import load_uncached
+from fencepost.cache.protocol.view_check import ViewCheck
 from fencepost.errors import FencepostError, RefreshRejected, WaitTimeout
 
 
@@ -41,39 +43,44 @@ def rejection_error(key: str, reason: str, as_of: float) -> RefreshRejected:
     return RefreshRejected(message, reason=reason, as_of=as_of)
 
 
-async def after_last_rejection(
+def dismiss_waiters_if_private(io: Port, ctx: CacheContext, state: RefreshState) -> None:
+    """Dismiss a flight's other callers if its load cannot be shared without a lease."""
+    if state.view is not None and ViewCheck(io, ctx, state.view).needs_proof():
+        state.make_private()
+
+
+async def last_load(
     io: Port,
     ctx: CacheContext,
     reasons: Mapping[str, str],
     load: Loader,
     read: ReadOptions,
-    claimed_at: float,
+    state: RefreshState,
 ) -> dict[str, Result]:
-    """Read rejected keys once more, and load the keys that are still missing without caching.
+    """Read keys once more, and load those that are still missing without a lease.
 
-    Raises:
-        RefreshRejected: The source returns an older revision than the cache has seen.
+    Nothing can reject this load, so it serves every caller that arrived before it began. A key is
+    omitted if the source returns an older revision than the cache has seen.
     """
     found, floors = await _reread(io, ctx, list(reasons), read)
     results, missing = {}, {}
     for key, reason in reasons.items():
         if (result := fresh_result(found[key], read, "reread")) is not None:
             results[key] = result
-        elif reason == "older":
-            raise rejection_error(key, reason, claimed_at)
-        else:
+        elif reason != "older":
             missing[key] = found[key]
     if not missing or read.optional:
         return results
     outcome = "unreachable" if "unreachable" in reasons.values() else "unpublished"
-    loaded = await load_uncached(io, ctx, missing, load, read, outcome)
-    for key, result in loaded.items():
-        if result.revision is not None and result.revision < floors.get(key, 0):
-            raise rejection_error(key, "older", claimed_at)
+    state.closed = True
+    dismiss_waiters_if_private(io, ctx, state)
+    for key, result in (await load_uncached(io, ctx, missing, load, read, outcome)).items():
         result.reason = reasons[key]
         if ctx.options.shards:
-            result.as_of = claimed_at  # Only the claim proved that no write was left unsaved.
-    return results | loaded
+            result.as_of = state.claimed_at  # Only the claim proved that no write was left unsaved.
+        if result.revision is None or result.revision >= floors.get(key, 0):
+            results[key] = result
+    return results
 
 
 async def _reread(
@@ -128,10 +135,12 @@ async def after_timeout(
         )
         if stale is None:
             error = WaitTimeout(
-                f"timed out after {options.wait:g} s waiting for another caller to load {key!r}; "
+                f"timed out after {options.max_wait:g} s waiting for another caller to load {key!r}; "
                 "increase wait or use on_timeout='load'"
             )
-            error.as_of = io.now() - options.wait / 2  # Callers that arrived later keep waiting.
+            error.as_of = (
+                io.now() - options.max_wait / 2
+            )  # Callers that arrived later keep waiting.
             raise error
         results[key] = stale
     return results

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container
+from typing import Final
 
 from msgspec import Struct
 
@@ -15,7 +16,9 @@ from fencepost.cache.scripts import Lost
 from fencepost.cache.view import SourceView
 from fencepost.errors import FencepostError
 
-_RENEWALS_PER_LEASE = 3
+SHARED_LOADS: Final = 2
+"""A caller waits for at most this many loads that are not stored. It then runs its own."""
+_RENEWALS_PER_LEASE: Final = 3
 
 
 class LoadLease(Struct, frozen=True, gc=False):
@@ -36,6 +39,7 @@ class RefreshState(Struct):
 
     Attributes:
         leases: Leases that the refresh owns or has requested.
+        claimed_at: Local time when the last claim was sent.
         renewed_at: Local time when the last successful claim or renewal was sent.
         wait_until: Local deadline for waiting on other loads. 0 means ``wait`` seconds from now.
         loads: Number of loads that were started under a lease.
@@ -47,9 +51,14 @@ class RefreshState(Struct):
         private: Whether the refresh can no longer serve any caller but its own.
         on_private: Called when it becomes private, so that other callers stop waiting for it.
         lag_waits: Number of loads that were repeated because the source lagged.
+        floors: The revision that each key had to reach when its source first lagged.
+        waited_for: Number of loads that the caller waited for in vain before this refresh.
+        wasted: Number of loads that the refresh had started when it became private.
+        closed: Whether its load has no lease, and so cannot serve a caller that arrives now.
     """
 
     leases: tuple[LoadLease, ...] = ()
+    claimed_at: float = 0.0
     renewed_at: float = 0.0
     wait_until: float = 0.0
     loads: int = 0
@@ -62,10 +71,15 @@ class RefreshState(Struct):
     private: bool = False
     on_private: Callable[[], None] | None = None
     lag_waits: int = 0
+    floors: dict[str, int] | None = None
+    waited_for: int = 0
+    wasted: int = 0
+    closed: bool = False
 
     def make_private(self) -> None:
         """Let the callers that share this refresh continue without it."""
-        self.private = True
+        if not self.private:
+            self.private, self.wasted = True, self.loads
         if self.on_private is not None:
             self.on_private()
 

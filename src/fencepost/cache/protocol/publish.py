@@ -203,17 +203,20 @@ async def load_and_publish(
     tags = (*read.tags, *(previous.header.tag_versions if previous is not None else ()))
     candidates: dict[str, Candidate] = {}
     private: dict[str, str] = {}
-    state.loads += 1
     if state.load is not None:
         state.load.stoppable, state.load.lost = True, ""
     renewal = None if ctx.call_later is None else Renewal(io, ctx, state, ctx.call_later)
     try:
-        for _ in range(2):  # The second pass reads the versions of the loader's tags in advance.
+        for repeated in (
+            False,
+            True,
+        ):  # The second pass reads the versions of the loader's tags in advance.
             tags = (*tags, *ctx.implicit_tags)
             versions = await tag_versions(io, ctx, tags) if tags else {}
             check = None if state.view is None else ViewCheck(io, ctx, state.view)
             if check is not None and (private := private | await check.private_keys(tokens, tags)):
                 await release_keys(io, ctx, state, private)
+            state.loads += not repeated
             candidates = await call_loader(io, ctx, tokens, load, read, previous)
             if marked := {key: REQUEST_STATE for key in candidates if candidates[key].private}:
                 await release_keys(io, ctx, state, private := private | marked)
@@ -288,8 +291,13 @@ async def _publish(
                 result.as_of = sent  # The lease proves this, but proves nothing about tags.
             outcomes[key] = result
         else:
-            outcomes[key] = rejection = Rejected("older") if isinstance(reply, Older) else reply
-            record(ctx, key, candidate, "rejected", token, rejection.reason)
+            if isinstance(reply, Older):
+                # A source that has reached the first floor does not lag. The key changed again.
+                floors = state.floors = {key: int(reply.revision), **(state.floors or {})}
+                lags = (candidate.revision or 0) < floors[key]
+                reply = Rejected("older" if lags else "invalidated")  # noqa: PLW2901
+            outcomes[key] = reply
+            record(ctx, key, candidate, "rejected", token, reply.reason)
     return outcomes
 
 

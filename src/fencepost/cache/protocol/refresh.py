@@ -12,6 +12,8 @@ These properties hold even if processes pause or crash and replies are lost:
 4. A rejected value is discarded. Renewal never recreates a lease.
 5. A refresh never waits for a limiter slot while it owns a lease, or for a lease while it has a slot.
 6. A load from an outdated or uncommitted view reaches only its own caller; see ``view_check``.
+7. A caller waits for at most two loads that are not stored. It then loads without a lease, next to
+   the others. A key that always changes or a loader that always fails thus builds no queue.
 
 The lease does not make the source fresh: a loader that reads a lagging replica can publish an old
 value unless it returns revisions. A failover that loses writes can let two owners publish in turn.
@@ -30,7 +32,13 @@ from fencepost.cache.format import is_unsaved
 from fencepost.cache.protocol import fallback
 from fencepost.cache.protocol.context import CacheContext, Loader, new_token, run_all
 from fencepost.cache.protocol.current_load import starves_a_loader
-from fencepost.cache.protocol.lease import LoadLease, RefreshState, admit, release_after
+from fencepost.cache.protocol.lease import (
+    SHARED_LOADS,
+    LoadLease,
+    RefreshState,
+    admit,
+    release_after,
+)
 from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, Result, evaluate, still_usable
 from fencepost.cache.protocol.publish import load_and_publish, load_uncached, previous_entry
 from fencepost.cache.scripts import Wait, Won
@@ -76,9 +84,10 @@ async def refresh_keys(
     """
     options, pending = ctx.options, dict(found)
     results: dict[str, Result] = {}
-    deadline = state.wait_until or io.now() + options.wait
+    deadline = state.wait_until or io.now() + options.max_wait
+    owners: dict[str, set[str]] = {}
     waits = changes = 0
-    lag_left = 0.0 if read.optional else options.wait
+    lag_left = 0.0 if read.optional else options.max_wait
     try:
         while pending:
             status: Status = "reread" if state.loads else "waited" if waits else "hit"
@@ -93,7 +102,7 @@ async def refresh_keys(
                 elif read.optional and not read.background:
                     break
                 else:
-                    deadline = io.now() + options.wait  # Queuing for a slot does not count.
+                    deadline = io.now() + options.max_wait  # Queuing for a slot does not count.
                 continue
             state.release_slot()
             if not busy:
@@ -104,7 +113,13 @@ async def refresh_keys(
             if read.optional:
                 break
             key, reply = next(iter(busy.items()))
-            if entries := _pop_unshared(ctx, pending, busy):
+            if options.wait is None and not (state.lag_waits or reply.owner in owners.get(key, ())):
+                deadline = io.now() + options.max_wait  # Each load may take its full time.
+            if spent := _waited_enough(owners, busy, state):
+                results |= await fallback.last_load(io, ctx, spent, load, read, state)
+                state.lag_waits += not results.keys() >= spent.keys()
+                pending = {name: pending[name] for name in pending if name not in results}
+            elif entries := _pop_unshared(ctx, pending, busy):
                 results |= await fallback.load_without_waiting(
                     io, ctx, entries, load, read, reply.owner
                 )
@@ -123,6 +138,17 @@ async def refresh_keys(
     finally:
         state.release_slot()
     return results
+
+
+def _waited_enough(
+    owners: dict[str, set[str]], busy: Mapping[str, Wait], state: RefreshState
+) -> dict[str, str]:
+    """Record who has each lease, and return the keys to load without one, with the reason."""
+    for key, reply in busy.items():
+        owners.setdefault(key, set()).add(reply.owner)
+    if state.lag_waits:  # A load of its own would only read the lagging source too.
+        return {}
+    return {key: "contended" for key in busy if state.waited_for + len(owners[key]) > SHARED_LOADS}
 
 
 def _pop_unshared(
@@ -158,7 +184,8 @@ async def _claim(
             )
         )
     # Record the leases before sending, so that a cancelled claim is released too.
-    state.leases, state.renewed_at = tuple(leases), io.now()
+    state.leases = tuple(leases)
+    state.claimed_at = state.renewed_at = io.now()
     replies = await run_all(io, calls)
     granted, busy, changed = [], {}, {}
     for lease, reply in zip(leases, replies, strict=True):
@@ -197,7 +224,7 @@ async def _load(
 
     Returns whether the next attempt should wait, because the source is behind the cache.
     """
-    options, claimed_at = ctx.options, state.renewed_at
+    options = ctx.options
     outcomes = await load_and_publish(io, ctx, load, read, previous_entry(pending, read), state)
     state.leases = ()
     exhausted, lagging = {}, False
@@ -221,9 +248,14 @@ async def _load(
             stale.status = "stale"
             results[key] = stale
         else:
-            raise fallback.rejection_error(key, outcome.reason, claimed_at)
+            raise fallback.rejection_error(key, outcome.reason, state.claimed_at)
     if exhausted:
-        results |= await fallback.after_last_rejection(io, ctx, exhausted, load, read, claimed_at)
+        results |= await fallback.last_load(io, ctx, exhausted, load, read, state)
+    for key, reason in exhausted.items():
+        if key not in results and (reason == "older" or not read.optional):
+            if not wait_for_source:
+                raise fallback.rejection_error(key, "older", state.claimed_at)
+            pending[key], lagging = NOT_FOUND, True
     return lagging
 
 

@@ -13,19 +13,24 @@ duplicate work, so it needs no renewal and no background thread.
 
 A loader in a transaction can read rows from before its marker. Each deletion therefore leaves a
 change record, and a load is not published if its transaction is older than that record.
+
+As in ``fencepost.cache``, a caller waits for at most two loads that are not stored.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from importlib.resources import files
 from typing import Any, Final, Literal, TypeAlias, TypeVar
 
+from fencepost.cache.protocol.lease import SHARED_LOADS
 from fencepost.cache.view import SourceView
 from fencepost.errors import FencepostError, Refused, ServerError
 from fencepost.integrations.django.cache import changes, serializer
 from fencepost.integrations.django.cache.changes import REMEMBER_MS
+from fencepost.observe import log
 from fencepost.port import Call, Cancelled, Port, command, script
 
 T = TypeVar("T")
@@ -41,6 +46,9 @@ _GRACE_MS: Final = 3_600_000  # A load can still publish for this long after its
 _FIRST_POLL: Final = 0.005
 _LONGEST_POLL: Final = 0.1
 _BATCH: Final = 500
+_MAX_UNSTORED: Final = 1024
+_unstored: Final[set[str]] = set()
+"""The keys whose last load in this process was not stored, because its transaction had written."""
 
 
 def fetch(io: Port, key: str) -> Coroutine[Any, Any, bytes | None]:
@@ -192,54 +200,62 @@ async def get_or_load(
 ) -> Any:
     """Return a key's value, and call ``load`` at most once if it has none.
 
-    A caller waits for at most two leases, which lets one successor replace a crashed loader. If its
+    A caller waits for at most two leases, which lets one successor replace a failed loader. If its
     own result is rejected, it returns the newer value or, without one, its result uncached.
     ``cancelled`` is the exception with which the caller's runtime cancels a load.
     """
+    if key in _unstored and getattr(view, "writing", False):
+        lease = 0  # This load will not be stored either, so it neither waits nor makes others wait.
     marker, invalid = b"L" + io.token().encode(), b""
-    deadline, pause = io.now() + 2 * lease, _FIRST_POLL
-    ttl_ms = int(lease * 1000) + _GRACE_MS
+    deadline, pause = io.now() + SHARED_LOADS * lease, _FIRST_POLL
+    ttl_ms, owners = int(lease * 1000) + _GRACE_MS, set()
     while True:
         state, stored = await io.run(CLAIM((key,), (marker, invalid, ttl_ms, _GRACE_MS)))
         if state == b"VALUE":
             if (value := serializer.loads(key, stored, MISSING)) is not MISSING:
                 return value
             invalid = stored
-        elif state == b"LOAD" or io.now() >= deadline:
-            return await _load_and_publish(
-                io, key, load, expiry, stored, cancelled, view, compressor
-            )
-        else:
-            await io.sleep(pause)
-            pause = min(pause * 2, _LONGEST_POLL)
+            continue
+        owners.add(stored)
+        if state == b"LOAD" or len(owners) > SHARED_LOADS or io.now() >= deadline:
+            break
+        await io.sleep(pause)
+        pause = min(pause * 2, _LONGEST_POLL)
 
+    async def release() -> None:
+        if state == b"LOAD":  # Another caller's marker stays, so that its load can still be stored.
+            await _swap(io, key, stored, b"", 0)
 
-async def _load_and_publish(
-    io: Port,
-    key: str,
-    load: Callable[[], Any],
-    expiry: Expiry,
-    marker: bytes,
-    cancelled: type[BaseException],
-    view: SourceView | None,
-    compressor: Any,
-) -> Any:
     try:
         value = await io.call(load)
         data = serializer.dumps(key, value, compressor)  # This evaluates a lazy queryset.
     except (Exception, cancelled):
         with contextlib.suppress(FencepostError):  # Let a waiter take over at once.
-            await _swap(io, key, marker, b"", 0)
+            await release()
         raise
     if view is not None and not await _is_current(io, key, view):
-        await _swap(io, key, marker, b"", 0)
+        await release()
         return value
-    return serializer.loads(key, await _swap(io, key, marker, data, expiry, loaded=True), value)
+    _unstored.discard(key)
+    return serializer.loads(key, await _swap(io, key, stored, data, expiry, loaded=True), value)
+
+
+@functools.cache
+def _warn_uncommitted() -> None:
+    log.warning(
+        "get_or_set() did not store a value, because its function queried a transaction that had "
+        "written; call it before the first write, or outside the transaction",
+        stack_info=True,
+    )
 
 
 async def _is_current(io: Port, key: str, view: SourceView) -> bool:
     """Return whether a loader read only committed rows, from after the key's last change."""
     if view.has_written():
+        if len(_unstored) >= _MAX_UNSTORED:
+            _unstored.clear()
+        _unstored.add(key)
+        _warn_uncommitted()
         return False
     if view.age() is None:
         return True
