@@ -13,7 +13,7 @@ from fencepost._core.port import run_sync
 from fencepost._core.script import Call
 from fencepost.cache import scripts as s
 from fencepost.cache.protocol.context import CacheContext
-from fencepost.cache.scripts import SCRIPTS, Scripts
+from fencepost.cache.scripts import SCRIPTS, Scripts, Wait, Won
 from fencepost.errors import ServerError
 from support.explore import mutate
 from support.require import require
@@ -492,7 +492,7 @@ def test_tag_version_is_created_once(key: Key) -> None:
     name = key.keys.entry + "stamp"
 
     def stamp(fresh: str, ttl_ms: int) -> str:
-        return str(key.run(SCRIPTS.stamp((name,), (fresh, ttl_ms))))
+        return str(key.run(SCRIPTS.stamp((name, key.keys.meta), (fresh, ttl_ms))))
 
     assert stamp("first", 1_000) == "first"
     assert stamp("second", 90_000) == "first"
@@ -579,9 +579,19 @@ def test_key_counts_as_changing_until_its_writer_ends(key: Key) -> None:
     assert 0 <= key.unchanged_for() < REMEMBER / 1000
 
 
+def test_block_outlives_an_invalidation_but_not_its_deadline(key: Key) -> None:
+    intents, claim_keys = key.keys.intents, (key.keys.entry, key.keys.lease)
+    claim = SCRIPTS.claim((*claim_keys, intents, key.keys.journal), (OLD, "", 5_000))
+    key.run(SCRIPTS.block((intents,), ("!writer", 600)))
+    key.invalidate()
+    assert key.run(claim) == Wait(0, "")
+    key.command("HSET", intents, "!writer", 1)  # Its writer crashed long ago.
+    assert (key.run(claim), key.command("GET", key.keys.lease)) == (Won(), OLD.encode())
+
+
 def test_every_script_is_covered() -> None:
     assert {field.name for field in dataclasses.fields(SCRIPTS)} == {
         *("claim", "renew", "release", "publish", "invalidate", "set"),
         *("touch", "discard", "stamp", "write_begin", "write_end"),
-        *("expire_tag", "unchanged_for"),
+        *("expire_tag", "unchanged_for", "block"),
     }

@@ -317,3 +317,23 @@ def test_earlier_release_shares_keys_that_have_change_times(cache, server_url, n
     command = [sys.executable, "-c", EARLIER_RELEASE, server_url, namespace]
     assert subprocess.check_output(command, env=release_env(commit)) == b"loaded loaded set\n"
     assert [key for key in "abc" if cache.peek(key)] == ["c"]
+
+
+@pytest.mark.parametrize("blocks", [True, False])
+def test_page_is_not_built_again_from_a_part_of_the_same_commit(
+    engine, client, monkeypatch, blocks
+):
+    pages, parts = client.cache("pages"), client.cache("parts")
+    parts.set("part", "old")
+    send = parts._send_invalidation
+
+    def page():
+        return pages.get("page", lambda: parts.get("part", lambda: "new"))
+
+    monkeypatch.setattr(parts, "_send_invalidation", lambda names: (page(), send(names))[1])
+    if not blocks:
+        monkeypatch.setattr(pages, "_block", pages._unblock)
+    with Session(engine) as session, session.begin():
+        invalidate_on_commit(session, pages, "page")
+        invalidate_on_commit(session, parts, "part")
+    assert (page(), pages.peek("page").value) == (("new",) * 2 if blocks else ("old",) * 2)

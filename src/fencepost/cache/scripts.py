@@ -171,6 +171,7 @@ class Scripts:
     stamp: Script[str]
     expire_tag: Script[Invalidated]
     unchanged_for: Script[float]
+    block: Script[Begun]
     write_begin: Script[Begun]
     write_end: Script[Published | Forgotten]
 

@@ -131,3 +131,17 @@ def test_writing_request_does_not_wait_for_a_load_that_is_never_stored(
         # The inner call meets the marker of the outer one, as a concurrent request would.
         assert cache.get_or_set("k", lambda: cache.get_or_set("k", count)) == 1
     assert caplog.text.count("did not store") == 1
+
+
+@sqlite_only
+def test_page_is_not_built_again_from_a_part_of_the_same_commit(database, cache):
+    def page():
+        return cache.get_or_set("page", lambda: cache.get_or_set("part", count))
+
+    with transaction.atomic():
+        Member.objects.create()
+        cache.delete("page")
+        transaction.on_commit(page)  # It runs between the hooks of two separate deletions.
+        cache.delete("part")
+        assert in_another_request(page) == 0
+    assert page() == 1

@@ -3,7 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -32,6 +40,7 @@ class Invalidation:
 
     keys: dict[str, int | None] = field(default_factory=dict)
     tags: set[str] = field(default_factory=set)
+    block: str = ""  # The name of its block on the server, once it has one.
 
     def merge(self, other: Invalidation) -> None:
         """Extend this invalidation to cover another one."""
@@ -89,13 +98,15 @@ class Writes(CacheBase[T]):
     async def _invalidate(self, keys: Iterable[Key], hard: bool, revision: int | None) -> None:
         if names := [cache_key(key) for key in keys]:
             remove = partial(write.invalidate, hard=hard, revision=revision)
-            with self._retrying(dict.fromkeys(names, revision)):
-                await self._change(names, remove, names)
+            with self._retrying(entries := dict.fromkeys(names, revision)):
+                async with self._grouped(self._io, entries if hard else {}):
+                    await self._change(names, remove, names)
 
     async def _invalidate_tags(self, tags: Iterable[str]) -> None:
         names = tag_names(tags)
-        with self._retrying(_tag_entries(names)):
-            await write.invalidate_tags(self._io, self._context, names)
+        with self._retrying(entries := _tag_entries(names)):
+            async with self._grouped(self._io, entries):
+                await write.invalidate_tags(self._io, self._context, names)
 
     async def _invalidate_read_tags(self, tags: Iterable[str]) -> None:
         """Invalidate tags that no loader returns. Unrelated loads keep their tag epoch."""
@@ -131,13 +142,37 @@ class Writes(CacheBase[T]):
             self._health.owe(self._owed, entries, error)
             self._drop_entries(entries)
 
+    @contextlib.asynccontextmanager
+    async def _grouped(self, io: Port, entries: Entries) -> AsyncIterator[None]:
+        """Block several entries while they are invalidated. After a failure, the block expires."""
+        if len(entries) < 2:
+            yield
+            return
+        keys = [entry for entry in entries if isinstance(entry, str)]
+        tags = [entry[1] for entry in entries if not isinstance(entry, str) and entry[0] == "tag"]
+        block = await write.block(io, self._context, keys, tags)
+        yield
+        await write.unblock(io, self._context, keys, tags, block)
+
+    async def _block(self, invalidation: Invalidation) -> None:
+        """Begin an invalidation that may be grouped with those of other caches."""
+        with contextlib.suppress(FencepostError), with_fallback():  # The next step reports it.
+            keys, tags = invalidation.keys, invalidation.tags
+            invalidation.block = await write.block(self._io, self._context, keys, tags)
+
+    async def _unblock(self, invalidation: Invalidation) -> None:
+        if invalidation.block:
+            with contextlib.suppress(FencepostError), with_fallback():  # The block expires.
+                keys, tags = invalidation.keys, invalidation.tags
+                await write.unblock(self._io, self._context, keys, tags, invalidation.block)
+
     async def _send_invalidation(self, invalidation: Invalidation) -> None:
         """Apply an invalidation now or later. A failure is logged instead of raised."""
         keys = invalidation.keys
         entries = {**keys, **_tag_entries(invalidation.tags)}
         try:
             with with_fallback():
-                await self._change(keys, lambda io, _: self._apply(io, entries))
+                await self._change(keys, lambda io, _: self._remove(io, entries))
         except (ClientClosed, Refused) as error:
             self._owed.log_loss(error)
         except FencepostError as error:
@@ -145,6 +180,10 @@ class Writes(CacheBase[T]):
             self._drop_entries(entries)
 
     async def _apply(self, io: Port, entries: Entries) -> None:
+        async with self._grouped(io, entries):
+            await self._remove(io, entries)
+
+    async def _remove(self, io: Port, entries: Entries) -> None:
         ctx = self._context
         await self._check_shards(io)
         by_revision: dict[int | None, list[str]] = {}

@@ -11,7 +11,9 @@ local function revoke(lease, meta, intents, revision, remember_ms)
     redis.call('HSET', meta, 'stopped', owner:sub(1, 22) .. ' ' .. others:sub(1, 91))
   end
   if redis.call('EXISTS', meta) == 1 then redis.call('PEXPIRE', meta, remember_ms) end
-  for _, writer in ipairs(redis.call('HKEYS', intents)) do redis.call('HSET', intents, writer, 'shared') end
+  for _, writer in ipairs(redis.call('HKEYS', intents)) do
+    if writer:sub(1, 1) ~= '!' then redis.call('HSET', intents, writer, 'shared') end -- Not a block.
+  end
   redis.call('DEL', lease)
   if owner then notify(lease) end
 end

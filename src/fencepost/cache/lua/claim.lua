@@ -6,7 +6,7 @@
 -- resend: harmless, the token already owns the lease
 -- ->     WON
 -- ->     VALUE entry            the entry has changed, or has an unsaved value
--- ->     WAIT left_ms owner     another caller is loading
+-- ->     WAIT left_ms owner     another caller is loading, or the key is blocked and owner is empty
 local entry, lease, intents, journal = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, seen, lease_ms = ARGV[1], ARGV[2], ARGV[3]
 
@@ -24,6 +24,8 @@ if redis.call('EXISTS', entry, lease, intents, journal) > 0 then -- Skipped on a
   local unsaved = redis.call('HGET', journal, 'entry')
   if unsaved then return {'VALUE', unsaved} end
   if owner then return {'WAIT', redis.call('PTTL', lease), owner:sub(1, 22)} end
+  -- needs: is_blocked
+  if is_blocked(intents) then return {'WAIT', 0, ''} end
   -- Mark a lease that overlaps a write, so that it can never publish. The load could read before the
   -- save and finish after the intent of a crashed writer has expired.
   marked = redis.call('EXISTS', intents) == 1 and token .. '!' or token

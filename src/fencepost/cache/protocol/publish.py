@@ -453,7 +453,10 @@ async def tag_versions(
     if not tags:
         return {}
     names, ttl_ms = tuple(dict.fromkeys(tags)), max(_default_ttl_ms(ctx), 2 * entry_ms)
-    calls = [ctx.scripts.stamp((ctx.tag_key(tag),), (new_token(io), ttl_ms)) for tag in names]
+    calls = [
+        ctx.scripts.stamp((ctx.tag_key(tag), ctx.tag_meta(tag)), (new_token(io), ttl_ms))
+        for tag in names
+    ]
     return dict(zip(names, await io.all(calls), strict=True))
 
 

@@ -51,6 +51,8 @@ RECHECK: Final = 1.0
 """Seconds between the polls of a subscribed waiter, in case a notification is lost."""
 _LAG_BACKOFF: Final = Backoff(0.02, 0.5)
 _CHANGES_PER_ROUND: Final = 10
+_BLOCK_POLLS: Final = 5
+"""A block lasts a few round trips, unless its writer has crashed or many blocks overlap."""
 
 
 async def refresh(
@@ -86,7 +88,7 @@ async def refresh_keys(
     results: dict[str, Result] = {}
     deadline = state.wait_until or io.now() + options.max_wait
     owners: dict[str, set[str]] = {}
-    waits = changes = 0
+    waits = changes = blocks = 0
     lag_left = 0.0 if read.optional else options.max_wait
     try:
         while pending:
@@ -113,12 +115,19 @@ async def refresh_keys(
             if read.optional:
                 break
             key, reply = next(iter(busy.items()))
+            if not all(each.owner for each in busy.values()) and blocks < _BLOCK_POLLS:
+                await io.sleep(POLL_BACKOFF.delay(blocks, io.chance()))
+                blocks += 1
+                continue
             if options.wait is None and not (state.lag_waits or reply.owner in owners.get(key, ())):
                 deadline = io.now() + options.max_wait  # Each load may take its full time.
             if spent := _waited_enough(owners, busy, state):
                 results |= await fallback.last_load(io, ctx, spent, load, read, state)
-                state.lag_waits += not results.keys() >= spent.keys()
                 pending = {name: pending[name] for name in pending if name not in results}
+                if lagging := spent.keys() & pending.keys():
+                    if io.now() >= deadline:
+                        raise fallback.rejection_error(min(lagging), "older", state.claimed_at)
+                    state.lag_waits, blocks = state.lag_waits + 1, 0
             elif entries := _pop_unshared(ctx, pending, busy):
                 results |= await fallback.load_without_waiting(
                     io, ctx, entries, load, read, reply.owner
@@ -144,11 +153,16 @@ def _waited_enough(
     owners: dict[str, set[str]], busy: Mapping[str, Wait], state: RefreshState
 ) -> dict[str, str]:
     """Record who has each lease, and return the keys to load without one, with the reason."""
+    spent = {}
     for key, reply in busy.items():
+        if not reply.owner:
+            spent[key] = "writing"
+            continue
         owners.setdefault(key, set()).add(reply.owner)
-    if state.lag_waits:  # A load of its own would only read the lagging source too.
-        return {}
-    return {key: "contended" for key in busy if state.waited_for + len(owners[key]) > SHARED_LOADS}
+        # If the source lags, a load of this caller's own would not help.
+        if state.waited_for + len(owners[key]) > SHARED_LOADS and not state.lag_waits:
+            spent[key] = "contended"
+    return spent
 
 
 def _pop_unshared(

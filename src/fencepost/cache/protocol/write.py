@@ -7,11 +7,15 @@ that overlap cannot know which save was last, so each of them removes the entry.
 Registering an intent also shortens the entry's TTL to ``intent`` seconds, which bounds staleness if
 the writer crashes after saving. If a save takes longer than ``intent`` *and* its writer then crashes,
 an old value can stay cached for a full TTL.
+
+One entry can be built from another, so a group of keys and tags is invalidated under a *block*. Nothing
+is stored for a member of the group until all of them are gone. A block expires after ``intent`` too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -157,6 +161,26 @@ async def expire_tags(io: Port, ctx: CacheContext, tags: Iterable[str]) -> None:
             for tag in tags
         ]
     )
+
+
+async def block(io: Port, ctx: CacheContext, keys: Iterable[str], tags: Iterable[str]) -> str:
+    """Keep loads from storing keys and tags, and return the name of the block."""
+    arguments = f"!{new_token(io)}", math.ceil(ctx.options.intent)
+    await io.all([ctx.scripts.block((name,), arguments) for name in _holders(ctx, keys, tags)])
+    return arguments[0]
+
+
+async def unblock(
+    io: Port, ctx: CacheContext, keys: Iterable[str], tags: Collection[str], name: str
+) -> None:
+    """End a block, once every member of its group has been invalidated."""
+    if tags:  # A load that began during the block may learn its tags only afterwards.
+        await io.run(commands.delete(ctx.tag_key(TAG_EPOCH)))
+    await io.all([commands.read("HDEL", holder, name) for holder in _holders(ctx, keys, tags)])
+
+
+def _holders(ctx: CacheContext, keys: Iterable[str], tags: Iterable[str]) -> list[str]:
+    return [*(ctx.keys(key).intents for key in keys), *map(ctx.tag_meta, tags)]
 
 
 async def write_through(

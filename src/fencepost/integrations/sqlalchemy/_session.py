@@ -32,6 +32,9 @@ def invalidate_on_commit(
 ) -> None:
     """Invalidate keys and tags after the session's transaction commits, before ``commit()`` returns.
 
+    All the invalidations of a transaction act as one, even across caches. None of their entries is
+    built again from the old value of another.
+
     A rollback of the transaction, or of the savepoint in which this was called, cancels the
     invalidation. If the cache's server is unreachable, ``commit()`` still succeeds, and the
     invalidation is retried in the background until the client closes.
@@ -136,7 +139,6 @@ def _on_end(session: Session, transaction: SessionTransaction) -> None:
 def _deliver(session: Session, invalidations: dict[AnyCache, Invalidation]) -> None:
     # The connection is back in its pool by now, so a slow cache server cannot exhaust the pool.
     if async_session(session) is None:
-        for cache, invalidation in invalidations.items():
-            send(cache, invalidation)
+        send(invalidations)
     else:
         await_only(send_async(invalidations))

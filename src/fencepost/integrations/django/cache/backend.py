@@ -316,7 +316,12 @@ class FencepostCache(ExtraMethods, ContainerMethods):
     def _delete(self, names: list[str]) -> int:
         # Until the caller commits, other requests can still load the old rows.
         for connection in transactions.atomic_connections():
-            connection.on_commit(partial(self._revoke_loads, names))
+            for _, hook, _ in connection.run_on_commit:  # One call revokes them all at once.
+                if isinstance(hook, _Revocation) and hook.args[0]._io is self._io:  # noqa: SLF001
+                    hook.args[1].extend(names)
+                    break
+            else:
+                connection.on_commit(_Revocation(FencepostCache._revoke_loads, self, [*names]))
         return self._run(0, protocol.delete, names)
 
     def _revoke_loads(self, names: list[str]) -> None:
@@ -324,6 +329,10 @@ class FencepostCache(ExtraMethods, ContainerMethods):
             self._run(0, protocol.delete, names, True)
         except SERVER_FAILURES as error:  # The transaction has committed, so it must not fail.
             missed.record(self._options.guard, protocol.delete, [names], error)
+
+
+class _Revocation(partial[None]):
+    """The commit hook for the keys that a transaction has deleted on one server."""
 
 
 def _add_operation(key: object) -> Callable[..., Coroutine[Any, Any, bool]]:

@@ -156,8 +156,17 @@ async def delete(io: Port, keys: Sequence[str], only_loaded: bool = False) -> in
     """Delete values and markers, and return the number of values.
 
     With ``only_loaded``, a value is deleted only if a load published it since the last deletion.
+    One script deletes many keys, so that none is built again from the old value of another.
     """
-    return sum(await _run_all(io, [_remove(key, only_loaded=only_loaded) for key in keys]))
+    try:
+        calls = [_remove(*batch, only_loaded=only_loaded) for batch in _batches(keys)]
+        deleted = sum([await io.run(call) for call in calls])
+    except Refused:  # In a cluster, the keys are in different slots.
+        calls = [_remove(key, only_loaded=only_loaded) for key in keys]
+        deleted = sum(await _run_all(io, calls))
+    if len(calls) > 1:  # Revoke what was loaded between two scripts.
+        await _run_all(io, [_remove(key, only_loaded=True) for key in keys])
+    return deleted
 
 
 async def delete_matching(io: Port, pattern: str, page_size: int | None = None) -> int:
@@ -281,8 +290,9 @@ async def mirror(
                 return
 
 
-def _remove(key: str, remember_ms: int = REMEMBER_MS, only_loaded: bool = False) -> Call[Any]:
-    return REMOVE((key, changes.of_entry(key)), (remember_ms, int(only_loaded)))
+def _remove(*keys: str, remember_ms: int = REMEMBER_MS, only_loaded: bool = False) -> Call[Any]:
+    names = tuple(name for key in keys for name in (key, changes.of_entry(key)))
+    return REMOVE(names, (remember_ms, int(only_loaded)))
 
 
 def _record_change(record: str) -> Call[Any]:
