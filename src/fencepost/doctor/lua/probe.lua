@@ -21,5 +21,5 @@ local function try(command)
 end
 
 local errors = {}
-for i, command in ipairs(ARGV) do errors[i] = try(command) end
+for i = 1, #ARGV do errors[i] = try(ARGV[i]) end
 return errors
