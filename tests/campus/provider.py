@@ -81,4 +81,12 @@ class Handler(BaseHTTPRequestHandler):
         claims = {"iss": provider.issuer, "aud": provider.client_id, "iat": now, "exp": now + 300}
         claims |= {"nonce": grant["nonce"], **provider.claims}
         id_token = jwt.encode({"alg": "ES256", "kid": "test"}, claims, provider.signing_key)
-        self.reply(200, {"access_token": "unused", "token_type": "Bearer", "id_token": id_token})
+        self.reply(
+            200,
+            {
+                "access_token": "unused",
+                "expires_in": 5,
+                "token_type": "Bearer",
+                "id_token": id_token,
+            },
+        )

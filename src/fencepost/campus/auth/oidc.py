@@ -131,8 +131,10 @@ class Provider:
         complete = claims.keys() >= {"name", "email", "email_verified"}
         if complete or not self._client.server_metadata.get("userinfo_endpoint"):
             return claims
+        # The token was just issued. Authlib would treat it as expired 60 s before its end.
+        fresh = {name: value for name, value in token.items() if not name.startswith("expires_")}
         try:
-            extra = dict(await self._client.userinfo(token=token))
+            extra = dict(await self._client.userinfo(token=fresh))
         except httpx2.HTTPError as error:
             log.warning("UserInfo failed, so this sign-in uses only the ID token: %r", error)
             return claims
