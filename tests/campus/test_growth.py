@@ -94,3 +94,16 @@ async def test_default_installation_grows_to_postgres_with_cluster(
     with engine.connect() as connection:
         assert connection.exec_driver_sql("SELECT count(*) FROM activities_likes").scalar() == 24
     engine.dispose()
+
+
+@pytest.mark.parametrize(("encoding", "exit_code"), [("LATIN1", 1), ("SQL_ASCII", 0)])
+async def test_copy_to_another_encoding_works_or_is_explained(
+    settings, postgres, encoding, exit_code
+):
+    name = f"{encoding}_{settings.namespace}".lower().replace("-", "_")
+    postgres.execute(f"CREATE DATABASE {name} ENCODING '{encoding}' LOCALE 'C' TEMPLATE template0")
+    async with open_app(replace(settings, flusher=False, desk=False)) as api:
+        await make(api, title="舞")
+    result = await command("db", "copy", postgres.url(name), "--data", settings.data)
+    assert result.exit_code == exit_code, result.output
+    assert ("with the encoding UTF8" in result.output) == bool(exit_code)

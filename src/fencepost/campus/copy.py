@@ -72,8 +72,18 @@ def copy_database(settings: Settings, target_url: str, report: Report) -> None:
             for name in sorted(set(inspect(old).get_table_names()) - {t.name for t in _TABLES}):
                 if not name.startswith("fencepost_"):
                     report(f"{name}: not copied, because it is not a table of campus")
-    except StatementError as error:
-        raise Unavailable(f"the copy failed and can be repeated: {error.orig}") from error
+    except (StatementError, UnicodeError) as error:
+        cause = getattr(error, "orig", error)
+        if (
+            isinstance(cause, UnicodeError)
+            or "encoding" in str(cause)
+            or "string value" in str(cause)
+        ):
+            raise Refused(
+                f"the target cannot store all of the text, and no rows were copied: {cause}. Create "
+                "the database with the encoding UTF8, or utf8mb4 on MySQL"
+            ) from error
+        raise Unavailable(f"the copy failed and can be repeated: {cause}") from error
     finally:
         source.dispose()
         target.dispose()

@@ -149,6 +149,7 @@ def _connect_args(url: URL, timeout: int) -> dict[str, Any]:
     match url.get_driver_name():
         case "psycopg" | "psycopg_async":
             defaults = {"connect_timeout": timeout, "prepare_threshold": None}
+            defaults["client_encoding"] = "utf8"  # With SQL_ASCII, psycopg would return bytes.
         case "asyncpg":
             defaults = {
                 "timeout": timeout,
