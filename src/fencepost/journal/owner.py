@@ -343,4 +343,5 @@ class Owner:
             f"{other and f', the {printable(other)}'}. {reason}. Correct the database URL, or use "
             "another namespace. To move the journal to this database, run "
             f"`fencepost {command} adopt` or call adopt_database()"
+            + (". In Django, run `manage.py fencepost_likes adopt`" if command == "likes" else "")
         )

@@ -51,7 +51,20 @@ def test_dead_letters_and_replay(configure):
     assert "0 saved, 1 dead letters" in run("replay", fails=True)
     connection.cursor().execute("DROP TRIGGER ban")
     assert run("replay") == "posts: 1 saved, 0 dead letters\n"
+    assert run("discard", "--noinput") == "posts: 0 dead letters discarded\n"
     assert counts(post) == (2, 2, 2)
+
+
+def test_adopt_and_reshard():
+    post = liked_post(pending=members(2))
+    assert "adopted the database; 1 items are pending" in run("adopt", "posts", "--noinput")
+    run("drain")
+    assert counts(post) == (2, 2, 2)
+    with pytest.raises(CommandError, match="needs --shards"):
+        run("reshard")
+    assert "with 3 shards" in run("reshard", "posts", "--shards", "3")
+    with pytest.raises(CommandError, match="shards"):
+        run("audit", "posts")
 
 
 def test_unknown_name():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from argparse import ArgumentParser
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,6 +17,10 @@ if TYPE_CHECKING:
     from fencepost.likes import Likes
 
 _ACTIONS: Final = ("status", "drain", "audit", "repair", "dead-letters", "replay")
+_CONFIRMED: Final = {
+    "discard": "Delete all dead letters permanently?",
+    "adopt": "Save all pending and future likes to this database?",
+}
 
 
 class Command(BaseCommand):
@@ -23,32 +28,56 @@ class Command(BaseCommand):
 
     help = (
         "Show pending likes (status), save them now (drain), compare or fix counts (audit, "
-        "repair), and list or save the changes that the database rejected (dead-letters, replay). "
+        "repair), list, save or delete the changes that the database rejected (dead-letters, replay, "
+        "discard), move the journal to this database (adopt), or change its shards (reshard). "
         "Exits 1 if a problem remains."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Declare the command's arguments."""
-        parser.add_argument("action", choices=_ACTIONS)
+        parser.add_argument("action", choices=[*_ACTIONS, *_CONFIRMED, "reshard"])
         parser.add_argument("names", nargs="*", help="Entries of LIKES (default: all).")
+        parser.add_argument("--shards", type=int, help="The new number of shards, for reshard.")
+        parser.add_argument(
+            "--noinput", "--no-input", "--yes", action="store_true", help="Do not ask to confirm."
+        )
 
     def handle(self, *args: str, **options: Any) -> None:
         """Run the action, and fail if it leaves a problem in any like cache."""
         names = options["names"] or list(project_settings().get("LIKES", ()))
         if not names:
             raise CommandError("no likes are configured; add LIKES to FENCEPOST")
+        action = options["action"]
+        if (action == "reshard") != (options["shards"] is not None):
+            raise CommandError("reshard needs --shards, and no other action takes it")
+        asks = action in _CONFIRMED and not options["noinput"] and sys.stdin.isatty()
+        if asks and input(f"{_CONFIRMED[action]} [y/N] ").lower() not in ("y", "yes"):
+            raise CommandError("nothing was changed")
         from fencepost.integrations.django.likes import get_likes  # It needs the sql extra.
 
         try:
-            failed = [name for name in names if not self._run(options["action"], get_likes(name))]
+            failed = [
+                name for name in names if not self._run(action, get_likes(name), options["shards"])
+            ]
         except (FencepostError, ImproperlyConfigured) as error:
             raise CommandError(str(error)) from error
         if failed:
             raise CommandError(f"problems remain in {', '.join(failed)}")
 
-    def _run(self, action: str, likes: Likes) -> bool:
+    def _run(self, action: str, likes: Likes, shards: int) -> bool:
         """Print the outcome of an action, and return whether no problem remains."""
-        if action == "status":
+        problems: list[str] = []
+        if action == "adopt":
+            likes.adopt_database()
+            summary = f"adopted the database; {likes.backlog().items} items are pending"
+        elif action == "discard":
+            summary = f"{likes.discard_dead_letters()} dead letters discarded"
+        elif action == "reshard":
+            from fencepost.resharding import reshard
+
+            reshard(likes, shards)
+            summary = f"start every process with {shards} shards"
+        elif action == "status":
             backlog = likes.backlog()
             summary = f"{backlog.items} items are pending, the oldest for {backlog.oldest:.1f} s"
             problems = [f"changes are waiting: {backlog.failure}"] if backlog.failure else []
