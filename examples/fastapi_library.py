@@ -34,7 +34,9 @@ DATA = Path("library-data").absolute()
 DATA.mkdir(exist_ok=True)
 engine = create_async_engine(os.getenv("DATABASE_URL", f"sqlite+aiosqlite:///{DATA}/library.db"))
 client = (
-    AsyncClient.from_env() if os.getenv("FENCEPOST_URL") else AsyncClient.embedded(DATA / "server")
+    AsyncClient.from_env(defaults="0.5")
+    if os.getenv("FENCEPOST_URL")
+    else AsyncClient.embedded(DATA / "server", defaults="0.5")
 )
 cache = client.cache("library", ttl=3600)
 

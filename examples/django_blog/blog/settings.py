@@ -58,6 +58,7 @@ if django.VERSION < (6, 0):
 
 FENCEPOST = {
     "LOCATION": os.environ.get("FENCEPOST_URL", DATA / "server"),  # A Path starts a local server.
+    "DEFAULTS": "0.5",
     "OUTBOX": "default",
     "LIKES": {"posts": {"MODEL": "blog.Like", "ITEM": "post", "USER": "visitor"}},
 }
