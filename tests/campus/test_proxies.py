@@ -42,7 +42,7 @@ async def test_every_link_and_header_stays_under_the_prefix(settings):
         assert {"/a/b/hot", "/a/b/pulse", "/a/b/activities//edit"} <= seen
 
 
-@pytest.mark.parametrize("prefix", ["campus", "//a", "/a b", "/..", "/a?b"])
+@pytest.mark.parametrize("prefix", ["//a", "/a b", "/..", "/a?b"])
 def test_invalid_prefix_is_rejected(settings, prefix):
     with pytest.raises(Refused, match="--root-path"):
         replace(settings, root_path=prefix)

@@ -10,14 +10,15 @@ from fencepost.errors import Refused
 
 
 def parse_root_path(text: str) -> str:
-    """Return a prefix without its trailing slash.
+    """Return a prefix with a leading slash and without a trailing one.
 
     Raises:
-        Refused: The prefix is not a plain absolute path.
+        Refused: The prefix is not a plain path.
     """
-    if not re.fullmatch(r"(/[\w~-][\w.~-]*)*/?", text, re.ASCII):
+    path = "/" + text.strip().removeprefix("/")
+    if not re.fullmatch(r"(/[\w~-][\w.~-]*)*/?", path, re.ASCII):
         raise Refused(f"--root-path must be a path such as /apps/campus, got {text!r}")
-    return text.rstrip("/")
+    return path.rstrip("/")
 
 
 def set_root_path(scope: MutableMapping[str, Any], root: str) -> None:

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from fencepost.campus.logs import log
 from fencepost.campus.settings import Settings
 from fencepost.server import installation
 from fencepost.server.format import check_format
-
-EMBEDDED: Final = "embedded"
-"""The value of ``--url`` that returns a folder to its embedded server."""
 
 
 def load_settings(data: Path, **options: Any) -> Settings:
@@ -30,7 +27,7 @@ def load_settings(data: Path, **options: Any) -> Settings:
         options["url"] = options.get("url") or installation.server_url(data)
         options["database"] = options.get("database") or installation.database_url(data)
     settings = Settings(data=data, **options)
-    return replace(settings, url=None) if settings.url == EMBEDDED else settings
+    return replace(settings, url=None) if settings.url == installation.EMBEDDED else settings
 
 
 def remember(settings: Settings) -> None:

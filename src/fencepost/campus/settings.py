@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import re
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -12,12 +14,14 @@ from urllib.parse import urlsplit
 
 from fencepost._core import validate
 from fencepost._core.root_path import parse_root_path
+from fencepost._core.typed import host_names
 from fencepost.errors import Refused
 from fencepost.server.installation import CAMPUS_DATABASE
 
 LOOPBACK_NAMES: Final = ("localhost", "127.0.0.1", "[::1]")
 TOKEN_MIN: Final = 8
 SECRET_MIN: Final = 16
+_DISCOVERY_PATH: Final = "/.well-known/openid-configuration"
 YEAR: Final = 366 * 86_400
 
 
@@ -88,7 +92,9 @@ class Settings:
     drain: float = 10.0
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "root_path", parse_root_path(self.root_path))
+        if self.token is not None and (len(self.token) < TOKEN_MIN or self.token.isspace()):
+            raise Refused(f"token is too short; use at least {TOKEN_MIN} characters")
+        self._correct()
         validate.integer("port", self.port, 0, 65535)
         validate.integer("workers", self.workers, 1, 256)
         validate.integer("audit_sample", self.audit_sample, 1)
@@ -104,11 +110,43 @@ class Settings:
                 f"{self.host} is reachable from other machines; set FENCEPOST_TOKEN"
                 " (or --token) to a secret of your choice, use --oidc-issuer, or listen on 127.0.0.1"
             )
-        if self.token is not None and len(self.token) < TOKEN_MIN:
-            raise Refused(f"token is too short; use at least {TOKEN_MIN} characters")
         if self.secret is not None and len(self.secret) < SECRET_MIN:
             raise Refused(f"secret is too short; use at least {SECRET_MIN} characters")
         self._check_oidc()
+
+    def _correct(self) -> None:
+        """Remove what pasting adds. The secret is kept, because it already signs sessions."""
+        issuer = self.oidc_issuer and self.oidc_issuer.strip().removesuffix(_DISCOVERY_PATH)
+        admins = [
+            name.strip()
+            for names in self.admins
+            for name in ([names] if names.startswith("sub:") else re.findall(r"[^\s,;]+", names))
+        ]
+        corrected = {
+            "host": self.host.strip().strip("[]"),
+            "root_path": parse_root_path(self.root_path),
+            "allow_hosts": tuple(host_names(self.allow_hosts)),
+            "oidc_issuer": issuer,
+            "oidc_client_id": self.oidc_client_id and self.oidc_client_id.strip(),
+            "oidc_client_secret": self.oidc_client_secret and self.oidc_client_secret.strip(),
+            "admins": tuple(admins),
+        }
+        for name, value in corrected.items():
+            object.__setattr__(self, name, value)
+
+    def warnings(self) -> Iterator[str]:
+        """Yield a message for each setting that is accepted, but cannot do what it is meant to."""
+        for name in self.allow_hosts:
+            if not re.fullmatch(r"\w[\w.-]*|\[[0-9a-f:.]+\]", name):
+                yield f"--allow-host {name!r} matches no request; list each host name in full"
+        for name in self.admins:
+            if not name.startswith("sub:") and not re.fullmatch(r"[\w.+'%=-]+@[\w.-]+", name, re.A):
+                yield f"--admin {name!r} matches nobody; use a plain ASCII address, or sub:SUBJECT"
+        if self.allow_hosts and not self.authenticates:
+            yield (
+                "--allow-host is set without authentication, so anyone who can reach this service can"
+                " edit and delete activities; set FENCEPOST_TOKEN or --oidc-issuer"
+            )
 
     def _check_oidc(self) -> None:
         if self.oidc_issuer is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 from sqlalchemy.exc import SQLAlchemyError
@@ -23,6 +23,7 @@ from fencepost.campus.health import PROBE_TIMEOUT, SCHEMAS
 from fencepost.campus.installation import remember
 from fencepost.campus.logs import log
 from fencepost.campus.service import Campus
+from fencepost.campus.web.render import zone
 from fencepost.errors import (
     ConfigMismatch,
     FencepostError,
@@ -64,7 +65,7 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         FencepostError: Redis is unreachable, or the configuration or stored data is unusable.
         SQLAlchemyError: The database is unreachable.
     """
-    secret = open_data(settings)
+    secret, now = open_data(settings), datetime.now(zone())  # This warns about an unusable TZ.
     provider = _open_provider(settings, secret)
     async with AsyncExitStack() as stack:
         engine = open_engine(settings)
@@ -87,7 +88,7 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         await check_with_retries(likes)
         table = Activities(engine)
         if settings.samples:
-            await run_in_threadpool(table.add_once, "samples", samples(datetime.now(UTC)))
+            await run_in_threadpool(table.add_once, "samples", samples(now))
         reservations = Reservations(client, engine, settings.hold)
         table.changed, table.removed = reservations.changed, reservations.removed
         campus = Campus(

@@ -10,7 +10,7 @@ import click
 
 from fencepost.cli.db import reported_errors
 from fencepost.cli.output import echo
-from fencepost.cli.params import data_option
+from fencepost.cli.params import LocalPath, data_option
 from fencepost.server import installation
 
 _LEFT_OUT = (
@@ -21,7 +21,7 @@ _LEFT_OUT = (
 
 
 @click.command()
-@click.argument("archive", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("archive", type=LocalPath(dir_okay=False, path_type=Path))
 @data_option
 def backup(archive: Path, data: Path) -> None:
     """Copy an embedded installation to the new ZIP file ARCHIVE.
@@ -40,7 +40,7 @@ def backup(archive: Path, data: Path) -> None:
 
 
 @click.command()
-@click.argument("archive", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("archive", type=LocalPath(exists=True, dir_okay=False, path_type=Path))
 @data_option
 @click.option("--force", is_flag=True, help="Replace existing data, keeping it in a subfolder.")
 @click.option(

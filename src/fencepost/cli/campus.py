@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from fencepost.cli.params import data_option
+from fencepost.cli.params import URL, data_option
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
@@ -19,6 +19,7 @@ _OPTIONS = [
     data_option,
     click.option(
         "--url",
+        **URL,
         envvar="FENCEPOST_URL",
         show_envvar=True,
         help="Redis or Valkey URL, or `embedded`. Defaults to the server that the data folder last"
@@ -26,6 +27,7 @@ _OPTIONS = [
     ),
     click.option(
         "--database",
+        **URL,
         envvar="FENCEPOST_DATABASE",
         show_envvar=True,
         help="SQLAlchemy URL. Defaults to the database that the data folder last used, and at first"

@@ -61,6 +61,7 @@ def dashboard(
     except ModuleNotFoundError as error:
         raise click.ClickException(f"{error}; install the dashboard extra") from error
     url, namespace = resolve(url, data, namespace)
+    host = host.strip().strip("[]")
     if token is None and (allowed_hosts or not is_loopback(host)):
         raise click.UsageError("set FENCEPOST_DASHBOARD_TOKEN to allow access beyond loopback")
     ipv6 = ":" in host

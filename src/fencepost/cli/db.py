@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from fencepost.cli.output import echo, printable
-from fencepost.cli.params import data_option
+from fencepost.cli.params import URL, data_option
 from fencepost.doctor.schemas import CAMPUS_SCHEMAS, SCHEMA_MODULES, installed_schemas, load_schema
 from fencepost.errors import FencepostError
 from fencepost.server import installation
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 database_option = click.option(
     "--database",
-    metavar="URL",
+    **URL,
     envvar="FENCEPOST_DATABASE",
     show_envvar=True,
     help="A SQLAlchemy URL. The default is the database of the data folder.",

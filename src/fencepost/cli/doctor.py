@@ -84,6 +84,7 @@ def doctor(
             raise click.UsageError(f"put the options after `{context.invoked_subcommand}`")
         return
     _, namespace = resolve(url, data, namespace)
+    url = None if url == installation.EMBEDDED else url
     with reported_errors():
         findings = worst_first(_check(url, namespace, database, data, tables))
     if features:

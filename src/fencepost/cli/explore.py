@@ -12,6 +12,7 @@ import click
 from rich.markup import escape
 
 from fencepost.cli.output import echo, echo_json, printable
+from fencepost.cli.params import LocalPath
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ _LOG_INTERVAL = 5.0  # Seconds between progress lines when stderr is not a termi
 
 
 @click.command()
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=LocalPath(exists=True, dir_okay=False, path_type=Path))
 @click.option("--only", "names", multiple=True, help="Run only this scenario. May be repeated.")
 @click.option("--replay", "schedule", help="Run one schedule from a report instead of searching.")
 @click.option(

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import inspect
 from typing import Any
 
 import click
 
+from fencepost._core.typed import service_url
 from fencepost.cli.campus import installation_options, make_settings
 from fencepost.cli.db import reported_errors
+from fencepost.cli.likes_runner import call, open_app, open_likes, run_on
 from fencepost.cli.log import log_to_stderr
 from fencepost.cli.output import echo
-from fencepost.cli.params import load_object
 from fencepost.server.installation import masked
 
 
 @click.command()
-@click.argument("target", envvar="FENCEPOST_TARGET")
+@click.argument("target", envvar="FENCEPOST_TARGET", type=service_url)
 @installation_options
 def copy(target: str, **options: Any) -> None:
     """Copy a stopped campus from SQLite to the empty PostgreSQL or MySQL database TARGET.
@@ -50,31 +50,23 @@ def reshard(shards: int, app: str | None, **options: Any) -> None:
     Processes with the old number get an error from then on. Repeat the command if it is interrupted.
     """
 
-    async def change() -> str:
+    async def open_target(stack: contextlib.AsyncExitStack) -> Any:
+        from fencepost.cache import AsyncWriteBehind, WriteBehind
+        from fencepost.likes import AsyncLikes, Likes
+
+        if app is None:
+            return await open_likes(stack, None, options)
+        return await open_app(stack, app, AsyncLikes, Likes, AsyncWriteBehind, WriteBehind)
+
+    async def change(target: Any) -> int:
         from fencepost import resharding
-        from fencepost.cache import WriteBehind
-        from fencepost.likes import Likes
 
-        async with contextlib.AsyncExitStack() as stack:
-            if app is None:
-                from fencepost.campus.flush import likes_of
+        is_async = inspect.iscoroutinefunction(target.drain)
+        await call(resharding.reshard_async if is_async else resharding.reshard, target, shards)
+        step = (
+            f"Start every process with shards={shards}" if app else "Restart every campus process"
+        )
+        echo(f"{target.name!r} now has {shards} shards. {step}.")
+        return 0
 
-                target: Any = likes_of(make_settings(**options))
-            elif callable(target := load_object(app)):
-                target = target()
-            if inspect.isawaitable(target):
-                target = await target
-            if hasattr(target, "__aenter__"):
-                target = await stack.enter_async_context(target)
-            elif hasattr(target, "__enter__"):
-                target = stack.enter_context(target)
-            if isinstance(target, Likes | WriteBehind):
-                await asyncio.to_thread(resharding.reshard, target, shards)
-            else:
-                await resharding.reshard_async(target, shards)
-            return str(target.name)
-
-    with reported_errors():
-        name = asyncio.run(change())
-    step = f"Start every process with shards={shards}" if app else "Restart every campus process"
-    echo(f"{name!r} now has {shards} shards. {step}.")
+    run_on(open_target, change)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from fencepost.cli.output import echo
+from fencepost.cli.params import LocalPath
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ _LIBRARY_ALIASES = {"dogpile": "dogpile.cache"}
 @click.option(
     "--html",
     "page",
-    type=click.Path(dir_okay=False, writable=True, path_type=Path),
+    type=LocalPath(dir_okay=False, writable=True, path_type=Path),
     help="Write a self-contained page for stepping through the results.",
 )
 @click.option("--list", "listing", is_flag=True, help="List the races without running them.")

@@ -43,7 +43,7 @@ async def flusher(cache: AnyLikes, drain: float) -> AsyncIterator[None]:
 
 def run_command(action: Callable[[AnyLikes], Awaitable[int]], options: dict[str, Any]) -> None:
     """Run ``action`` on the like cache that ``options`` select, and exit with its result."""
-    run_on(lambda stack: _open(stack, options.pop("app"), options), action)
+    run_on(lambda stack: open_likes(stack, options.pop("app"), options), action)
 
 
 def run_on(
@@ -103,9 +103,10 @@ def _database_errors() -> tuple[type[Exception], ...]:
     return (SQLAlchemyError,)
 
 
-async def _open(
+async def open_likes(
     stack: contextlib.AsyncExitStack, app: str | None, options: dict[str, Any]
 ) -> AnyLikes:
+    """Return the like cache that ``--app`` names, or that of campus."""
     from fencepost.likes import AsyncLikes, Likes
 
     if app is None:

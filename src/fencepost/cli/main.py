@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
+import difflib
+import os
+from typing import Any, Final
 
 import click
 
@@ -25,6 +27,13 @@ from fencepost.cli.record import record
 from fencepost.cli.serve import serve
 from fencepost.cli.simulate import simulate
 from fencepost.cli.top import top
+from fencepost.observe import log
+
+_PREFIX: Final = "FENCEPOST_"
+_VARIABLES: Final = """
+    ADMIN ALLOW_HOST DASHBOARD_TOKEN DATA DATABASE DEFAULTS NAMESPACE OIDC_CLIENT_ID OIDC_CLIENT_SECRET
+    OIDC_ISSUER PEERS ROOT_PATH SECRET SERVER TARGET TOKEN URL
+""".split()  # noqa: SIM905
 
 
 class _MainGroup(click.Group):
@@ -42,24 +51,17 @@ class _MainGroup(click.Group):
 @click.version_option(__version__, prog_name="fencepost")
 def main() -> None:
     """Caching and coordination on Redis or Valkey."""
+    for name, value in os.environ.items():
+        if name == "FENCEPOST_NAMESPACE" and value != value.strip():
+            log.warning("%s=%r includes white space, which is part of the namespace", name, value)
+        elif name.startswith(_PREFIX) and (suffix := name.removeprefix(_PREFIX)) not in _VARIABLES:
+            for meant in difflib.get_close_matches(suffix, _VARIABLES, 1, 0.75):
+                if _PREFIX + meant not in os.environ:
+                    log.warning("%r is not a setting; did you mean %s%s?", name, _PREFIX, meant)
 
 
-main.add_command(serve)
-main.add_command(likes)
-main.add_command(locks)
-main.add_command(leaders)
-main.add_command(quorum)
-main.add_command(jobs)
-main.add_command(explore)
-main.add_command(lab)
-main.add_command(simulate)
-main.add_command(record)
-main.add_command(doctor)
-main.add_command(top)
-main.add_command(backup)
-main.add_command(restore)
-main.add_command(db)
 db.add_command(copy)
-main.add_command(reshard)
-main.add_command(cache)
-main.add_command(dashboard)
+for command in (backup, cache, dashboard, db, doctor, explore, jobs, lab, leaders, likes, locks):
+    main.add_command(command)
+for command in (quorum, record, reshard, restore, serve, simulate, top):
+    main.add_command(command)

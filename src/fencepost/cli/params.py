@@ -15,6 +15,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
+from fencepost._core.typed import local_path, service_url
 from fencepost.server.installation import root_of
 
 _UNITS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
@@ -41,7 +42,14 @@ class Duration(click.FloatRange):
 DURATION: Final = Duration(min=0)
 
 
-class DataFolder(click.Path):
+class LocalPath(click.Path):
+    """A path in which ``~`` is expanded, as a shell does not do in ``--data=~/x`` or a variable."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(local_path(value), param, ctx)
+
+
+class DataFolder(LocalPath):
     """A data folder. The ``server`` subfolder of a campus folder stands for the whole folder."""
 
     def __init__(self) -> None:
@@ -50,6 +58,9 @@ class DataFolder(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         return root_of(Path(os.fsdecode(super().convert(value, param, ctx))))
 
+
+URL: Final[dict[str, Any]] = {"type": service_url, "metavar": "URL"}
+"""The arguments of an option that takes the URL of a server or a database."""
 
 data_option = click.option(
     "--data",
@@ -73,7 +84,7 @@ def load_object(path: str) -> Any:
 
     A part of the name that ends in ``()`` is called, as in ``blog:create_app().likes``.
     """
-    module, _, name = path.partition(":")
+    module, _, name = path.strip().partition(":")
     if not module or not name or module.startswith("."):
         raise click.BadParameter(f"expected package.module:name, got {path!r}")
     if "" not in sys.path:

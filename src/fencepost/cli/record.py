@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from fencepost.cli.output import echo
+from fencepost.cli.params import LocalPath
 from fencepost.errors import Refused
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 @click.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
 @click.option(
-    "--out", type=click.Path(dir_okay=False, path_type=Path), default=Path("trace.u32le"),
+    "--out", type=LocalPath(dir_okay=False, path_type=Path), default=Path("trace.u32le"),
     show_default=True, help="The trace file to write.",
 )  # fmt: skip
 @click.option(

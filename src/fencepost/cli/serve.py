@@ -113,11 +113,8 @@ def serve(jobs: bool, desk: bool, leader: bool, duties: bool, **options: Any) ->
     except ImportError as error:
         raise missing_extras_error(error) from error
     log_to_stderr()
-    if settings.allow_hosts and not settings.authenticates:
-        log.warning(
-            "--allow-host is set without authentication, so anyone who can reach this service can"
-            " edit and delete activities; set FENCEPOST_TOKEN or --oidc-issuer"
-        )
+    for message in settings.warnings():
+        log.warning("%s", message)
     try:
         if settings.workers == 1:
             run(settings, click.echo)

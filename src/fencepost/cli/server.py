@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable
 from pathlib import Path
@@ -12,17 +13,18 @@ from click.core import ParameterSource
 
 from fencepost import Client
 from fencepost.cli.output import echo, printable
-from fencepost.cli.params import data_option, is_default
+from fencepost.cli.params import URL, data_option, is_default
 from fencepost.errors import FencepostError, ServerError
 from fencepost.server import installation
 from fencepost.server.directory import server_folder
+from fencepost.wire.config import parse_endpoint
 
 T = TypeVar("T")
 
 _DATA = "fencepost.data"
 
 url_option = click.option(
-    "--url", envvar="FENCEPOST_URL", show_envvar=True, help="The Redis or Valkey URL."
+    "--url", **URL, envvar="FENCEPOST_URL", show_envvar=True, help="The Redis or Valkey URL."
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 namespace_option = click.option(
@@ -52,8 +54,9 @@ def server_options(command: Any) -> Any:
 
 def resolve(url: str | None, data: Path, namespace: str) -> tuple[str | None, str]:
     """Return the URL and the namespace to use. The URL is None if the data folder decides."""
-    if url and is_default("data"):  # A folder that happens to be here is another installation.
-        return url, namespace
+    url = None if url == installation.EMBEDDED else url
+    if url and is_default("data") and not _records_server(data, url):
+        return url, namespace  # A folder that happens to be here is another installation.
     source = click.get_current_context().get_parameter_source
     try:
         # The command line overrides the environment, except where that supplies a password.
@@ -69,6 +72,17 @@ def resolve(url: str | None, data: Path, namespace: str) -> tuple[str | None, st
     except (FencepostError, OSError) as error:
         raise click.ClickException(printable(error)) from error
     return url, namespace
+
+
+def _records_server(data: Path, url: str) -> bool:
+    """Return whether the data folder last used this server, with any credentials and options."""
+    with contextlib.suppress(FencepostError):
+        recorded = installation.read(data).url or ""
+        if recorded == installation.masked(url):
+            return True
+        given, known = (str(parse_endpoint(each)) for each in (url, recorded))
+        return given.replace("localhost", "127.0.0.1") == known.replace("localhost", "127.0.0.1")
+    return False
 
 
 def server_of(data: Path) -> str | Path:

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from fencepost.cli.output import echo, printable
+from fencepost.cli.params import LocalPath
 from fencepost.errors import Refused
 from fencepost.local import simulate as engine
 from fencepost.local.trace import Format, read_trace
@@ -17,7 +18,7 @@ _WIDTH = 40  # The length of a bar at 100%.
 
 
 @click.command()
-@click.argument("trace", type=click.Path(allow_dash=True))
+@click.argument("trace", type=LocalPath(allow_dash=True))
 @click.option(
     "--policy",
     "policies",

@@ -19,6 +19,7 @@ from fencepost._core.forks import after_fork
 from fencepost._core.keys import escape
 from fencepost._core.sampling import Samplers
 from fencepost._core.script import Argument, Call
+from fencepost._core.typed import local_path
 from fencepost.errors import ClientClosed, Refused
 
 # This import must not be lazy. Two threads that import a package and one of its modules at the
@@ -173,7 +174,7 @@ class BaseClient(ABC):
             data: The server's data folder. The default is a folder of the current user.
             **options: The options of ``from_url``.
         """
-        client = cls(Path(data).absolute() if data is not None else None, **options)
+        client = cls(Path(local_path(data)).absolute() if data is not None else None, **options)
         client._records_namespace = True
         return client
 

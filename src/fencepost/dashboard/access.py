@@ -17,6 +17,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from fencepost._core.typed import host_names
 from fencepost.errors import Refused
 
 Authorize = Callable[[Request], bool | Awaitable[bool]]
@@ -53,13 +54,17 @@ class AccessPolicy:
     ) -> None:
         if token is None and authorize is None and not local_only:
             raise Refused("pass token or authorize, or local_only=True for development")
-        if token is not None and (not isinstance(token, str) or len(token) < _MIN_TOKEN_CHARS):
+        if token is not None and (
+            not isinstance(token, str) or len(token) < _MIN_TOKEN_CHARS or token.isspace()
+        ):
             raise Refused(f"token must be a string of at least {_MIN_TOKEN_CHARS} characters")
-        self._token = token
+        self._token = token and token.strip()
         self._authorize = authorize
         self._local_only = local_only
         self._hosts = {"localhost"}
-        for host in [allowed_hosts] if isinstance(allowed_hosts, str) else allowed_hosts:
+        for host in host_names(
+            [allowed_hosts] if isinstance(allowed_hosts, str) else allowed_hosts
+        ):
             if not (name := _host_name(host)):
                 raise Refused(f"an allowed host must be a name like ops.example.com, got {host!r}")
             self._hosts.add(name)
@@ -73,7 +78,9 @@ class AccessPolicy:
             raise HTTPException(400, "Unknown host name. Add it to --allow-host or allowed_hosts.")
         if self._local_only and not (is_loopback(host) and _is_local(request)):
             raise HTTPException(403, "Remote or proxied access requires authentication.")
-        if self._token and not hmac.compare_digest(_credential(headers), self._token.encode()):
+        if self._token and not hmac.compare_digest(
+            _credential(headers).strip(), self._token.encode()
+        ):
             challenge = {"www-authenticate": 'Basic realm="fencepost", charset="UTF-8"'}
             raise HTTPException(401, "Use any user name, and the token as password.", challenge)
         if self._authorize is not None:

@@ -12,6 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from fencepost._core.typed import local_path
 from fencepost.errors import Unavailable
 
 VARIABLE: Final = "FENCEPOST_SERVER"
@@ -54,7 +55,7 @@ def find_binary(data: Path | None = None) -> Path:
     require_supported_platform()
     writer = None if data is None else writer_of(data)
     if configured := os.environ.get(VARIABLE):
-        return _configured(configured, writer)
+        return _configured(local_path(configured), writer)
     on_path = [Path(found).absolute() for name in NAMES if (found := shutil.which(name))]
     older = []
     for path in (*on_path, *_in_wheel()):

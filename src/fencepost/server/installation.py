@@ -22,6 +22,8 @@ if sys.platform != "win32":
 
 RECORD: Final = "installation.json"
 CAMPUS_DATABASE: Final = "campus.sqlite3"
+EMBEDDED: Final = "embedded"
+"""The value of ``--url`` that selects a folder's embedded server."""
 _MASK: Final = "***"
 _SECRET_OPTION: Final = re.compile(
     r"([?&]\w*(?:pass(?!file)|pwd|secret|token|conninfo|dsn)\w*=)[^&]*", re.IGNORECASE

@@ -86,6 +86,7 @@ def split_url(text: str) -> Url:
     Raises:
         Refused: The URL is malformed.
     """
+    text = text.strip()
     if text.lower().startswith("sentinel://"):
         return _split_celery_sentinels(text)
     text, *alternatives = _FAILOVER_SEPARATOR.split(text)

@@ -64,7 +64,7 @@ class Sessions:
 
     def __init__(self, secret: str, settings: Settings) -> None:
         self._secret = secret.encode()
-        self._token = settings.token
+        self._token = settings.token and settings.token.strip()
         self._admins = {
             name if name.startswith("sub:") else name.lower() for name in settings.admins
         }
@@ -119,7 +119,7 @@ class Sessions:
         if self._token is None:
             return ""
         self._sign_ins.check(request)
-        if _equal(token, self._token):
+        if _equal(token.strip(), self._token):
             return self._mac("token", self._token)
         self._sign_ins.record_failure(request)
         return None

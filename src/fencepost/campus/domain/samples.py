@@ -24,11 +24,12 @@ _SAMPLES = [
 
 
 def samples(now: datetime) -> list[NewActivity]:
-    """Return the sample activities, scheduled for the weeks after ``now``."""
+    """Return the sample activities, scheduled for the weeks after ``now``, in its time zone."""
 
     def at(days: int, hour: int, minute: int) -> datetime:
-        day = (now.astimezone() + timedelta(days=days)).replace(tzinfo=None)
-        return day.replace(hour=hour, minute=minute, second=0, microsecond=0).astimezone()
+        return (now + timedelta(days=days)).replace(
+            hour=hour, minute=minute, second=0, microsecond=0
+        )
 
     return [
         NewActivity(title=title, place=place, starts_at=at(days, *clock), capacity=capacity)

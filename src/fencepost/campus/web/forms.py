@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import unicodedata
 from datetime import UTC, datetime
+from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import parse_qsl
+from zoneinfo import ZoneInfo, available_timezones
 
 import msgspec
 
@@ -129,9 +132,7 @@ def reminder_rule(body: Mapping[str, Any]) -> ReminderRule:
         if name not in ("zone", "days", "at")
     }
     zone, days, at = body.get("zone", ""), body.get("days", ""), body.get("at", "")
-    try:
-        zone_of(zone if isinstance(zone, str) and len(zone) <= ZONE_MAX else "")
-    except Refused:
+    if not (found := named_zone(zone if isinstance(zone, str) and len(zone) <= ZONE_MAX else "")):
         errors["zone"] = "must be a name from the tz database, such as Europe/Berlin"
     if type(days) is not int or not 0 <= days <= DAYS_MAX:
         errors["days"] = f"must be an integer from 0 to {DAYS_MAX}"
@@ -139,7 +140,20 @@ def reminder_rule(body: Mapping[str, Any]) -> ReminderRule:
         errors["at"] = "must be a time of day, such as 18:00"
     if errors:
         raise invalid(errors)
-    return ReminderRule(zone, days, at)
+    return ReminderRule(str(found), days, at)
+
+
+def named_zone(name: str) -> ZoneInfo | None:
+    """Return the time zone with this name in any letter case, or None."""
+    with contextlib.suppress(Refused):
+        return zone_of(name)
+    correct = _zone_names().get(name.strip().lower().replace(" ", "_")) if name else None
+    return ZoneInfo(correct) if correct else None
+
+
+@cache
+def _zone_names() -> dict[str, str]:
+    return {name.lower(): name for name in available_timezones()}
 
 
 def text(value: object) -> str:

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any
 import jinja2
 from starlette.responses import HTMLResponse, Response
 
+from fencepost.campus.logs import log
+from fencepost.campus.web.forms import named_zone
 from fencepost.campus.web.paths import root, route_path
-from fencepost.errors import Refused
 from fencepost.jobs.cron.expression import zone_of
 
 if TYPE_CHECKING:
@@ -42,11 +43,14 @@ def static_url(name: str) -> str:
 @cache
 def zone() -> ZoneInfo:
     """Return the machine's time zone, or UTC if it has no name in the tz database."""
-    for source in (os.environ.get("TZ", ""), os.path.realpath("/etc/localtime")):
-        name = source.removeprefix(":").rpartition("zoneinfo/")[2]
-        with contextlib.suppress(Refused):
-            return zone_of("UTC" if name == "Etc/UTC" else name)
-    return zone_of("UTC")
+    setting = os.environ.get("TZ", "")
+    for source in (setting, os.path.realpath("/etc/localtime"), "UTC"):
+        name = source.strip().removeprefix(":").rpartition("zoneinfo/")[2]
+        if found := named_zone("UTC" if name == "Etc/UTC" else name):
+            break
+    if setting and source != setting:
+        log.warning("TZ=%r is not a name such as Europe/Berlin, so campus uses %s", setting, found)
+    return found or zone_of("UTC")
 
 
 def _local(moment: datetime) -> datetime:

@@ -207,9 +207,9 @@ def redirect(request: Request, path: str) -> Response:
 def read_activity_form(form: Mapping[str, str]) -> tuple[dict[str, str], dict[str, Any]]:
     """Return an activity form's fields as typed, and converted for ``new_activity``."""
     draft = {name: form.get(name, "") for name in FIELDS}
-    body: dict[str, Any] = {**draft, "starts_at": render.with_zone(draft["starts_at"])}
-    if draft["capacity"].isascii() and draft["capacity"].isdecimal():
-        body["capacity"] = int(draft["capacity"][:9])
+    body: dict[str, Any] = {**draft, "starts_at": render.with_zone(draft["starts_at"].strip())}
+    if (capacity := draft["capacity"].strip()).isascii() and capacity.isdecimal():
+        body["capacity"] = int(capacity[:9])
     return draft, body
 
 
