@@ -11,7 +11,6 @@ from typing import Final
 MOVED_MODULES: Final = {
     "fencepost._core.observe": "fencepost.observe",
     "fencepost.cache.behind": "fencepost.cache.protocol.behind",
-    "fencepost.cache.engine.breaker": "fencepost._core.breaker",
     "fencepost.cache.engine.timers": "fencepost.cache.engine.timeout",
     "fencepost.cache.explain": "fencepost.cache.protocol.explain",
     "fencepost.cache.flush": "fencepost.cache.protocol.flush",

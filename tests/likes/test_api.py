@@ -234,6 +234,7 @@ async def test_warm_feed_is_one_round_trip(api: LikesApi) -> None:
     items = [add_item(api.engine, number, "u1") for number in range(1, 31)]
     first = await api.call("status_many", items, "u1")
     assert first == dict.fromkeys(items, LikeStatus(True, 1))
+    await api.call("preload", items)
     counts = api.count_requests()
     assert await api.call("status_many", items, "u1") == first
     assert sum(counts) == 1

@@ -1,7 +1,7 @@
 """Loads, audits and user removal cost a number of SQL statements that follows the batches."""
 
 import asyncio
-import dataclasses
+import math
 import threading
 import time
 from datetime import timedelta
@@ -11,7 +11,8 @@ from sqlalchemy import event
 
 from fencepost._core.script import Call
 from fencepost.errors import UnknownItem
-from fencepost.likes import LikeOptions, LikeStatus, LikeStore, SqlLikes
+from fencepost.likes import LikeOptions, LikeStatus, LikeStore, SqlLikes, aio, base, sync
+from support.until import until
 from support.worlds.likes import TABLES, activities, add_item, drifted, likes_table, rows_of
 
 
@@ -40,29 +41,44 @@ def add_items(engine, items):
     return items
 
 
-@pytest.mark.parametrize("basic", [False, True], ids=["SqlLikes", "custom store"])
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
 @pytest.mark.parametrize("method", ["status", "like"])
-async def test_concurrent_callers_share_one_load(open_likes, engine, method, basic):
-    likes = open_likes(BasicStore(engine) if basic else None)
-    await likes.check()
-    statements = record_statements(engine)
-    await asyncio.gather(*(getattr(likes, method)(1, f"u{n}") for n in range(300)))
-    assert statements.count("BEGIN") == 1
-    assert (await likes.status(1)).count == (300 if method == "like" else 0)
-
-
-async def test_control_callers_load_separately_without_sharing(open_likes, engine):
-    both_loading = threading.Barrier(2, timeout=30)
+async def test_concurrent_misses_share_a_statement(
+    open_likes, engine, method, control, monkeypatch
+):
+    monkeypatch.setattr(base, "_SLOW_LOOKUP", math.inf)
+    if control:
+        for module in (aio, sync):
+            monkeypatch.setattr(module, "MAX_GROUP", 1)
+    reads, resume = [], threading.Event()
 
     class Store(SqlLikes):
-        def snapshot(self, *args):
-            both_loading.wait()
-            return super().snapshot(*args)
+        def statuses(self, request):
+            reads.append(request)
+            resume.wait(60)
+            return super().statuses(request)
 
-    likes = open_likes(Store(engine, **TABLES))
-    likes.api._shards[:] = [dataclasses.replace(s, shared_load=None) for s in likes.api._shards]
-    await asyncio.gather(likes.status(1), likes.status(1))
-    assert likes.api.stats()["cold_loads"] == 2
+    def queued():
+        groups = [*likes.api._lookup_groups, *likes.api._load_groups]
+        queues = [
+            [g._queue] if hasattr(g, "_queue") else [s.queue for s in g._loops.values()]
+            for g in groups
+        ]
+        return sum(len(queue) for of_group in queues for queue in of_group)
+
+    items = add_items(engine, range(2, 22))
+    likes = open_likes(Store(engine, **TABLES), max_loads=1, memory=0)
+    await likes.check()
+    calls = [asyncio.ensure_future(getattr(likes, method)(1, "cy"))]
+    try:
+        await until(lambda: reads)
+        calls += [asyncio.ensure_future(getattr(likes, method)(item, "cy")) for item in items]
+        await until(lambda: queued() == len(items))
+    finally:
+        resume.set()
+    _, *results = await asyncio.gather(*calls)
+    assert {result.count for result in results} == {3 if method == "like" else 2}
+    assert len(reads) == (21 if control else 2)
 
 
 @pytest.mark.parametrize("basic", [False, True], ids=["SqlLikes", "custom store"])
@@ -87,7 +103,7 @@ async def test_concurrent_loads_are_bounded_and_fail_separately(open_likes, engi
             return super().snapshot(shard_id, item, *args)
 
     items = add_items(engine, range(2, 40))
-    likes = open_likes(Store(engine, **TABLES), max_loads=2)
+    likes = open_likes(Store(engine, **TABLES), max_loads=2, memory=0)
     calls = [likes.status(item, "ann") for item in (*items, 98, 99)]
     *statuses, missing, broken = await asyncio.gather(*calls, return_exceptions=True)
     assert statuses == [LikeStatus(True, 2)] * len(items)
@@ -130,7 +146,7 @@ async def test_no_request_exceeds_3999_arguments(open_likes, engine, monkeypatch
 async def test_forget_user_and_repair_work_in_batches(open_likes, engine, basic):
     items = add_items(engine, range(2, 152))
     likes = open_likes(BasicStore(engine) if basic else None)
-    await likes.status_many(items[::2])
+    await likes.preload(items[::2])
     await likes.like(1, "ann")
     statements = record_statements(engine)
 

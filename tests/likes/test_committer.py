@@ -69,7 +69,7 @@ async def hold_a_turn(likes, store):
 async def test_one_process_commits_for_those_that_wait(open_likes, store, engine, raw):
     processes = [open_likes(store, shards=8) for _ in ITEMS]
     for likes in processes:
-        await likes.status_many(ITEMS)
+        await likes.preload(ITEMS)
     first = await hold_a_turn(processes[0], store)
     others = [
         asyncio.ensure_future(committed(likes, engine, item, f"u{item}"))
@@ -155,7 +155,7 @@ async def test_repeated_like_restores_a_row_that_was_deleted_in_sql(open_likes, 
 
 async def test_timeout_behind_a_hung_commit_is_an_unknown_outcome(open_likes, store, engine):
     likes = open_likes(store, commit_wait=0.05)
-    await likes.status(1)
+    await likes.preload([1])
     first = await hold_a_turn(likes, store)
     with pytest.raises(OutcomeUnknown, match=r"^applied in the cache"):
         await likes.like(1, "late", durability="committed")

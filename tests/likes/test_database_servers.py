@@ -771,7 +771,7 @@ def test_killed_sessions_neither_lose_nor_duplicate_likes(
     with flushing(server_url, namespace, postgres_url, processes=2):
         # Load the items first, so that only flushes are interrupted.
         for item in traffic.items:
-            traffic.likes.status(item, "u0")
+            traffic.likes.preload([item])
         with ThreadPoolExecutor(1) as pool:
             killing = pool.submit(kill)
             try:
@@ -803,7 +803,7 @@ def test_committed_likes_survive_killed_sessions(
         add_item(engine, 1)
         options = LikeOptions(shards=1, flush_delay=3600)
         likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=options)
-        likes.status(1)
+        likes.preload([1])
         acknowledged: list[str] = []
         unknown: list[str] = []
 
@@ -852,7 +852,7 @@ def test_flushing_resumes_after_a_database_crash(server_url, namespace, name, in
             add_item(engine, item)
         traffic = Traffic(likes, 8, 24, seed=3)
         for item in traffic.items:
-            likes.status(item)
+            likes.preload([item])
         with flushing(server_url, namespace, url, processes=2):
             for _ in range(2):
                 traffic.run(200)

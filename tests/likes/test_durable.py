@@ -117,8 +117,8 @@ def test_repeated_like_under_backpressure_does_not_read_sql(lab: Lab) -> None:
     assert play.result("no_wait")[0][0].outcome is Outcome.APPLIED
     # This commits v's like, which was in the same claim.
     play.run("must_commit.claim must_commit.commit must_commit.ack")
-    assert play.waits_at("must_commit") == "snapshot"
-    play.run("must_commit.snapshot")
+    assert play.waits_at("must_commit") == "statuses"
+    play.run("must_commit.statuses")
     assert play.result("must_commit")[0][0].outcome is Outcome.DONE
 
 
@@ -145,7 +145,7 @@ def test_missing_entry_succeeds_if_the_row_matches(lab: Lab) -> None:
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
     lab.flush_now(item)  # Another flusher commits it first.
-    play.run("a.claim a.ack a.claim a.ack a.snapshot")
+    play.run("a.claim a.ack a.claim a.ack a.statuses")
     assert play.result("a").changed
     assert lab.rows(item) == {"u"}
 
@@ -159,7 +159,7 @@ def test_missing_entry_is_unknown_if_the_row_differs(lab: Lab) -> None:
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
     lose_the_journal(lab, item)
-    play.run("a.claim a.ack a.claim a.ack a.snapshot a.poison")
+    play.run("a.claim a.ack a.claim a.ack a.statuses a.poison")
     with pytest.raises(OutcomeUnknown, match="superseded, or lost"):
         play.result("a")
     assert lab.rows(item) == set()
@@ -189,7 +189,7 @@ def test_older_entry_of_the_user_does_not_confirm_the_change(lab: Lab) -> None:
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
     restore_journal_entry(lab, item, "u", "0:1.0")
-    play.run("a.claim a.commit a.ack a.claim a.ack a.snapshot a.poison")
+    play.run("a.claim a.commit a.ack a.claim a.ack a.statuses a.poison")
     with pytest.raises(OutcomeUnknown):
         play.result("a")
     assert lab.rows(item) == set()
@@ -242,7 +242,7 @@ def test_skipped_entry_is_checked_against_its_row(lab: Lab) -> None:
     lab.engine.dispose()
     with lab.engine.begin() as connection:  # SQL has a newer version but not its rows.
         connection.execute(text("UPDATE fencepost_like_version SET epoch = 9"))
-    play.run("a.claim a.commit a.ack a.snapshot a.poison")
+    play.run("a.claim a.commit a.ack a.statuses a.poison")
     assert version.startswith("1:1.")
     with pytest.raises(OutcomeUnknown):
         play.result("a")
@@ -304,7 +304,7 @@ def test_rejection_in_another_flush_reaches_the_caller(lab: Lab) -> None:
     play = lab.play(a=committed(lab, item, "nobody", True))
     play.run("a.set")
     assert lab.flush_now(item).poison == 1
-    play.run("a.claim a.ack a.claim a.ack a.snapshot a.poison")
+    play.run("a.claim a.ack a.claim a.ack a.statuses a.poison")
     with pytest.raises(Refused, match="not you"):
         play.result("a")
     assert not lab.read(item, "nobody").liked
@@ -386,7 +386,7 @@ async def test_callers_share_transactions_one_at_a_time(
 ) -> None:
     store = BlockingStore(engine)
     likes = client.likes("x", store=store, options=ONE_SHARD)
-    await likes.status(1)
+    await likes.preload([1])
     store.unblocked.clear()
 
     async def caller(user: str) -> None:
@@ -414,7 +414,7 @@ def test_threads_share_transactions_one_at_a_time(
     store = BlockingStore(engine)
     with Client.from_url(server_url, namespace=namespace) as client:
         likes = client.likes("x", store=store, options=ONE_SHARD)
-        likes.status(1)
+        likes.preload([1])
         store.unblocked.clear()
 
         def caller(user: str) -> None:
@@ -440,7 +440,7 @@ async def test_cancelled_caller_does_not_affect_its_group(
 ) -> None:
     store = BlockingStore(engine)
     likes = client.likes("x", store=store, options=ONE_SHARD)
-    await likes.status(1)
+    await likes.preload([1])
     store.unblocked.clear()
     leaver = asyncio.create_task(likes.like(1, "leaver", durability="committed"))
     await asyncio.to_thread(store.begun.wait)
@@ -458,7 +458,7 @@ async def test_hung_database_times_out_with_an_unknown_outcome(
 ) -> None:
     store = BlockingStore(engine)
     likes = client.likes("x", store=store, options=LikeOptions(shards=1, commit_wait=1))
-    await likes.status(1)
+    await likes.preload([1])
     store.unblocked.clear()
     with pytest.raises(OutcomeUnknown, match=r"^applied in the cache.*did not finish"):
         await likes.like(1, "u", durability="committed")
@@ -478,7 +478,7 @@ async def test_unreachable_database_loses_nothing(client: AsyncClient, engine: E
 
     store = Unreachable(engine)
     likes = client.likes("x", store=store, options=ONE_SHARD)
-    await likes.status(1)
+    await likes.preload([1])
     store.unreachable = True
     with pytest.raises(OutcomeUnknown, match="the database is down"):
         await likes.like(1, "u", durability="committed")
@@ -492,7 +492,7 @@ async def test_failed_commit_reports_that_the_cache_has_the_change(
     client: AsyncClient, engine: Engine
 ) -> None:
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=ONE_SHARD)
-    await likes.status(1, "u")
+    await likes.preload([1])
 
     def unreachable(*_: Any) -> None:
         raise sqlite3.OperationalError("unable to open database file")
@@ -791,7 +791,7 @@ async def test_likes_that_time_out_in_the_queue_are_not_applied(
 ) -> None:
     store = BlockingStore(engine)
     likes = client.likes("x", store=store, options=LikeOptions(shards=1, commit_wait=0.2))
-    await likes.status(1)
+    await likes.preload([1])
     store.unblocked.clear()
     first = asyncio.create_task(likes.like(1, "first", durability="committed"))
     await asyncio.to_thread(store.begun.wait)
@@ -836,7 +836,7 @@ async def test_failing_item_affects_only_its_own_callers(
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=options)
     for item in (51, 52):
         add_item(engine, item)
-    await likes.status_many((51, 52))
+    await likes.preload((51, 52))
     await client.command("SET", likes._shards[0].keys.journal("52"), "no journal")
     requests = [(51, "ann"), (52, "bob"), (51, "cid"), (52, "dan")]
     results = await asyncio.gather(
@@ -857,7 +857,7 @@ async def test_group_commit_reopens_the_shard_after_a_server_change(
     client: AsyncClient, engine: Engine
 ) -> None:
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=1))
-    await likes.status(1)
+    await likes.preload([1])
     known = likes._known[0]
     assert known is not None
     likes._known[0] = dataclasses.replace(known, server="the previous server")
@@ -870,7 +870,7 @@ async def test_caller_returns_at_commit_before_the_acknowledgement(
 ) -> None:
     """If the acknowledgement never happens, the next flush skips the committed change."""
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=1))
-    await likes.status(1)
+    await likes.preload([1])
     begun, hold = asyncio.Event(), asyncio.Event()
     send = likes._io._all
 
@@ -996,7 +996,7 @@ async def test_like_synced_to_disk_survives_a_crash(
         if kind == "threads":
             with Client.from_url(url, namespace=namespace) as client:
                 likes = client.likes("x", store=store, options=options)
-                likes.status(1)
+                likes.preload([1])
                 return await asyncio.to_thread(likes.like, 1, "u", durability="replicated")
         async with AsyncClient.from_url(url, namespace=namespace) as client:
             likes = client.likes("x", store=store, options=options)
@@ -1077,7 +1077,7 @@ def test_premature_waitaof_reply_is_detected(policy: Any, synced: list[int], ref
         return [next(replies), 0] if b"WAITAOF" in packed else b"OK"
 
     with pytest.raises(Refused, match="appendfsync always") if refused else nullcontext():
-        run_sync(barrier._verify_waitaof(send, ServerInfo("x", (9, 1), 3), "k"))
+        run_sync(barrier._verify(send, ServerInfo("x", (9, 1), 3), "k"))
     assert barrier._verified == (set() if refused else {"x"})
 
 

@@ -3,7 +3,6 @@
 import pytest
 
 from fencepost import OutcomeUnknown, Unavailable
-from fencepost._core.breaker import FAILURES
 from fencepost.journal import backpressure
 from fencepost.likes import LikeStatus
 from support.servers.cluster import ClusterProcess
@@ -39,11 +38,11 @@ def open_on_cluster(open_likes, nodes):
 async def test_only_items_of_the_failed_node_are_read_from_sql(open_on_cluster, nodes, engine):
     likes = open_on_cluster(on_down="load")
     healthy, lost = await like_and_kill(likes, nodes, engine)
-    for _ in range(FAILURES + 1):
+    for _ in range(2):
         page = await likes.status_many([lost, healthy], "ann")
         assert page == {lost: LikeStatus(False, 0), healthy: LikeStatus(True, 1)}
         assert await likes.status(healthy, "ann") == LikeStatus(True, 1)
-    assert likes.api._fallback.breakers.open  # Replies of the other node do not close it.
+    assert likes.api._client.health.failing  # Replies of the other node do not end the outage.
 
 
 @pytest.mark.extended

@@ -6,7 +6,6 @@ import pytest
 import sqlalchemy as sa
 
 from fencepost import ClientClosed, OutcomeUnknown, Overloaded, Refused, Unavailable, UnknownItem
-from fencepost._core.breaker import FAILURES
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, fallback
 from support.servers.valkey import ServerProcess
 from support.worlds.likes import TABLES, add_item, rows_of
@@ -63,14 +62,14 @@ async def test_control_read_fails_without_the_fallback(open_likes, engine, monke
 
 async def test_change_flushed_after_the_journal_was_read_counts_once(open_likes, engine):
     class FlushesFirst(SqlLikes):
-        def snapshot_many(self, requests):
-            if len(requests) > 2:  # Only the fallback asks about the pending users.
+        def statuses(self, request):
+            if len(request.pairs) > 2:  # Only the fallback asks about the pending users.
                 run(engine, "DROP TRIGGER broken")
                 run(engine, "INSERT INTO activities_likes (activity_id, user_id) VALUES (1, 'ann')")
                 run(engine, "UPDATE activities SET like_count = 2 WHERE id = 1")
-            return super().snapshot_many(requests)
+            return super().statuses(request)
 
-    likes = open_likes(FlushesFirst(engine, **TABLES))
+    likes = open_likes(FlushesFirst(engine, **TABLES), memory=0)
     await change(likes, engine)
     run(engine, REJECT_FLUSHES)
     await likes.invalidate_all()
@@ -121,14 +120,14 @@ async def test_on_down_load_reads_sql_until_redis_is_back(open_likes, engine, ow
     await change(likes, engine)
     own_server.kill()
 
-    for _ in range(FAILURES):  # The answers are the same before and after the breaker opens.
+    for _ in range(2):  # The answers are the same before and after the outage is known.
         assert await likes.status(1, "old") == LikeStatus(True, 1)
         assert await likes.status_many([9, 2], "ann") == {2: LikeStatus(False, 1)}
         assert (await likes.likers(1)).items == ["old"]
         assert sorted((await likes.liked_by("old", pending=True)).items) == [1, 2]
         with pytest.raises(UnknownItem):
             await likes.status(9)
-    assert likes.api._fallback.breakers.open
+    assert likes.api._client.health.failing
     assert caplog.text.count("reading SQL without the pending changes") == 1
     with pytest.raises(Unavailable):
         await likes.like(2, "ann")

@@ -100,7 +100,7 @@ async def test_call_that_changes_nothing_in_the_cache_reaches_sql(
         monkeypatch.setattr(state, "wanted_state", lambda liked, **_: f"{liked:d}?")
     add_item(engine, 2, "ann", "bob")
     likes = open_likes()
-    await likes.status(2)
+    await likes.preload([2])
     with engine.begin() as connection:  # Old code removes two likes and adds two.
         connection.execute(likes_table.update().values(user_id="new-" + likes_table.c.user_id))
     calls = [

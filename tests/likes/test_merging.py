@@ -38,7 +38,7 @@ def engine(tmp_path: Path) -> Engine:
 async def likes(server_url: str, namespace: str, engine: Engine) -> AsyncIterator[AsyncLikes]:
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=OPTIONS)
-        await likes.status_many((1, 2))
+        await likes.preload((1, 2))
         yield likes
     engine.dispose()
 

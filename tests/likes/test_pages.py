@@ -6,7 +6,7 @@ import pytest
 
 from fencepost.errors import UnknownItem
 from fencepost.likes import LikeStatus
-from likes.test_batching import add_items, record_statements
+from likes.test_batching import add_items
 from support.worlds.likes import activities, add_item
 
 
@@ -24,17 +24,13 @@ async def test_item_read_before_its_insert_can_be_used_at_once(open_likes, engin
     assert await reader.status(2, "ann") == LikeStatus(True, 1)
 
 
-async def test_only_likes_look_for_a_missing_item_beyond_the_rate(open_likes, engine):
-    likes = open_likes(missing_ttl=3600, unknown_rate=1e-6)
-    for _ in range(2):  # The first read stores the absence, and the second uses the only permit.
-        assert await likes.status_many([2]) == {}
-    add_item(engine, 2)
-    statements = record_statements(engine)
+async def test_reads_of_missing_items_store_nothing(open_likes, client):
+    likes = open_likes()
+    for _ in range(10):
+        assert await likes.status_many(range(2, 50), "ann") == {}
     with pytest.raises(UnknownItem):
         await likes.status(2)
-    assert await likes.status_many([2]) == {}
-    assert statements == []
-    assert (await likes.like(2, "ann")).changed
+    assert client.command("KEYS", f"*{client.namespace}*:[GH]:*") == []
 
 
 async def test_cached_count_that_has_drifted_stops_at_zero(open_likes, engine):

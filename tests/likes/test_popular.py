@@ -11,7 +11,7 @@ import sqlalchemy
 
 from fencepost import Client
 from fencepost.errors import Refused, Unavailable
-from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, popular
+from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, budget, loader
 from fencepost.likes.protocol import packing
 from likes.test_batching import BasicStore, record_statements
 from support.releases import release_env
@@ -27,8 +27,9 @@ SMALL = {"full_max": 10, "pairs_max": 110, "popular_memory": 10**6}
 def _small_steps_without_delays(monkeypatch):
     monkeypatch.setattr(packing.Sizes, "page", 100)
     monkeypatch.setattr(packing.Sizes, "piece", 600)
-    for name in ("RETRY_DELAY", "FAILURE_DELAY", "_REST"):
-        monkeypatch.setattr(popular, name, 0)
+    monkeypatch.setattr(budget, "SWEEP_INTERVAL", 0)
+    for name in ("BATCH_DELAY", "FAILURE_DELAY", "_REST", "_LOAD", "_LIKER"):
+        monkeypatch.setattr(loader, name, 0)
 
 
 @pytest.fixture
@@ -44,9 +45,11 @@ def header(server_url):
 
 
 async def view(likes, item, user=None):
-    """Read an item, wait for any background load, and return the number of loads so far."""
+    """Miss an item often enough for a load, wait for that, and return the loads so far."""
     await until(lambda: not likes.api.stats()["popular_pending"])
-    await likes.status(item, user)
+    await likes.status(item, user or "viewer")
+    if not likes.api.stats()["popular_pending"]:
+        await likes.status(item, user or "viewer")
     await until(lambda: not likes.api.stats()["popular_pending"])
     return likes.api.stats()["popular_loads"]
 
@@ -91,6 +94,9 @@ def test_explicit_limits_turn_the_default_budget_off():
     assert LikeOptions(full_max=5000).packing_budget == 0
     assert dataclasses.replace(LikeOptions(), pairs_max=20_000).packing_budget == 0
     assert LikeOptions(full_max=10, popular_memory=7).packing_budget == 7
+    assert LikeOptions(full_max=10, memory=7).packing_budget == 7
+    assert LikeOptions(popular_memory=7).memory_budget == 7
+    assert LikeOptions(popular_memory=0).memory_budget == 256_000_000
     with pytest.raises(Refused, match="popular_memory"):
         LikeOptions(popular_memory=-1)
 
@@ -115,7 +121,8 @@ async def test_callers_do_not_wait_for_the_background_load(open_likes, engine):
     add_item(engine, 2, *LIKERS)
     likes = open_likes(Store(engine, **TABLES), **SMALL)
     try:
-        await likes.status(2)
+        for _ in range(2):
+            await likes.status(2)
         await until(scanned.is_set)
         await likes.unlike(2, "u0")  # Both users belong on the page that has been read.
         await likes.like(2, "new")
@@ -170,7 +177,7 @@ async def test_budget_is_shared_and_is_freed_by_a_dropped_item(open_likes, engin
     first, second = (open_likes(**SMALL | {"popular_memory": 4000}) for _ in range(2))
     assert await view(first, 2) == 1
     assert await view(second, 3) == 0
-    assert second.api.stats()["popular_over_budget"] == 1
+    assert second.api.stats()["popular_over_budget"] >= 1
     assert await second.status(3, "u7") == LikeStatus(True, 300)
     await first.invalidate(2)
     assert await view(second, 3, "viewer") == 1

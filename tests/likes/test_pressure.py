@@ -382,7 +382,7 @@ async def test_one_refused_row_fails_its_caller_only(
     ) as client:
         store = SqlLikes(strict, **STRICT)
         likes = client.likes("x", store=store, options=LikeOptions(shards=1))
-        await likes.status(1)
+        await likes.preload([1])
         names = [*(f"u{number}" for number in range(10)), "nobody"]
         results = await asyncio.gather(
             *(likes.like(1, name, durability="committed") for name in names),
@@ -556,6 +556,7 @@ async def test_likes_between_polls_send_no_extra_commands(engine: Engine) -> Non
             likes = client.likes(
                 "x", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=1)
             )
+            await likes.preload([1])
             await likes.like(1, "u")
             likes._pressure.next_poll = float("inf")
             before = await client.command("INFO", "commandstats")
@@ -595,7 +596,7 @@ async def test_long_database_outage_loses_nothing(
         async with AsyncClient.from_url(server_url, namespace=namespace) as client:
             likes = client.likes("x", store=store, options=options)
             for item in range(1, 30):
-                await likes.status(item)
+                await likes.preload([item])
             database.kill()
             acknowledged = []
             async with likes.flusher(drain=20.0) as stats:

@@ -130,7 +130,7 @@ def test_invalidate_all_affects_only_its_own_like_cache(client, engine, name):
         client.likes(cache_name, store=SqlLikes(engine, **TABLES)) for cache_name in (name, "a")
     )
     for _ in range(2):
-        assert own.status(1) == other.status(1)
+        assert own.preload([1]) == other.preload([1])
         own.invalidate_all()
     assert (own.stats()["cold_loads"], other.stats()["cold_loads"]) == (2, 1)
 

@@ -499,7 +499,7 @@ def test_waiting_for_the_callers_own_row_lock_times_out(
     app = Application(engine, Integer, VARCHAR, *([] if other is None else [other]))
     app.write(1)
     likes = client.likes("posts", store=app.store(), options=LikeOptions(shards=1, commit_wait=0.1))
-    likes.status(1)
+    likes.preload([1])
     with engine.begin() as connection:
         connection.execute(update(app.posts).values(like_count=0))
         with pytest.raises(OutcomeUnknown, match="lock timeout"):

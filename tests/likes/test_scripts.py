@@ -86,8 +86,11 @@ class Calls:
         return SCRIPTS.pack((self.header,), ("t1", first, buckets, 100, 100, " u1 "))
 
     def reserve(self, token: str, size: int) -> Call[Any]:
-        args = (self.item, token, size, 100, 3_600_000, 3_600_000)
+        args = (token, 100, 3_600_000, 3_600_000, self.item, size)
         return SCRIPTS.reserve((self.lab.shard.reservations,), args)
+
+    def probe(self) -> Call[Any]:
+        return SCRIPTS.probe((self.epoch_record, self.journal), (json.dumps([self.epoch]),))
 
     def look(self, server: str | None = None) -> Call[Any]:
         return SCRIPTS.look((self.epoch_record,), (server or self.server,))
@@ -246,7 +249,9 @@ CASES: list[Case] = [
     ("read", "answers", closed_shard(warm), lambda c: c.read(), lambda r: r == [b"miss"]),
     ("read", "answers", tombstoned, lambda c: c.read(), lambda r: r == [b"gone1"]),
     ("read", "answers", forgotten, lambda c: c.read(), lambda r: r == [b"gone2"]),
-    ("read", "answers", packing, lambda c: c.read(), lambda r: r == [b"miss"]),
+    ("read", "answers", packing, lambda c: c.read(), lambda r: r == [b"?1"]),
+    ("probe", "position…", cold, lambda c: c.probe(), lambda r: r == []),
+    ("probe", "position…", closed_shard(headless), lambda c: c.probe(), lambda r: r == [0, 1]),
     ("pack_begin", "REFUSED", cold, lambda c: c.pack_begin(), kind(s.Revoked)),
     ("pack_begin", "REFUSED", tombstoned, lambda c: c.pack_begin(), kind(s.Revoked)),
     ("pack_begin", "COMPLETE", warm, lambda c: c.pack_begin(), kind(s.Complete)),
@@ -254,9 +259,27 @@ CASES: list[Case] = [
     ("pack", "REFUSED", packing, lambda c: c.pack(1, 2), kind(s.Revoked)),
     ("pack", "PACKING", packing, lambda c: c.pack(0, 2), lambda r: r == s.Packing(1)),
     ("pack", "COMPLETE", packing, lambda c: c.pack(0, 1), kind(s.Complete)),
-    ("reserve", "RESERVED", reserved, lambda c: c.reserve("t1", 100), kind(s.Reservation)),
-    ("reserve", "NOROOM", reserved, lambda c: c.reserve("t1", 101), kind(s.Reservation)),
-    ("reserve", "BUSY", reserved, lambda c: c.reserve("t2", 1), kind(s.Reservation)),
+    (
+        "reserve",
+        "answers",
+        reserved,
+        lambda c: c.reserve("t1", 100),
+        lambda r: r == [s.Reservation.GRANTED],
+    ),
+    (
+        "reserve",
+        "answers",
+        reserved,
+        lambda c: c.reserve("t1", 101),
+        lambda r: r == [s.Reservation.NO_ROOM],
+    ),
+    (
+        "reserve",
+        "answers",
+        reserved,
+        lambda c: c.reserve("t2", 1),
+        lambda r: r == [s.Reservation.BUSY],
+    ),
     ("begin", "DIRTY", headless, lambda c: c.begin(), kind(s.Dirty)),
     ("begin", "TOKEN", cold, lambda c: c.begin(), lambda r: r == s.Token("t1", "#")),
     ("begin", "TOKEN", warm, lambda c: c.begin("u7"), lambda r: r == s.Token("t1", field("u7"))),
@@ -371,9 +394,9 @@ def test_each_reply_uses_only_declared_keys(
         assert is_expected(resp.error_of(str(refused.value)))
         return
     raw = confined.run(call, lab.known.server)
-    first = raw.split()[0] if isinstance(raw, bytes) else raw[0]
+    first = raw.split()[0] if isinstance(raw, bytes) else next(iter(raw), None)
     code = first if isinstance(first, bytes) else b""
-    assert reply in ("epoch", "wait_ms", "answers") or code.decode() == reply
+    assert reply in ("epoch", "wait_ms", "answers", "position…") or code.decode() == reply
     assert is_expected(call.parse(raw)), call.parse(raw)
 
 

@@ -21,8 +21,8 @@ VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
         "cache": {"retry_invalidations": True, "rounds": 1, "wait": None},
         "django_cache": {"invalidate_refills": False},
         "election": {"on_error": "retry"},
-        "like_store": {},
-        "likes": {},
+        "like_store": {"preserve_onupdate": True},
+        "likes": {"on_down": "load", "trust_count": True},
         "lock": {"counter_ttl": 600},
         # A run that is being retried makes a schedule skip its next runs, so it gives up sooner.
         "schedule": {"retries": 10},

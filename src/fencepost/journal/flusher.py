@@ -109,14 +109,15 @@ async def flush_forever(
             await timer.run_if_due()
         failures, totals = failure_log.failures, stats.done
         shared = None if failed_passes else together
-        wait = await _flush_pass(io, shards, flush, pressure, stopped, on_error, shared)
+        wait, source_failed = await _flush_pass(
+            io, shards, flush, pressure, stopped, on_error, shared
+        )
         stats.passes += 1
         if failure_log.failures > failures:
             failed_passes, recovering = failed_passes + 1, True
             # Only the source needs the backoff. Writers are rejected while an old backlog waits.
-            await io.sleep(
-                _IDLE_POLL if wait is None else _BACKOFF.delay(failed_passes, io.chance())
-            )
+            backoff = _BACKOFF.delay(failed_passes, io.chance())
+            await io.sleep(backoff if source_failed else max(wait, 0.002))
             continue
         # An idle pass proves nothing, because a failed flush postpones its items.
         flushed = stats.done != totals
@@ -133,7 +134,7 @@ async def flush_forever(
                 pressure.dirty,
                 pressure.oldest,
             )
-        await io.sleep(max(wait or 0.0, 0.002))
+        await io.sleep(max(wait, 0.002))
 
 
 async def _flush_pass(
@@ -144,15 +145,16 @@ async def _flush_pass(
     stopped: Callable[[], bool],
     on_error: Callable[[Exception], None],
     together: FlushTogether | None = None,
-) -> float | None:
+) -> tuple[float, bool]:
     """Flush at most one batch per shard.
 
     Returns:
-        The seconds until the next pass, or None if the server could not list all due items.
+        The seconds until the next pass, and whether the flush of a listed shard has failed.
     """
-    due_lists: list[Any] = await io.all(
-        [read_due(shard) for shard in shards], return_exceptions=True
-    )
+    calls = [read_due(shard) for shard in shards]
+    for call in calls:
+        call.fallback = True  # A cluster node that is known to be down must not delay the others.
+    due_lists: list[Any] = await io.all(calls, return_exceptions=True)
     listed_at = io.now()
     failure = next((due for due in due_lists if isinstance(due, Exception)), None)
     if failure is None and listed_at >= pressure.next_poll:
@@ -160,12 +162,12 @@ async def _flush_pass(
             await read_level(io, shards, pressure)
         except FencepostError as error:
             on_error(error)
-            return None
+            return _IDLE_POLL, False
     if failure is not None:  # The shards on the other nodes of a cluster are still flushed.
         on_error(failure)
     if together is not None:
         due_lists = await _flush_short_lists(shards, due_lists, together)
-    next_pass = listed_at + _IDLE_POLL
+    next_pass, source_failed = listed_at + _IDLE_POLL, False
     for number, shard in enumerate(shards):
         if stopped():
             break
@@ -188,6 +190,7 @@ async def _flush_pass(
                 saved = report.entries - report.stuck
                 more = len(items) == max_items(shard) or report.entries >= max_changes(shard)
         except Exception as error:  # A failing shard must not stop the others.
+            source_failed = True
             on_error(error)
             await _share_failure(io, shard, error)
         if saved and pressure.level is Level.REFUSE:
@@ -196,7 +199,7 @@ async def _flush_pass(
             next_pass = started
         if pressure.throttle is not None:
             await pressure.throttle.record_visit(io, number, started, saved, more=more)
-    return None if failure else next_pass - io.now()
+    return next_pass - io.now(), source_failed
 
 
 async def _flush_short_lists(

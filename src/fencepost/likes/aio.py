@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -30,12 +30,12 @@ from fencepost.likes.batching import PageBatcher
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import replay
 from fencepost.likes.protocol.audit import AuditReport
-from fencepost.likes.protocol.bulk import load_for_callers
 from fencepost.likes.protocol.committer import AppliedChange
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult
 from fencepost.likes.protocol.flush import FlushReport
 from fencepost.likes.protocol.lists import Page
-from fencepost.likes.protocol.load import LoadRequest, LoadResult
+from fencepost.likes.protocol.misses import Found, Lookup
+from fencepost.likes.protocol.shard import LoadRequest, LoadResult
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.store import DeadLetter, Id, LikeStore
 from fencepost.wire.push.waiter import AsyncWaiter
@@ -95,10 +95,10 @@ class AsyncLikes(LikesBase):
         self._request_io = _TimeoutPort(client.port, self.options.load_timeout)
         self._reports: set[asyncio.Task[None]] = set()
         self._pages.send = PageBatcher(self._pages).put
-        self._packer = BackgroundTask(
-            f"fencepost-popular-{name}",
-            partial(self._popular.step, self._request_io),
-            failure_log=self._popular_log,
+        self._background = BackgroundTask(
+            f"fencepost-load-{name}",
+            partial(self._loader.step, self._request_io),
+            failure_log=self._loader_log,
         )
         self._commit_groups = [
             AsyncGroupCommit(partial(self._commit_group, self._io, number), MAX_GROUP, LINGER)
@@ -111,8 +111,12 @@ class AsyncLikes(LikesBase):
             AsyncGroupCommit(partial(self._open_group, self._request_io, number), MAX_GROUP)
             for number in range(self.options.shards)
         ]
+        self._lookup_groups = [
+            AsyncGroupCommit(partial(self._lookup_group, self._request_io, index), MAX_GROUP)
+            for index in range(self.options.max_loads)
+        ]
         self._load_groups = [
-            AsyncGroupCommit(partial(load_for_callers, self._request_io), MAX_GROUP)
+            AsyncGroupCommit(partial(self._load_group, self._request_io), MAX_GROUP)
             for _ in range(self.options.max_loads)
         ]
 
@@ -209,10 +213,25 @@ class AsyncLikes(LikesBase):
     ) -> dict[ItemT, LikeStatus]:
         """Return each item's like count and whether ``user`` likes it, in the given order.
 
-        Cached items take one round trip in total, and the others are loaded together. Items that do
+        Cached items take one round trip in total, and the others share one SQL statement. Items that do
         not exist are omitted.
         """
         return await self._status_many(self._request_io, items, user)
+
+    async def preload(self, items: Iterable[Id]) -> int:
+        """Cache the items with their likers now, for example before a launch or after a failover.
+
+        Without this, an item is loaded in the background once it has been missed often enough.
+
+        Returns:
+            The number of items whose likers are cached. It leaves out items that do not exist, that
+            another process is still loading, or for which there is no room.
+
+        Raises:
+            Refused: An id is invalid.
+            Unavailable, OutcomeUnknown, Overloaded: A load failed. No like was changed.
+        """
+        return await self._preload(self._request_io, items)
 
     async def likers(self, item: Id, limit: int = 50, after: str | None = None) -> Page[Id]:
         """Return a page of the users who like an item, newest first.
@@ -404,6 +423,10 @@ class AsyncLikes(LikesBase):
         group = self._load_groups[self._load_group_index(requests)]
         return await self._join_with_limit(group, requests)
 
+    def _join_lookup(self, lookup: Lookup) -> Awaitable[Found | Exception]:
+        group = self._lookup_groups[self._lookup_group_index(self._io.now())]
+        return self._join_with_limit(group, lookup)
+
     async def _join_with_limit(self, group: AsyncGroupCommit[A, R], request: A) -> R:
         try:
             return await group.join(request, self.options.load_timeout)
@@ -425,13 +448,13 @@ class AsyncLikes(LikesBase):
     def _on_commit(self, number: int, results: Sequence[ChangeResult | None]) -> None:
         self._commit_groups[number].deliver_early(results)
 
-    def _on_popular(self, item: str, count: int) -> None:
-        if self._popular.add(item, count, self._io.now()):
-            self._packer.start()
+    def _charge(self, counts: Mapping[str, int | None], shared_by: int) -> None:
+        if self._loader.charge(counts, shared_by, self._io.now()):
+            self._background.start()
 
     async def _aclose(self) -> None:
         """Stop the background load. The client calls this when it closes."""
-        await self._packer.stop()
+        await self._background.stop()
 
     def _on_new_epoch(self, number: int) -> None:
         task = self._io.spawn(self._report_losses(self._io, number))

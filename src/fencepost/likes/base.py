@@ -29,17 +29,17 @@ from fencepost.journal.protocol import ShardEpoch, ShardId, ensure_open, open_no
 from fencepost.journal.throttle import Throttle
 from fencepost.likes.backlog import Backlog
 from fencepost.likes.batching import LikeBatcher
-from fencepost.likes.fallback import ReadFallback, Statuses
+from fencepost.likes.fallback import ReadFallback
 from fencepost.likes.ledger import EpochTable, Ledger, report_lost
+from fencepost.likes.loader import Loader
 from fencepost.likes.options import MAX_CHANGES_PER_CALL, LikeOptions
-from fencepost.likes.popular import PopularItems
 from fencepost.likes.protocol import (
     committer,
     durable,
     lifecycle,
     lists,
     marks,
-    packing,
+    misses,
     state,
     users,
 )
@@ -47,10 +47,18 @@ from fencepost.likes.protocol.audit import AuditReport, audit_all
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
 from fencepost.likes.protocol.flush import FlushReport, flush_items
 from fencepost.likes.protocol.lists import Page
-from fencepost.likes.protocol.load import LoadRequest, LoadResult
-from fencepost.likes.protocol.pages import PageReader
+from fencepost.likes.protocol.load import load_for_callers
+from fencepost.likes.protocol.pages import Misses, PageReader
 from fencepost.likes.protocol.requests import serve
-from fencepost.likes.protocol.shard import RateLimiter, Shard, commit_unlocked, unknown_item
+from fencepost.likes.protocol.rows import RowQuery, Rows
+from fencepost.likes.protocol.shard import (
+    LoadRequest,
+    LoadResult,
+    RateLimiter,
+    Shard,
+    commit_unlocked,
+    unknown_item,
+)
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.stats import LikeCounters
 from fencepost.likes.store import DeadLetter, Id, LikeStore
@@ -59,6 +67,7 @@ from fencepost.sql.owner import owner_of
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.endpoint import endpoint_for_key
 from fencepost.wire.replication import ReplicationRequirement
+from fencepost.wire.resp import is_out_of_memory
 from fencepost.wire.retry import with_fallback
 
 __all__ = ["DURABILITIES", "AuditReport", "Backlog", "Durability", "ItemT", "LikesBase"]
@@ -68,7 +77,9 @@ Durability = Literal["behind", "replicated", "committed"]
 """Where a change must be stored before the call returns. See ``AsyncLikes.set``."""
 DURABILITIES: Final = ("behind", "replicated", "committed")
 MAX_GROUP: Final = 1000  # Callers that share one commit, load or opening of a shard.
-_RECHECK_RATE: Final = 20.0  # Reads per second that look for a missing item again.
+_SLOW_LOOKUP: Final = (
+    0.05  # Seconds after which callers start another statement instead of waiting.
+)
 # With fewer concurrent callers in a process, a transaction each is quicker than taking turns.
 _MIN_SHARING_CALLERS = 3
 LINGER: Final = 0.25  # The fraction of a commit's duration that the next one waits for callers.
@@ -94,17 +105,18 @@ class LikesBase(ABC):
         self, client: ClientContext, name: str, *, store: LikeStore, options: LikeOptions | None
     ) -> None:
         self.name = name
-        self.options = options = options or LikeOptions()
+        self.options = options = (options or LikeOptions()).with_defaults(
+            client.defaults.of("likes")
+        )
         self.namespace = client.namespace
         self._store = store
+        if apply_defaults := getattr(store, "apply_defaults", None):
+            apply_defaults(client.defaults.of("like_store"))
         self._counters = LikeCounters(client.hook)
         count, hook = options.shards, self._counters.hook()
         # The scope includes the namespace, so that two namespaces can share a database.
         scope = f"likes:{keys.escape(client.namespace)}:{keys.escape(name)}"
         limiter = RateLimiter(options.unknown_rate)
-        recheck_limiter = RateLimiter(min(_RECHECK_RATE, options.unknown_rate))
-        packs = options.packing_budget > 0 and packing.scanner(store) is not None
-        packed_items: set[str] = set()
         rejection_log, stall_log, orphan_log = OnceAMinute(), OnceAMinute(), OnceAMinute()
         self._shards = [
             Shard(
@@ -115,13 +127,10 @@ class LikesBase(ABC):
                 options,
                 hook,
                 unknown_limiter=limiter,
-                recheck_limiter=recheck_limiter,
-                on_popular=self._on_popular if packs else None,
-                packed_items=packed_items,
                 rejection_log=rejection_log,
                 stall_log=stall_log,
                 orphan_log=orphan_log,
-                shared_load=partial(self._load_one, number),
+                shared_load=self._load_one,
                 shared_open=partial(self._join_open, number),
             )
             for number in range(count)
@@ -130,21 +139,24 @@ class LikesBase(ABC):
         self._sampler: Sampler | None = client.samplers.add(self, f"likes:{keys.escape(name)}")
         self._commit_joiners = [partial(self._join_commit, number) for number in range(count)]
         self._known = EpochTable(count, self._on_new_epoch)
+        self._owner.epochs = self._known
         self._flush_shards = [replace(shard, commit=commit_unlocked) for shard in self._shards]
         self._committer = committer.Committer(
             self._shards, self._known, self._make_waiter, self._on_outcomes, self._count_flush
         )
         self._shares_commits = committer.can_share_commits(store)
         self._committing: set[object] = set()  # An object per caller that waits for a commit.
+        shared = Misses(self._join_lookup, self._join_load, self._charge)
         self._pages = PageReader(
-            self._shards, self._known, self._join_load, isinstance(client.endpoint, Slots)
+            self._shards, self._known, shared, isinstance(client.endpoint, Slots)
         )
+        self._lookups_started = [math.inf] * options.max_loads
         self._fallback = ReadFallback(
-            self._shards, lambda key: endpoint_for_key(client.endpoint, key)
+            self._shards, lambda key: endpoint_for_key(client.endpoint, key), self._shared_rows
         )
-        self._popular = PopularItems(self._shards, self._known)
-        self._popular_log = FailureLog(
-            f"likes {name!r}: loading a popular item", logging.getLogger("fencepost.likes")
+        self._loader = Loader(self._shards, self._known)
+        self._loader_log = FailureLog(
+            f"likes {name!r}: background load", logging.getLogger("fencepost.likes")
         )
         self._ledger = Ledger(count)
         self._loss_log = LossLog()
@@ -169,9 +181,9 @@ class LikesBase(ABC):
         * Flushes: ``flushes``, ``flush_seconds``, ``flush_buckets`` (a cumulative histogram),
           ``flush_refused`` (outdated fencing token or epoch), ``passes``, ``failures``,
           ``last_failure`` and the fields of ``FlushReport``.
-        * Loads: ``cold_loads``, ``dirty_drains`` (items that had to be flushed before a load).
-        * Popular items: ``popular_loads`` (finished), ``popular_pending`` (queued or loading),
-          ``popular_over_budget`` (loads for which ``popular_memory`` had no room).
+        * Loads: ``misses`` (items looked up in SQL), ``cold_loads`` (items cached), ``dirty_drains``
+          (items that had to be flushed first), ``popular_loads`` (items packed), ``popular_pending``
+          (items queued or loading in the background), ``popular_over_budget`` (loads without room).
         * Problems: ``differences`` (found by audits), ``lost`` (acknowledged changes found lost).
         * Backlog: ``dirty`` (items), ``oldest`` (seconds), ``pressure`` (``calm``, ``eager``,
           ``join`` or ``refuse``).
@@ -184,9 +196,10 @@ class LikesBase(ABC):
             "merged": self._batcher.callers,
             "merges": self._batcher.calls,
             "groups": self._groups,
-            "popular_loads": self._popular.loads,
-            "popular_pending": len(self._popular),
-            "popular_over_budget": self._popular.over_budget,
+            "misses": self._loader.misses,
+            "popular_loads": self._loader.packed,
+            "popular_pending": len(self._loader),
+            "popular_over_budget": self._loader.budget.refusals,
             "lost": self._ledger.lost,
             **flushes.pop("done"),
             **flushes,
@@ -204,7 +217,11 @@ class LikesBase(ABC):
 
     @abstractmethod
     async def _join_load(self, requests: Sequence[LoadRequest]) -> Sequence[LoadResult]:
-        """Wait for a shared run of ``bulk.load_for_callers``."""
+        """Wait for a shared run of ``_load_group``."""
+
+    @abstractmethod
+    def _join_lookup(self, lookup: misses.Lookup) -> Awaitable[misses.Found | Exception]:
+        """Wait for a shared run of ``_lookup_group``."""
 
     @abstractmethod
     def _join_commit(self, number: int, request: ChangeRequest) -> Awaitable[ChangeResult]:
@@ -225,8 +242,8 @@ class LikesBase(ABC):
         """Optionally release a group's callers before their changes have left the journal."""
 
     @abstractmethod
-    def _on_popular(self, item: str, count: int) -> None:
-        """Queue an item in ``_popular``, and run its steps in the background."""
+    def _charge(self, counts: Mapping[str, int | None], shared_by: int) -> None:
+        """Charge misses to ``_loader``, and run its steps in the background."""
 
     @abstractmethod
     def _on_new_epoch(self, number: int) -> None:
@@ -273,6 +290,7 @@ class LikesBase(ABC):
         for number in range(len(self._shards)):
             await self._check_format(io, number)
         problems = await self._warn_about_role(io)
+        await self._owner.examine(io)
         # Start with the largest backlog. It rejects a wrong database before anything is changed.
         for number in sorted(range(len(pending)), key=lambda number: -pending[number]):
             try:
@@ -332,6 +350,7 @@ class LikesBase(ABC):
         liked: bool,
         durability: Durability,
         send: state.SendChange = state.send_change,
+        sheds: int = 8,
     ) -> LikeResult:
         if not isinstance(liked, bool):
             raise Refused(f"liked must be True or False, got {liked!r}")
@@ -351,26 +370,34 @@ class LikesBase(ABC):
             if pressure.level is Level.REFUSE:
                 raise pressure.refusal()
         before = known
-        if durability == "behind":
-            result = None
-            if pressure.level and pressure.level >= Level.JOIN:
-                request = ChangeRequest(key, user_key, liked, must_commit=False)
-                result, known = await self._set_under_pressure(io, number, known, request)
-            if result is None:
+        try:
+            if durability == "behind":
+                result = None
+                if pressure.level and pressure.level >= Level.JOIN:
+                    request = ChangeRequest(key, user_key, liked, must_commit=False)
+                    result, known = await self._set_under_pressure(io, number, known, request)
+                if result is None:
+                    result, known = await state.set_like(
+                        io, shard, known, key, user_key, liked, send
+                    )
+            elif durability == "replicated":
+                await self._check_replication(number)
                 result, known = await state.set_like(io, shard, known, key, user_key, liked, send)
-        elif durability == "replicated":
-            await self._check_replication(number)
-            result, known = await state.set_like(io, shard, known, key, user_key, liked, send)
-            self._known[number] = known
-            await self._wait_for_replication(number, known.server)
-        else:
-            request = ChangeRequest(key, user_key, liked)
-            result, known = await self._set_committed(io, number, known, request, send)
+                self._known[number] = known
+                await self._wait_for_replication(number, known.server)
+            else:
+                request = ChangeRequest(key, user_key, liked)
+                result, known = await self._set_committed(io, number, known, request, send)
+        except Overloaded as error:
+            # A full server costs hits before it costs likes.
+            if not (
+                sheds and is_out_of_memory(error) and await self._loader.budget.shed(io, shard)
+            ):
+                raise
+            return await self._set(io, item, user, liked, durability, send, sheds - 1)
         if known is not before:  # Otherwise keep what a concurrent call may have stored.
             self._known[number] = known
         self._sets += 1
-        if self._fallback.breakers.failing:  # This caller's next read must include its change.
-            self._fallback.breakers.succeeded(key)
         if result.changed:
             self._changes += 1
             self._ledger.record(number, key, user_key, result.version)
@@ -479,32 +506,56 @@ class LikesBase(ABC):
         """Choose one of ``max_loads`` queues. All callers of an item choose the same one."""
         return keys.shard_number(requests[0].item, self.options.max_loads)
 
-    async def _load_one(
-        self, number: int, known: ShardEpoch, item: str, user: str | None
-    ) -> LoadResult:
-        (result,) = await self._join_load([LoadRequest(self._shards[number], known, item, user)])
+    def _lookup_group_index(self, now: float) -> int:
+        """Choose the first of ``max_loads`` queues whose statement is not slow, or the newest."""
+        started = self._lookups_started
+        quick = (index for index, at in enumerate(started) if now - at < _SLOW_LOOKUP)
+        return next(quick, started.index(max(started)))
+
+    async def _lookup_group(
+        self, io: Port, index: int, lookups: Sequence[misses.Lookup]
+    ) -> Sequence[misses.Found | Exception]:
+        self._lookups_started[index] = io.now()
+        try:
+            return await misses.look_up(io, lookups)
+        finally:
+            self._lookups_started[index] = math.inf
+
+    def _load_group(
+        self, io: Port, callers: Sequence[Sequence[LoadRequest]]
+    ) -> Awaitable[Sequence[Sequence[LoadResult]]]:
+        return load_for_callers(io, self._rows_for_likes, callers)
+
+    async def _shared_rows(self, io: Port, query: RowQuery) -> Rows:
+        found = await self._join_lookup(misses.Lookup(query, {}))
+        if isinstance(found, Exception):
+            raise copy_error(found)
+        return found.rows
+
+    async def _rows_for_likes(self, io: Port, query: RowQuery) -> Rows:
+        rows = await self._shared_rows(io, query)
+        counts = rows.counts
+        existing = (item for item in query.shards if counts.get(item, 0) is not None)
+        self._charge({item: counts.get(item) for item in existing}, rows.items)
+        return rows
+
+    async def _load_one(self, io: Port, request: LoadRequest) -> LoadResult:
+        (result,) = await self._join_load([request])
         return copy_error(result) if isinstance(result, Exception) else result
 
     async def _status(self, io: Port, item: Any, user: Any) -> LikeStatus:
-        key, number = self._find(item)
+        key = self._store.item_key(item)
         user_key = None if user is None else self._store.user_key(user)
         if self._sampler is not None:
             self._sampler.count(key)
-
-        async def read(_: object) -> Statuses:
-            before = self._known[number] or await self._open(io, number)
-            status, known = await state.status(io, self._shards[number], before, key, user_key)
-            if known is not before:
-                self._known[number] = known
-            return (status,)
-
+        read = partial(self._pages.read, io, user=user_key)
         (status,) = await self._fallback.statuses(io, (key,), user_key, read)
         if status is None:
             raise unknown_item(key)
         return status
 
     async def _status_many(
-        self, io: Port, items: Iterable[ItemT], user: Any
+        self, io: Port, items: Iterable[ItemT], user: Any, *, charge: bool = True
     ) -> dict[ItemT, LikeStatus]:
         user_key = None if user is None else self._store.user_key(user)
         ids: list[Any] = [*items]
@@ -512,7 +563,7 @@ class LikesBase(ABC):
         if self._sampler is not None:
             for key in set(item_keys):
                 self._sampler.count(key)
-        read = partial(self._pages.read, io, user=user_key)
+        read = partial(self._pages.read, io, user=user_key, charge=charge)
         statuses = zip(
             ids, await self._fallback.statuses(io, item_keys, user_key, read), strict=True
         )
@@ -526,7 +577,7 @@ class LikesBase(ABC):
             await self._check_format(io, number)
             return await lists.overlay(io, self._shards[number], key)
 
-        pending = await self._fallback.journal(io, (key,), overlay) or {}
+        pending = await self._fallback.journal(io, overlay) or {}
         return await lists.likers(io, self._shards[number], key, limit, cursor, pending)
 
     async def _liked_by(
@@ -537,13 +588,12 @@ class LikesBase(ABC):
         # The journals are read before the rows, for the reason given in `lists`.
         if after is None and (pending or self.options.hints):
             read = partial(self._pending_likes, io, user_key, limit)
-            # This reads all shards, so the user's id stands in for an item in the circuit breaker.
-            new = await self._fallback.journal(io, (user_key,), read) or []
+            new = await self._fallback.journal(io, read) or []
         user_id = self._store.user_id(user_key)
         listed = await io.call(self._store.liked_by, user_id, limit + 1, cursor, new)
         unflushed, rows, next_cursor = lists.split_page(new, listed, limit)
         candidates: list[Any] = [*unflushed, *(row.id for row in rows)]
-        statuses = await self._status_many(io, candidates, user)  # This hides pending unlikes.
+        statuses = await self._status_many(io, candidates, user, charge=False)  # It hides unlikes.
         return Page([item for item, status in statuses.items() if status.liked], next_cursor)
 
     async def _pending_likes(self, io: Port, user: str, limit: int) -> list[Id]:
@@ -559,6 +609,11 @@ class LikesBase(ABC):
         return keys.like_hint(self.namespace, self.name, user)
 
     # Maintenance
+
+    async def _preload(self, io: Port, items: Iterable[Any]) -> int:
+        if isinstance(items, str | bytes):
+            raise Refused(f"items must be a collection of item ids, got the string {items!r}")
+        return await self._loader.preload(io, [*map(self._store.item_key, items)])
 
     async def _invalidate(self, io: Port, item: Any) -> None:
         key, number = self._find(item)

@@ -1,6 +1,6 @@
 """Answers reads from SQL when the cache cannot. The answers are never cached.
 
-An item is loaded only after its pending changes are flushed. That flush can fail, or wait for a lock
+An uncached item is read from SQL only after its pending changes are flushed. That flush can fail, or wait for a lock
 that the reader's own transaction holds. The reader then applies the journal to a snapshot of SQL, so
 its answer still includes every acknowledged change.
 
@@ -16,16 +16,16 @@ from functools import partial
 from typing import Final, TypeVar
 
 from fencepost._core import commands
-from fencepost._core.breaker import Breakers
 from fencepost._core.keys import shard_number, user_of
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import ClientClosed, OutcomeUnknown, Overloaded, Unavailable
-from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked
+from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked, ReadRows
+from fencepost.likes.protocol.rows import RowQuery
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import read_version
-from fencepost.likes.store import Snapshot, SnapshotRequest, batch_method
+from fencepost.likes.store import batch_method
 from fencepost.observe import OnceAMinute
 from fencepost.wire.retry import from_server, with_fallback
 
@@ -49,43 +49,39 @@ class ReadFallback:
     Args:
         shards: All shards of the like cache.
         server_of: Returns the server that stores a key.
+        read_rows: Reads SQL, in a statement that concurrent callers share.
 
     Attributes:
-        breakers: A circuit breaker for each failing server, by item. Only ``"load"`` opens them.
         unopened: The numbers of the shards whose last attempt to open has not succeeded.
     """
 
-    def __init__(self, shards: Sequence[Shard], server_of: Callable[[str], object]) -> None:
+    def __init__(
+        self, shards: Sequence[Shard], server_of: Callable[[str], object], read_rows: ReadRows
+    ) -> None:
         self._shards, self._store = shards, shards[0].store
         self._loads = shards[0].options.on_down == "load"
         self._log = OnceAMinute()
-        self._server_of_key = server_of
-        self.breakers = Breakers(self._server_of)
+        self._server_of_key, self._read_rows = server_of, read_rows
         self.unopened: set[int] = set()
 
     async def statuses(
         self, io: Port, items: Sequence[str], user: str | None, read: Read
     ) -> Statuses:
         """Return the result of ``read``, which uses the cache, or else the same result from SQL."""
-        together = not self.breakers.failing
-        if together and (found := await self._read(io, items, user, read)) is not None:
+        if (found := await self._read(io, items, user, read)) is not None:
             return found
         # Each node of a cluster is read separately, so that its failure affects only its own items.
         groups, statuses = self._by_server(items), dict[str, LikeStatus | None]()
         for group in groups:
-            found = (
-                None if together and len(groups) == 1 else await self._read(io, group, user, read)
-            )
+            found = None if len(groups) == 1 else await self._read(io, group, user, read)
             statuses.update(
                 zip(group, found or await self._from_sql(io, group, user, {}), strict=True)
             )
         return [*map(statuses.__getitem__, items)]
 
-    async def journal(
-        self, io: Port, items: Sequence[str], read: Callable[[], Awaitable[T]]
-    ) -> T | None:
+    async def journal(self, io: Port, read: Callable[[], Awaitable[T]]) -> T | None:
         """Return the result of ``read``, which uses only Redis, or None to go on without it."""
-        return await (self._unless_down(io, items, read, lambda _: True) if self._loads else read())
+        return await (self._unless_down(io, read) if self._loads else read())
 
     async def _read(
         self, io: Port, items: Sequence[str], user: str | None, read: Read
@@ -96,13 +92,13 @@ class ReadFallback:
             try:
                 if not self._loads:
                     return await read(items)
-                return await self._unless_down(io, items, partial(read, items), from_server)
+                return await self._unless_down(io, partial(read, items))
             except _FAILURES as error:
                 if isinstance(error, ClientClosed) or (from_server(error) and _is_outage(error)):
                     raise
                 with contextlib.suppress(*_FAILURES):  # The first error names the cause.
                     # A change that leaves the journal after this read is in the snapshot.
-                    pending = await self.journal(io, items, partial(self._read_journals, io, items))
+                    pending = await self.journal(io, partial(self._read_journals, io, items))
                     if pending is None:
                         return None
                     if self._can_help(items, pending, error):
@@ -111,32 +107,17 @@ class ReadFallback:
                     raise
             await io.sleep(_LOCK_POLL)
 
-    async def _unless_down(
-        self,
-        io: Port,
-        items: Sequence[str],
-        read: Callable[[], Awaitable[T]],
-        blames_redis: Callable[[Exception], bool],
-    ) -> T | None:
-        breakers = self.breakers
-        samples = [group[0] for group in self._by_server(items)] if breakers.failing else []
-        if not all(breakers.admits(item, io.now()) for item in samples):
-            return None
+    async def _unless_down(self, io: Port, read: Callable[[], Awaitable[T]]) -> T | None:
         try:
             with with_fallback():
-                result = await read()
+                return await read()
         except _FAILURES as error:
-            if not (_is_outage(error) and blames_redis(error)):
+            if not (_is_outage(error) and from_server(error)):
                 raise
-            if len(self._by_server(items)) == 1:  # Otherwise the failing server is not known.
-                breakers.failed(items[:1], io.now(), io.chance())
             if self._log.due(io.now()):
                 message = "likes %r: reading SQL without the pending changes; the server failed: %s"
                 log.warning(message, self._shards[0].name, printable(error))
             return None
-        for item in samples:
-            breakers.succeeded(item)
-        return result
 
     def _by_server(self, items: Sequence[str]) -> list[list[str]]:
         groups: dict[object, list[str]] = {}
@@ -170,35 +151,19 @@ class ReadFallback:
     ) -> Statuses:
         unique, found = [*dict.fromkeys(items)], dict[str, LikeStatus]()
         for start in range(0, len(unique), MAX_LOAD_BATCH):
-            batch = dict.fromkeys(unique[start : start + MAX_LOAD_BATCH], user)
+            batch = dict.fromkeys(unique[start : start + MAX_LOAD_BATCH])
             changes = {pair: liked for pair, liked in pending.items() if pair[0] in batch}
-            saved = await self._snapshots(io, [*{*batch.items(), *changes}])
-            counts = {item: n for item in batch if (n := saved[item, user].count) is not None}
-            for (item, member), liked in changes.items():
-                if item in counts:
-                    counts[item] += liked - saved[item, member].liked
-            own = {item: liked for (item, member), liked in changes.items() if member == user}
+            shards = {item: self._shard(item) for item in batch}
+            own = set() if user is None else {(item, user) for item in batch}
+            rows = await self._read_rows(io, RowQuery(shards, set(batch), {*own, *changes}))
+            counts = {item: n for item in batch if (n := rows.counts[item]) is not None}
+            for pair, liked in changes.items():
+                if pair[0] in counts:
+                    counts[pair[0]] += liked - (pair in rows.liked)
             for item, count in counts.items():
-                found[item] = LikeStatus(own.get(item, saved[item, user].liked), max(count, 0))
+                liked = user is not None and changes.get((item, user), (item, user) in rows.liked)
+                found[item] = LikeStatus(liked, max(count, 0))
         return [*map(found.get, items)]
-
-    async def _snapshots(
-        self, io: Port, pairs: Sequence[tuple[str, str | None]]
-    ) -> dict[tuple[str, str | None], Snapshot]:
-        store = self._store
-        requests = [
-            SnapshotRequest(
-                self._shard(item).shard_id,
-                store.item_id(item),
-                None if user is None else store.user_id(user),
-                0,
-            )
-            for item, user in pairs
-        ]
-        if read_all := batch_method(store, "snapshot"):
-            return dict(zip(pairs, await io.call(read_all, requests), strict=True))
-        snapshots = [await io.call(store.snapshot, *request) for request in requests]
-        return dict(zip(pairs, snapshots, strict=True))
 
     def _server_of(self, item: str) -> object:
         return self._server_of_key(self._shard(item).keys.epoch_record)

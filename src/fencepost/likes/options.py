@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from collections.abc import Mapping
+from dataclasses import dataclass, fields, replace
 from functools import lru_cache
-from typing import Final, Literal
+from typing import Any, Final, Literal, cast
 
 from fencepost._core import validate
 from fencepost._core.validate import Duration
@@ -34,9 +35,16 @@ class _Default(int):
     __slots__ = ()
 
 
+class _DefaultChoice(str):
+    """A default that can be told from the same string given by the caller."""
+
+    __slots__ = ()
+
+
+_RAISE: Final = cast('Literal["raise"]', _DefaultChoice("raise"))
 _FULL_MAX: Final = _Default(5_000)
 _PAIRS_MAX: Final = _Default(20_000)
-_POPULAR_MEMORY: Final = 256_000_000
+_MEMORY: Final = 256_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, init=False)
@@ -47,13 +55,17 @@ class LikeOptions:
         shards: The number of hash slots that items are spread over. It is fixed at first use.
         ttl: How long an item without pending changes stays cached after its last load or flush.
         max_age: The age at which a flush makes an item reload, however often it changes.
-        full_max: Items with up to this many likers are loaded whole while the caller waits. The
-            users of a larger item are looked up in batches, unless it fits in ``popular_memory``.
+        memory: The bytes of server memory for the cached likers of all items. The default is 256 MB.
+            With 0, nothing is loaded in the background.
+        full_max: The likers of an item with up to this many are cached as separate states. Those of
+            a larger item are packed.
         pairs_max: The maximum number of separately cached user states per item. Pending ones are not
             evicted.
-        popular_memory: The bytes of server memory for the likers of all items above ``full_max``.
-            They are loaded in the background. A liker counts as twice the length of its id, plus 2.
-            The default is 256 MB, or 0 if ``full_max`` or ``pairs_max`` is given.
+        popular_memory: The earlier name of ``memory``. With 0, items above ``full_max`` are not
+            packed. That is also the default if ``full_max`` or ``pairs_max`` is given without a budget.
+        trust_count: Whether an uncached item shows its count column. Otherwise the rows of an item up
+            to ``full_max`` are counted, which hides a column that has drifted but costs the database
+            more. The default is False, or True with ``defaults="0.5"``.
         flush_delay: The delay from an item's first pending change to its flush.
         claim_time: How long a crashed flusher delays the items that it claimed.
         dead_letter_after: How long a change that a working database rejects is retried before it
@@ -63,11 +75,11 @@ class LikeOptions:
         load_timeout: The timeout for a load from SQL. The sync API waits as long as the driver does.
         on_down: What reads do while Redis is unreachable. ``"raise"`` raises ``Unavailable``.
             ``"load"`` answers from SQL, without the changes that are still pending. Likes always raise.
-        max_loads: The maximum number of concurrent load transactions per process. Callers that
-            arrive during a load share the next one.
-        missing_ttl: How long the absence of an item is cached. Every like, and up to 20 reads per
-            second and process, look for the item again, so a new item can be used at once.
-        unknown_rate: Loads of nonexistent items per second and process. Above this rate, items are
+            ``defaults="0.5"`` selects ``"load"``.
+        max_loads: The maximum number of concurrent reads of SQL for cache misses, per process. Callers
+            that arrive during a read share the next one.
+        missing_ttl: How long a like of a nonexistent item leaves a tombstone. It never hides a new item.
+        unknown_rate: Likes of nonexistent items per second and process. Above this rate, items are
             checked for existence first, so that made-up ids do not fill Redis with tombstones.
         forget_ttl: How long the tombstone from ``forget_item`` lasts.
         hints: Record each user's likes for a minute, so that ``liked_by`` lists them before their
@@ -103,7 +115,7 @@ class LikeOptions:
     batch_items: int = 256
     batch_changes: int = 1000
     load_timeout: float = 10.0
-    on_down: Literal["raise", "load"] = "raise"
+    on_down: Literal["raise", "load"] = _RAISE
     max_loads: int = 4
     missing_ttl: float = 5.0
     unknown_rate: float = 500.0
@@ -117,6 +129,8 @@ class LikeOptions:
     max_dirty: int = 500_000
     commit_wait: float = 10.0
     rounds: int = 16
+    memory: int | None = None
+    trust_count: bool | None = None
 
     def __init__(
         self,
@@ -133,7 +147,7 @@ class LikeOptions:
         batch_items: int = 256,
         batch_changes: int = 1000,
         load_timeout: Duration = 10.0,
-        on_down: Literal["raise", "load"] = "raise",
+        on_down: Literal["raise", "load"] = _RAISE,
         max_loads: int = 4,
         missing_ttl: Duration = 5.0,
         unknown_rate: float = 500.0,
@@ -147,6 +161,8 @@ class LikeOptions:
         max_dirty: int = 500_000,
         commit_wait: Duration = 10.0,
         rounds: int = 16,
+        memory: int | None = None,
+        trust_count: bool | None = None,
         load_limit: Duration | None = None,
     ) -> None:
         # The old name takes precedence, because replace(options, load_limit=1) passes both names.
@@ -163,12 +179,26 @@ class LikeOptions:
         return self.load_timeout
 
     @property
+    def memory_budget(self) -> int:
+        """``memory`` with its earlier name and its default applied."""
+        return (self.popular_memory or _MEMORY) if self.memory is None else self.memory
+
+    @property
     def packing_budget(self) -> int:
-        """``popular_memory`` with its default applied."""
-        if self.popular_memory is not None:
-            return self.popular_memory
+        """The budget that items above ``full_max`` may use. It is 0 if they are not packed."""
+        if self.memory is not None or self.popular_memory is not None:
+            return 0 if self.popular_memory == 0 else self.memory_budget
         untouched = isinstance(self.full_max, _Default) and isinstance(self.pairs_max, _Default)
-        return _POPULAR_MEMORY if untouched else 0
+        return _MEMORY if untouched else 0
+
+    def with_defaults(self, defaults: Mapping[str, Any]) -> LikeOptions:
+        """Return these options, with values from ``defaults`` for those that were not given."""
+        unset = {
+            name: value
+            for name, value in defaults.items()
+            if isinstance(getattr(self, name), _Default | _DefaultChoice | None)
+        }
+        return replace(self, **unset) if unset else self
 
     def __post_init__(self) -> None:
         for name in ("shards", "batch_items", "batch_changes", "max_loads"):
@@ -179,7 +209,10 @@ class LikeOptions:
         validate.choice("replicated", self.replicated, ("memory", "aof"))
         validate.integer("replicas", self.replicas, 1 if self.replicated == "memory" else 0, 100)
         validate.integer("full_max", self.full_max, 0, 1_000_000)
-        validate.integer("popular_memory", self.packing_budget, 0, 10**15)
+        for name in ("memory", "popular_memory"):
+            if getattr(self, name) is not None:
+                validate.integer(name, getattr(self, name), 0, 10**15)
+        validate.choice("trust_count", self.trust_count, (None, False, True))
         validate.integer("max_dirty", self.max_dirty, 1)
         for name in _POSITIVE_DURATIONS:
             object.__setattr__(

@@ -108,7 +108,7 @@ class Complete:
 
 
 class Reservation(Enum):
-    """The reply to a request for a share of ``popular_memory``."""
+    """The reply to a request for a share of ``LikeOptions.memory``."""
 
     GRANTED = b"RESERVED"
     BUSY = b"BUSY"
@@ -194,7 +194,8 @@ class Scripts:
     begin: Script[Closed | Gone | Dirty | Token]
     fill: Script[Closed | Revoked | Dirty | Gone | Filled]
     read: Script[list[bytes]]
-    reserve: Script[Reservation]
+    probe: Script[list[int]]
+    reserve: Script[list[Reservation]]
     pack_begin: Script[Revoked | Complete | Packing]
     pack: Script[Revoked | Complete | Packing]
     due: Script[Due]
@@ -211,6 +212,7 @@ def _load(name: str, parse: Any = _parse_reply) -> Script[Any]:
 
 
 MARK: Final[Script[int]] = _load("mark", int)
+HEADROOM: Final[Script[int]] = _load("headroom", int)
 TAKE_TURN: Final[Script[TurnReply]] = _load("take_turn", _parse_turn)
 END_TURN: Final[Script[int]] = _load("end_turn", int)
 SCRIPTS: Final = Scripts(
@@ -221,7 +223,8 @@ SCRIPTS: Final = Scripts(
     begin=_load("begin"),
     fill=_load("fill"),
     read=_load("read", bytes.split),
-    reserve=_load("reserve", lambda reply: Reservation(reply[0])),
+    probe=_load("probe", list),
+    reserve=_load("reserve", lambda reply: [*map(Reservation, reply)]),
     pack_begin=_load("pack_begin"),
     pack=_load("pack"),
     due=journal.DUE,

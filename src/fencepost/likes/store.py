@@ -47,6 +47,37 @@ class SnapshotRequest(NamedTuple):
     full_max: int
 
 
+class StatusRequest(NamedTuple):
+    """The argument of ``LikeStoreExtensions.statuses``.
+
+    Attributes:
+        places: The shards whose epochs are needed.
+        items: The items whose counts are needed.
+        pairs: The items and users whose rows are looked up.
+        exact_up_to: An item whose count column and rows are both at most this number is counted by its
+            rows, in case the column has drifted. With None, the column is always used.
+    """
+
+    places: Sequence[ShardId]
+    items: Sequence[Id]
+    pairs: Sequence[tuple[Id, Id]]
+    exact_up_to: int | None
+
+
+class Statuses(NamedTuple):
+    """The result of ``LikeStoreExtensions.statuses``.
+
+    Attributes:
+        epochs: An epoch per shard, or 0 if it has never been opened.
+        counts: A count per item, or None if the item does not exist.
+        liked: The indexes of the pairs that have a row.
+    """
+
+    epochs: Sequence[int]
+    counts: Sequence[int | None]
+    liked: Sequence[int]
+
+
 class Change(NamedTuple):  # Created per like, and much cheaper than a frozen dataclass.
     """A user's latest state for one item. ``version`` is (epoch, sequence number)."""
 
@@ -297,6 +328,10 @@ class LikeStoreExtensions(Protocol):
         self, requests: Sequence[SnapshotRequest]
     ) -> Sequence[Snapshot] | Awaitable[Sequence[Snapshot]]:
         """Return what ``snapshot`` would return for each request, in order."""
+        ...
+
+    def statuses(self, request: StatusRequest) -> Statuses | Awaitable[Statuses]:
+        """Read counts and single rows in one snapshot of the primary. This answers cache misses."""
         ...
 
     def commit_many(

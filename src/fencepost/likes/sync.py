@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -27,12 +27,12 @@ from fencepost.likes.base import (
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import replay
 from fencepost.likes.protocol.audit import AuditReport
-from fencepost.likes.protocol.bulk import load_for_callers
 from fencepost.likes.protocol.committer import AppliedChange
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult
 from fencepost.likes.protocol.flush import FlushReport
 from fencepost.likes.protocol.lists import Page
-from fencepost.likes.protocol.load import LoadRequest, LoadResult
+from fencepost.likes.protocol.misses import Found, Lookup
+from fencepost.likes.protocol.shard import LoadRequest, LoadResult
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.store import DeadLetter, Id, LikeStore
 from fencepost.wire.push.waiter import SyncWaiter
@@ -71,10 +71,10 @@ class Likes(LikesBase):
     ) -> None:
         super().__init__(client, name, store=store, options=options)
         self._io, self._client = client.port, client
-        self._packer = BackgroundThread(
-            f"fencepost-popular-{name}",
-            lambda: run_sync(self._popular.step(self._io)),
-            failure_log=self._popular_log,
+        self._background = BackgroundThread(
+            f"fencepost-load-{name}",
+            lambda: run_sync(self._loader.step(self._io)),
+            failure_log=self._loader_log,
         )
         shards = range(self.options.shards)
         self._commit_groups = [
@@ -85,8 +85,12 @@ class Likes(LikesBase):
         self._open_groups = [
             _thread_group(partial(self._open_group, self._io, number)) for number in shards
         ]
+        self._lookup_groups = [
+            _thread_group(partial(self._lookup_group, self._io, index))
+            for index in range(self.options.max_loads)
+        ]
         self._load_groups = [
-            _thread_group(partial(load_for_callers, self._io))
+            _thread_group(partial(self._load_group, self._io))
             for _ in range(self.options.max_loads)
         ]
 
@@ -183,10 +187,25 @@ class Likes(LikesBase):
     ) -> dict[ItemT, LikeStatus]:
         """Return each item's like count and whether ``user`` likes it, in the given order.
 
-        Cached items take one round trip in total, and the others are loaded together. Items that do
+        Cached items take one round trip in total, and the others share one SQL statement. Items that do
         not exist are omitted.
         """
         return run_sync(self._status_many(self._io, items, user))
+
+    def preload(self, items: Iterable[Id]) -> int:
+        """Cache the items with their likers now, for example before a launch or after a failover.
+
+        Without this, an item is loaded in the background once it has been missed often enough.
+
+        Returns:
+            The number of items whose likers are cached. It leaves out items that do not exist, that
+            another process is still loading, or for which there is no room.
+
+        Raises:
+            Refused: An id is invalid.
+            Unavailable, OutcomeUnknown, Overloaded: A load failed. No like was changed.
+        """
+        return run_sync(self._preload(self._io, items))
 
     def likers(self, item: Id, limit: int = 50, after: str | None = None) -> Page[Id]:
         """Return a page of the users who like an item, newest first.
@@ -373,6 +392,10 @@ class Likes(LikesBase):
     async def _join_load(self, requests: Sequence[LoadRequest]) -> Sequence[LoadResult]:
         return self._load_groups[self._load_group_index(requests)].join(requests, _THREAD_WAIT)
 
+    async def _join_lookup(self, lookup: Lookup) -> Found | Exception:
+        group = self._lookup_groups[self._lookup_group_index(self._io.now())]
+        return group.join(lookup, _THREAD_WAIT)
+
     async def _join_commit(self, number: int, request: ChangeRequest) -> ChangeResult:
         return self._commit_groups[number].join(request, self.options.commit_wait)
 
@@ -382,14 +405,14 @@ class Likes(LikesBase):
     def _make_waiter(self, channel: str, token: str) -> SyncWaiter:
         return SyncWaiter(self._client.subscriber, channel, token)
 
-    def _on_popular(self, item: str, count: int) -> None:
-        if self._popular.add(item, count, self._io.now()):
+    def _charge(self, counts: Mapping[str, int | None], shared_by: int) -> None:
+        if self._loader.charge(counts, shared_by, self._io.now()):
             with contextlib.suppress(RuntimeError):  # No thread can be started. Lookups still work.
-                self._packer.start()
+                self._background.start()
 
     def _close(self) -> None:
         """Wait briefly for the background load, which ends once the client has closed."""
-        self._packer.stop(timeout=1.0)
+        self._background.stop(timeout=1.0)
 
     def _on_new_epoch(self, number: int) -> None:
         self._io.spawn(self._report_losses(self._io, number))

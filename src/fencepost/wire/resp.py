@@ -74,6 +74,7 @@ class AskRedirect(Moved):
     """ASK: the slot is migrating, and only its target node can have these keys."""
 
 
+_OUT_OF_MEMORY: Final = "the server is out of memory and applied nothing"
 _NOT_READY: Final = ("LOADING", "BUSY", "MASTERDOWN", "TRYAGAIN", "CLUSTERDOWN")
 _NO_WRITES: Final = ("NOREPLICAS", "MISCONF")
 # Redis 6.2 wraps errors from scripts: "ERR Error running script ... @user_script:3: -READONLY ..."
@@ -100,10 +101,15 @@ def error_of(text: str) -> Exception:
     if code in _NOT_READY:
         return NotReady(text)
     if code == "OOM":
-        return Overloaded(f"the server is out of memory and applied nothing: {text}")
+        return Overloaded(f"{_OUT_OF_MEMORY}: {text}")
     if code in _NO_WRITES:  # A script is rejected at its first write.
         return NoWrites(f"the server is rejecting writes and applied nothing: {text}")
     return ServerError(text)
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """Return whether a server has rejected a call because it has reached its ``maxmemory``."""
+    return isinstance(error, Overloaded) and str(error).startswith(_OUT_OF_MEMORY)
 
 
 def as_dict(reply: Any) -> dict[str, str]:

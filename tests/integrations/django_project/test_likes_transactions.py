@@ -105,7 +105,7 @@ def test_lists_are_the_same_in_a_transaction():
 @on_every_database
 def test_users_that_a_transaction_imports_or_deletes_cause_no_dead_letters():
     likes, post, [ann] = get_likes("posts"), liked_post(), members(1)
-    likes.status(post.pk)
+    likes.preload([post.pk])
     with transaction.atomic():
         Member.objects.bulk_create([Member(pk=900)], ignore_conflicts=True)
         likes.like(post.pk, 900)

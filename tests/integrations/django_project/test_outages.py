@@ -110,7 +110,7 @@ def test_timeouts_and_error_replies_match_redis_py(own_server, cache, make_cache
 @pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 def test_replicated_like_follows_the_breaker(own_server, database):
     likes, post, [ann] = get_likes("posts"), liked_post(), members(1)
-    likes.status(post.pk)
+    likes.preload([post.pk])
     own_server.kill()
     with pytest.raises(redis.ConnectionError):
         likes.like(post.pk, ann.pk)

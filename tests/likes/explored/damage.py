@@ -18,6 +18,7 @@ from fencepost.likes.scripts import Dirty, Done, Filled, Gone, SetReply, Token
 from fencepost.likes.store import Snapshot
 from fencepost.testing import Cell, Move, Scenario, SimPort, View, delete, failover, flush_all, tick
 from fencepost.testing.models.likes import ItemRow, ModelLikes
+from fencepost.testing.models.loads import read_through
 from fencepost.testing.sim.scenario import Check, Observer
 from likes.explored.world import IDENTITY, LikesWorld, Protocol
 
@@ -61,7 +62,7 @@ def clicks_again(w: LikesWorld, put: SendChange = send_change) -> Callable[[SimP
     """Return a recovery step in which user 1 repeats a click, which reschedules the item."""
 
     async def heal(io: SimPort) -> Any:
-        seen, known = await protocol.status(io, w.recovery_shard, w.known, "1", "1")
+        seen, known = await read_through(io, w.recovery_shard, w.known, "1", "1")
         await protocol.set_like(io, w.recovery_shard, known, "1", "1", seen.liked, put)
         return await w.heal(io)
 

@@ -176,7 +176,7 @@ MUTANTS = [
         "set",
         (
             ("if pending and not scheduled then", "if false then"),
-            ("elseif ARGV[4] ~= want then", "else"),
+            ("elseif wanted ~= want then", "else"),
         ),
     ),
     # set_many
@@ -265,7 +265,26 @@ MUTANTS = [
         "set_many",
         (("if pending and not scheduled then", "if not scheduled then"),),
     ),
+    # probe
+    Mutant(
+        "probe ignores pending changes",
+        "miss_and_last_unlike",
+        "probe",
+        (("if call('EXISTS', KEYS[n]) == 1 then", "if false then"),),
+    ),
+    Mutant(
+        "probe in a closed shard",
+        "miss_after_the_record_moved_on",
+        "probe",
+        (("if call('HGET', KEYS[n], 'e') ~= epoch then", "if false then"),),
+    ),
     # load
+    Mutant(
+        "fill replaces the count of a dirty header",
+        "background_load_and_likes",
+        "fill",
+        (("if full == '1' and clean then", "if full == '1' then"),),
+    ),
     Mutant("begin in a closed shard", "epoch_record_lost", "begin", ((REFUSAL, ""),)),
     Mutant("begin on another server", "another_server", "begin", ((ELSEWHERE, "if false then"),)),
     Mutant(
@@ -700,16 +719,19 @@ NO_GUARD = {
             ("fill", "return {'FILLED', redis.call('HLEN', header) - (meta[3] or 0)}"),
             ("pack_begin", "local buckets = tonumber(cached[4]) or 0"),
             ("reserve", "if bytes == 0 then redis.call('HDEL', reservations, item) end"),
+            ("reserve", "if holder ~= token and tonumber(held_until) > at then return 'BUSY' end"),
             (
                 "reserve",
-                "if holder ~= token and tonumber(held_until) > now() then return {'BUSY'} end",
+                "if total - before + bytes > limit and bytes > tonumber(before) then return 'NOROOM' end",
             ),
-            ("reserve", "if total > limit and bytes > tonumber(before) then return {'NOROOM'} end"),
             (
                 "reserve",
-                "local before, held_until, holder = (stored[2] or '0 0 -'):match('(%d+) (%d+) (.+)')",
+                "local entry = redis.call('HGET', reservations, item) or '0 0 -'",
             ),
-            ("reserve", "local total = (stored[1] or 0) - before + bytes"),
+            (
+                "reserve",
+                "local at, total = now(), tonumber(redis.call('HGET', reservations, '#') or 0) -- '#' is the total.",
+            ),
         ],
         "memory accounting; see test_popular.py",
     ),

@@ -15,7 +15,7 @@ from fencepost.testing import (
     restart_empty,
     tick,
 )
-from likes.explored import damage, popular
+from likes.explored import damage, popular, uncached
 from likes.explored.world import Grouping, LikesWorld, RejectsUser3
 
 LIKE, UNLIKE = True, False
@@ -548,5 +548,6 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         merged_call_of_uncached_users,
         *damage.SCENARIOS,
         *popular.SCENARIOS,
+        *uncached.SCENARIOS,
     )
 }

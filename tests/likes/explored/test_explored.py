@@ -21,7 +21,6 @@ from fencepost.likes.protocol import flush as flushing
 from fencepost.likes.protocol.durable import DONE, ChangeRequest, classify
 from fencepost.likes.protocol.flush import FlushedBatch
 from fencepost.likes.protocol.load import fill_arguments
-from fencepost.likes.scripts import HEADER_FIELD
 from fencepost.testing import PlayError, ScratchServer, explore, replay
 from likes.explored import popular
 from likes.explored.mutants import MUTANTS, NO_GUARD, Mutant, branches, cut_by
@@ -187,8 +186,9 @@ def test_control_keeping_a_rejected_like_in_the_cache(
 def test_control_marking_a_header_full_after_a_single_user_load(
     scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def claims(store: Any, snapshot: Any, token_field: str, users: Any) -> Any:
-        return fill_arguments(store, snapshot, HEADER_FIELD, users)
+    def claims(group: Any, rows: Any) -> Any:
+        count, _, states = fill_arguments(group, rows)
+        return count, "1", states
 
     monkeypatch.setattr(load, "fill_arguments", claims)
     finding = explore(SCENARIOS["user_load_without_likes"](full=False), server=scratch).finding

@@ -15,15 +15,18 @@ from typing import Any, NamedTuple
 from fencepost._core.keys import field_of, like_shard
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import audit, committer, durable, lifecycle, packing
+from fencepost.likes.protocol import audit, committer, durable, lifecycle, misses, packing
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.load import LoadRequest, load_many
-from fencepost.likes.protocol.pages import PageReader
+from fencepost.likes.protocol.load import load_many
+from fencepost.likes.protocol.pages import Misses, PageReader
+from fencepost.likes.protocol.rows import read_rows_and_likers
+from fencepost.likes.protocol.shard import LoadRequest
 from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Done, Same, Scripts
 from fencepost.likes.store import Committed, ItemBatch, ShardId
 from fencepost.testing import Cell, Faults, Move, Scenario, SimPort, View
 from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow
+from fencepost.testing.models.loads import load_with_likers, read_through
 
 Protocol = Callable[[SimPort], Coroutine[Any, Any, Any]]
 SCOPE = "likes:n:000"
@@ -43,6 +46,7 @@ class Truth(NamedTuple):
     committed: tuple[
         tuple[tuple[int, int], bool], ...
     ] = ()  # Confirmed as committed, and unchanged since.
+    seen: frozenset[frozenset[tuple[int, int]]] = frozenset()  # The likes during a reader's call.
     outside: bool = False  # SQL was written directly, and the item is not invalidated yet.
 
     @property
@@ -116,6 +120,8 @@ class LikesWorld:
         model: The store class, possibly mutated.
         opened: Whether the shard starts open.
         witness: Whether to check that SQL never returns to an older version.
+        likes_load_likers: Whether a like loads its item as a background load does, which is also
+            what release 0.4.0 does. Otherwise it loads only the count and its own row.
         **options: Arguments for ``LikeOptions``.
     """
 
@@ -128,6 +134,7 @@ class LikesWorld:
         model: type[ModelLikes] = ModelLikes,
         opened: bool = True,
         witness: bool = False,
+        likes_load_likers: bool = True,
         **options: Any,
     ) -> None:
         self.items = {1: (1,)} if items is None else dict(items)
@@ -154,6 +161,7 @@ class LikesWorld:
             self.store,
             settings,
             scripts=scripts,
+            shared_load=load_with_likers if likes_load_likers else None,
         )
         self.recovery_shard = replace(self.shard, options=production_options)
         self.keys = keys
@@ -203,7 +211,7 @@ class LikesWorld:
                 try:
                     if load_first:
                         user_key = str(wanted[0][0])
-                        await protocol.status(io, self.shard, self.known, str(item), user_key)
+                        await read_through(io, self.shard, self.known, str(item), user_key)
                     answers = await protocol.send_changes(
                         io, self.shard, self.known or ShardEpoch("", ""), str(item), changes
                     )
@@ -228,15 +236,13 @@ class LikesWorld:
         return work
 
     def status(self, user: int | None = 1, item: int = 1, tries: int = 1) -> Protocol:
-        """One reader."""
+        """One reader that loads what it misses."""
 
         async def work(io: SimPort) -> Any:
             for left in reversed(range(tries)):
                 try:
                     user_key = None if user is None else str(user)
-                    result, _ = await protocol.status(
-                        io, self.shard, self.known, str(item), user_key
-                    )
+                    result, _ = await read_through(io, self.shard, self.known, str(item), user_key)
                     return (result.liked, result.count)
                 except (OutcomeUnknown, Unavailable):
                     if not left:
@@ -252,6 +258,7 @@ class LikesWorld:
             await load_many(
                 io,
                 [LoadRequest(self.shard, self.known, str(item), str(user)) for item, user in pairs],
+                read_rows_and_likers,
             )
 
         return work
@@ -267,12 +274,45 @@ class LikesWorld:
 
         return work
 
-    def page(self, user: int = 1) -> Protocol:
-        """One reader of all items."""
+    def load(self, item: int = 1) -> Protocol:
+        """A background load."""
 
         async def work(io: SimPort) -> None:
-            reader = PageReader([self.shard], [self.known], partial(load_many, io), False)
-            await reader.read(io, [str(item) for item in self.items], str(user))
+            await load_with_likers(io, LoadRequest(self.shard, self.known, str(item), None))
+
+        return work
+
+    def page(self, user: int = 1) -> Protocol:
+        """One reader of all items, which answers misses from SQL. A scenario can have only one."""
+
+        def begin() -> None:
+            self.truth.state = self.truth.state._replace(seen=frozenset({self.truth.state.likes}))
+
+        def end(*answers: Any) -> None:
+            truth = self.truth.state
+            always, ever = frozenset.intersection(*truth.seen), frozenset.union(*truth.seen)
+            self.truth.state = truth._replace(seen=frozenset())
+            for item, answer in zip(self.items, answers, strict=True):
+                low, high = (sum(pair[0] == item for pair in pairs) for pairs in (always, ever))
+                if answer is None:
+                    possible = truth.deleted
+                else:
+                    states = {(item, user) in always, (item, user) in ever}
+                    possible = truth.exempt or (answer[0] in states and low <= answer[1] <= high)
+                if not possible:
+                    violation = f"read {answer} of item {item}, truth {sorted(truth.likes)}"
+                    self.truth.state = truth._replace(violation=violation)
+
+        async def work(io: SimPort) -> None:
+            async def look_up(lookup: misses.Lookup) -> Any:
+                return (await misses.look_up(io, [lookup]))[0]
+
+            shared = Misses(look_up, partial(load_many, io), lambda *_: None)
+            reader = PageReader([self.shard], [self.known], shared, False)
+            reader._packed.update(map(str, self.items))  # Use the script, as a longer page does.
+            await io.call(begin)
+            found = await reader.read(io, [str(item) for item in self.items], str(user))
+            await io.call(end, *(status and (status.liked, status.count) for status in found))
 
         return work
 
@@ -390,7 +430,7 @@ class LikesWorld:
                 self.shard.scripts.open((self.keys.epoch_record,), ("", 0, IDENTITY), IDENTITY)
             )
             older = ShardEpoch("0", IDENTITY)
-            result, _ = await protocol.status(io, self.shard, older, str(item), str(user))
+            result, _ = await read_through(io, self.shard, older, str(item), str(user))
             return (result.liked, result.count)
 
         return work
@@ -499,7 +539,8 @@ class LikesWorld:
         if isinstance(answer, Done):
             likes = truth.likes | {pair} if liked else truth.likes - {pair}
             committed = tuple(entry for entry in truth.committed if entry[0] != pair)
-            truth = truth._replace(likes=likes, committed=committed)
+            seen = truth.seen and truth.seen | {likes}
+            truth = truth._replace(likes=likes, committed=committed, seen=seen)
         elif isinstance(answer, Same) and not truth.exempt and (pair in truth.likes) != liked:
             truth = truth._replace(
                 violation=f"replied that {pair} was already {liked}, truth {sorted(truth.likes)}"
@@ -638,7 +679,7 @@ class LikesWorld:
         seen, epoch = [], self.known
         for item in self.items:
             try:
-                result, epoch = await protocol.status(io, shard, epoch, str(item), "1")
+                result, epoch = await read_through(io, shard, epoch, str(item), "1")
             except LookupError:
                 seen.append((item, None, 0))
             else:

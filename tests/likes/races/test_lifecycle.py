@@ -9,7 +9,8 @@ from sqlalchemy import delete, update
 
 from fencepost.errors import OutcomeUnknown, UnknownItem
 from fencepost.likes.protocol import lifecycle
-from fencepost.likes.protocol.state import LikeStatus, set_like, status
+from fencepost.likes.protocol.state import LikeStatus, set_like
+from fencepost.testing.models.loads import read_through as status
 from likes.races.common_design import CommonDesign
 from likes.races.schedules import r41, r42, warmed
 from support.worlds.likes import (

@@ -351,7 +351,7 @@ MUTANTS = [
     Mutant(
         "a click that changes nothing still schedules the flush",
         due_list_lost,
-        (("set", "if pending and not scheduled then", "if false then"),),
+        (("set", "if not scheduled then\n", "if not scheduled and state ~= want then\n"),),
     ),
     Mutant(
         "a load that finds a journal schedules its flush",

@@ -149,8 +149,8 @@ def test_r38_unknown_items(lab: Lab) -> None:
     assert lab.epoch_record()["s"] == "0"
 
 
-def read_unknown_ids(lab: Lab, rate: float) -> list[int]:
-    """Read many made-up ids and some real ones. Return the number of items per SQL query."""
+def like_unknown_ids(lab: Lab, rate: float) -> list[int]:
+    """Like many made-up ids and some real ones. Return the number of items per SQL query."""
     query_sizes: list[int] = []
 
     class Counted(AsyncSqlLikes):
@@ -173,11 +173,11 @@ def read_unknown_ids(lab: Lab, rate: float) -> list[int]:
             await likes.check()
             item_ids = [*range(1000, 1100), *real, *range(1100, 1200)]
             results = await asyncio.gather(
-                *(likes.status(item, "u1") for item in item_ids), return_exceptions=True
+                *(likes.like(item, "u1") for item in item_ids), return_exceptions=True
             )
             for item, result in zip(item_ids, results, strict=True):
                 if item in real:
-                    assert result == LikeStatus(True, 1)
+                    assert (result.changed, result.count) == (False, 1)
                 else:
                     assert isinstance(result, UnknownItem)
         await engine.dispose()
@@ -188,7 +188,7 @@ def read_unknown_ids(lab: Lab, rate: float) -> list[int]:
 
 def test_r38_unknown_ids_are_looked_up_in_batches(lab: Lab) -> None:
     """Above ``unknown_rate``, ids are checked in batches. Existing items still load."""
-    assert len(read_unknown_ids(lab, 1)) < 60
+    assert len(like_unknown_ids(lab, 1)) < 60
 
 
 def test_r38_sync_client_batches_unknown_ids(lab: Lab) -> None:
@@ -197,14 +197,14 @@ def test_r38_sync_client_batches_unknown_ids(lab: Lab) -> None:
         likes = client.likes("x", store=lab.store, options=options)
         for item in range(1000, 1010):
             with pytest.raises(UnknownItem):
-                likes.status(item, "u1")
+                likes.like(item, "u1")
         assert likes.status(lab.item("u1"), "u1") == LikeStatus(True, 1)
         assert client.command("EXISTS", likes._shards[0].keys.header("1009")) == 0
 
 
 @pytest.mark.extended
 def test_r38_control_without_a_rate(lab: Lab) -> None:
-    query_sizes = read_unknown_ids(lab, 1e9)
+    query_sizes = like_unknown_ids(lab, 1e9)
     # One query per id.
     assert (set(query_sizes), len(query_sizes) >= 205) == ({1}, True)
 

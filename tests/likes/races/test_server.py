@@ -456,7 +456,7 @@ def test_r47_user_index_in_another_slot(engine: Engine, server_url: str, namespa
     with Client.from_url(server_url, namespace=namespace) as client:
         likes = client.likes("likes", store=SqlLikes(engine, **TABLES), options=options)
         likes.like(1, "bob")
-        likes.status(2)
+        likes.preload([2])
         shard, known = likes._shards[0], likes._known[0]
         run_sync(protocol.set_like(client.port, shard, known, "2", "bob", True))  # No hint follows.
         assert likes.liked_by("bob").items == [1]  # at worst it is missing until its flush

@@ -42,6 +42,7 @@ from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.likes.store import LikeStore, ShardId
 from fencepost.sql.types import TIMESTAMP, exact_string
 from fencepost.testing import Play, PlayError, SimPort
+from fencepost.testing.models.loads import load_with_likers, read_through
 
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
 Keys = set[str]
@@ -169,7 +170,7 @@ def must_fail() -> Iterator[None]:
 
 
 class Lab:
-    """One open shard of a like cache.
+    """One open shard of a like cache. Each of its misses runs the load that caches the likers.
 
     Args:
         url: The server URL.
@@ -206,6 +207,7 @@ class Lab:
             self.store,
             self.options,
             scripts=scripts,
+            shared_load=load_with_likers,
         )
         self.keys = self.shard.keys
         self.port = self.client.port
@@ -253,7 +255,7 @@ class Lab:
         )
 
     def status(self, item: int, user: str | None) -> Actor:
-        return lambda io: self._result(protocol.status(io, self.shard, self.known, str(item), user))
+        return lambda io: self._result(read_through(io, self.shard, self.known, str(item), user))
 
     def flush(self, *items: int) -> Actor:
         return lambda io: self._result(

@@ -99,13 +99,14 @@ _LIKES: Final = _define(
         "poison": "Dead-lettered changes.",
         "stuck": "Rejected or locked changes that stayed in the journal.",
         "flush_refused": "Flushes rejected for an outdated fencing token or epoch.",
+        "misses": "Items that reads and likes looked up in SQL.",
         "cold_loads": "Items loaded from SQL.",
         "dirty_drains": "Items that had to be flushed before a load.",
         "differences": "Differences found by audits.",
         "popular_loads": "Popular items whose likers were loaded in the background.",
-        "popular_over_budget": "Background loads for which popular_memory had no room.",
+        "popular_over_budget": "Background loads for which the memory budget had no room.",
     },
-    gauges={**_FLUSHER_GAUGES, "popular_pending": "Popular items that wait for a background load."},
+    gauges={**_FLUSHER_GAUGES, "popular_pending": "Items that wait for a background load."},
 )
 _WORKER: Final = _define(
     "jobs",

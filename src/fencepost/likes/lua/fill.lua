@@ -48,7 +48,9 @@ if not cached then
   redis.call('PEXPIRE', header, ttl_ms)
 end
 -- The flag precedes the states, because the server searches a small hash from its start.
-if full == '1' then redis.call('HSET', header, '#full', 1) end
+if full == '1' then redis.call('HSET', header, '#full', 1, '#e', epoch) end
+-- The header may have taken its count from a column that has drifted.
+if full == '1' and clean then redis.call('HSET', header, '#n', count) end
 if not cached then
   for i = 1, #states, 2000 do -- unpack() is limited.
     redis.call('HSET', header, unpack(states, i, math.min(i + 1999, #states)))

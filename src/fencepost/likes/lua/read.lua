@@ -6,7 +6,8 @@
 -- resend: harmless, it changes nothing
 -- ->     answers   A word per item, in one string. It is one answer for all the item's users, or an
 --          answer for each between commas. An answer is the count, after a '+' if the user likes the
---          item. Otherwise it is 'miss', or 'gone' and the kind of tombstone.
+--          item. A '?' precedes the count if the user's state is not cached. Otherwise the answer is
+--          'miss', or 'gone' and the kind of tombstone.
 -- Both arguments are JSON arrays, with an element per item or one for all items. An element of `readers`
 -- is an array of fields. The field '#' asks only for the count.
 local epochs, readers = ARGV[1], ARGV[2]
@@ -16,7 +17,7 @@ local function answer_each(cached, users)
   local count, liked, each = cached[2], '+' .. cached[2], {}
   for n = 1, #users do
     local known = cached[3 + n] or cached[3] or users[n] == '#'
-    each[n] = cached[3 + n] == '1' and liked or known and count or 'miss'
+    each[n] = cached[3 + n] == '1' and liked or known and count or '?' .. count
   end
   return table.concat(each, ',')
 end

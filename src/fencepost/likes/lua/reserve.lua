@@ -1,22 +1,30 @@
--- reserve: set an item's share of popular_memory, and keep other loaders away for hold_ms.
+-- reserve: set some items' shares of the memory budget, and keep other loaders away for hold_ms.
 -- KEYS   reservations {first shard}:M
--- ARGV   item, token, bytes, limit, hold_ms, ttl_ms
--- needs: now
--- resend: harmless, it stores the same share
--- ->     BUSY   Another loader holds the item.
--- ->     NOROOM   The total would exceed the limit. Nothing was changed.
--- ->     RESERVED   The share was stored, or removed if bytes is 0.
+-- ARGV   token, limit, hold_ms, ttl_ms, item_and_bytes…
+-- needs: now, allow_oom
+-- flags: allow-oom
+-- resend: harmless, it stores the same shares
+-- ->     answers   A word per item. RESERVED: the share was stored, or removed if bytes is 0. BUSY:
+--          another loader holds the item. NOROOM: the total would exceed the limit.
 local reservations = KEYS[1]
-local item, token, bytes, limit = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
-local hold_ms, ttl_ms = ARGV[5], ARGV[6]
+local token, limit, hold_ms, ttl_ms = ARGV[1], tonumber(ARGV[2]), ARGV[3], ARGV[4]
 
-local stored = redis.call('HMGET', reservations, '#', item) -- '#' is the total.
-local before, held_until, holder = (stored[2] or '0 0 -'):match('(%d+) (%d+) (.+)')
-if holder ~= token and tonumber(held_until) > now() then return {'BUSY'} end
-local total = (stored[1] or 0) - before + bytes
-if total > limit and bytes > tonumber(before) then return {'NOROOM'} end
-local entry = string.format('%.0f %.0f %s', bytes, now() + hold_ms, token)
-redis.call('HSET', reservations, '#', string.format('%.0f', total), item, entry)
-if bytes == 0 then redis.call('HDEL', reservations, item) end
+allow_oom(reservations)
+local at, total = now(), tonumber(redis.call('HGET', reservations, '#') or 0) -- '#' is the total.
+
+local function reserve(item, bytes)
+  local entry = redis.call('HGET', reservations, item) or '0 0 -'
+  local before, held_until, holder = entry:match('(%d+) (%d+) (.+)')
+  if holder ~= token and tonumber(held_until) > at then return 'BUSY' end
+  if total - before + bytes > limit and bytes > tonumber(before) then return 'NOROOM' end
+  total = total - before + bytes
+  redis.call('HSET', reservations, item, string.format('%.0f %.0f %s', bytes, at + hold_ms, token))
+  if bytes == 0 then redis.call('HDEL', reservations, item) end
+  return 'RESERVED'
+end
+
+local answers = {}
+for i = 5, #ARGV, 2 do answers[#answers + 1] = reserve(ARGV[i], tonumber(ARGV[i + 1])) end
+redis.call('HSET', reservations, '#', string.format('%.0f', total))
 redis.call('PEXPIRE', reservations, ttl_ms)
-return {'RESERVED'}
+return answers

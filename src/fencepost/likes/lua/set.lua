@@ -1,16 +1,17 @@
 -- set: like or unlike an item for one user, if the user's current state is cached.
 -- KEYS   epoch_record {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        since {shard}:D
--- ARGV   epoch, item, user, want, delay_ms
+-- ARGV   epoch, item, user, wanted, delay_ms
 -- needs: now
 -- ->     CLOSED epoch   The shard is not open at this epoch.
 -- ->     COLD   The state is not cached, or the item has a tombstone. Start a load.
 -- ->     SAME count version   The user was in this state. version is '' if nothing is pending for the user.
 -- ->     DONE count version   The change is in the journal. This reply is one string, for speed.
--- want is '1' or '0'. A call that changes nothing is journalled too, because other code may have changed
+-- wanted is '1' or '0'. A call that changes nothing is journalled too, because other code may have changed
 -- the row. A caller that reads the row itself avoids that by appending '?'.
 local epoch_record, header, journal, due, since = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
-local epoch, item, user, want, delay_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4]:sub(1, 1), ARGV[5]
+local epoch, item, user, wanted, delay_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
+local want = wanted:sub(1, 1)
 
 local current = redis.call('HGET', epoch_record, 'e')
 if current ~= epoch then return {'CLOSED', current or ''} end
@@ -26,7 +27,7 @@ local scheduled = redis.call('ZSCORE', due, item)
 if state ~= want then
   -- A count column that has drifted may be lower than the number of likers.
   count = string.format('%d', math.max(0, count + (want == '1' and 1 or -1)))
-elseif ARGV[4] ~= want then
+elseif wanted ~= want then
   local pending = redis.call('HGET', journal, user)
   if pending and not scheduled then redis.call('ZADD', due, now() + delay_ms, item) end
   -- The call must still reach SQL if it cancels a dead letter. See protocol/marks.py.

@@ -33,9 +33,10 @@ from fencepost.likes.protocol.flush import (
     read_batch,
     shard_ack,
 )
+from fencepost.likes.protocol.rows import read_pairs
 from fencepost.likes.protocol.shard import KnownEpochs, Shard
 from fencepost.likes.protocol.state import LikeResult, SendChange, set_like
-from fencepost.likes.store import CommitRequest, Committed, LikeStore, SnapshotRequest, batch_method
+from fencepost.likes.store import CommitRequest, Committed, LikeStore, batch_method
 from fencepost.observe import Flushed, FlushRefused
 
 # The outcomes of a change. A receipt has one character per change.
@@ -289,15 +290,13 @@ async def _rows_match(
     io: Port, rows: Sequence[tuple[Shard, ShardEpoch, AppliedChange]]
 ) -> list[bool]:
     """Return whether SQL has the requested state, for changes that are not in the journal."""
-    store = rows[0][0].store
-    snapshot_many: Any = batch_method(store, "snapshot")
-    reads = [
-        SnapshotRequest(shard.shard_id, store.item_id(change.item), store.user_id(change.user), 0)
-        for shard, _, change in rows
-    ]
+    shards = {change.item: shard for shard, _, change in rows}
+    found = await read_pairs(io, shards, {change[:2] for _, _, change in rows})
     return [
-        found.count is not None and found.liked == change.liked and found.epoch == int(known.epoch)
-        for (_, known, change), found in zip(rows, await io.call(snapshot_many, reads), strict=True)
+        found.counts.get(change.item, 0) is not None
+        and (change[:2] in found.liked) == change.liked
+        and found.epochs[shard.shard_id.shard] == int(known.epoch)
+        for shard, known, change in rows
     ]
 
 

@@ -38,7 +38,8 @@ from fencepost.likes import scripts as s
 from fencepost.likes.options import MAX_CHANGES_PER_CALL
 from fencepost.likes.protocol.flush import FlushedBatch, FlushReport, claim_call, flush_batch
 from fencepost.likes.protocol.load import load
-from fencepost.likes.protocol.shard import Shard, unknown_item
+from fencepost.likes.protocol.rows import read_pairs
+from fencepost.likes.protocol.shard import LoadRequest, Shard, unknown_item
 from fencepost.likes.protocol.state import (
     LikeResult,
     set_call,
@@ -46,7 +47,7 @@ from fencepost.likes.protocol.state import (
     wanted_state,
 )
 from fencepost.likes.scripts import read_version
-from fencepost.likes.store import DeadLetter, Snapshot
+from fencepost.likes.store import DeadLetter
 
 
 class Outcome(Enum):
@@ -137,7 +138,7 @@ async def set_in_group(
             return change, known
         # Load outside the group, so that its other callers do not wait for this read.
         known = known or await ensure_open(io, shard)
-        known = await load(io, shard, known, request.item, request.user)
+        known = await load(io, LoadRequest(shard, known, request.item, request.user))
     raise retries_exhausted(shard, "a like")
 
 
@@ -451,10 +452,10 @@ async def read_row(io: Port, shard: Shard, request: ChangeRequest, version: str)
     store = shard.store
     item, user = store.item_id(request.item), store.user_id(request.user)
     try:
-        snapshot: Snapshot = await io.call(store.snapshot, shard.shard_id, item, user, 0)
-        if snapshot.count is None:
+        rows = await read_pairs(io, {request.item: shard}, {(request.item, request.user)})
+        if rows.counts.get(request.item, 0) is None:
             return ChangeResult(Outcome.GONE)
-        if snapshot.liked == request.liked:
+        if bool(rows.liked) == request.liked:
             return DONE
         # Another flusher may have dead-lettered the change.
         dead_letters: Sequence[DeadLetter] = (

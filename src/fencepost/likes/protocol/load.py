@@ -1,9 +1,9 @@
-"""Loads items from SQL into the cache: get a token, read a snapshot, fill.
+"""Loads items from SQL into the cache: get a token, read the rows, fill.
 
 A fill is accepted only while its token is still stored. A flush or an invalidation removes the
-token, so a snapshot taken before either is never cached after it. An item with at most
-``full_max`` likers is loaded completely. Of a larger item, only the count and the requested users
-are loaded, until ``packing.py`` has loaded the rest in the background.
+token, so a snapshot taken before either is never cached after it. A like loads only the count and its
+user's row. A background load adds all likers of an item that has at most ``full_max``, and
+``packing.py`` adds those of a larger one.
 
 A batch runs each step for all its requests before the next step. That is one possible interleaving
 of separate loads, so it needs no safety argument of its own.
@@ -11,8 +11,9 @@ of separate loads, so it needs no safety argument of its own.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
+from itertools import compress
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -27,8 +28,14 @@ from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.acks import evict_excess
 from fencepost.likes.protocol.flush import flush_batch
-from fencepost.likes.protocol.shard import Shard, commit_unlocked, unknown_item
-from fencepost.likes.store import LikeStore, Snapshot, SnapshotRequest, batch_method
+from fencepost.likes.protocol.rows import RowQuery, Rows, read_rows
+from fencepost.likes.protocol.shard import (
+    LoadRequest,
+    LoadResult,
+    Shard,
+    commit_unlocked,
+    unknown_item,
+)
 from fencepost.observe import ColdLoad, DirtyDrain
 
 MAX_LOAD_BATCH: Final = 400
@@ -36,21 +43,12 @@ MAX_LOAD_BATCH: Final = 400
 _LIKERS_PER_PIPELINE: Final = 20_000  # Keeps a pipeline of fills well within the call timeout.
 _VERDICTS: Final = {s.Revoked: "refused"}  # Other replies appear in events by their class name.
 
-LoadResult = ShardEpoch | Exception | None
-"""The shard's epoch after a load, the load's error, or None if the shard must be opened again."""
+ReadRows = Callable[[Port, RowQuery], Awaitable[Rows]]
+"""Reads SQL for a load. An item is not cached if the result lacks the count that it asked for."""
 
 
 class ItemLocked(Overloaded):
     """An item must be flushed before it is loaded, but another transaction holds a lock it needs."""
-
-
-class LoadRequest(NamedTuple):
-    """A request to cache an item's count and, if ``user`` is given, that user's state."""
-
-    shard: Shard
-    known: ShardEpoch
-    item: str
-    user: str | None
 
 
 class ItemLoad(NamedTuple):
@@ -74,24 +72,22 @@ def group_by_item(requests: Iterable[LoadRequest]) -> list[ItemLoad]:
     return list(loads.values())
 
 
-async def load(
-    io: Port, shard: Shard, known: ShardEpoch, item: str, user: str | None, *, wait: bool = True
-) -> ShardEpoch | None:
-    """Try once to load an item. Return the shard's epoch, or None if it must be opened again.
+async def load(io: Port, request: LoadRequest) -> ShardEpoch | None:
+    """Try once to load what a like needs. Return the shard's epoch, or None if it is not open.
 
-    The fill may be rejected, so the caller must read the cache again and bound its retries.
+    The fill may be rejected, so the caller must try the cache again and bound its retries.
 
     Raises:
         UnknownItem: The item does not exist.
         Overloaded: The item has a pending change that cannot be flushed.
-        ItemLocked: That flush would stall a shared load on a lock, and ``wait`` is False.
     """
+    shard, known, item, _ = request
     result: LoadResult
     if shard.shared_load is None:
-        (result,) = await load_many(io, [LoadRequest(shard, known, item, user)])
+        (result,) = await load_many(io, [request])
     else:
-        result = await shard.shared_load(known, item, user)
-    if wait and isinstance(result, ItemLocked):  # Wait alone, so that a shared load can go on.
+        result = await shard.shared_load(io, request)
+    if isinstance(result, ItemLocked):  # Wait alone, so that a shared load can go on.
         result = (await _flush_dirty(io, shard, known, [item]))[item]
     if isinstance(result, Exception):
         raise result
@@ -99,44 +95,51 @@ async def load(
 
 
 async def load_many(
-    io: Port, requests: Sequence[LoadRequest], *, with_likers: bool = True, wait: bool = True
+    io: Port, requests: Sequence[LoadRequest], read: ReadRows = read_rows, *, wait: bool = True
 ) -> list[LoadResult]:
     """Try once to load items of any shards of one like cache. Return a result per request.
 
-    If ``with_likers`` is False, only the requested users are loaded, even for a small item. If
-    ``wait`` is False, an item whose flush needs a locked row gets ``ItemLocked``.
+    If ``wait`` is False, an item whose flush needs a locked row gets ``ItemLocked``.
     """
-    shard = requests[0].shard
-    loads, full_max = group_by_item(requests), int(shard.options.full_max) if with_likers else 0
-    permitted, missing = await _screen_items(io, shard, [group.item for group in loads])
+    shard, loads = requests[0].shard, group_by_item(requests)
+    # Only likes can name items that do not exist. The other loads follow a read from SQL.
+    permitted, missing = await _screen_items(io, shard, [g.item for g in loads if g.users])
     # The latest reply for each item. An item goes on to the next step only with a token.
     replies: list[Any] = [s.Gone()] * len(loads)
     wanted = [index for index, group in enumerate(loads) if group.item not in missing]
     for index, reply in zip(wanted, await _begin(io, [loads[i] for i in wanted]), strict=True):
         replies[index] = reply
-    holders = [index for index in wanted if isinstance(replies[index], s.Token)]
-    failed: set[str] = set()  # One user's read has failed, which must not fail the others.
-    if holders:
+    if holders := [index for index in wanted if isinstance(replies[index], s.Token)]:
         begun = [(loads[index], replies[index]) for index in holders]
-        snapshots = await _read_snapshots(io, begun, full_max)
-        for index, reply in zip(holders, await _fill(io, begun, snapshots), strict=True):
+        try:
+            rows = await read(io, _query(begun))
+        except Unavailable:
+            raise  # Each request's own read would wait for the same timeout.
+        except Exception as error:  # One request's ids must not fail the others.
+            if len(requests) == 1:
+                return [error]
+            return [(await load_many(io, [request], read, wait=wait))[0] for request in requests]
+        for index, reply in zip(holders, await _fill(io, begun, rows), strict=True):
             replies[index] = reply
-        for (group, _), read in zip(begun, snapshots, strict=True):
-            if isinstance(read, Exception) and len(group.users) > 1:
-                failed.add(group.item)
-        if with_likers:
-            _report_popular(begun, snapshots)
     gone = {g.item for g, reply in zip(loads, replies, strict=True) if isinstance(reply, s.Gone)}
     if shard.unknown_limiter is not None:
         shard.unknown_limiter.refund(len(permitted - gone))
     finished = zip(loads, await _finish(io, loads, replies, wait), strict=True)
     results = {(group.known, group.item): result for group, result in finished}
-    return [
-        (await load_many(io, [request], with_likers=with_likers, wait=wait))[0]
-        if request.item in failed
-        else results[request.known, request.item]
-        for request in requests
-    ]
+    return [results[request.known, request.item] for request in requests]
+
+
+async def load_for_callers(
+    io: Port, read: ReadRows, callers: Sequence[Sequence[LoadRequest]]
+) -> list[list[LoadResult]]:
+    """Load what several callers need, without duplicates. Return each caller's results."""
+    unique = list({request[1:]: request for batch in callers for request in batch}.values())
+    results: dict[object, LoadResult] = {}
+    for start in range(0, len(unique), MAX_LOAD_BATCH):
+        batch = unique[start : start + MAX_LOAD_BATCH]
+        loaded = await load_many(io, batch, read, wait=False)
+        results.update(zip([request[1:] for request in batch], loaded, strict=True))
+    return [[results[request[1:]] for request in batch] for batch in callers]
 
 
 async def _screen_items(io: Port, shard: Shard, items: Iterable[str]) -> tuple[set[str], set[str]]:
@@ -190,62 +193,31 @@ def _begin_call(io: Port, group: ItemLoad, check_server: bool) -> Call[Any]:
     )
 
 
-async def _read_snapshots(
-    io: Port, loads: Sequence[tuple[ItemLoad, s.Token]], full_max: int
-) -> Sequence[Sequence[Snapshot] | Exception]:
-    """Read a snapshot per item and user, in one transaction if the store supports that."""
-    store = loads[0][0].shard.store
-    reads: list[list[SnapshotRequest]] = []
-    for (shard, _, item, users), token in loads:
-        item_id, limit = store.item_id(item), full_max if token.field == s.HEADER_FIELD else 0
-        ids = map(store.user_id, users) if users else (None,)
-        reads.append([SnapshotRequest(shard.shard_id, item_id, user, limit) for user in ids])
-    flat = [read for of_item in reads for read in of_item]
-    if len(flat) > 1 and (read_all := batch_method(store, "snapshot")):
-        snapshots = iter(await io.call(read_all, flat))
-        return [[next(snapshots) for _ in of_item] for of_item in reads]
-    return [await _read_separately(io, store, of_item) for of_item in reads]
+def _query(loads: Sequence[tuple[ItemLoad, s.Token]]) -> RowQuery:
+    """Return what the tokens allow to be cached. A user's token does not protect the count."""
+    return RowQuery(
+        {group.item: group.shard for group, _ in loads},
+        {group.item for group, token in loads if token.field == s.HEADER_FIELD},
+        {(group.item, user) for group, _ in loads for user in group.users},
+    )
 
 
-async def _read_separately(
-    io: Port, store: LikeStore, reads: Sequence[SnapshotRequest]
-) -> list[Snapshot] | Exception:
-    """Read the users of one item with a transaction each, until one answers for all of them."""
-    snapshots: list[Snapshot] = []
-    for read in reads:
-        try:
-            snapshot: Snapshot = await io.call(store.snapshot, *read)
-        except Unavailable:
-            raise  # Each remaining read would wait for the same timeout.
-        except Exception as error:
-            return error
-        if snapshot.count is None or snapshot.likers is not None:
-            likers = set(snapshot.likers or ())
-            return [replace(snapshot, liked=other.user in likers) for other in reads]
-        snapshots.append(snapshot)
-    return snapshots
-
-
-async def _fill(
-    io: Port,
-    loads: Sequence[tuple[ItemLoad, s.Token]],
-    snapshots: Sequence[Sequence[Snapshot] | Exception],
-) -> list[Any]:
-    """Cache the snapshots. Return the script's reply or an error for each item."""
+async def _fill(io: Port, loads: Sequence[tuple[ItemLoad, s.Token]], rows: Rows) -> list[Any]:
+    """Cache the rows. Return the script's reply or an error for each item."""
+    kept = [t.field != s.HEADER_FIELD or group.item in rows.counts for group, t in loads]
     calls: list[Call[Any]] = []
     sent: list[Any] = []
     queued_likers = 0
-    for (group, token), read in zip(loads, snapshots, strict=True):
-        if not isinstance(read, Exception):
-            calls.append(_fill_call(group, token, read))
-            queued_likers += len(read[-1].likers or ())
+    for group, token in compress(loads, kept):
+        calls.append(_fill_call(group, token, rows))
+        queued_likers += len(rows.likers.get(group.item, ()))
         if queued_likers >= _LIKERS_PER_PIPELINE:
             sent += await io.all(calls, return_exceptions=True)
             calls, queued_likers = [], 0
     if calls:
         sent += await io.all(calls, return_exceptions=True)
     sent.reverse()
-    replies = [read if isinstance(read, Exception) else sent.pop() for read in snapshots]
+    replies = [sent.pop() if was_sent else s.Revoked() for was_sent in kept]
     for ((shard, _, item, _), _), reply in zip(loads, replies, strict=True):
         if shard.hook.listener is not None and not isinstance(reply, Exception):
             verdict = _VERDICTS.get(type(reply)) or type(reply).__name__.lower()
@@ -253,16 +225,15 @@ async def _fill(
     return replies
 
 
-def _fill_call(group: ItemLoad, token: s.Token, snapshots: Sequence[Snapshot]) -> Call[Any]:
-    shard, known, item, users = group
+def _fill_call(group: ItemLoad, token: s.Token, rows: Rows) -> Call[Any]:
+    shard, known, item, _ = group
     keys, options = shard.keys, shard.options
-    count, full, states = fill_arguments(shard.store, snapshots, token.field, users)
-    # This is not the caller's epoch, because a snapshot of another epoch must be rejected.
-    epoch = snapshots[0].epoch if snapshots[0].epoch == snapshots[-1].epoch else -1
+    count, full, states = fill_arguments(group, rows)
     return shard.scripts.fill(
         (keys.epoch_record, keys.header(item), keys.journal(item), keys.tokens(item)),
         (
-            str(epoch),
+            # This is not the caller's epoch, because a snapshot of another epoch must be rejected.
+            str(rows.epochs[shard.shard_id.shard]),
             token.token,
             token.field,
             count,
@@ -276,36 +247,19 @@ def _fill_call(group: ItemLoad, token: s.Token, snapshots: Sequence[Snapshot]) -
     )
 
 
-def fill_arguments(
-    store: LikeStore, snapshots: Sequence[Snapshot], token_field: str, users: Sequence[str]
-) -> tuple[str, str, list[str]]:
+def fill_arguments(group: ItemLoad, rows: Rows) -> tuple[str, str, list[str]]:
     """Return the ``count``, ``full`` and ``states`` arguments of fill.lua."""
-    last = snapshots[-1]
-    if last.count is None:
+    item, count = group.item, rows.counts.get(group.item, 0)  # A cached count is never replaced.
+    if count is None:
         return "", "0", []
-    # A row whose user was set to NULL still counts, but a complete header cannot represent it.
-    if token_field == s.HEADER_FIELD and last.likers is not None and None not in last.likers:
-        states = ["1"] * (2 * len(last.likers))
-        states[::2] = map(field_of, map(store.user_key, last.likers))
-        # Count the rows, so that the cache is consistent even if the count column has drifted.
-        return str(len(last.likers)), "1", states
+    if (likers := rows.likers.get(item)) is not None:
+        states = ["1"] * (2 * len(likers))
+        states[::2] = map(field_of, map(group.shard.store.user_key, likers))
+        return str(count), "1", states
     states = []
-    for user, snapshot in zip(users, snapshots, strict=False):  # A load may have no user.
-        states += field_of(user), "1" if snapshot.liked else "0"
-    return str(last.count), "0", states
-
-
-def _report_popular(
-    loads: Sequence[tuple[ItemLoad, s.Token]], snapshots: Sequence[Sequence[Snapshot] | Exception]
-) -> None:
-    """Ask for a background load of the items that could not be loaded completely."""
-    for ((shard, _, item, _), token), read in zip(loads, snapshots, strict=True):
-        if shard.on_popular is None or isinstance(read, Exception):
-            continue
-        count, likers = read[-1].count, read[-1].likers
-        incomplete = token.field == s.HEADER_FIELD and (likers is None or None in likers)
-        if count is not None and (incomplete or count > shard.options.full_max):
-            shard.on_popular(item, count)
+    for user in group.users:
+        states += field_of(user), "1" if (item, user) in rows.liked else "0"
+    return str(count), "0", states
 
 
 async def _finish(

@@ -61,6 +61,11 @@ def scanner(store: LikeStore) -> Callable[..., Any] | None:
     return batch_method(store, "snapshot", "scan_likers")
 
 
+def is_complete(full: str | None) -> bool:
+    """Return whether the ``#full`` field of a packed header says that all buckets are loaded."""
+    return full is not None and full.startswith("packed ")
+
+
 def memory_for(id_bytes: int) -> int:
     """Return the memory that covers ids of this size, their growth by half, and the overhead."""
     return 2 * id_bytes + 256
@@ -182,7 +187,7 @@ async def suspects(io: Port, shard: Shard, item: str, count: int) -> list[str]:
             elif name[1:].isdigit():
                 packed.update(value.split())
             elif name == s.FULL.encode():
-                complete = value.startswith(b"packed ")
+                complete = is_complete(value.decode())
         if int(cursor) == 0:
             break
     differing = packed - states.keys() if complete else set()

@@ -1,13 +1,13 @@
-"""Reads the statuses of many items in one round trip, for one page or for several at once."""
+"""Reads the statuses of many items: one round trip for the cached ones, and SQL for the others."""
 
 from __future__ import annotations
 
 import zlib
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
-from itertools import repeat
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from itertools import islice, repeat
 from operator import add
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from fencepost._core.group_commit import copy_error
 from fencepost._core.keys import field_of
@@ -15,67 +15,153 @@ from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
 from fencepost.errors import Refused, ServerError, UnknownItem
 from fencepost.journal.protocol import ShardEpoch, ensure_open, retries_exhausted
-from fencepost.likes.protocol.load import (
-    MAX_LOAD_BATCH,
-    LoadRequest,
-    LoadResult,
+from fencepost.likes.protocol.load import MAX_LOAD_BATCH
+from fencepost.likes.protocol.misses import Found, Lookup
+from fencepost.likes.protocol.rows import RowQuery
+from fencepost.likes.protocol.shard import KnownEpochs, LoadRequest, LoadResult, Shard
+from fencepost.likes.protocol.state import (
+    Cached,
+    LikeStatus,
+    peek,
+    read_answer,
+    read_call,
+    read_header,
 )
-from fencepost.likes.protocol.shard import KnownEpochs, Shard
-from fencepost.likes.protocol.state import Cached, LikeStatus, read_answer, read_call
-from fencepost.likes.scripts import HEADER_FIELD
+from fencepost.likes.scripts import DELETED, HEADER_FIELD, PACKED_SUFFIX
 
-Loader = Callable[[Sequence[LoadRequest]], Awaitable[Sequence[LoadResult]]]
 PageRequest = tuple[Sequence[str], str]
 """The items of a page, and the field of its user."""
 Answers = list[Cached | Exception]
 _ITEMS_PER_SCRIPT: Final = 1_000
+_MAX_PACKED_ITEMS: Final = 10_000
+
+
+class Misses(NamedTuple):
+    """The steps of a read that use SQL. Concurrent callers share them.
+
+    Attributes:
+        look_up: Runs ``misses.look_up``.
+        load: Runs ``load_many``, which flushes the uncached items that have pending changes.
+        charge: Receives the counts of a caller's misses, and the number of items in their statement.
+    """
+
+    look_up: Callable[[Lookup], Awaitable[Found | Exception]]
+    load: Callable[[Sequence[LoadRequest]], Awaitable[Sequence[LoadResult]]]
+    charge: Callable[[Mapping[str, int | None], int], None]
 
 
 class PageReader:
-    """Reads the statuses of many items in one round trip.
+    """Reads the statuses of many items.
 
     Args:
         shards: All shards of the like cache.
         epochs: Their last known epochs.
-        loader: Loads the items that are not cached.
+        misses: Serves the items that are not cached.
         per_shard: Whether the keys of a request must share a hash slot.
     """
 
     def __init__(
-        self, shards: Sequence[Shard], epochs: KnownEpochs, loader: Loader, per_shard: bool
+        self, shards: Sequence[Shard], epochs: KnownEpochs, misses: Misses, per_shard: bool
     ) -> None:
-        self._shards, self._epochs, self._loader = shards, epochs, loader
+        self._shards, self._epochs, self._misses = shards, epochs, misses
         self._per_shard = per_shard
         self.send: Callable[[Port, PageRequest], Awaitable[Answers]] = self.read_one
         self._prefixes = [shard.keys.header("") for shard in shards]
+        self._packed: set[str] = set()  # These were packed at their last read.
 
     async def read(
-        self, io: Port, items: Sequence[str], user: str | None
+        self, io: Port, items: Sequence[str], user: str | None, *, charge: bool = True
     ) -> list[LikeStatus | None]:
-        """Return each item's status, or None if it does not exist."""
-        shards, field = self._shards, HEADER_FIELD if user is None else field_of(user)
+        """Return each item's status, or None if it does not exist.
+
+        Misses count towards a background load of their items if ``charge`` is true.
+        """
+        field = HEADER_FIELD if user is None else field_of(user)
         statuses: dict[str, LikeStatus] = {}
         pending = items
-        for _ in range(shards[0].options.rounds):
+        for attempt in range(self._shards[0].options.rounds):
             if not all(self._epochs):
                 for number in set(self._numbers(pending)):
                     await self._open(io, number)
-            answers = await self.send(io, (pending, field))
+            if len(pending) == 1:
+                answers = await self._read_single(io, pending[0], user, field)
+            else:
+                answers = await self.send(io, (pending, field))
             if pending is items and {LikeStatus}.issuperset(map(type, answers)):
                 return cast("list[LikeStatus | None]", answers)
-            cold = []
-            for item, number, cached in zip(pending, self._numbers(pending), answers, strict=True):
-                if isinstance(cached, LikeStatus):
+            missed: dict[str, int | None] = {}
+            for item, cached in zip(pending, answers, strict=True):
+                if type(cached) is LikeStatus:
                     statuses[item] = cached
                 elif isinstance(cached, Exception):
                     raise copy_error(cached)
-                elif cached is None or not shards[number].trusts_tombstone(cached, io.now()):
-                    cold.append(
-                        LoadRequest(shards[number], await self._open(io, number), item, user)
-                    )
-            if not (pending := await self._load(cold)):
+                elif cached != DELETED:
+                    missed[item] = cached if type(cached) is int else None
+            pending, rest = [], iter(missed.items())
+            while batch := dict(islice(rest, MAX_LOAD_BATCH)):
+                # At first, an item is likely to be dirty because a like has just cached it.
+                pending += await self._look_up(io, batch, user, statuses, attempt > 0, charge)
+            if not pending:
                 return [*map(statuses.get, items)]
-        raise retries_exhausted(shards[0], "a status read")
+        raise retries_exhausted(self._shards[0], "a status read")
+
+    async def _look_up(
+        self,
+        io: Port,
+        missed: dict[str, int | None],
+        user: str | None,
+        statuses: dict[str, LikeStatus],
+        flush: bool,
+        charge: bool,
+    ) -> list[str]:
+        """Add the statuses of items with at most a cached count. Return those to read again."""
+        numbers = dict(zip(missed, self._numbers([*missed]), strict=True))
+        known = {n: self._epochs[n] or await self._open(io, n) for n in set(numbers.values())}
+        query = RowQuery(
+            {item: self._shards[number] for item, number in numbers.items()},
+            {item for item, count in missed.items() if count is None},
+            set() if user is None else {(item, user) for item in missed},
+        )
+        found = await self._misses.look_up(Lookup(query, known, self._per_shard))
+        if isinstance(found, Exception):
+            raise copy_error(found)
+        rows, closed = found.rows, set()
+        for number, epoch in known.items():
+            if number in found.errors:
+                raise copy_error(found.errors[number])
+            if (number, epoch) in found.closed or rows.epochs[number] != int(epoch.epoch):
+                closed.add(number)
+                self._epochs[number] = None
+        again, dirty, answered = [], [], {}
+        for item, cached in missed.items():
+            if numbers[item] in closed:
+                again.append(item)
+            elif cached is None and item in found.dirty:
+                dirty.append(LoadRequest(query.shards[item], known[numbers[item]], item, None))
+            elif (count := rows.counts[item] if cached is None else cached) is not None:
+                liked = (item, user) in rows.liked  # The row can be newer than a cached count.
+                statuses[item], answered[item] = LikeStatus(liked, max(count, int(liked))), count
+        if charge:
+            self._misses.charge(answered, rows.items)
+        return again + (await self._flush(dirty) if flush and dirty else [r.item for r in dirty])
+
+    async def _read_single(self, io: Port, item: str, user: str | None, field: str) -> Answers:
+        """Read one header with HMGET, or with the slower script if its buckets are needed."""
+        number = zlib.crc32(item.encode()) % len(self._shards)
+        known = self._epochs[number]
+        if known is not None and (user is None or item not in self._packed):
+            try:
+                fields = await io.run(peek(self._shards[number], known, item, user))
+            except OtherServer:
+                self._epochs[number] = None
+                return [None]
+            cached = read_header(fields, known)
+            if type(cached) is not int or fields[0] != known.epoch + PACKED_SUFFIX:
+                return [cached]
+            if len(self._packed) >= _MAX_PACKED_ITEMS:
+                self._packed.clear()
+            self._packed.add(item)
+        return await self.read_one(io, ((item,), field))
 
     async def read_one(self, io: Port, page: PageRequest) -> Answers:
         """Return what is cached for one page."""
@@ -152,7 +238,7 @@ class PageReader:
             words = await self._words(io, items, users, True)
             self._per_shard = {bytes}.issuperset(map(type, words))
             return words
-        words = [b"miss"] * len(items)  # The load finds out if a shard must be opened again.
+        words = [b"miss"] * len(items)  # The probe finds out if a shard must be opened again.
         for part, reply in zip(parts, replies, strict=True):
             if not isinstance(reply, OtherServer):
                 for index, word in zip(
@@ -161,19 +247,17 @@ class PageReader:
                     words[index] = word
         return words
 
-    async def _load(self, requests: Sequence[LoadRequest]) -> list[str]:
-        """Try once to load the items. Return those that exist."""
+    async def _flush(self, requests: Sequence[LoadRequest]) -> list[str]:
+        """Try once to flush uncached items that have pending changes. Return those that exist."""
         existing = []
-        for start in range(0, len(requests), MAX_LOAD_BATCH):
-            batch = requests[start : start + MAX_LOAD_BATCH]
-            for request, result in zip(batch, await self._loader(batch), strict=True):
-                if isinstance(result, UnknownItem):
-                    continue
-                if isinstance(result, Exception):
-                    raise copy_error(result)
-                existing.append(request.item)
-                if result != request.known:
-                    self._epochs[request.shard.shard_id.shard] = result
+        for request, result in zip(requests, await self._misses.load(requests), strict=True):
+            if isinstance(result, UnknownItem):
+                continue
+            if isinstance(result, Exception):
+                raise copy_error(result)
+            existing.append(request.item)
+            if result != request.known:
+                self._epochs[request.shard.shard_id.shard] = result
         return existing
 
 

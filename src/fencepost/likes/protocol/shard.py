@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, MutableSequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from fencepost._core.keys import LikeShard
 from fencepost._core.port import Port
@@ -11,13 +12,15 @@ from fencepost._core.script import Call
 from fencepost.errors import UnknownItem
 from fencepost.journal.protocol import ShardEpoch, ShardId
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.scripts import DELETED, SCRIPTS, Invalidated, Scripts
+from fencepost.likes.scripts import SCRIPTS, Invalidated, Scripts
 from fencepost.likes.store import CommitRequest, Committed, LikeStore, batch_method
 from fencepost.observe import Hook, OnceAMinute
 
 KnownEpochs = MutableSequence[ShardEpoch | None]
 """The last known epoch of each shard, by shard number. None means that it must be opened."""
-SharedLoad = Callable[[ShardEpoch, str, str | None], Awaitable[ShardEpoch | Exception | None]]
+LoadResult = ShardEpoch | Exception | None
+"""The shard's epoch after a load, the load's error, or None if the shard must be opened again."""
+SharedLoad = Callable[[Port, "LoadRequest"], Awaitable[LoadResult]]
 
 
 def commit_directly(io: Port, store: LikeStore, request: CommitRequest) -> Awaitable[Committed]:
@@ -58,15 +61,12 @@ class Shard:
     """The keys, options and collaborators of one shard of a like cache.
 
     Attributes:
-        unknown_limiter: Limits loads of items that do not exist. See ``LikeOptions.unknown_rate``.
-        recheck_limiter: Limits the reads that look for a missing item again.
-        on_popular: Called with the key and the count of an item that is too large to load at once.
-        packed_items: The items that were packed at their last read. It only saves a round trip.
+        unknown_limiter: Limits likes of items that do not exist. See ``LikeOptions.unknown_rate``.
         rejection_log: Limits warnings about changes that the database rejects.
         stall_log: Limits warnings about rejected changes that stay in the journal.
         orphan_log: Limits warnings about changes to items that no longer exist.
-        shared_load: Loads (epoch, item, user) in a batch with concurrent callers, and returns the
-            epoch or the error. If None, each caller loads separately.
+        shared_load: Runs a load in a batch with concurrent callers. If None, each caller loads
+            separately.
         shared_open: Opens the shard once for concurrent callers. If None, each caller opens it.
         commit: Passes a claimed batch to the store. The alternative is ``commit_unlocked``.
     """
@@ -79,9 +79,6 @@ class Shard:
     hook: Hook = field(default_factory=Hook, compare=False, repr=False)
     scripts: Scripts = field(default=SCRIPTS, compare=False, repr=False)
     unknown_limiter: RateLimiter | None = field(default=None, compare=False, repr=False)
-    recheck_limiter: RateLimiter | None = field(default=None, compare=False, repr=False)
-    on_popular: Callable[[str, int], None] | None = field(default=None, compare=False, repr=False)
-    packed_items: set[str] | None = field(default=None, compare=False, repr=False)
     rejection_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     stall_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     orphan_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
@@ -96,7 +93,7 @@ class Shard:
 
     @property
     def reservations(self) -> str:
-        """The key that records each item's share of ``popular_memory``. Only shard 0 has it."""
+        """The key that records each item's share of the memory budget. Only shard 0 has it."""
         return f"{self.keys.tag}:M"
 
     def item_keys(self, item: str) -> tuple[str, ...]:
@@ -105,18 +102,18 @@ class Shard:
         header, journal, tokens = keys.header(item), keys.journal(item), keys.tokens(item)
         return keys.epoch_record, header, journal, keys.due, keys.since, tokens
 
-    def trusts_tombstone(self, kind: str, now: float) -> bool:
-        """Return whether a read may report an item as unknown without asking SQL.
-
-        An item can be read before its insert commits, so reads look again as often as the rate limit
-        allows. Likes always look again.
-        """
-        limiter = self.recheck_limiter
-        return kind == DELETED or (limiter is not None and not limiter.acquire(now))
-
     def invalidate_call(self, item: str) -> Call[Invalidated]:
         """Return the call that drops an item's cached state and keeps its journal."""
         return self.scripts.invalidate((self.keys.header(item), self.keys.tokens(item)))
+
+
+class LoadRequest(NamedTuple):
+    """A request to cache an item's count and, if ``user`` is given, that user's state."""
+
+    shard: Shard
+    known: ShardEpoch
+    item: str
+    user: str | None
 
 
 def unknown_item(item: str) -> UnknownItem:

@@ -1,12 +1,12 @@
-"""Like, unlike and read an item's status.
+"""Like and unlike an item, and parse what is cached about it.
 
 Each item has two Redis hashes. The *header* caches the count and the known user states. The
 *journal* holds each user's latest change until it is in SQL. The protocol is safe because:
 
 * One script updates the user's state, the count and the journal atomically.
 * An item without likes has a header with a count of 0, so it is never mistaken for a miss.
-* A user who is absent from the header is loaded, unless the header is marked as complete.
-  ``packing.py`` makes the headers of popular items complete.
+* A user who is absent from the header is looked up in SQL, unless the header is marked as complete.
+  Background loads make headers complete, and ``misses.py`` answers reads until then.
 * A header with pending changes has no TTL. If it is lost anyway, the journal is flushed before the
   item is loaded, so a load cannot bring back a like that was removed.
 * A load never overwrites a cached state, and a flush revokes the tokens of loads in progress.
@@ -26,7 +26,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import chain
-from typing import Final
 
 from msgspec.json import encode
 
@@ -40,7 +39,7 @@ from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.flush import FlushReport, flush_batch, flush_due, flush_items
 from fencepost.likes.protocol.load import load
-from fencepost.likes.protocol.shard import Shard, unknown_item
+from fencepost.likes.protocol.shard import LoadRequest, Shard
 
 __all__ = [
     "FlushReport",
@@ -54,10 +53,7 @@ __all__ = [
     "flush_items",
     "open_shard",
     "set_like",
-    "status",
 ]
-
-_MAX_PACKED_ITEMS: Final = 10_000
 
 SendChange = Callable[[Port, Shard, ShardEpoch, str, str, str], Awaitable[s.SetReply]]
 """``send_change``, or a replacement that batches concurrent changes."""
@@ -88,8 +84,8 @@ class LikeStatus:
     count: int
 
 
-Cached = LikeStatus | str | None
-"""What a header holds: a status, the kind of a tombstone, or None on a miss."""
+Cached = LikeStatus | int | str | None
+"""What a header holds: a status, only the count, the kind of a tombstone, or None on a miss."""
 
 
 def wanted_state(liked: bool, *, reads_row: bool = False) -> str:
@@ -171,53 +167,9 @@ async def set_like(
             return LikeResult(liked, reply.count, True, reply.version), known
         if isinstance(reply, s.Same):
             return LikeResult(liked, reply.count, False, reply.version), known
-        known = None if isinstance(reply, Closed) else await load(io, shard, known, item, user)
+        request = LoadRequest(shard, known, item, user)
+        known = None if isinstance(reply, Closed) else await load(io, request)
     raise retries_exhausted(shard, "a like")
-
-
-async def status(
-    io: Port, shard: Shard, known: ShardEpoch | None, item: str, user: str | None
-) -> tuple[LikeStatus, ShardEpoch]:
-    """Return the count and the user's state, loading them from SQL if they are not cached.
-
-    Raises:
-        UnknownItem: The item does not exist.
-        Overloaded: Every attempt conflicted with a flush or a new epoch.
-    """
-    for _ in range(shard.options.rounds):
-        if known is None:
-            known = await open_shard(io, shard)
-            continue
-        try:
-            cached = await _read_cached(io, shard, known, item, user)
-        except OtherServer:
-            known = None
-            continue
-        if isinstance(cached, LikeStatus):
-            return cached, known
-        if cached is not None and shard.trusts_tombstone(cached, io.now()):
-            raise unknown_item(item)
-        known = await load(io, shard, known, item, user, wait=False)
-    raise retries_exhausted(shard, "a status read")
-
-
-async def _read_cached(
-    io: Port, shard: Shard, known: ShardEpoch, item: str, user: str | None
-) -> Cached:
-    """Read a header with HMGET, or with the slower script if its buckets are needed."""
-    packed = shard.packed_items
-    if user is None or packed is None or item not in packed:
-        fields = await io.run(peek(shard, known, item, () if user is None else (user,)))
-        cached = read_header(fields, known)
-        if cached is not None or fields[0] != known.epoch + s.PACKED_SUFFIX:
-            return cached
-        if packed is not None:
-            if len(packed) >= _MAX_PACKED_ITEMS:
-                packed.clear()
-            packed.add(item)
-    users = [[s.HEADER_FIELD if user is None else field_of(user)]]
-    call = read_call(shard, [shard.keys.header(item)], [known.epoch], users, known.server)
-    return read_answer((await io.run(call))[0])
 
 
 def read_call(
@@ -227,19 +179,17 @@ def read_call(
     return shard.scripts.read(headers, (encode(epochs).decode(), encode(users).decode()), server)
 
 
-def peek(
-    shard: Shard, known: ShardEpoch, item: str, users: Sequence[str]
-) -> Call[list[str | None]]:
+def peek(shard: Shard, known: ShardEpoch, item: str, user: str | None) -> Call[list[str | None]]:
     """Return the HMGET whose reply ``read_header`` parses.
 
     No script is needed to detect a failover: a connection to another server rejects the call.
     """
-    header, fields = shard.keys.header(item), map(field_of, users)
+    header, fields = shard.keys.header(item), () if user is None else (field_of(user),)
     return commands.hmget(header, s.EPOCH, s.COUNT, s.GONE, s.FULL, *fields, only=known.server)
 
 
 def read_header(fields: list[str | None], known: ShardEpoch) -> Cached:
-    """Parse the reply to a ``peek`` for at most one user. It ignores a packed header's buckets."""
+    """Parse the reply to a ``peek``. It ignores a packed header's buckets."""
     epoch, count, gone, full, *state = fields
     if epoch != known.epoch:
         if epoch != known.epoch + s.PACKED_SUFFIX:
@@ -250,7 +200,7 @@ def read_header(fields: list[str | None], known: ShardEpoch) -> Cached:
     if not state:
         return LikeStatus(False, int(count))
     if state[0] is None and full is None:
-        return None
+        return int(count)
     return LikeStatus(state[0] == "1", int(count))
 
 
@@ -261,4 +211,6 @@ def read_answer(word: bytes) -> Cached:
         return None
     if word.startswith(b"gone"):
         return word[4:].decode()
+    if word.startswith(b"?"):
+        return int(word[1:])
     return LikeStatus(word.startswith(b"+"), int(word.removeprefix(b"+")))

@@ -20,8 +20,8 @@ from fencepost.journal.protocol import all_dirty, ensure_open, max_items, retrie
 from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.protocol.flush import flush_batch
-from fencepost.likes.protocol.load import MAX_LOAD_BATCH, LoadRequest, load_many
-from fencepost.likes.protocol.shard import KnownEpochs, Shard
+from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
+from fencepost.likes.protocol.shard import KnownEpochs, LoadRequest, Shard
 from fencepost.likes.protocol.state import set_call, wanted_state
 from fencepost.likes.store import MAX_DEAD_LETTERS
 
@@ -144,7 +144,7 @@ class UserRemoval:
             if not requests:
                 return loaded
             items = []
-            results = await load_many(io, requests, with_likers=False)
+            results = await load_many(io, requests)
             for request, result in zip(requests, results, strict=True):
                 if isinstance(result, UnknownItem):
                     continue

@@ -17,6 +17,7 @@ from fencepost.likes.sql.flush import BatchWriter
 from fencepost.likes.sql.maintenance import Maintenance
 from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.rows import BeforeDelete
+from fencepost.likes.sql.statuses import StatusReads
 from fencepost.likes.sql.tables import LikeTables, TableOptions
 from fencepost.likes.store import (
     CommitRequest,
@@ -29,6 +30,8 @@ from fencepost.likes.store import (
     Listed,
     Snapshot,
     SnapshotRequest,
+    Statuses,
+    StatusRequest,
 )
 from fencepost.sql import fence as fencing
 from fencepost.sql import migrations
@@ -62,6 +65,7 @@ class _StoreBase:
         self._options = options
         self._tables = tables = LikeTables(engine.dialect, **options)
         self._reads = Reads(tables, self, engine.url)
+        self._statuses = StatusReads(tables, self._reads)
         self._flush = BatchWriter(tables, self._reads, self, self._before_delete)
         self._maintenance = Maintenance(tables, self._reads)
         self._commits = Commits(tables, self._flush, self, transact, autocommit)
@@ -170,6 +174,10 @@ class SqlLikes(_StoreBase):
         """If the shard's epoch is still ``seen``, set it, reset its fencing token and return True."""
         return self._write(self._flush.raise_epoch, place, seen, epoch)
 
+    def overtaken(self, place: ShardId, items: list[str], epoch: int, intact: bool) -> Any:
+        """Handle pending changes that another server has overtaken. The journal calls this."""
+        return self._write(epochs.overtaken, place, items, epoch, intact)
+
     def write_problems(self) -> list[str]:
         """Describe each missing privilege or setting that would stop this role from flushing."""
         return self._read(access.write_problems, self._tables)
@@ -185,6 +193,10 @@ class SqlLikes(_StoreBase):
     def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
         """Read several items in one snapshot. Return a result per request, in order."""
         return self._snapshots(requests)
+
+    def statuses(self, request: StatusRequest) -> Statuses:
+        """Read counts and single rows in one snapshot. This answers cache misses."""
+        return self._read_snapshot(partial(self._statuses.read, request=request))
 
     def commit_many(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
         """Commit the batches of several shards in one transaction. None means "not applied"."""
@@ -275,10 +287,15 @@ class SqlLikes(_StoreBase):
         self._write(dead_letters.forget, self, place.scope, item, user)
 
     def _snapshots(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
-        if (statement := self._reads.single_statement) is None:
-            return self._read(self._reads.snapshot_many, requests)
+        statement = self._reads.single_statement
+        read = statement.read if statement else self._reads.snapshot_many
+        return self._read_snapshot(partial(read, requests=requests))
+
+    def _read_snapshot(self, work: Callable[[Connection], T]) -> T:
+        if self._reads.single_statement is None:
+            return self._read(work)
         try:
-            return autocommit(self.engine, partial(statement.read, requests=requests))
+            return autocommit(self.engine, work)
         except OutcomeUnknown as error:
             raise _read_failed(error) from error.__cause__
 
@@ -352,6 +369,10 @@ class AsyncSqlLikes(_StoreBase):
         """If the shard's epoch is still ``seen``, set it, reset its fencing token and return True."""
         return await self._write(self._flush.raise_epoch, place, seen, epoch)
 
+    async def overtaken(self, place: ShardId, items: list[str], epoch: int, intact: bool) -> Any:
+        """Handle pending changes that another server has overtaken. The journal calls this."""
+        return await self._write(epochs.overtaken, place, items, epoch, intact)
+
     async def write_problems(self) -> list[str]:
         """Describe each missing privilege or setting that would stop this role from flushing."""
         return await self._read(access.write_problems, self._tables)
@@ -367,6 +388,10 @@ class AsyncSqlLikes(_StoreBase):
     async def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
         """Read several items in one snapshot. Return a result per request, in order."""
         return await self._snapshots(requests)
+
+    async def statuses(self, request: StatusRequest) -> Statuses:
+        """Read counts and single rows in one snapshot. This answers cache misses."""
+        return await self._read_snapshot(partial(self._statuses.read, request=request))
 
     async def commit_many(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
         """Commit the batches of several shards in one transaction. None means "not applied"."""
@@ -457,10 +482,15 @@ class AsyncSqlLikes(_StoreBase):
         await self._write(dead_letters.forget, self, place.scope, item, user)
 
     async def _snapshots(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
-        if (statement := self._reads.single_statement) is None:
-            return await self._read(self._reads.snapshot_many, requests)
+        statement = self._reads.single_statement
+        read = statement.read if statement else self._reads.snapshot_many
+        return await self._read_snapshot(partial(read, requests=requests))
+
+    async def _read_snapshot(self, work: Callable[[Connection], T]) -> T:
+        if self._reads.single_statement is None:
+            return await self._read(work)
         try:
-            return await autocommit_async(self.engine, partial(statement.read, requests=requests))
+            return await autocommit_async(self.engine, work)
         except OutcomeUnknown as error:
             raise _read_failed(error) from error.__cause__
 

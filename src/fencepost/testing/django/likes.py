@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 from unittest import mock
@@ -36,7 +37,9 @@ def write_through(epochs: dict[object, int]) -> Iterator[None]:
         if not isinstance(likes._store, _OrmStore):
             construct = partial(likes.__init__, likes._client, likes.name, options=likes.options)
             stack.callback(construct, store=likes._store)
-            construct(store=_OrmStore(likes._store.schema, epochs, isinstance(likes, AsyncLikes)))
+            store = _OrmStore(likes._store.schema, epochs, isinstance(likes, AsyncLikes))
+            # A background load could not see the test's transaction.
+            construct(store=store, options=replace(likes.options, memory=0))
             stack.enter_context(mock.patch.object(likes, "_set", partial(_set_and_save, likes)))
         return likes
 

@@ -5,7 +5,7 @@ the caller's locks, which cover the whole database on SQLite. A call that would 
 takes another path:
 
 * A read takes the journal from Redis and the rows from the caller's connection. It caches nothing,
-  because those rows may be uncommitted or outdated. The item is loaded after the commit.
+  because those rows may be uncommitted or outdated. Its misses count after the commit.
 * A change is answered from such a read, and is applied after the commit.
 """
 
@@ -28,8 +28,9 @@ from fencepost.likes import LikeResult, Likes, LikeStatus
 from fencepost.likes.base import DURABILITIES, Durability, ItemT
 from fencepost.likes.protocol import state
 from fencepost.likes.protocol.durable import ChangeRequest
-from fencepost.likes.protocol.load import LoadRequest, LoadResult, load_many
-from fencepost.likes.protocol.shard import unknown_item
+from fencepost.likes.protocol.load import load_many
+from fencepost.likes.protocol.misses import Found, Lookup
+from fencepost.likes.protocol.shard import LoadRequest, LoadResult, unknown_item
 from fencepost.likes.scripts import read_version
 from fencepost.likes.store import Id
 
@@ -73,10 +74,11 @@ class TransactionLikes(Likes):
         liked: bool,
         durability: Durability,
         send: state.SendChange = state.send_change,
+        sheds: int = 8,
     ) -> LikeResult:
         store = self._store
         if not store.in_transaction():
-            return await super()._set(io, item, user, liked, durability, send)
+            return await super()._set(io, item, user, liked, durability, send, sheds)
         if not isinstance(liked, bool):
             raise Refused(f"liked must be True or False, got {liked!r}")
         validate.choice("durability", durability, DURABILITIES)
@@ -87,7 +89,7 @@ class TransactionLikes(Likes):
             or (durability == "committed" and self._may_hold_locks([item]))
         ):
             with contextlib.suppress(WouldBlock, UnknownItem):
-                return await super()._set(io, item, user, liked, durability, send)
+                return await super()._set(io, item, user, liked, durability, send, sheds)
         before = (await self._read_uncached(io, [item], user)).get(item)
         if before is None:
             raise unknown_item(store.item_key(item))
@@ -102,17 +104,18 @@ class TransactionLikes(Likes):
         raise unknown_item(self._store.item_key(item))
 
     async def _status_many(
-        self, io: Port, items: Iterable[ItemT], user: Any
+        self, io: Port, items: Iterable[ItemT], user: Any, *, charge: bool = True
     ) -> dict[ItemT, LikeStatus]:
         store = self._store
         if not store.in_transaction():
-            return await super()._status_many(io, items, user)
+            return await super()._status_many(io, items, user, charge=charge)
         wanted, deferred = list(items), self._deferred()
         try:
-            cached = await super()._status_many(io, wanted, user)
+            cached = await super()._status_many(io, wanted, user, charge=charge)
         except WouldBlock:
             cached = {}
-            store.schema.connection.on_commit(partial(self._warm, wanted, user))
+            if charge:
+                store.schema.connection.on_commit(partial(self._warm, wanted, user))
         if len(cached) == len(wanted) and not deferred:
             return cached
         ids: dict[Any, Id] = {item: self._item_id(item) for item in wanted}
@@ -136,7 +139,7 @@ class TransactionLikes(Likes):
                 [commands.hgetall(self._shards[n].keys.journal(k)) for k, n in found]
             )
 
-        journals = await self._fallback.journal(io, [key for key, _ in found], read_journals)
+        journals = await self._fallback.journal(io, read_journals)
         pending = {}
         for item, reply in zip(items, journals or [{}] * len(items), strict=True):
             pending[item] = {
@@ -184,6 +187,11 @@ class TransactionLikes(Likes):
             raise WouldBlock
         return await super()._join_open(number)
 
+    async def _join_lookup(self, lookup: Lookup) -> Found | Exception:
+        if self._store.excluded():
+            raise WouldBlock
+        return await super()._join_lookup(lookup)
+
     async def _join_load(self, requests: Sequence[LoadRequest]) -> Sequence[LoadResult]:
         store, io = self._store, self._io
         if not store.in_transaction():
@@ -194,7 +202,7 @@ class TransactionLikes(Likes):
         for shard, known, item, _ in requests:
             calls += (
                 commands.read("EXISTS", shard.keys.journal(item)),
-                state.peek(shard, known, item, ()),
+                state.peek(shard, known, item, None),
             )
         replies: list[Any] = await io.all(calls, return_exceptions=True)
         # An item that has pending changes but no header is flushed before it is loaded.
@@ -208,7 +216,7 @@ class TransactionLikes(Likes):
         if dirty and self._may_hold_locks([*dirty]):
             raise WouldBlock
         # A shared load could be flushing an item that this transaction has locked.
-        return await load_many(io, requests)
+        return await load_many(io, requests, self._rows_for_likes)
 
     async def _set_under_pressure(
         self, io: Port, number: int, known: ShardEpoch | None, request: ChangeRequest

@@ -15,6 +15,7 @@ from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.stage import Stage
 from fencepost.testing.lab.story import Scene, Verdict
+from fencepost.testing.models.loads import read_through
 
 if TYPE_CHECKING:
     from fencepost.testing.sim.play import Play
@@ -50,7 +51,7 @@ class FencepostLikes(Design):
         while opened and self.epoch is None:
             self.epoch = run_sync(state.open_shard(stage.port, self.shard))
         if opened and warm:
-            run_sync(state.status(stage.port, self.shard, self.epoch, str(self.item), None))
+            run_sync(read_through(stage.port, self.shard, self.epoch, str(self.item), None))
 
     def click(self, user: str, liked: bool) -> Actor:
         """Return an actor that likes or unlikes the item."""
@@ -60,7 +61,7 @@ class FencepostLikes(Design):
         """Return an actor that reads a user's like state and the count."""
 
         async def work(io: SimPort) -> tuple[bool, int]:
-            status, _ = await state.status(io, self.shard, self.epoch, str(self.item), user)
+            status, _ = await read_through(io, self.shard, self.epoch, str(self.item), user)
             return status.liked, status.count
 
         return work

@@ -1,0 +1,154 @@
+"""Reads counts and like rows from the store, with as few statements as the store allows."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from fencepost._core.port import Port
+from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.store import (
+    Id,
+    LikeStore,
+    Snapshot,
+    SnapshotRequest,
+    Statuses,
+    StatusRequest,
+    batch_method,
+)
+
+Pair = tuple[str, str]
+"""The keys of an item and a user."""
+MIXED_EPOCHS: Final = -1
+
+
+@dataclass(slots=True)
+class RowQuery:
+    """What to read.
+
+    Attributes:
+        shards: The shard of every item in the query.
+        counted: The items whose count is needed.
+        pairs: The rows to look up.
+    """
+
+    shards: dict[str, Shard] = field(default_factory=dict)
+    counted: set[str] = field(default_factory=set)
+    pairs: set[Pair] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class Rows:
+    """The answer to a ``RowQuery``.
+
+    Attributes:
+        items: The number of items that shared the read.
+        epochs: The epoch of each shard by its number, or ``MIXED_EPOCHS`` if it changed meanwhile.
+        counts: The count of each counted item, or None if the item does not exist.
+        liked: The requested pairs that have a row.
+        likers: All likers of the items that have at most ``full_max``, if they were read.
+    """
+
+    items: int = 1
+    epochs: dict[int, int] = field(default_factory=dict)
+    counts: dict[str, int | None] = field(default_factory=dict)
+    liked: set[Pair] = field(default_factory=set)
+    likers: dict[str, Sequence[Id]] = field(default_factory=dict)
+
+
+async def read_rows(io: Port, query: RowQuery, *, exact: bool = True) -> Rows:
+    """Read counts and single rows, without any list of likers if the store can avoid that."""
+    first = next(iter(query.shards.values()))
+    store, options = first.store, first.options
+    exact_up_to = None if options.trust_count or not exact else int(options.full_max)
+    statuses = batch_method(store, "snapshot", "statuses")
+    if statuses is None or batch_method(store, "snapshot_many", "statuses") is None:
+        rows = await _read_snapshots(io, store, query, exact_up_to or 0)
+        rows.likers.clear()
+        return rows
+    shard_ids = {shard.shard_id.shard: shard.shard_id for shard in query.shards.values()}
+    counted, pairs, item_id, user_id = (
+        [*query.counted],
+        [*query.pairs],
+        store.item_id,
+        store.user_id,
+    )
+    request = StatusRequest(
+        [*shard_ids.values()],
+        [*map(item_id, counted)],
+        [(item_id(item), user_id(user)) for item, user in pairs],
+        exact_up_to,
+    )
+    found: Statuses = await io.call(statuses, request)
+    return Rows(
+        len(query.shards),
+        dict(zip(shard_ids, found.epochs, strict=True)),
+        dict(zip(counted, found.counts, strict=True)),
+        {pairs[index] for index in found.liked},
+    )
+
+
+async def read_pairs(io: Port, shards: dict[str, Shard], pairs: set[Pair]) -> Rows:
+    """Look up rows. The counts show which items exist, unless reading them would mean counting."""
+    store = next(iter(shards.values())).store
+    counted = set() if getattr(store, "counts_rows", False) else set(shards)
+    return await read_rows(io, RowQuery(shards, counted, pairs), exact=False)
+
+
+async def read_rows_and_likers(io: Port, query: RowQuery) -> Rows:
+    """Do what ``read_rows`` does, and read all likers of the counted items up to ``full_max``."""
+    first = next(iter(query.shards.values()))
+    return await _read_snapshots(io, first.store, query, int(first.options.full_max))
+
+
+async def _read_snapshots(io: Port, store: LikeStore, query: RowQuery, full_max: int) -> Rows:
+    users: dict[str, list[str]] = {item: [] for item in query.shards}
+    for item, user in sorted(query.pairs):
+        users[item].append(user)
+    requests = {
+        item: [
+            SnapshotRequest(
+                shard.shard_id, store.item_id(item), user, full_max * (item in query.counted)
+            )
+            for user in (map(store.user_id, users[item]) if users[item] else (None,))
+        ]
+        for item, shard in query.shards.items()
+    }
+    rows = Rows(len(requests))
+    for item, snapshots in (await _snapshots(io, store, requests)).items():
+        number, last = query.shards[item].shard_id.shard, snapshots[-1]
+        for snapshot in snapshots:
+            if rows.epochs.setdefault(number, snapshot.epoch) != snapshot.epoch:
+                rows.epochs[number] = MIXED_EPOCHS
+        liked: Collection[Any] = {
+            r.user for r, s in zip(requests[item], snapshots, strict=False) if s.liked
+        }
+        if item in query.counted or last.count is None:
+            rows.counts[item] = last.count
+        # A row whose user was set to NULL still counts, but a complete header cannot represent it.
+        if last.likers is not None and None not in last.likers and item in query.counted:
+            # Count the rows, so that the answer is right even if the count column has drifted.
+            rows.counts[item], rows.likers[item] = len(last.likers), last.likers
+        if last.likers is not None and users[item]:
+            liked = set(last.likers)
+        rows.liked.update((item, user) for user in users[item] if store.user_id(user) in liked)
+    return rows
+
+
+async def _snapshots(
+    io: Port, store: LikeStore, requests: Mapping[str, Sequence[SnapshotRequest]]
+) -> dict[str, list[Snapshot]]:
+    """Return each item's snapshots. They end early if one of them answers for all users."""
+    flat = [request for of_item in requests.values() for request in of_item]
+    if len(flat) > 1 and (read_all := batch_method(store, "snapshot")):
+        snapshots = iter(await io.call(read_all, flat))
+        return {item: [next(snapshots) for _ in of_item] for item, of_item in requests.items()}
+    found: dict[str, list[Snapshot]] = {item: [] for item in requests}
+    for item, of_item in requests.items():
+        for request in of_item:
+            snapshot: Snapshot = await io.call(store.snapshot, *request)
+            found[item].append(snapshot)
+            if snapshot.count is None or snapshot.likers is not None:
+                break
+    return found

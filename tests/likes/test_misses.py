@@ -1,0 +1,318 @@
+"""Reads and likes of items that are not cached, background loads, and their memory budget."""
+
+import asyncio
+import subprocess
+import sys
+import threading
+
+import pytest
+import sqlalchemy as sa
+
+from fencepost import Client, Overloaded, Refused
+from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, budget, loader
+from likes.test_batching import BasicStore, add_items, record_statements
+from support.releases import release_env
+from support.servers.valkey import ServerProcess
+from support.until import until
+from support.worlds.likes import TABLES, activities, add_item, metadata, rows_of
+
+LIKERS = [f"u{n}" for n in range(1000)]
+
+
+@pytest.fixture
+def headers(client):
+    """A function that returns the number of cached states of each cached item."""
+
+    def read():
+        names = client.command("KEYS", f"*{client.namespace}*:H:*")
+        fields = {int(name.rpartition(b":")[2]): client.command("HKEYS", name) for name in names}
+        return {item: sum(f.startswith(b"u") for f in of) for item, of in fields.items()}
+
+    return read
+
+
+async def settled(likes):
+    await until(lambda: not likes.api.stats()["popular_pending"])
+
+
+async def test_first_read_caches_nothing(open_likes, engine, headers):
+    add_item(engine, 2, *LIKERS)
+    likes = open_likes()
+    page = await likes.status_many([2, 9, 1], "u7")
+    assert page == {2: LikeStatus(True, 1000), 1: LikeStatus(False, 0)}
+    await settled(likes)
+    assert headers() == {}
+    assert likes.api.stats()["misses"] == 2
+
+
+async def test_misses_are_right_on_every_database(open_likes, database_url):
+    engine = sa.create_engine(database_url)
+    try:
+        metadata.create_all(engine)
+        SqlLikes(engine, **TABLES).create_tables()
+        odd = ['"{a, b}\\', "NULL"]
+        for item, likers in enumerate(([], ["ann"], odd, LIKERS[:20], LIKERS[:20]), 1):
+            add_item(engine, item, *likers)
+        with engine.begin() as connection:  # The count column has drifted.
+            connection.execute(activities.update().values(like_count=7))
+            connection.execute(
+                activities.update().where(activities.c.id == 5).values(like_count=30)
+            )
+        for tables, trust, counts in (
+            (TABLES, False, [0, 1, 2, 7, 30]),
+            (TABLES, True, [7, 7, 7, 7, 30]),
+            (TABLES | {"count": None}, True, [0, 1, 2, 20, 20]),
+        ):
+            likes = open_likes(SqlLikes(engine, **tables), full_max=10, memory=0, trust_count=trust)
+            await likes.check()
+            for user, liked in ((None, []), ("ann", [2]), (odd[0], [3]), (odd[1], [3])):
+                statements = record_statements(engine)
+                page = await likes.status_many(range(7), user)
+                assert page == {i: LikeStatus(i in liked, n) for i, n in enumerate(counts, 1)}
+                reads = [text for text in statements if "activities" in text]
+                assert len(reads) == 1 or engine.dialect.name != "postgresql"
+    finally:
+        engine.dispose()
+
+
+@pytest.mark.parametrize(("defaults", "count"), [(None, 2), ("0.5", 9)])
+@pytest.mark.parametrize("basic", [False, True], ids=["SqlLikes", "custom store"])
+async def test_count_column_is_trusted_only_with_the_new_defaults(
+    open_likes, engine, defaults, count, basic
+):
+    add_item(engine, 2, "ann", "bob")
+    with engine.begin() as connection:
+        connection.execute(activities.update().values(like_count=9))
+    likes = open_likes(BasicStore(engine) if basic else None, client={"defaults": defaults})
+    assert await likes.status(2, "ann") == LikeStatus(True, count)
+    assert (await likes.like(2, "cy")).count == count + 1
+    await likes.drain()
+    await likes.preload([2])
+    assert await likes.status(2, "cy") == LikeStatus(True, 3)
+
+
+def test_explicit_options_override_the_defaults(server_url, engine):
+    with Client.from_url(server_url, defaults="0.5") as client:
+        chosen = LikeOptions(on_down="raise", trust_count=False)
+        for given, expected in ((None, ("load", True)), (chosen, ("raise", False))):
+            options = client.likes("x", store=SqlLikes(engine, **TABLES), options=given).options
+            assert (options.on_down, options.trust_count) == expected
+
+
+async def test_item_is_loaded_once_its_misses_have_paid_for_it(open_likes, engine, headers):
+    add_item(engine, 2, "ann")
+    add_item(engine, 3, *LIKERS)
+    likes, misses = open_likes(), {}
+    for item in (2, 3):
+        while item not in headers():
+            misses[item] = misses.get(item, 0) + 1
+            await likes.status(item, "ann")
+            await settled(likes)
+    assert 2 == misses[2] < misses[3] < 10
+    statements = record_statements(engine)
+    assert await likes.status_many([2, 3], "u7") == {
+        2: LikeStatus(False, 1),
+        3: LikeStatus(True, 1000),
+    }
+    assert statements == []
+
+
+async def test_likes_alone_pay_for_a_load(open_likes, engine, headers):
+    add_item(engine, 2, *LIKERS[:50])
+    likes = open_likes()
+    assert (await likes.like(2, "ann")).count == 51
+    await settled(likes)
+    assert headers() == {2: 1}
+    assert (await likes.unlike(2, "u3")).count == 50
+    await settled(likes)
+    assert headers() == {2: 51}
+    assert await likes.status(2, "u3") == LikeStatus(False, 50)
+
+
+async def test_callers_do_not_wait_for_a_load(open_likes, engine):
+    loading, resume = threading.Event(), threading.Event()
+
+    class Store(SqlLikes):
+        def statuses(self, request):
+            return super().statuses(request)
+
+        def snapshot(self, *request):
+            found = super().snapshot(*request)
+            loading.set()
+            resume.wait(60)
+            return found
+
+    likes = open_likes(Store(engine, **TABLES))
+    try:
+        for _ in range(2):
+            await likes.status(1, "ann")
+        await until(loading.is_set)
+        await likes.like(1, "ann", durability="committed")  # The load has not seen this row.
+        assert await likes.status(1, "bob") == LikeStatus(False, 1)
+    finally:
+        resume.set()
+    await settled(likes)
+    assert await likes.status(1, "ann") == LikeStatus(True, 1)
+
+
+async def test_slow_statement_does_not_hold_up_other_misses(open_likes, engine):
+    started, resume = threading.Event(), threading.Event()
+
+    class Store(SqlLikes):
+        def statuses(self, request):
+            if 2 in request.items:
+                started.set()
+                resume.wait(60)
+            return super().statuses(request)
+
+    likes = open_likes(Store(engine, **TABLES))
+    slow = asyncio.ensure_future(likes.status_many([2]))
+    try:
+        await until(started.is_set)
+        await until(lambda: likes.api._lookup_group_index(likes.api._io.now()))
+        assert await likes.status(1) == LikeStatus(False, 0)
+        assert not slow.done()
+    finally:
+        resume.set()
+        await slow
+
+
+async def test_rows_of_a_large_item_are_not_counted_for_each_read(open_likes, engine, monkeypatch):
+    monkeypatch.setattr(loader, "_COUNT_AT_ONCE", 100)
+    add_item(engine, 2, *LIKERS)
+    likes = open_likes(SqlLikes(engine, **TABLES | {"count": None}), full_max=10, popular_memory=0)
+    await likes.status(2, "ann")
+    await settled(likes)
+    statements = record_statements(engine)
+    assert await likes.status(2, "u7") == LikeStatus(True, 1000)
+    assert (await likes.like(2, "ann", durability="committed")).count == 1001
+    assert not (await likes.like(2, "ann", durability="committed")).changed
+    assert [text for text in statements if "count(" in text.lower()] == []
+
+
+async def test_liked_by_loads_nothing(open_likes, engine, headers):
+    items = add_items(engine, range(2, 6))
+    likes = open_likes()
+    for _ in range(10):
+        assert sorted((await likes.liked_by("ann")).items) == [*items]
+    await settled(likes)
+    assert headers() == {}
+
+
+async def test_preload_caches_small_large_and_dirty_items(open_likes, engine):
+    add_item(engine, 2, *LIKERS)
+    add_item(engine, 3, "ann")
+    likes = open_likes(full_max=10, memory=10**6)
+    await likes.like(3, "bob")
+    await likes.invalidate(3)
+    assert await likes.preload(iter([1, 2, 3, 9, 2])) == 3
+    statements = record_statements(engine)
+    assert await likes.preload([]) == 0
+    page = await likes.status_many([1, 2, 3], "bob")
+    assert page == {1: LikeStatus(False, 0), 2: LikeStatus(False, 1000), 3: LikeStatus(True, 2)}
+    assert statements == []
+    with pytest.raises(Refused, match="collection"):
+        await likes.preload("12")
+
+
+async def test_one_budget_covers_small_and_large_items(open_likes, engine, headers, monkeypatch):
+    monkeypatch.setattr(budget, "SWEEP_INTERVAL", 0)
+    items = add_items(engine, range(2, 32))
+    add_item(engine, 40, *LIKERS)
+    first, second = (open_likes(full_max=10, memory=12_000) for _ in range(2))
+    assert await first.preload([40]) == 1
+    loaded = await second.preload(items)
+    assert 0 < loaded == sum(states == 2 for states in headers().values()) < 10
+    assert await second.status_many(items, "ann") == dict.fromkeys(items, LikeStatus(True, 2))
+    assert second.api.stats()["popular_over_budget"] >= 20
+    await settled(second)
+    await first.invalidate(40)
+    assert await second.preload(items) > 20
+
+
+async def test_options_that_turn_packing_off_are_logged_once(open_likes, engine, caplog):
+    add_item(engine, 2, *LIKERS[:20])
+    likes = open_likes(full_max=10)
+    assert [await likes.preload([2]) for _ in range(2)] == [0, 0]
+    assert caplog.text.count("pass memory=") == 1
+
+
+@pytest.fixture
+def small_server():
+    with ServerProcess("valkey") as server, Client.from_url(server.url, timeout=30) as admin:
+
+        def leave(free):
+            info = str(admin.command("INFO", "memory"))
+            used = int(info.partition("used_memory:")[2].partition("\\r")[0].partition("\r")[0])
+            admin.command("CONFIG", "SET", "maxmemory", used + free)
+
+        yield server.url, leave
+
+
+async def test_loads_leave_room_on_a_small_server(open_likes, engine, small_server):
+    url, leave = small_server
+    items = [add_item(engine, item, *LIKERS) for item in range(2, 62)]
+    likes = open_likes(url=url)
+    await likes.like(1, "ann")
+    leave(2_000_000)
+    assert 0 < await likes.preload(items) < 40
+    for user in LIKERS[:100]:
+        await likes.like(1, user)
+
+
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+async def test_full_server_drops_likers_before_it_rejects_a_like(
+    open_likes, engine, small_server, monkeypatch, control
+):
+    url, leave = small_server
+    items = [add_item(engine, item, *LIKERS) for item in range(2, 42)]
+    likes = open_likes(url=url)
+    assert await likes.preload(items) == 40
+    await likes.unlike(2, "u1")
+    leave(-300_000)
+    if control:
+        monkeypatch.setattr(budget, "_items", lambda _: [])
+        with pytest.raises(Overloaded, match="out of memory"):
+            await likes.like(1, "ann")
+    else:
+        assert (await likes.like(1, "ann")).changed
+    assert await likes.status_many([2, 3], "u1") == {
+        2: LikeStatus(False, 999),
+        3: LikeStatus(True, 1000),
+    }
+
+
+OLD_PROCESS = """
+import sys, sqlalchemy as sa
+from fencepost import Client
+from fencepost.likes import LikeOptions, SqlLikes
+url, namespace, database = sys.argv[1:]
+engine, metadata = sa.create_engine(database), sa.MetaData()
+metadata.reflect(engine)
+items, rows = metadata.tables["activities"], metadata.tables["activities_likes"]
+store = SqlLikes(engine, item=items.c.id, count=items.c.like_count, likes=rows)
+with Client.from_url(url, namespace=namespace, timeout=30) as client:
+    likes = client.likes("posts", store=store, options=LikeOptions(shards=2))
+    page = likes.status_many([2, 3, 4], "ann")
+    assert [(s.liked, s.count) for s in page.values()] == [(False, 1), (False, 1), (True, 2)], page
+    assert [likes.unlike(item, "bob").count for item in (2, 3, 4)] == [0, 0, 1]
+    assert likes.drain(60) == 0
+    assert [likes.like(item, "cy").count for item in (2, 3, 4)] == [1, 1, 2]
+    likes.invalidate(4)
+"""
+
+
+@pytest.mark.extended
+async def test_release_0_4_shares_the_server(open_likes, engine, server_url, namespace):
+    add_items(engine, range(2, 5))
+    likes = open_likes()
+    await likes.preload([3])
+    for item in (2, 3):
+        await likes.unlike(item, "ann")
+        await likes.unlike(item, "ann")
+    command = [sys.executable, "-c", OLD_PROCESS, server_url, namespace, str(engine.url)]
+    await asyncio.to_thread(subprocess.run, command, env=release_env("52056f9"), check=True)
+    page = await likes.status_many([2, 3, 4], "cy")
+    assert page == {2: LikeStatus(True, 1), 3: LikeStatus(True, 1), 4: LikeStatus(True, 2)}
+    assert await likes.drain(60) == 0
+    assert [rows_of(engine, item) for item in (2, 3, 4)] == [{"cy"}, {"cy"}, {"ann", "cy"}]
