@@ -35,6 +35,7 @@ SECTIONS = {  # The function that measures each section, and the software that i
     "django": (django_cache.run, ["Django", "django-redis"]),
     "lock": (lock.run, []),
     "jobs": (jobs.run, jobs.PEERS),
+    "likes_traffic": (likes.traffic, ["PostgreSQL", "asyncpg", "psycopg", "SQLAlchemy", "Django"]),
     "likes": (likes.single_server, ["PostgreSQL", "asyncpg", "psycopg"]),
     "likes_cluster": (likes.on_cluster, ["PostgreSQL", "asyncpg", "psycopg"]),
     "likes_large": (likes.large, ["PostgreSQL", "asyncpg", "psycopg"]),

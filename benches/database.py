@@ -13,6 +13,8 @@ from fencepost.likes import SqlLikes
 from support.servers.postgres import PostgresProcess, has_postgres
 
 POSTS = 100_000
+CURRENT_POSTS = 20_000  # In a site's traffic, the other posts are read rarely.
+OLD_POSTS = 400_000  # These follow the others, and have 1 to 400 likes or none.
 _LIKES_PER_TOP_LIKE = 12  # With Zipf popularity, the top post has a twelfth of all likes.
 _USERS, _STEP = 2_000_003, 611_953  # The first is prime, so a post's likers are distinct.
 metadata = sa.MetaData()
@@ -52,8 +54,8 @@ def like_store(url: str) -> SqlLikes:
 
 
 @contextmanager
-def postgres(likes: int = 0) -> Iterator[PostgresProcess]:
-    """Start PostgreSQL with fsync on, ``POSTS`` posts, and about ``likes`` likes in memory."""
+def postgres(likes: int = 0, old_posts: int = 0) -> Iterator[PostgresProcess]:
+    """Start PostgreSQL with fsync on, ``POSTS`` posts, about ``likes`` likes, and any old posts."""
     if not has_postgres():
         raise NotInstalled("PostgreSQL is not installed")
     settings = {"maintenance_work_mem": "512MB", "max_wal_size": "8GB", "autovacuum": "off"}
@@ -63,6 +65,7 @@ def postgres(likes: int = 0) -> Iterator[PostgresProcess]:
         server.execute(  # Keys and indexes are added after the rows, which is much faster.
             f"""
             INSERT INTO posts SELECT p, ({top} + p / 2) / p FROM generate_series(1, {POSTS}) p;
+            INSERT INTO posts SELECT {POSTS} + p, 400 / (1 + p % 1000) FROM generate_series(1, {old_posts}) p;
             CREATE TABLE post_likes AS
                 SELECT id post_id, (id * 7919 + n * {_STEP}) % {_USERS} user_id,
                     now() - n * interval '1 s' liked_at

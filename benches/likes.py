@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -11,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from benches.clients import Round
-from benches.database import POSTS, like_store, postgres, postgres_cpu
+from benches.database import CURRENT_POSTS, OLD_POSTS, POSTS, like_store, postgres, postgres_cpu
 from benches.rounds import (
     Contestant,
     Row,
@@ -22,7 +21,7 @@ from benches.rounds import (
     server_memory,
 )
 from fencepost import Client
-from fencepost.likes import Likes
+from fencepost.likes import LikeOptions, Likes
 from support.servers.cluster import ClusterProcess
 from support.servers.postgres import PostgresProcess
 from support.servers.valkey import ServerProcess
@@ -45,15 +44,15 @@ class Site:
     nodes: Sequence[str]
     cache: Likes
 
-    def warm(self) -> None:
-        """Cache every post, as steady traffic would within the default ``ttl``."""
+    def warm(self, posts: int = POSTS) -> None:
+        """Cache the most popular posts, as steady traffic would within the default ``ttl``."""
         self.cache.invalidate_all()
-        for start in range(1, POSTS + 1, 1000):
-            self.cache.status_many(range(start, start + 1000))
-        while self.cache.stats()["popular_pending"]:
-            time.sleep(0.05)
+        if self.cache.preload(range(1, posts + 1)) != posts:
+            raise RuntimeError("some posts were not loaded")
 
-    def measure(self, work: str, kind: str, *, cold: bool = False, **workload: Any) -> Row:
+    def measure(
+        self, work: str, kind: str, *, cold: bool = False, peer: str = "", **workload: Any
+    ) -> Row:
         """Compare one workload. With ``cold``, each round starts with an empty cache."""
         database_cpu, calls, memory = Counter(), Counter(), []
 
@@ -73,7 +72,10 @@ class Site:
         workload |= {"url": self.url, "database": self.database.url(), "likes": self.likes}
         redis_cpu, contestants = partial(server_cpu, *self.nodes), {}
         with ExitStack() as stack:
-            for library in ("fencepost", "psycopg" if workload.get("threads") else "asyncpg"):
+            for library in (
+                "fencepost",
+                peer or ("psycopg" if workload.get("threads") else "asyncpg"),
+            ):
                 process = client_process("likes", library, redis_cpu, workload | {"kind": kind})
                 contestants[library] = partial(turn, library, stack.enter_context(process))
             row = compare(work, contestants, self.settings)
@@ -82,9 +84,11 @@ class Site:
 
 
 @contextmanager
-def _site(settings: Settings, likes: int = LIKES, *, cluster: bool = False) -> Iterator[Site]:
+def _site(
+    settings: Settings, likes: int = LIKES, *, old_posts: int = 0, cluster: bool = False
+) -> Iterator[Site]:
     with ExitStack() as stack:
-        database = stack.enter_context(postgres(likes))
+        database = stack.enter_context(postgres(likes, old_posts))
         if cluster:
             server = stack.enter_context(ClusterProcess(3, timeout=15_000))
             for node in range(server.size):
@@ -93,7 +97,8 @@ def _site(settings: Settings, likes: int = LIKES, *, cluster: bool = False) -> I
             server = stack.enter_context(ServerProcess(port=0, aof="everysec"))
         nodes = [node.url for node in server.nodes] if cluster else [server.url]
         client = stack.enter_context(Client.from_url(server.url, timeout=30))
-        cache = client.likes("posts", store=like_store(database.url()))
+        options = LikeOptions(memory=10**9)  # The default does not hold ten million likes.
+        cache = client.likes("posts", store=like_store(database.url()), options=options)
         # A round must be longer than flush_delay, so there are half as many of twice the length.
         longer = replace(
             settings, rounds=max(settings.rounds // 2, 2), seconds=2 * settings.seconds
@@ -101,6 +106,22 @@ def _site(settings: Settings, likes: int = LIKES, *, cluster: bool = False) -> I
         yield Site(longer, database, likes, server.url, nodes, cache)
         if cache.backlog().items or database.execute(_WRONG_COUNTS) != [(0,)]:
             raise RuntimeError("likes were not flushed, or counts differ from their rows")
+
+
+def traffic(settings: Settings) -> Iterator[Row]:
+    """Measure a site's mix of feeds and likes, of which some concern posts that are not cached."""
+    with _site(settings, old_posts=OLD_POSTS) as site:
+        yield site.measure("Site, empty cache", "site", cold=True, first_reads=0.05)
+        site.warm(CURRENT_POSTS)
+        for share in (0, 0.01, 0.05, 0.2):
+            yield site.measure(f"Site, {share:.0%} cold", "site", first_reads=share)
+        usual = partial(site.measure, kind="site", first_reads=0.05)
+        yield usual("Site, 5% cold, 1 caller", callers=1)
+        yield usual("Site, 5% cold, 8 threads", callers=8, threads=True)
+        yield usual("Site, 5% cold, vs SQLAlchemy ORM", peer="SQLAlchemy-ORM")
+        yield usual(
+            "Site, 5% cold, 8 threads, vs Django ORM", peer="Django-ORM", callers=8, threads=True
+        )
 
 
 def single_server(settings: Settings) -> Iterator[Row]:
@@ -115,8 +136,6 @@ def single_server(settings: Settings) -> Iterator[Row]:
         yield site.measure("Likes, 8 threads", "likes", callers=8, threads=True)
         yield site.measure("Committed likes", "committed")
         yield site.measure("Committed likes, 4 clients", "committed", clients=4)
-        yield site.measure("Feed, cold cache", "feed", cold=True)
-        yield site.measure("Likes, cold cache", "likes", cold=True)
 
 
 def large(settings: Settings) -> Iterator[Row]:

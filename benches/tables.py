@@ -116,8 +116,8 @@ def _likes(rows: Sequence[Row]) -> str:
                 f"{number(row['server_bytes'] / 1e6)} MB",
             ]
         )
-    cpu = ["Client CPU", "Valkey CPU", "Database CPU (plain SQL)"]
-    return _table(["Work", "Throughput", "vs plain SQL", "p99", *cpu, "Valkey memory"], lines)
+    cpu = ["Client CPU", "Valkey CPU", "Database CPU (without the cache)"]
+    return _table(["Work", "Throughput", "vs SQL", "p99", *cpu, "Valkey memory"], lines)
 
 
 def _sizing(rows: Sequence[Row]) -> str:
