@@ -84,7 +84,7 @@ def _query(tables: LikeTables, *, exact: bool) -> Any:
     epoch = select(fences.c.epoch).where(fences.c.scope == shards.c.scopes)
     limit = cast(bindparam("exact_up_to", None), BigInteger) if exact else None
     count = select(_count(tables, limit)).where(tables.item == wanted.c.ids).correlate(wanted)
-    row = select(literal_column("true")).where(
+    row: Any = select(literal_column("true")).where(
         tables.like_item == pairs.c["items"], tables.like_user == pairs.c.members, tables.is_like
     )
     lists = (
