@@ -9,6 +9,7 @@ from django.core.management import CommandError, call_command
 
 from fencepost.integrations.django import get_client
 from fencepost.testing.django import Isolation
+from support.servers.valkey import ServerProcess
 
 DJANGO_REDIS = "django_redis.cache.RedisCache"
 TRANSITION = "fencepost.integrations.django.TransitionCache"
@@ -157,3 +158,30 @@ def test_version_must_match_the_old_cache(configure):
     configure(CACHES={"default": both, "old": {"BACKEND": DJANGO_REDIS, "VERSION": 2}})
     with pytest.raises(ImproperlyConfigured, match="VERSION must be 2"):
         caches["default"]
+
+
+@pytest.mark.parametrize("case", ["room", "full", "compressed", "control"])
+def test_switch_does_not_fill_the_server(configure, case):
+    compressor = {"COMPRESSOR": "django_redis.compressors.zlib.ZlibCompressor"}
+    with ServerProcess(port=0) as server:
+        old = {"BACKEND": DJANGO_REDIS, "OPTIONS": compressor if case == "compressed" else {}}
+        new = {"BACKEND": TRANSITION, "OPTIONS": {"OLD_CACHE": "old"}}
+        configure(
+            CACHES={
+                "old": old | {"LOCATION": server.url},
+                "default": new | {"LOCATION": server.url},
+            }
+        )
+        redis, names = caches["default"].source._redis, [f"page:{n}" for n in range(60)]
+        caches["old"].set_many(dict.fromkeys(names, "x" * 100_000))
+        used = redis.info("memory")["used_memory"]
+        redis.config_set("maxmemory", used + (12_000_000 if case == "room" else 3_000_000))
+        redis.config_set("maxmemory-policy", "allkeys-lru")
+        if case in ("room", "control"):
+            switch(*["--ignore-memory"] * (case == "control"))
+        else:
+            with pytest.raises(CommandError, match="raise maxmemory"):
+                switch()
+            assert not caches["default"].switched()
+        assert (len(caches["default"].get_many(names)) == len(names)) == (case != "control")
+        redis.connection_pool.disconnect()

@@ -8,12 +8,17 @@ import re
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 from urllib.parse import quote
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache
+from django.core.cache.backends.base import (
+    DEFAULT_TIMEOUT,
+    MEMCACHE_MAX_KEY_LENGTH,
+    BaseCache,
+    memcache_key_warnings,
+)
 from django.core.exceptions import SynchronousOnlyOperation
 
 from fencepost._core import forks
@@ -37,6 +42,8 @@ _failure_warning: Final = OnceAMinute()
 class CacheBase(BaseCache):
     """Runs the protocols for one alias in ``CACHES``."""
 
+    _key_warned: ClassVar[bool] = False
+
     def __init__(self, location: str | Path | Sequence[str], params: Mapping[str, Any]) -> None:
         super().__init__(params)
         self._options = options.parse(location, params.get("OPTIONS", {}))
@@ -48,9 +55,12 @@ class CacheBase(BaseCache):
         self._prefix = f"{quote(self._client.namespace)}:django:"
 
     def validate_key(self, key: str) -> None:
-        """Warn about a key that memcached would reject, as Django's own backends do."""
+        """Warn about a key that memcached would reject, as Django's own backends do, but once."""
         # Django's check is slow, and this test rules out a warning for ordinary keys.
-        if len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
+        unusual = len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable()
+        # Each message has its key in it, so Python would print and keep all of them.
+        if unusual and not CacheBase._key_warned and any(memcache_key_warnings(key)):
+            CacheBase._key_warned = True
             super().validate_key(key)
 
     def _key(self, key: Any, version: int | None) -> str:

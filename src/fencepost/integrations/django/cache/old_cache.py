@@ -45,6 +45,13 @@ class OldCache:
             names = (name.decode(errors="replace") for name in self._redis.scan_iter(glob, 1000))
             yield from (name for name in names if not name.startswith(self._own_prefixes))
 
+    def size(self, names: list[str]) -> int:
+        """Return the bytes that some Redis keys use, as far as the server reports them."""
+        pipeline = self._redis.pipeline(transaction=False)
+        for name in names:
+            pipeline.memory_usage(name)
+        return sum(size for size in pipeline.execute(raise_on_error=False) if type(size) is int)
+
     def kind(self, key: str, version: Any) -> str:
         """Return the Redis type of an entry. An absent one counts as a string."""
         kind = (

@@ -10,6 +10,8 @@ always go to both caches, the old one first.
 from __future__ import annotations
 
 import contextlib
+import math
+import re
 from collections.abc import Iterator, Mapping
 from functools import cached_property, partialmethod
 from typing import Any, Final
@@ -19,8 +21,9 @@ from django.conf import settings
 from django.core.cache import caches
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
-from redis.exceptions import RedisError
+from redis.exceptions import RedisError, ResponseError
 
+from fencepost.errors import Refused
 from fencepost.integrations.django.cache import protocol, sessions
 from fencepost.integrations.django.cache.backend import FencepostCache
 from fencepost.integrations.django.cache.base import Timeout, seconds
@@ -39,6 +42,9 @@ _WRITES: Final = (
     "pexpire_at", "persist", "sadd", "srem", "smove", "sdiffstore", "sinterstore", "sunionstore",
     "hset", "hdel",
 )  # fmt: skip
+_INFO_FIELD: Final = re.compile(rb"^(\w+):(\d+)", re.MULTILINE)
+_OVERHEAD: Final = 100  # Bytes per entry for the signature and the longer key.
+_USABLE_SHARE: Final = 0.9  # The rest of maxmemory is left for the site's own writes.
 
 
 class TransitionCache(BaseCache):
@@ -75,16 +81,31 @@ class TransitionCache(BaseCache):
             return bool(run_sync(self.new._io.run(command("EXISTS", self._flag, resend=True))))
         return False
 
-    def switch(self) -> tuple[int, list[str]]:
-        """Copy the old cache and let the new one answer reads. Return the count and the skipped keys."""
+    def switch(self, *, check_memory: bool = True) -> tuple[int, list[str]]:
+        """Copy the old cache and let the new one answer reads. Return the count and the skipped keys.
+
+        Raises:
+            Refused: The copy does not fit. A full server would evict sessions or reject all writes.
+        """
         # A failure that is taken for a miss would lose entries.
         self.new._options = self.new._options._replace(ignore_exceptions=False)
         self.old._ignore_exceptions = False
-        source, copied, skipped = self.source, 0, []
+        source, copied, skipped = self.source, [], []
         # Keys that exist only in the new cache were deleted by a process with the old settings.
         keys = {parse_key(self.new, name) for name in self.new._stored_keys(f"{self.new._prefix}*")}
-        keys.update(parse_key(self.old, name) for name in source.stored_keys())
-        for key, version in filter(None, keys):
+        old_keys = {name: parse_key(self.old, name) for name in source.stored_keys()}
+        missing = [name for name, key in old_keys.items() if key not in keys]
+        free = self._free_memory() if check_memory else math.inf
+        if free < math.inf:
+            batches = (missing[start : start + 1000] for start in range(0, len(missing), 1000))
+            if (size := sum(map(source.size, batches)) + _OVERHEAD * len(missing)) > max(free, 0):
+                raise _no_room(f"needs about {size / 2**20:.1f} MB", free)
+        for key, version in filter(None, keys | {*old_keys.values()}):
+            # A copy can be larger than its compressed original, and the site keeps writing.
+            if free < math.inf and missing and (free := self._free_memory()) <= 0:
+                for each in copied:
+                    self.new.delete(*each)
+                raise _no_room("grew larger than its original, and was removed", free)
             try:
                 self._copy_any(key, version)
             except RedisError:
@@ -92,9 +113,26 @@ class TransitionCache(BaseCache):
             except Exception:  # For example, the key is a lock, or its class no longer exists.
                 skipped.append(key)
             else:
-                copied += 1
+                copied.append((key, version))
         run_sync(self.new._io.run(command("SET", self._flag, 1, resend=True)))
-        return copied, skipped
+        return len(copied), skipped
+
+    def _free_memory(self) -> float:
+        """Return the bytes that the new cache may still use. In a cluster, one node stands for all."""
+        try:
+            fields = dict(_INFO_FIELD.findall(self.new._command(b"", "INFO", "memory")))
+        except ResponseError:  # A managed server may forbid the command.
+            return math.inf
+        if not (limit := int(fields.get(b"maxmemory", 0))):
+            return math.inf
+        return (limit * _USABLE_SHARE - int(fields[b"used_memory"])) * self._primaries
+
+    @cached_property
+    def _primaries(self) -> int:
+        with contextlib.suppress(ResponseError):
+            info = self.new._command(b"", "CLUSTER", "INFO")
+            return int(dict(_INFO_FIELD.findall(info))[b"cluster_size"])
+        return 1
 
     def switch_back(self) -> None:
         """Let the old cache answer reads again."""
@@ -221,6 +259,13 @@ class TransitionCache(BaseCache):
         else:
             raise TypeError(f"a {kind} cannot be copied")
         self.new.expire(key, self.source.ttl(key, version), version)
+
+
+def _no_room(problem: str, free: float) -> Refused:
+    return Refused(
+        f"the copy {problem}, but the new cache's server has only {max(free, 0) / 2**20:.1f} MB to "
+        "spare; raise maxmemory, delete old entries that you can do without, or use another server"
+    )
 
 
 def _reusable(argument: Any) -> Any:

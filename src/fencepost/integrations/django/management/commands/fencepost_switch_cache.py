@@ -9,6 +9,7 @@ from django.core.cache import caches
 from django.core.management.base import BaseCommand, CommandError
 from redis.exceptions import RedisError
 
+from fencepost.errors import Refused
 from fencepost.integrations.django.cache.transition import TransitionCache
 
 
@@ -25,6 +26,7 @@ class Command(BaseCommand):
         add = parser.add_argument
         add("alias", nargs="?", default="default", help="An alias in CACHES (default: default).")
         add("--force", action="store_true", help="Switch even if the old keys cannot be listed.")
+        add("--ignore-memory", action="store_true", help="Copy even if the server may fill up.")
         add("--undo", action="store_true", help="Read from the old cache again, before a rollback.")
 
     def handle(self, *args: str, alias: str, force: bool, undo: bool, **options: Any) -> str:
@@ -43,7 +45,9 @@ class Command(BaseCommand):
                     "the old cache's keys cannot be listed, so only entries that were used since "
                     "the transition began are kept; wait for SESSION_COOKIE_AGE, and pass --force"
                 )
-            copied, skipped = cache.switch()
+            copied, skipped = cache.switch(check_memory=not options["ignore_memory"])
+        except Refused as error:
+            raise CommandError(f"the old cache still answers reads: {error}") from error
         except RedisError as error:
             raise CommandError(f"a server failed; run the command again: {error}") from error
         if skipped:
