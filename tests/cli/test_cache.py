@@ -143,6 +143,13 @@ def test_invalidate_does_not_shorten_a_revision_floor(client, run, explain):
     )
 
 
+def test_invalidate_reads_the_remember_option(client, run):
+    client.cache("shop", remember=3600).get("other", lambda: 1)
+    run("invalidate", "shop", "k")
+    meta = cache_keys(cache_prefix(client.namespace, "shop"), "k").meta
+    assert client.command("TTL", meta) > 3000
+
+
 def test_invalid_arguments_invalidate_nothing(cache, run):
     fill(cache, "k")
     for args in ((), ("k", ""), ("k", "--tag="), ("k", "--soft", "--tag=a")):

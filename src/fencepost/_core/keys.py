@@ -238,6 +238,11 @@ def cache_tag_meta(version_key: str) -> str:
     return f"{version_key}:m"
 
 
+def cache_remember(prefix: str) -> str:
+    """Return the key that records a cache's ``remember`` option, if it exceeds the default."""
+    return f"{prefix}remember:}}"
+
+
 def cache_shards(prefix: str) -> str:
     """Return the key that records the shard count of a sharded cache."""
     return f"{prefix}shards:}}"

@@ -7,7 +7,7 @@ constructor for type checkers, because its parameters have wider types than its 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
-from typing import TYPE_CHECKING, Literal, TypedDict, Unpack
+from typing import TYPE_CHECKING, Final, Literal, TypedDict, Unpack
 
 from fencepost._core import validate
 from fencepost._core.validate import Duration
@@ -15,6 +15,7 @@ from fencepost.cache.arguments import MAX_SECONDS
 from fencepost.errors import Refused
 from fencepost.local.cache import POLICIES, PolicyName
 
+DEFAULT_REMEMBER: Final = 60.0
 OnTimeout = Literal["raise", "stale", "load"]
 OnRejected = Literal["reread", "stale", "raise"]
 Coalesce = Literal["fleet", "process", "none"]
@@ -39,6 +40,7 @@ class CacheKwargs(TypedDict, total=False):
     on_rejected: OnRejected
     on_down: OnDown
     retry_invalidations: bool
+    keep_types: bool
     max_loads: int
     max_loads_total: int | None
     max_queue: int
@@ -79,6 +81,8 @@ class CacheOptions:
         on_down: Policy when the server is down: ``"load"`` without caching, or ``"raise"``.
         retry_invalidations: If true, an invalidation or ``clear()`` that fails because the server is
             down returns normally, and is repeated in the background until it succeeds.
+        keep_types: If true, a cached function without a return annotation returns its result's own
+            types instead of plain data.
         max_loads: Maximum concurrent loads per process, or per event loop in the async API. Further
             loads queue for up to ``load_timeout``. A nested load shares the slot of the outer load.
         max_loads_total: Maximum concurrent loads across all processes, or None for no limit. It is
@@ -114,11 +118,12 @@ class CacheOptions:
     on_rejected: OnRejected = "reread"
     on_down: OnDown = "load"
     retry_invalidations: bool = False
+    keep_types: bool = False
     max_loads: int = 64
     max_loads_total: int | None = None
     max_queue: int = 10_000
     coalesce: Coalesce = "fleet"
-    remember: float = 60.0
+    remember: float = DEFAULT_REMEMBER
     intent: float = 10.0
     rounds: int = 3
     shards: int = 0
@@ -151,6 +156,7 @@ class CacheOptions:
         validate.choice("coalesce", self.coalesce, ("fleet", "process", "none"))
         validate.choice("on_down", self.on_down, ("load", "raise"))
         validate.choice("retry_invalidations", self.retry_invalidations, (True, False))
+        validate.choice("keep_types", self.keep_types, (True, False))
         for name in ("max_loads", "max_queue", "rounds"):
             validate.integer(name, getattr(self, name), 1, 100_000)
         if self.max_loads_total is not None:

@@ -33,7 +33,7 @@ _remember_option: Final = click.option(
     type=DURATION,
     default=queries.DEFAULT_REMEMBER,
     show_default=True,
-    help="How long older loads stay rejected. Pass the cache's remember option if it is longer.",
+    help="How long older loads stay rejected, if that is longer than the cache's own setting.",
 )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import logging
 import math
@@ -24,7 +25,7 @@ from fencepost.cache.engine.singleflight import AsyncFlights, Release, SyncFligh
 from fencepost.cache.functions.codecs import function_codecs
 from fencepost.cache.functions.keys import KeyRegistry
 from fencepost.cache.hot.near import Rates
-from fencepost.cache.options import CacheOptions
+from fencepost.cache.options import DEFAULT_REMEMBER, CacheOptions
 from fencepost.cache.protocol.context import UNREACHABLE, CacheContext, CallLater, Limiter
 from fencepost.cache.protocol.lease import release_leases
 from fencepost.cache.protocol.recorder import CacheRecorder
@@ -161,6 +162,10 @@ class CacheBase(Generic[T]):
                 f"cache {self.name!r} was set up with shards={stored}, but this process uses "
                 f"shards={shards}; pass shards={stored}"
             )
+        if self.options.remember > DEFAULT_REMEMBER:  # The command line must keep changes as long.
+            name = keys.cache_remember(self._context.prefix)
+            with contextlib.suppress(ServerError):  # A full server must still accept invalidations.
+                await io.run(commands.read("SET", name, self.options.remember))
         self._shards_checked_at = now
 
     async def _apply(self, io: Port, entries: Entries) -> None:

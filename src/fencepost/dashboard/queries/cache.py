@@ -8,22 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any
 
 from fencepost._context import ClientContext
 from fencepost._core import commands
 from fencepost._core.codec import Codec
-from fencepost._core.keys import cache_prefix, cache_shards
+from fencepost._core.keys import cache_prefix, cache_remember, cache_shards
 from fencepost._core.port import Port
 from fencepost.cache.arguments import DEFAULT_READ, cache_key
 from fencepost.cache.format import MAX_VALUE_OFFSET, UNSAVED, Unreadable, decode_metadata
+from fencepost.cache.options import DEFAULT_REMEMBER as DEFAULT_REMEMBER
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.context import CacheContext
 from fencepost.cache.protocol.lookup import classify
 from fencepost.errors import ServerError
-
-DEFAULT_REMEMBER: Final = CacheOptions().remember
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,10 +68,12 @@ class KeyReport:
 async def cache_context(
     client: ClientContext, name: str, remember: float = DEFAULT_REMEMBER
 ) -> CacheContext:
-    """Return a context with the shard count that the application recorded on the server."""
+    """Return a context with the options that the application recorded on the server."""
     prefix = cache_prefix(client.namespace, name)
-    shards = int(await client.port.run(commands.get(cache_shards(prefix))) or 0)
-    options = CacheOptions(shards=shards, on_down="raise", remember=max(remember, DEFAULT_REMEMBER))
+    names = cache_shards(prefix), cache_remember(prefix)
+    shards, recorded = await client.port.all([commands.get(name) for name in names])
+    remember = max(remember, float(recorded or 0), DEFAULT_REMEMBER)
+    options = CacheOptions(shards=int(shards or 0), on_down="raise", remember=remember)
     return CacheContext(name, prefix, options, Codec())
 
 
