@@ -104,7 +104,20 @@ def test_key_filled_in_by_hand_reaches_the_entry_or_warns(cache, caplog, id):
     title(id, "en")
     assert not caplog.records
     cache.invalidate(f"article:{id}:en")
-    assert bool(cache.peek(title.key(id, "en"))) == ("key()" in caplog.text)
+    assert cache.peek(title.key(id, "en")) is None or "key()" in caplog.text
+
+
+@pytest.mark.parametrize("id", ["my-post", "17", 17, "é 1", 1.5, None, uuid.UUID(int=7)], ids=repr)
+def test_invalidation_of_a_key_filled_in_by_hand_reaches_the_entry(cache, id):
+    title = cache.cached("article:{id}:{lang}")(lambda id, lang: 1)
+    for _ in range(2):
+        title(id, "de-AT")
+        title("other", "de-AT")
+        cache.invalidate(f"article:{id}:de-AT")
+        assert [bool(cache.peek(title.key(each, "de-AT"))) for each in (id, "other")] == [
+            False,
+            True,
+        ]
 
 
 def test_refresh_of_a_key_filled_in_by_hand_warns(cache, caplog):

@@ -1,10 +1,11 @@
-"""Serialize cached values, and check that they come back unchanged. Pickle is never used.
+"""Serialize cached values, and check that they come back unchanged.
 
 One letter records the format of each value, so a reader with other settings can still decode it:
 
 - ``m`` is msgpack and ``j`` is JSON.
 - ``x`` is the format of ``fencepost._core.exact``, for values that the first two would change.
-- ``M``, ``J`` and ``X`` are the same formats in a zstd frame.
+- ``p`` is an HMAC-SHA256 and a pickle. Only a codec that has the secret reads or writes it.
+- ``M``, ``J``, ``X`` and ``P`` are the same formats in a zstd frame.
 - ``o`` is an origin (see ``Codec.for_function``), followed by another letter and its data.
 """
 
@@ -14,9 +15,11 @@ import contextlib
 import copy
 import datetime
 import functools
+import hmac
 import importlib
 import math
-from collections.abc import Callable
+import pickle
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, Literal, TypeVar
 
 import msgspec
@@ -24,13 +27,13 @@ import msgspec
 from fencepost._core import validate
 from fencepost._core.exact import ExactFormat
 from fencepost._core.hints import declared_types, field_names, fields_fingerprint
-from fencepost._core.instances import copy_all
-from fencepost._core.orm_rows import mapper_of
+from fencepost._core.instances import SCALAR_BASES, copy_all
+from fencepost._core.orm_rows import mapper_of, result_row_tag
 from fencepost._core.values import PLAIN_TYPES, LossLog, differences, minimum_size, to_standard
 from fencepost.errors import Refused
 
 T = TypeVar("T")
-Format = Literal["msgpack", "json"]
+Format = Literal["msgpack", "json", "pickle"]
 
 MAX_BYTES: Final = 64 * 1024 * 1024
 """The default limit on the size of a value before compression."""
@@ -42,6 +45,12 @@ ORIGIN_PART: Final = 8
 """The length in bytes of each half of an origin."""
 
 _ADVICE: Final = "convert it, or declare the full type with type= or a return annotation"
+_FUNCTION_ADVICE: Final = (
+    'add a return annotation, or pass keep_types=True to the cache or defaults="0.5" to the client'
+)
+_PICKLE_ADVICE: Final = 'to store any object, pass codec=Codec(format="pickle", secret=...)'
+_MIN_SECRET: Final = 16
+_SIGNATURE_BYTES: Final = 32
 
 
 class Undecodable(Exception):
@@ -55,7 +64,10 @@ class Codec(Generic[T]):
         type: The type of the values. Builtins, dataclasses, attrs classes, Structs, TypedDicts,
             pydantic models, enums, times, ``UUID`` and ``Decimal`` are supported. Values are checked
             against it. With None, values come back as plain data such as dicts, lists and strings.
-        format: ``msgpack`` or ``json``.
+        format: ``msgpack``, ``json``, or ``pickle`` for any other object, such as a data frame.
+            A pickled value is not checked against ``type``.
+        secret: The key with which pickles are signed, so that access to the server is not enough to
+            run code. In a list, the first key signs and the others are still accepted.
         zstd_above: Compress values larger than this many bytes. It needs the ``zstd`` extra.
         max_bytes: The maximum size of a value before compression.
 
@@ -68,13 +80,25 @@ class Codec(Generic[T]):
         type: type[T] | None = None,
         *,
         format: Format = "msgpack",
+        secret: str | bytes | Sequence[str | bytes] = (),
         zstd_above: int | None = None,
         max_bytes: int = MAX_BYTES,
     ) -> None:
-        self.plain = validate.choice("format", format, ("msgpack", "json"))[0]
+        self.plain = validate.choice("format", format, ("msgpack", "json", "pickle"))[0]
         """The letter of an uncompressed value in the chosen format."""
         self.max_bytes = max_bytes
-        module = msgspec.msgpack if format == "msgpack" else msgspec.json
+        secrets = [secret] if isinstance(secret, str | bytes) else list(secret or ())
+        if bool(secrets) != (format == "pickle"):
+            raise Refused('format="pickle" needs a secret, and no other format takes one')
+        if not all(isinstance(key, str | bytes) and len(key) >= _MIN_SECRET for key in secrets):
+            raise Refused(
+                f"a secret must be a string or bytes of at least {_MIN_SECRET} characters"
+            )
+        self._keys = tuple(
+            hmac.digest(key.encode() if isinstance(key, str) else key, b"fencepost.cache", "sha256")
+            for key in secrets
+        )
+        module = msgspec.json if format == "json" else msgspec.msgpack
         self._encode = module.Encoder(enc_hook=of_model).encode
         self._zstd_above = zstd_above
         self._zstd: Any = _zstandard() if zstd_above is not None else None
@@ -89,10 +113,14 @@ class Codec(Generic[T]):
             raise Refused(f"values of type {type!r} cannot be stored: {error}") from None
 
     def _build_decoders(self, checked: Any) -> None:
-        self._decoders: dict[str, Callable[[Any], Any]] = {
-            "m": msgspec.msgpack.Decoder(checked, dec_hook=as_model).decode,
-            "j": msgspec.json.Decoder(checked, dec_hook=as_model).decode,
-        }
+        self._decoders: dict[str, Callable[[Any], Any]]
+        if self._keys:  # An entry in another format may have lost its types, so it is a miss.
+            self._decoders = {"p": self._unpickle}
+        else:
+            self._decoders = {
+                "m": msgspec.msgpack.Decoder(checked, dec_hook=as_model).decode,
+                "j": msgspec.json.Decoder(checked, dec_hook=as_model).decode,
+            }
         self.decode_plain = self._decoders[self.plain]
         self._checked = checked
 
@@ -115,7 +143,7 @@ class Codec(Generic[T]):
         return msgspec.convert(data, self._type, dec_hook=_as_model_by_name)
 
     def _settings(self) -> tuple[object, ...]:
-        limits = self._zstd_above, self.max_bytes
+        limits = self._zstd_above, self.max_bytes, self._keys
         return self._type, self.plain, limits, self._from_annotation, self._origin
 
     def __eq__(self, other: object) -> bool:
@@ -152,7 +180,8 @@ class Codec(Generic[T]):
         return codec
 
     def _specialize(self, name: str, annotation: Any, origin: bytes) -> None:
-        self._losses, self._origin = LossLog(f"the result of {name}", _ADVICE), origin
+        advice = _FUNCTION_ADVICE if self._type is annotation is Any else _ADVICE
+        self._losses, self._origin = LossLog(f"the result of {name}", advice), origin
         if self._type is Any and annotation is not Any:
             self._type, self._from_annotation = annotation, True
             # The exact format handles what msgspec cannot, such as a union of two dataclasses.
@@ -194,6 +223,8 @@ class Codec(Generic[T]):
 
         It is for internal use, on values that other code writes to a cached function's key.
         """
+        if self._keys:
+            return value
         self._check_size(minimum_size(value))
         with contextlib.suppress(Exception):
             result = self.decode_plain(self._encode(value))
@@ -205,6 +236,8 @@ class Codec(Generic[T]):
 
     def _serialize(self, value: T, *, converted: bool = False) -> tuple[str, bytes, T]:
         self._check_size(minimum_size(value))
+        if self._keys:
+            return self._pickle(value)
         if self._exact_first and (exact := self._try_exactly(value)):
             return exact
         data = None
@@ -234,6 +267,27 @@ class Codec(Generic[T]):
         self._losses.report(losses)
         return self.plain, data, result
 
+    def _pickle(self, value: T) -> tuple[str, bytes, T]:
+        try:
+            data = pickle.dumps(value, 5)
+            self._check_size(_SIGNATURE_BYTES + len(data))
+            result = pickle.loads(data)  # noqa: S301 (written just above)
+        except Refused:
+            raise
+        except Exception as error:  # An object's own hooks may raise anything.
+            raise Refused(f"{self._losses.subject} cannot be pickled: {error}") from error
+        return "p", hmac.digest(self._keys[0], data, "sha256") + data, result
+
+    def _unpickle(self, signed: bytes) -> Any:
+        signature, data = signed[:_SIGNATURE_BYTES], memoryview(signed)[_SIGNATURE_BYTES:]
+        expected = (hmac.digest(key, data, "sha256") for key in self._keys)
+        if not any(hmac.compare_digest(signature, each) for each in expected):
+            raise ValueError("the pickle was not signed with this codec's secret")
+        try:
+            return pickle.loads(data)  # noqa: S301 (verified above)
+        except Exception as error:  # For example, its class has moved.
+            raise ValueError(f"the pickle cannot be loaded: {error!r}") from error
+
     def _serialize_after_error(
         self, value: T, data: bytes | None, error: Exception
     ) -> tuple[str, bytes, T]:
@@ -255,6 +309,8 @@ class Codec(Generic[T]):
             problem = "is not of the type given"
         subject = f"{self._losses.subject} ({type(value).__name__})"
         advice = f"; {_ADVICE}" if self._type is Any and isinstance(error, TypeError) else ""
+        if problem == "cannot be stored" or self._from_annotation:
+            advice += f"; {_PICKLE_ADVICE}"
         raise Refused(f"{subject} {problem}: {error}{advice}") from error
 
     def _try_exactly(self, value: T) -> tuple[str, bytes, T] | None:
@@ -309,9 +365,9 @@ class Codec(Generic[T]):
         if letter != self.plain:
             if letter == "o":
                 letter, packed = self._strip_origin(packed)
-            if letter in ("M", "J", "X"):
+            if letter in ("M", "J", "X", "P"):
                 letter, packed = letter.lower(), self._decompress(packed)
-            if letter not in ("m", "j", "x"):
+            if letter not in self._decoders and (letter != "x" or self._keys):
                 raise Undecodable(f"unknown format {letter!r}")
             decode = self._exact.decode if letter == "x" else self._decoders[letter]
         if len(packed) > self.max_bytes:
@@ -347,8 +403,11 @@ class Codec(Generic[T]):
 
 def of_model(value: Any) -> Any:
     """Convert a pydantic model or a scalar's subclass to plain data. It is msgspec's encode hook."""
-    if isinstance(value, str):
-        return str.__str__(value)
+    for base, to_builtin in SCALAR_BASES.items():
+        if isinstance(value, base):
+            return to_builtin(value)
+    if result_row_tag(type(value)) in ("Record", "sqlite3.Row"):
+        return dict(value)
     if not hasattr(value, "model_dump"):
         if (standard := to_standard(value)) is not None:
             return standard

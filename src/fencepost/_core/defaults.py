@@ -18,7 +18,7 @@ Feature = Literal[
 
 VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
     "0.5": {
-        "cache": {"retry_invalidations": True, "rounds": 1, "wait": None},
+        "cache": {"retry_invalidations": True, "keep_types": True, "rounds": 1, "wait": None},
         "django_cache": {"invalidate_refills": False},
         "election": {"on_error": "retry"},
         "like_store": {"preserve_onupdate": True},

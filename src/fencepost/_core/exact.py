@@ -5,7 +5,8 @@ with a tag, such as ``["Decimal", "1.50"]``. ``schema`` is a hash of the writer'
 
 ORM rows can refer to each other in cycles. A value that contains some has a third element, a table of
 ``[class, is persistent, attributes]``. The node ``["row", index]`` refers to it.
-The ``Row`` of a query of columns is the node ``["Row", names, *values]``.
+The ``Row`` of a query of columns is the node ``["Row", names, *values]``. The records of
+asyncpg and sqlite3 have the tags ``Record`` and ``sqlite3.Row``.
 
 Unlike pickle, decoding never imports a module or calls a function that the data names. It builds only
 the standard types listed here, the classes in the declared type and their subclasses, and classes that
@@ -26,7 +27,7 @@ import uuid
 import weakref
 import zoneinfo
 from collections.abc import Callable, Iterable, Mapping
-from itertools import chain, repeat, starmap
+from itertools import chain, repeat
 from typing import Any, Final
 
 import msgspec
@@ -233,8 +234,8 @@ class _Encoder:
             return self._tagged(tag, [(v.default_factory.__name__, dict(v)) for v in values])
         if orm_rows.mapper_of(kind) is not None:
             return map(self._row_node, values)
-        if orm_rows.is_result_row(kind):
-            return self._tagged("Row", list(map(orm_rows.split_result_row, values)))
+        if row_tag := orm_rows.result_row_tag(kind):
+            return self._tagged(row_tag, list(map(orm_rows.split_result_row, values)))
         if kind.__module__.startswith("sqlalchemy.") and (
             base := instances.container_base(values[0])
         ):  # An example is the list of a relationship.
@@ -315,8 +316,8 @@ class _Decoder:
             return map_groups(self._instances, [node[1] for node in nodes], nodes)
         if tag == "row":
             return [self._rows[index] for _, index in nodes]
-        if tag == "Row":
-            return starmap(orm_rows.build_result_row, self._contents(nodes))
+        if tag in orm_rows.RESULT_ROWS:
+            return [orm_rows.build_result_row(tag, *row) for row in self._contents(nodes)]
         kind = _BY_TAG[tag]
         if kind in _MAPPINGS:
             mappings = self._dicts(nodes)

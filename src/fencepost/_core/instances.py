@@ -18,7 +18,7 @@ import msgspec
 from fencepost._core.columns import Column, map_cells, map_groups
 from fencepost._core.hints import field_names
 
-_SCALAR_BASES: Final[dict[Any, Callable[[Any], Any]]] = {
+SCALAR_BASES: Final[dict[Any, Callable[[Any], Any]]] = {
     str: str.__str__,
     bytes: bytes.__bytes__,
     int: int.__int__,
@@ -117,8 +117,11 @@ def _build_instance(cls: Any, content: Any, attributes: dict[str, Any]) -> Any:
         for field, value in fields.items():
             msgspec.structs.force_setattr(struct, field, value)
         return struct
-    if type(content) in (*_SCALAR_BASES, tuple):
-        instance = type(content).__new__(cls, content)
+    if type(content) in (*SCALAR_BASES, tuple):
+        try:
+            instance = type(content).__new__(cls, content)
+        except TypeError:  # A class that is written in C, such as numpy's float, allocates itself.
+            instance = cls(content)
     elif (base := container_base(content)) is not None:
         instance = base.__new__(cls)
         base.__init__(instance, content)
@@ -145,7 +148,7 @@ def _split_instance(value: Any) -> tuple[Any, dict[str, Any]]:
         if getattr(cls, "__pydantic_root_model__", False):
             return value.root, attributes
         return None, attributes | {name: getattr(value, name) for name in names}
-    for base, to_builtin in _SCALAR_BASES.items():
+    for base, to_builtin in SCALAR_BASES.items():
         if isinstance(value, base):
             return to_builtin(value), attributes
     if isinstance(value, tuple):

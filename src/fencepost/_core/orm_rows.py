@@ -13,6 +13,11 @@ from collections.abc import Iterable
 from typing import Any, ClassVar, Final
 
 STATE: Final = "_sa_instance_state"
+RESULT_ROWS: Final = {
+    "Row": ("sqlalchemy", "Row"),
+    "Record": ("asyncpg", "Record"),
+    "sqlite3.Row": ("sqlite3", "Row"),
+}
 _BOOKKEEPING: Final = ("_sa_", "_AssociationProxy")
 log = logging.getLogger("fencepost")
 
@@ -33,26 +38,42 @@ def attribute_types(cls: Any) -> dict[str, Any]:
     return types | {name: link.mapper.class_ for name, link in mapper.relationships.items()}
 
 
-def is_result_row(cls: Any) -> bool:
-    """Return whether a class is ``Row``, the named tuple that a query of columns returns."""
-    return cls is getattr(sys.modules.get("sqlalchemy"), "Row", None)
+def result_row_tag(cls: Any) -> str | None:
+    """Return the stored name of a class of query results: named tuples of SQLAlchemy or a driver."""
+    for tag, (module, name) in RESULT_ROWS.items():
+        if cls is getattr(sys.modules.get(module), name, None):
+            return tag
+    return None
 
 
 def split_result_row(row: Any) -> tuple[Any, ...]:
-    """Return the column names of a ``Row``, followed by its values."""
-    return tuple(row._parent.keys), *row  # noqa: SLF001  # _fields omits unnamed columns.
+    """Return the column names of a result row, followed by its values."""
+    # The _fields of SQLAlchemy's Row omit unnamed columns.
+    return tuple(row._parent.keys if hasattr(row, "_parent") else row.keys()), *row  # noqa: SLF001
 
 
-def build_result_row(names: tuple[str, ...], *values: Any) -> Any:
-    """Rebuild a ``Row``. It raises LookupError if the application does not use SQLAlchemy."""
+def build_result_row(tag: str, names: tuple[str, ...], *values: Any) -> Any:
+    """Rebuild a result row. It raises LookupError if the application does not use its library."""
     if len(names) != len(values):
         raise ValueError("a row needs one name per value")
-    return _result_row_factory(names)(values)
+    return _result_row_factory(tag, names)(values)
 
 
 @functools.lru_cache(maxsize=1024)
-def _result_row_factory(names: tuple[str, ...]) -> Any:
-    return sys.modules["sqlalchemy"].result_tuple(names)
+def _result_row_factory(tag: str, names: tuple[str, ...]) -> Any:
+    library = sys.modules[RESULT_ROWS[tag][0]]
+    if tag == "Row":
+        return library.result_tuple(names)
+    if tag == "Record":
+        positions = {name: position for position, name in enumerate(names)}
+        return functools.partial(library.protocol.protocol._create_record, positions)  # noqa: SLF001
+    # A row of sqlite3 takes its names from a cursor.
+    columns = ", ".join('NULL AS "{}"'.format(name.replace('"', '""')) for name in names)
+    with contextlib.closing(library.connect(":memory:")) as connection:
+        try:
+            return functools.partial(library.Row, connection.execute(f"SELECT {columns} LIMIT 0"))
+        except library.Error as error:
+            raise ValueError(f"invalid column names: {error}") from error
 
 
 def has_related_state(row: Any) -> bool:

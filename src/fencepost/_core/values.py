@@ -30,18 +30,16 @@ from fencepost._core.hints import CONTAINERS, field_names
 from fencepost.observe import log
 
 if sys.platform != "win32":
-    import resource
+    pass
 
 PLAIN_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, list, dict})
 """The types that msgpack represents directly."""
 
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes, datetime.date, uuid.UUID})
-_FIXED_SIZE: Final = _SCALARS - {str, bytes} | {float}
+_BUILTIN: Final = _SCALARS - {uuid.UUID} | {float, *CONTAINERS}
 _STRINGS: Final = (str, bytes, bytearray, memoryview)
-_SAMPLED_PARTS: Final = 100
-_SMALL_CONTAINER: Final = 64
-_VERY_LARGE: Final = 16 * 1024 * 1024
-_MAX_PARTS: Final = 200_000
+_MAX_DEPTH: Final = 200
+_MAX_PARTS: Final = 4_000_000
 _TO_STANDARD: Final[dict[Any, Callable[[Any], Any]]] = {
     uuid.UUID: lambda value: uuid.UUID(int=value.int),
     decimal.Decimal: decimal.Decimal,
@@ -61,53 +59,45 @@ def to_standard(value: Any) -> Any:
         if isinstance(value, base) and not isinstance(value, enum.Enum):
             standard = convert(value)
             return standard if base is memoryview or value == standard else None
+    numpy = sys.modules.get("numpy")  # Its float64 is a subclass of float, and stays as it is.
+    if numpy and isinstance(value, numpy.integer | numpy.bool_ | numpy.float32 | numpy.float16):
+        return value.item()
     return None
 
 
 def minimum_size(value: Any) -> int:
     """Return a lower bound of a value's encoded size, from its strings and containers.
 
-    msgspec crashes the process if it cannot grow its buffer, so callers check this first. Only a
-    sample is measured, unless the sample suggests that the value is very large, or the process has a
-    memory limit at which an allocation can fail.
+    msgspec crashes the process if it cannot grow its buffer, so callers check this first. Each level
+    of builtin data is measured at C speed.
     """
-    size, estimate = _measure(value, _SAMPLED_PARTS, _SMALL_CONTAINER)
-    if size > _SMALL_CONTAINER and _has_memory_limit():
-        return _measure(value, 10 * _MAX_PARTS, sys.maxsize)[0]
-    return size if estimate < _VERY_LARGE else _measure(value, _MAX_PARTS, _MAX_PARTS)[0]
+    size, parts, level = 0, 0, [value]
+    for _ in range(_MAX_DEPTH):
+        if not _BUILTIN.issuperset(map(type, level)):
+            level = list(map(_as_builtin, level))
+        size += (added := sum(map(operator.length_hint, level)))
+        # The limits end the walk of a cyclic value, and bound the memory for the next level.
+        if (parts := parts + len(level)) + added > _MAX_PARTS and (
+            parts + sum([len(part) for part in level if type(part) in CONTAINERS]) > _MAX_PARTS
+        ):
+            break
+        if not (level := gc.get_referents(*level)):
+            break
+    return size
 
 
-def _has_memory_limit() -> bool:
-    if sys.platform == "win32":
-        return False
-    limits = resource.getrlimit(resource.RLIMIT_AS)[0], resource.getrlimit(resource.RLIMIT_DATA)[0]
-    return limits != (resource.RLIM_INFINITY, resource.RLIM_INFINITY)
-
-
-def _measure(value: Any, max_parts: int, max_items: int) -> tuple[int, float]:
-    """Return the size of some parts, and an estimate of the size of all strings.
-
-    A container with more than ``max_items`` items is represented by its first and last items.
-    """
-    size, estimate, pending = 0, 0.0, [(value, 1.0)]
-    for item, weight in pending:
-        kind: Any = type(item)
-        if kind in _FIXED_SIZE:
-            continue
-        if issubclass(kind, _STRINGS):
-            size += len(item)
-            estimate += len(item) * weight
-        elif kind in CONTAINERS:
-            size += len(item)
-            if len(pending) < max_parts:
-                parts, share = item.values() if kind is dict else item, weight
-                if len(item) > max_items:
-                    last = parts if kind in (set, frozenset) else reversed(parts)
-                    parts, share = (next(iter(parts)), next(iter(last))), weight * len(item) / 2
-                pending += zip(parts, repeat(share))
-        elif len(pending) < max_parts:
-            pending += [(getattr(item, name, None), weight) for name in _verbatim_fields(kind)]
-    return size, estimate
+def _as_builtin(part: Any) -> Any:
+    """Return a builtin object that is at most as large as the part, and contains what it contains."""
+    kind: Any = type(part)
+    if kind in _BUILTIN:
+        return part
+    if issubclass(kind, _STRINGS):
+        return range(len(part))
+    if fields := _verbatim_fields(kind):
+        return [getattr(part, name, None) for name in fields]
+    if issubclass(kind, dict):
+        return [*dict.values(part)]
+    return [*part] if issubclass(kind, (*CONTAINERS, deque)) else None
 
 
 @functools.lru_cache(maxsize=1024)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial
-from typing import Any, Protocol, TypeVar, Unpack, cast
+from typing import Any, Protocol, TypeVar, Unpack
 
 from fencepost._context import AsyncContext
 from fencepost._core.codec import Codec
@@ -35,7 +35,7 @@ from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.behind import Batch
 from fencepost.cache.protocol.context import Loader
-from fencepost.cache.protocol.current_load import LoadContext
+from fencepost.cache.protocol.current_load import LoadContext, await_nested, this_load
 from fencepost.cache.protocol.explain import Explanation, explain
 from fencepost.cache.protocol.lookup import NOT_FOUND
 from fencepost.cache.protocol.write import WriteResult
@@ -111,31 +111,33 @@ class AsyncCache(BulkReads[T], Writes[T]):
         if value is not None:
             return value
         began, local = self._io.now(), self._local
-        if read.tags or read.bypass or self._health.failing:
-            result = await self._read_through(name, load, read, began)
-            return cast("T | None", result.value)
-        # A hit does its I/O here, since each further coroutine adds noticeably to its cost.
-        header = local.headers.get(name) or local.header(name)
-        reservation, transport = local.near and local.near.reserve(name), self._client.transport()
-        reply: bytes | Exception | None
-        try:
-            if header.direct and not header.large:
-                reply = await transport.run_shared(header.call)
+        found = failure = None
+        if not (read.tags or read.bypass or self._health.failing):
+            # A hit does its I/O here, since each further coroutine adds noticeably to its cost.
+            header = local.headers.get(name) or local.header(name)
+            slot, transport = local.near and local.near.reserve(name), self._client.transport()
+            reply: bytes | Exception | None
+            try:
+                if header.direct and not header.large:
+                    reply = await transport.run_shared(header.call)
+                else:
+                    reply = await self._fetch_special(header, read)
+            except SERVER_FAILURES as error:
+                reply = error
+            if type(reply) is bytes:
+                value = self._fast_hit(header, name, reply, transport.server_ms(), slot, began)
+                if value is not None:
+                    return value
+            if reply is None:
+                found = NOT_FOUND
             else:
-                reply = await self._fetch_special(header, read)
-        except SERVER_FAILURES as error:
-            reply = error
-        if type(reply) is bytes:
-            value = self._fast_hit(header, name, reply, transport.server_ms(), reservation, began)
-        if value is None:
-            found, failure = (
-                (NOT_FOUND, None)
-                if reply is None
-                else await self._evaluate_reply(name, read, reply, reservation, began)
-            )
+                found, failure = await self._evaluate_reply(name, read, reply, slot, began)
+        if read.view is None or this_load() is None:  # Without a session, a load has its own task.
             result = await self._read_through(name, load, read, began, found, failure)
-            value = result.value
-        return value
+        else:
+            read = read._replace(nested=True)
+            result = await await_nested(self._read_through(name, load, read, began, found, failure))
+        return result.value  # type: ignore[no-any-return]  # cast() would be one more call.
 
     def reader(
         self, load: Loader, **options: Unpack[ReadKwargs]

@@ -49,6 +49,7 @@ class ReadOptions(NamedTuple):
         newer_than: Ignore entries whose load began before this server time, in milliseconds.
         optional: The caller already has a usable value, so the refresh may be skipped.
         background: The refresh runs independently of its caller.
+        nested: A loader made this read, and its caller runs the read's own loader.
     """
 
     tags: tuple[str, ...] = ()
@@ -62,6 +63,7 @@ class ReadOptions(NamedTuple):
     newer_than: float = 0.0
     optional: bool = False
     background: bool = False
+    nested: bool = False
 
 
 DEFAULT_READ: Final = ReadOptions()

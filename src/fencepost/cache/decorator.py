@@ -13,8 +13,7 @@ from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration
 from fencepost.cache.arguments import tag_names
 from fencepost.cache.entry import Entry, Loaded, Missing
-from fencepost.cache.functions.annotations import return_type
-from fencepost.cache.functions.codecs import FunctionCodecs
+from fencepost.cache.functions.codecs import FunctionCodecs, return_type
 from fencepost.cache.functions.keys import FunctionKeys, KeyRegistry, with_all_arguments
 from fencepost.cache.functions.keys import KeyOf as KeyOf
 from fencepost.cache.functions.templates import tag_filler
@@ -183,7 +182,8 @@ class _CachedFunction:
         self._key = self.keys.build
         if inspect.isfunction(function):
             self._key = object_first(function, self._key)
-        self._key = cache._function_codecs.add(function, self.keys, cache._codec, self._key)  # noqa: SLF001
+        self._type = functools.partial(return_type, function, cache.options.keep_types)
+        self._key = cache._function_codecs.add(self._type, self.keys, cache._codec, self._key)  # noqa: SLF001
         self.refreshes_in_background = bool(stale or cache.options.stale)
         self.tags_of = with_all_arguments(self.keys.signature, tags) if callable(tags) else None
         fixed_tags = None if callable(tags) else tag_names(tags) or None
@@ -205,7 +205,7 @@ class _CachedFunction:
     def cache(self) -> Any:
         """The cache with this function's codec. It is lazy so that forward references resolve."""
         identity, codec = self.keys.identity, self._base._codec  # noqa: SLF001
-        codec = codec.for_function(identity.name, return_type(self.function), identity.origin)
+        codec = codec.for_function(identity.name, self._type(), identity.origin)
         return self._base._with_codec(codec)  # noqa: SLF001
 
     def key(self, /, *args: Any, **kwargs: Any) -> str:
@@ -280,21 +280,22 @@ class _Call:
         return options
 
     def load(self) -> Any:
-        result = self._invoke()
+        args, kwargs = self._begin_load()
+        result = self._cached.function(*args, **kwargs)
         self._check_key()
         return result
 
     async def load_async(self) -> Any:
-        result = await self._invoke()
+        args, kwargs = self._begin_load()
+        result = await self._cached.function(*args, **kwargs)
         self._check_key()
         return result
 
-    def _invoke(self) -> Any:
+    def _begin_load(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
         self._check_key()
         self._cached.keys.declared.observe(self._args, self._kwargs)
         # The function may change its arguments, and a rejected load calls it a second time.
-        args, kwargs = self._copy_arguments()
-        return self._cached.function(*args, **kwargs)
+        return self._copy_arguments()
 
     def _check_key(self) -> None:
         keys = self._cached.keys

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, Protocol, TypeVar, Unpack, cast
+from typing import Any, Protocol, TypeVar, Unpack
 
 from fencepost._context import SyncContext
 from fencepost._core.codec import Codec
@@ -36,7 +36,7 @@ from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.behind import Batch
 from fencepost.cache.protocol.context import Loader
-from fencepost.cache.protocol.current_load import LoadContext
+from fencepost.cache.protocol.current_load import LoadContext, run_nested, this_load
 from fencepost.cache.protocol.explain import Explanation, explain
 from fencepost.cache.protocol.lookup import NOT_FOUND
 from fencepost.cache.protocol.write import WriteResult
@@ -111,31 +111,30 @@ class Cache(BulkReads[T], Writes[T]):
         if value is not None:
             return value
         began, local = self._io.now(), self._local
-        if read.tags or read.bypass or self._health.failing:
-            result = run_sync(self._read_through(name, load, read, began))
-            return cast("T | None", result.value)
-        # A hit does its I/O here, since each further coroutine adds noticeably to its cost.
-        header = local.headers.get(name) or local.header(name)
-        reservation, transport = local.near and local.near.reserve(name), self._client.transport()
-        reply: bytes | Exception | None
-        try:
-            if header.direct and not header.large:
-                reply = transport.run_shared(header.call)
+        found = failure = None
+        if not (read.tags or read.bypass or self._health.failing):
+            # A hit does its I/O here, since each further coroutine adds noticeably to its cost.
+            header = local.headers.get(name) or local.header(name)
+            slot, transport = local.near and local.near.reserve(name), self._client.transport()
+            reply: bytes | Exception | None
+            try:
+                if header.direct and not header.large:
+                    reply = transport.run_shared(header.call)
+                else:
+                    reply = run_sync(self._fetch_special(header, read))
+            except SERVER_FAILURES as error:
+                reply = error
+            if type(reply) is bytes:
+                value = self._fast_hit(header, name, reply, transport.server_ms(), slot, began)
+                if value is not None:
+                    return value
+            if reply is None:
+                found = NOT_FOUND
             else:
-                reply = run_sync(self._fetch_special(header, read))
-        except SERVER_FAILURES as error:
-            reply = error
-        if type(reply) is bytes:
-            value = self._fast_hit(header, name, reply, transport.server_ms(), reservation, began)
-        if value is None:
-            found, failure = (
-                (NOT_FOUND, None)
-                if reply is None
-                else run_sync(self._evaluate_reply(name, read, reply, reservation, began))
-            )
-            result = run_sync(self._read_through(name, load, read, began, found, failure))
-            value = result.value
-        return value
+                found, failure = run_sync(self._evaluate_reply(name, read, reply, slot, began))
+        run, read = (run_nested, read._replace(nested=True)) if this_load() else (run_sync, read)
+        result = run(self._read_through(name, load, read, began, found, failure))
+        return result.value  # type: ignore[no-any-return]  # cast() would be one more call.
 
     def reader(self, load: Loader, **options: Unpack[ReadKwargs]) -> Callable[[Key], T | None]:
         """Return a function that reads a key like ``get()``, with a fixed loader and options.

@@ -126,9 +126,21 @@ def test_key_prefix_is_not_a_pattern(make_cache):
 
 
 @pytest.mark.parametrize("key", ["a b", "a\n", "\x7f", "k" * 251], ids=range(4))
-def test_unportable_keys_work_with_a_warning(cache, key):
+def test_unportable_keys_work_with_one_warning(cache, key, monkeypatch):
+    monkeypatch.setattr("fencepost.integrations.django.cache.base.CacheBase._key_warned", False)
     with pytest.warns(CacheKeyWarning):
         assert cache.add(key, 1)
+    assert cache.add(f"another {key}", 1)  # A second warning would be an error.
+
+
+class Moved:
+    pass
+
+
+def test_value_whose_class_has_moved_is_a_miss(cache, monkeypatch):
+    cache.set("k", Moved())
+    monkeypatch.delitem(globals(), "Moved")
+    assert (cache.get("k"), cache.get_or_set("k", lambda: 1), cache.get("k")) == (None, 1, 1)
 
 
 @pytest.mark.parametrize("zero", [0, Decimal(0)])

@@ -398,7 +398,7 @@ class Reads(CacheBase[T], ABC):
         """Prepare a refresh of usable entries, except those whose last refresh has just failed."""
         now = self._io.now()
         due = {key: found[key] for key in found if not self._failures.backing_off(key, now)}
-        read = read._replace(optional=True, background=background)
+        read = read._replace(optional=True, background=background, nested=False)
         return partial(self._refresh, due, load, read, None, 0.0) if due else None
 
     async def _await_refresh(

@@ -28,7 +28,7 @@ from fencepost.cache.engine.limiter import AsyncLimiter
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import Loader
 from fencepost.cache.protocol.current_load import LoadContext
-from fencepost.errors import WaitTimeout
+from fencepost.errors import Refused, WaitTimeout
 
 _IDLE_CHECK: Final = 0.1
 
@@ -107,11 +107,15 @@ def with_sync_timeout(load: Loader, context: LoadContext, limit: float) -> Loade
     def loader(*args: Any) -> Any:
         with context.running(limit):
             value = load(*args)
+            if inspect.iscoroutine(value):
+                value.close()
+                raise Refused(
+                    f"{load!r} is a coroutine function: use the async client, or pass a plain function"
+                )
             if context.over:
                 raise _timed_out(limit)
             return value
 
-    loader.__qualname__ = getattr(load, "__name__", "load")  # Shown in error messages.
     return loader
 
 

@@ -96,7 +96,7 @@ class Writes(CacheBase[T]):
         return await self._change((name,), write.touch, name, read.ttl)
 
     async def _invalidate(self, keys: Iterable[Key], hard: bool, revision: int | None) -> None:
-        if names := [cache_key(key) for key in keys]:
+        if names := self._function_keys.with_meanings(map(cache_key, keys)):
             remove = partial(write.invalidate, hard=hard, revision=revision)
             with self._retrying(entries := dict.fromkeys(names, revision)):
                 async with self._grouped(self._io, entries if hard else {}):

@@ -6,12 +6,16 @@
 from __future__ import annotations
 
 import functools
+import operator
+import types
+import typing
 import weakref
 from collections.abc import Callable, Hashable
 from typing import Any, Final
 
 from fencepost._core.codec import Codec
-from fencepost.cache.functions.annotations import return_type
+from fencepost._core.hints import resolve_hints
+from fencepost.cache.entry import Loaded, NotModified
 from fencepost.cache.functions.keys import FunctionKeys
 
 _MAX_KEYS: Final = 10_000
@@ -27,13 +31,17 @@ class FunctionCodecs:
         self._by_key: dict[int, _CodecOf] = {}
 
     def add(
-        self, function: Any, keys: FunctionKeys, base: Codec[Any], key_of: Callable[..., str]
+        self,
+        type_of: Callable[[], Any],
+        keys: FunctionKeys,
+        base: Codec[Any],
+        key_of: Callable[..., str],
     ) -> Callable[..., str]:
         """Register a function. Return a form of ``key_of`` that records each key as the function's."""
 
         @functools.cache
         def codec_of() -> Codec[Any] | None:
-            codec = base.for_function(keys.identity.name, return_type(function), b"")
+            codec = base.for_function(keys.identity.name, type_of(), b"")
             return None if codec == base else codec
 
         # A template without a prefix, or a key function, could match any key.
@@ -70,3 +78,27 @@ _by_scope: Final = weakref.WeakValueDictionary[Hashable, FunctionCodecs]()
 def function_codecs(scope: Hashable) -> FunctionCodecs:
     """Return the functions of a client's cache. Objects with other options store the same keys."""
     return _by_scope.setdefault(scope, FunctionCodecs())
+
+
+def return_type(function: Any, keep_types: bool) -> Any:
+    """Return the value type in a function's return annotation, or ``Any`` if it has none.
+
+    An annotation that cannot be resolved, such as a name imported under ``TYPE_CHECKING``, gives
+    ``object``. Standard types then still come back unchanged. ``keep_types`` does the same for a
+    function without an annotation.
+    """
+    try:
+        declared = _value_type(resolve_hints(function, unresolved=object).get("return", Any))
+    except TypeError:
+        return object
+    return object if keep_types and declared is Any else declared
+
+
+def _value_type(annotation: Any) -> Any:
+    """Remove the ``Loaded`` and ``NotModified`` wrappers, which are never stored."""
+    origin, args = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin in (typing.Union, types.UnionType):
+        return functools.reduce(operator.or_, map(_value_type, args))
+    if Loaded in (origin, annotation):
+        return args[0] if args else Any
+    return types.NoneType if annotation is NotModified else annotation

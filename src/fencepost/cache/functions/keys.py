@@ -17,7 +17,7 @@ import inspect
 import re
 import secrets
 import weakref
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Collection, Hashable, Iterable
 from typing import Any, Final, TypeVar
 
 from fencepost._core import validate
@@ -92,21 +92,34 @@ class KeyRegistry:
 
     def check_key(self, key: str, *, prefix: bool = False) -> None:
         """Warn, once per template, about a key that fits a template but may name no entry."""
-        names = self._names
-        if not key.startswith(names.prefixes) or len(key) > _MAX_MATCHED_LENGTH:
+        if not key.startswith(self._names.prefixes) or hash(key) in self._names.issued:
             return
-        if hash(key) in names.issued or hash(key) in self._keys:
-            return
-        fits = [
-            (shape, shape.could_build(key, prefix=prefix)) for shape in [*names.shapes.values()]
-        ]
-        missed = [shape for shape, fit in fits if fit is False]
-        if missed and not any(fit for _, fit in fits):
+        if missed := self._missed(key, prefix):
             name = max(missed, key=lambda shape: len("".join(shape.literals))).name
             self.warn_once(
                 f"a key that was filled in by hand may miss the entry of {name}, because templates "
                 f"escape their arguments; use {name}.key() or {name}.invalidate()"
             )
+
+    def with_meanings(self, keys: Iterable[str]) -> list[str]:
+        """Return the keys to invalidate, with those that a key from an f-string can stand for."""
+        found = dict.fromkeys(keys)
+        for key in [key for key in found if key.startswith(self._names.prefixes)]:
+            if hash(key) in self._names.issued:
+                continue
+            if meanings := [each for shape in self._missed(key) for each in shape.meanings(key)]:
+                found.update(dict.fromkeys(map(self.issue, meanings)))
+        return list(found)
+
+    def _missed(self, key: str, prefix: bool = False) -> list[KeyShape]:
+        """Return the templates that a key fits, unless one of them certainly built it."""
+        names = self._names
+        if len(key) > _MAX_MATCHED_LENGTH or hash(key) in self._keys:
+            return []
+        fits = [
+            (shape, shape.could_build(key, prefix=prefix)) for shape in [*names.shapes.values()]
+        ]
+        return [] if any(fit for _, fit in fits) else [shape for shape, fit in fits if fit is False]
 
     def warn_once(self, message: str) -> None:
         """Log a warning unless it has been logged for this cache before."""

@@ -2,16 +2,20 @@
 
 A tag is filled in the same way, since two values that share a tag only cause an extra load. A key
 must keep all values apart, so it escapes them, and a key from an f-string may name no entry.
+An invalidation of such a key therefore also removes the entries that it can stand for.
 """
 
 from __future__ import annotations
 
 import contextlib
+import datetime
+import decimal
 import re
+import uuid
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from fencepost._core.call_keys import CallSignature
+from fencepost._core.call_keys import CallSignature, encode_argument
 from fencepost.cache.arguments import MAX_TAG_CHARS
 from fencepost.cache.functions.parameters import Parameters
 
@@ -21,6 +25,11 @@ _STRING: Final = re.compile(
     r"(?!(?:None|True|False)$|'[A-Za-z_])['A-Za-z_](?:[A-Za-z0-9_.]|%[0-9A-F]+\.)*"
 )
 _OTHER_TYPE: Final = re.compile(r"[!~(\[<@*][^ ]*")
+_PARSERS: Final[dict[type, Callable[[str], Any]]] = {
+    **{cls: cls for cls in (str, int, float, uuid.UUID, decimal.Decimal)},
+    datetime.date: datetime.date.fromisoformat,
+}
+_MAX_MEANINGS: Final = 256
 
 
 def tag_filler(
@@ -63,6 +72,25 @@ class KeyShape(NamedTuple):
 
     def could_build(self, key: str, *, prefix: bool) -> bool | None:
         """Return whether the fields of a key or a prefix are encoded, or None for another shape."""
+        if (values := self._split(key, prefix)) is None:
+            return None
+        return all(
+            (prefix and not text) or _is_encoded(text, self.parameters.classes(name))
+            for name, text in zip(self.fields, values, strict=True)
+        )
+
+    def meanings(self, key: str) -> list[str]:
+        """Return the keys of the calls whose arguments an f-string would turn into ``key``."""
+        values = self._split(key, False)
+        if not values or any(each in values[-1] for each in self.literals[1:-1]):
+            return []  # The fields cannot be told apart.
+        keys = [self.literals[0]]
+        for name, text, literal in zip(self.fields, values, self.literals[1:], strict=True):
+            forms = _encodings(text, self.parameters.classes(name))
+            keys = [start + form + literal for start in keys for form in forms][:_MAX_MEANINGS]
+        return keys
+
+    def _split(self, key: str, prefix: bool) -> list[str] | None:
         if not key.startswith(self.literals[0]):
             return None
         rest, values = key.removeprefix(self.literals[0]), []
@@ -74,10 +102,18 @@ class KeyShape(NamedTuple):
         if not (prefix or rest.endswith(self.literals[-1])):
             return None
         values.append(rest.removesuffix(self.literals[-1]))
-        return all(
-            (prefix and not text) or _is_encoded(text, self.parameters.classes(name))
-            for name, text in zip(self.fields, values, strict=True)
-        )
+        return values
+
+
+def _encodings(text: str, classes: set[type]) -> list[str]:
+    """Return the encoded form of each value of ``classes``, or of any class, that prints as ``text``."""
+    if not classes <= {bool, *_PARSERS}:
+        return []
+    values: list[Any] = [None, True, False]
+    for cls in classes - {bool} or _PARSERS:
+        with contextlib.suppress(ValueError, ArithmeticError):
+            values.append(_PARSERS[cls](text))
+    return [encode_argument(value) for value in values if str(value) == text]
 
 
 def _is_encoded(text: str, classes: set[type]) -> bool:

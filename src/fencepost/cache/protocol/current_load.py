@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import types
+from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
-from typing import Final
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from fencepost._core.aio import clock
 from fencepost.cache.arguments import ReadOptions
-from fencepost.cache.protocol.context import CacheContext, Limiter
+from fencepost.cache.protocol.context import CacheContext, Limiter, Loader
 from fencepost.errors import FencepostError, LeaseLost, WaitTimeout
 
+T = TypeVar("T")
 _CONNECTION_WAIT: Final = 0.5
 _current: ContextVar[LoadContext | None] = ContextVar("fencepost_load", default=None)
 
@@ -147,3 +149,53 @@ def _without_connection(ctx: CacheContext, read: ReadOptions) -> list[LoadContex
 def this_load() -> LoadContext | None:
     """Return the running load, or None outside a loader or in a thread that the loader started."""
     return _current.get()
+
+
+class _LoaderCall(NamedTuple):
+    """A request to run a loader outside the read that needs it.
+
+    A read is about ten coroutines deep. Suspended coroutines do not count towards Python's recursion
+    limit, so a nested read hands its loader back to ``get()``. A cached function can then recurse.
+    """
+
+    load: Loader
+    args: tuple[Any, ...]
+
+
+@types.coroutine
+def call_outside(load: Loader, *args: Any) -> Generator[Any, Any, Any]:
+    """Call a loader through ``run_nested`` or ``await_nested``, which must be running this read."""
+    return (yield _LoaderCall(load, args))
+
+
+def run_nested(read: Coroutine[Any, Any, T]) -> T:
+    """Run a nested read of a sync cache, and call its loader."""
+    resume: Callable[[Any], Any] = read.send
+    outcome = None
+    while True:
+        try:
+            load, args = resume(outcome)
+        except StopIteration as stop:
+            return cast("T", stop.value)
+        try:
+            resume, outcome = read.send, load(*args)
+        except BaseException as error:
+            resume, outcome = read.throw, error
+
+
+@types.coroutine
+def await_nested(read: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+    """Await a nested read of an async cache that runs in its caller's task, and await its loader."""
+    resume: Callable[[Any], Any] = read.send
+    outcome = None
+    while True:
+        try:
+            step = resume(outcome)
+        except StopIteration as stop:
+            return cast("T", stop.value)
+        try:
+            is_call = type(step) is _LoaderCall
+            outcome = (yield from step.load(*step.args)) if is_call else (yield step)
+            resume = read.send
+        except BaseException as error:
+            resume, outcome = read.throw, error

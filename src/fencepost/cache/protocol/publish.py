@@ -28,7 +28,7 @@ from fencepost.cache.protocol.context import (
     new_token,
     run_all,
 )
-from fencepost.cache.protocol.current_load import Stopped, limiter_for, skips_queue
+from fencepost.cache.protocol.current_load import Stopped, call_outside, limiter_for, skips_queue
 from fencepost.cache.protocol.lease import (
     RefreshState,
     Renewal,
@@ -352,7 +352,8 @@ async def call_loader(
                 values = await io.call(load, list(tokens))
             else:
                 try:
-                    value = await io.call(load, *_arguments(ctx, read, previous))
+                    call = call_outside if read.nested else io.call
+                    value = await call(load, *_arguments(ctx, read, previous))
                 except Missing:
                     value = None
                 values = dict.fromkeys(tokens, value)

@@ -67,7 +67,8 @@ def invalidate_on_commit(
     if isinstance(cache, AsyncCache) and async_session(session) is None:
         raise Refused("an AsyncCache needs an AsyncSession; with a Session, use Client.cache()")
     # An invalid key is rejected here, while the transaction can still roll back.
-    invalidation = Invalidation(dict.fromkeys(map(cache_key, keys), revision), set(tag_names(tags)))
+    names = cache._function_keys.with_meanings(map(cache_key, keys))  # noqa: SLF001
+    invalidation = Invalidation(dict.fromkeys(names, revision), set(tag_names(tags)))
     if revision is not None:
         revision_text(revision)  # Rejects an invalid revision.
         if not keys:

@@ -109,7 +109,10 @@ def loads(key: str, stored: bytes | None, default: Any = None) -> Any:
     if stored is None or not is_valid(key, stored):
         return default
     if stored.startswith(_PICKLE):
-        return pickle.loads(memoryview(stored)[_PICKLE_DATA])  # noqa: S301 (verified above)
+        try:
+            return pickle.loads(memoryview(stored)[_PICKLE_DATA])  # noqa: S301 (verified above)
+        except (ImportError, AttributeError):  # A deploy has moved the value's class.
+            return default
     return int(stored)
 
 
