@@ -201,7 +201,7 @@ def check_recovery(site: Site) -> None:
     until_sync(lambda: site.polls > polls, timeout=RECOVERY)
     until_sync(lambda: site.caches[0].stats()["hits"] > hits + 2 * len(POSTS), timeout=RECOVERY)
     until_sync(lambda: sent <= site.done and liked <= site.likers(), timeout=RECOVERY)
-    assert site.call(site.queue.stats).dead == 0
+    assert site.call(site.queue.count).dead == 0
     assert site.stale == []
 
 

@@ -27,7 +27,7 @@ from fencepost._core.backoff import Backoff
 from fencepost._core.forks import PerProcess
 from fencepost._core.text import printable
 from fencepost.errors import FencepostError
-from fencepost.observe import log
+from fencepost.observe import LogLimit, log
 
 R = TypeVar("R")
 _BACKOFF: Final = Backoff()
@@ -62,7 +62,7 @@ class FailureLog:
         self._logger = logger
         self._interval = interval
         self._expected = expected
-        self._warned_at: dict[type, float] = {}
+        self._limit = LogLimit(interval=interval)
         self._warned = False
         self._failing_since = 0.0
         self.failures = 0
@@ -74,9 +74,8 @@ class FailureLog:
             self._failing_since = now
         self.failures += 1
         new_outage = not self._warned and now - self._failing_since >= self._interval / 30
-        if not new_outage and now - self._warned_at.get(type(error), -math.inf) < self._interval:
+        if not self._limit.due(now, type(error)) and not new_outage:
             return
-        self._warned_at[type(error)] = now
         self._warned = True
         self._logger.warning(
             "%s failed%s: %s: %s",

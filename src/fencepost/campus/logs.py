@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-import threading
-from collections import Counter
 from contextlib import contextmanager
 from time import monotonic
 from typing import TYPE_CHECKING, Final
+
+from fencepost.observe import LogLimit
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,21 +21,13 @@ class RateLimit(logging.Filter):
 
     def __init__(self) -> None:
         super().__init__()
-        self._lock = threading.RLock()
-        self._counts: Counter[tuple[str, str, int]] = Counter()
-        self._window_ends = 0.0
+        self._limit = LogLimit(RECORDS_PER_MINUTE)
 
     def filter(self, record: logging.LogRecord) -> bool:
-        statement = (record.name, record.pathname, record.lineno)
-        with self._lock:
-            if monotonic() >= self._window_ends:
-                self._window_ends = monotonic() + 60
-                self._counts.clear()
-            self._counts[statement] += 1
-            count = self._counts[statement]
-        if count == RECORDS_PER_MINUTE:
-            record.msg = f"{record.msg} (similar messages are suppressed for up to a minute)"
-        return count <= RECORDS_PER_MINUTE
+        suffix = self._limit.suffix(monotonic(), (record.name, record.pathname, record.lineno))
+        if suffix:
+            record.msg = f"{record.msg}{suffix}"
+        return suffix is not None
 
 
 @contextmanager

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import logging
-import math
-from collections import Counter
 from typing import Final
 
 from fencepost._core.aio import clock
 from fencepost._core.text import printable
+from fencepost.observe import LogLimit
 
 log: Final = logging.getLogger("fencepost.jobs")
 
@@ -17,9 +16,7 @@ class ThrottledLog:
     """Logs each kind of message at most ``per_minute`` times, and escapes string arguments."""
 
     def __init__(self, per_minute: int = 60) -> None:
-        self._limit = per_minute
-        self._window_end = -math.inf
-        self._counts = Counter[str]()
+        self._limit = LogLimit(per_minute)
 
     def write(
         self,
@@ -30,13 +27,9 @@ class ThrottledLog:
         traceback: str = "",
     ) -> None:
         """Log a message with the traceback of ``error``, or with an already formatted one."""
-        if clock() >= self._window_end:
-            self._window_end, self._counts = clock() + 60, Counter()
-        self._counts[message] += 1
-        if self._counts[message] > self._limit:
+        if (suffix := self._limit.suffix(clock(), message)) is None:
             return
-        if self._counts[message] == self._limit > 1:
-            message += " (similar messages are suppressed for up to a minute)"
+        message += suffix
         args = tuple(printable(arg) if isinstance(arg, str) else arg for arg in args)
         if traceback and error is None:
             message, args = (

@@ -7,25 +7,38 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-__all__ = ["Event", "Hook", "OnceAMinute", "log"]
+__all__ = ["Event", "Hook", "LogLimit", "OnceAMinute", "log"]
 
 log = logging.getLogger("fencepost")
 
 
-class OnceAMinute:
-    """Rate limiter for a log message that could otherwise repeat on every request."""
+class LogLimit:
+    """Limits each kind of log message to ``times`` per ``interval`` seconds.
 
-    __slots__ = ("_next",)
+    Racing threads may exceed the limit slightly. Keys are kept, so they must not come from requests.
+    """
 
-    def __init__(self) -> None:
-        self._next = -math.inf
+    __slots__ = ("_interval", "_times", "_windows")
 
-    def due(self, now: float) -> bool:
-        """Return true at most once per minute."""
-        if now < self._next:
-            return False
-        self._next = now + 60.0
-        return True
+    def __init__(self, times: int = 1, interval: float = 60.0) -> None:
+        self._times, self._interval = times, interval
+        self._windows: dict[object, tuple[float, int]] = {}
+
+    def due(self, now: float, key: object = None) -> bool:
+        """Count a message of the kind ``key``, and return whether to log it."""
+        return self.suffix(now, key) is not None
+
+    def suffix(self, now: float, key: object = None) -> str | None:
+        """Count a message, and return the text to append to it, or None to suppress it."""
+        end, count = self._windows.get(key, (-math.inf, 0))
+        end, count = (end, count + 1) if now < end else (now + self._interval, 1)
+        self._windows[key] = end, count
+        if count == self._times > 1:
+            return " (similar messages are suppressed for up to a minute)"
+        return "" if count <= self._times else None
+
+
+OnceAMinute = LogLimit
 
 
 @dataclass(frozen=True, slots=True)
