@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import logging
 import sqlite3
+import threading
 
 import pytest
 
@@ -67,6 +68,25 @@ def test_server_restart_warns_unless_every_write_was_synced(engine, caplog, fsyn
         server.restart()
         start_application()
     assert incidents(caplog) == expected
+
+
+@pytest.mark.parametrize("survives", [True, False])
+def test_process_warns_after_a_restart_only_if_its_change_is_lost(engine, caplog, survives):
+    with ServerProcess("valkey") as server, Client.from_url(server.url, timeout=30) as client:
+        likes = client.likes("posts", store=SqlLikes(engine, **TABLES))
+        likes.check()
+        client.command("SAVE")
+        likes.like(1, "ann")
+        if survives:
+            client.command("SAVE")
+        server.restart()
+        earlier = set(threading.enumerate())
+        likes.check()
+        for thread in set(threading.enumerate()) - earlier:
+            if thread.name == "fencepost-spawn":  # It checks the acknowledged changes.
+                thread.join()
+    assert incidents(caplog) == []
+    assert ("1 acknowledged changes to 1 items are lost" in caplog.text) != survives
 
 
 async def like_then_restore(likes, engine):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
@@ -13,9 +14,14 @@ class LossLog:
     """Logs one line per incident, although each shard detects the incident separately.
 
     Pass an instance to ``open_now`` as ``on_incident``.
+
+    Args:
+        check_own_changes: Called with a shard's number after the server has changed. It returns
+            whether it has started a check of this process's changes, which reports a loss itself.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, check_own_changes: Callable[[int], bool] = lambda _: False) -> None:
+        self._check_own_changes = check_own_changes
         self.source_restored = False
         """Set when a restore is detected. The owner resets it after discarding its cache."""
         self._reported: dict[Incident, tuple[str, set[int]]] = {}
@@ -33,6 +39,9 @@ class LossLog:
             level = logging.INFO
         elif incident is Incident.SERVER_CHANGED and await _restarted_without_loss(io, shard):
             level, message = logging.INFO, "the server restarted from a synced append-only file"
+        elif incident is Incident.SERVER_CHANGED and self._check_own_changes(number):
+            level = logging.INFO
+            message = "the server restarted or failed over; checking this process's latest changes"
         logger_of(shard).log(level, "%s %r: %s", shard.feature, shard.name, message)
 
 

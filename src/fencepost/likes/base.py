@@ -159,7 +159,7 @@ class LikesBase(ABC):
             f"likes {name!r}: background load", logging.getLogger("fencepost.likes")
         )
         self._ledger = Ledger(count)
-        self._loss_log = LossLog()
+        self._loss_log = LossLog(partial(self._ledger.start_check, self._on_new_epoch))
         self._checking_all_shards = False
         self._flush_stats = FlushStats(FlushReport())
         self._sets = self._changes = self._groups = 0

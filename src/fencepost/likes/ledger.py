@@ -2,7 +2,8 @@
 
 When a shard starts a new epoch, each process checks the changes that it acknowledged last. A change
 is lost if it is not in the journal, not in SQL and not superseded. The ledger is bounded and local
-to the process, so its report is a lower bound. ``fencepost.journal.loss`` logs the incident itself.
+to the process, so its report is a lower bound. A process that remembers no change cannot
+check anything, so ``fencepost.journal.loss`` warns of a possible loss instead.
 """
 
 from __future__ import annotations
@@ -65,6 +66,12 @@ class Ledger:
     def has_changes(self, shard: int) -> bool:
         """Return whether any change to the shard is remembered."""
         return bool(self._changes[shard])
+
+    def start_check(self, start: Callable[[int], None], shard: int) -> bool:
+        """Call ``start(shard)`` if any change to any shard is remembered, and return whether so."""
+        if remembers := any(self._changes):
+            start(shard)
+        return remembers
 
     def pop_all(self, shard: int) -> _Changes:
         """Remove and return the shard's changes."""
