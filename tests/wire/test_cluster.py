@@ -622,6 +622,9 @@ async def test_features_survive_cluster_failover(tmp_path: Path) -> None:
                 await until(lambda: near.stats()["near"]["listening"])
                 cluster.nodes[1].kill()
                 await until(lambda: not near.stats()["near"]["listening"])
+                for key in keys:  # Until the failover, a cache would load without caching.
+                    await client.transport().run(commands.get(key))
+                await until(lambda: not client.health.failing)
                 await features.core()
                 await until(lambda: near.stats()["near"]["listening"])  # At the new primary.
                 for key in keys:

@@ -10,6 +10,8 @@ from fencepost import AsyncClient, Client, Unavailable
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
 from fencepost.wire import retry
+from fencepost.wire.cluster.slots import slot_of
+from support.servers.cluster import ClusterProcess
 from support.until import until
 from support.worlds.likes import TABLES, add_item, open_database
 
@@ -111,3 +113,28 @@ async def test_probe_ends_with_its_client(client):
     assert client.health._thread.running
     await call(client.aclose if isinstance(client, AsyncClient) else client.close)
     await until(lambda: not client.health._thread.running)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+async def test_failed_cluster_node_affects_only_its_own_keys(kind, fault):
+    with ClusterProcess(2, timeout=HOUR * 1000) as cluster:  # The other node keeps serving.
+        client = kind.from_url(cluster.url, defaults="0.5", timeout=1)
+        cache, keys = client.cache("prices", ttl=HOUR), [*map(str, range(20))]
+        await call(cache.set_many, dict.fromkeys(keys, "cached"))
+        slots = {key: slot_of(cache._context.entry(key)) for key in keys}
+        healthy = [key for key in keys if cluster.owner(slots[key]) == 0]
+        lost = next(key for key in keys if key not in healthy)
+        getattr(cluster.nodes[1], fault)()
+        await call(cache.invalidate, healthy.pop(), lost)
+        await until(lambda: len(cache._owed.by_server) == 1)
+        failures = cache.stats()["server_failures"]
+        values = await call(cache.get_many, keys, lambda some: dict.fromkeys(some, "loaded"))
+        assert [key for key in keys if values[key] == "cached"] == healthy
+        assert cache.stats()["server_failures"] == failures
+        if fault == "pause":
+            cluster.nodes[1].resume()
+            await until(lambda: not client.health.failing)
+            assert await call(cache.peek, lost) is None
+        await call(client.aclose if kind is AsyncClient else client.close)

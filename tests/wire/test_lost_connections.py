@@ -188,7 +188,7 @@ async def test_reconnects_to_killed_server_use_backoff(
             await api.command("GET", "k")
         with pytest.raises(Unavailable):
             await api.command("GET", "k")
-        assert 1 < with_backoff < 30
+        assert 1 < with_backoff < 60  # This includes the probes.
         assert attempts(proxy) - before > 2 * with_backoff
 
 

@@ -210,6 +210,7 @@ async def test_features_survive_sentinel_failover(
         await features.core()
         await features.likes(durability="replicated")
         watched.kill_primary()
+        await client.command("PING")  # Until the failover, a cache would load without caching.
         await features.core()
     finally:
         await features.close()

@@ -12,15 +12,17 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import random
 import threading
 import weakref
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fencepost._core import commands
 from fencepost._core.background import BackgroundThread, FailureLog
+from fencepost._core.backoff import Backoff
 from fencepost._core.forks import PerProcess
 from fencepost._core.sync import SyncPort
 from fencepost.errors import Denied, FencepostError, OutcomeUnknown, Unavailable
@@ -34,8 +36,7 @@ if TYPE_CHECKING:
     from fencepost.wire.transport import Transport
 
 RECOVERED: Final = "the server has recovered"
-_FIRST_INTERVAL: Final = 0.05
-_LONGEST_INTERVAL: Final = 0.5
+_PROBES: Final = Backoff(0.05, 0.25)
 _CLOSE_WAIT: Final = 0.2  # A probe of an unresponsive server ends later, by its own timeout.
 
 
@@ -60,7 +61,6 @@ class Outage:
     error: FencepostError
     confirmed: bool = False
     timed_out: bool = False
-    since: float = field(default_factory=monotonic)
 
     def rejection(self) -> FencepostError:
         """Return the error for a call that is not sent because of this outage."""
@@ -92,6 +92,7 @@ class Health(PerProcess):
     def _init_process_state(self) -> None:
         self._lock = threading.RLock()
         self.failing = False
+        self._rounds = 0
         self.outages.clear()  # The transports hold this dict.
         self._owed: set[Owed] = set()
         self._watchers: set[Callable[[bool, str], None]] = set()
@@ -203,10 +204,8 @@ class Health(PerProcess):
             for server in back:
                 self._end_outage(server)
             self._update()
-        if not self.failing:
-            return None
-        ages = [monotonic() - outage.since for outage in self.outages.copy().values()]
-        return min(_FIRST_INTERVAL + min(ages, default=10) / 50, _LONGEST_INTERVAL)
+        self._rounds = self._rounds + 1 if self.failing else 0
+        return _PROBES.delay(self._rounds - 1, random.random()) if self._rounds else None
 
     def _probe(self, client: _Client, transport: Transport, down: set[Endpoint]) -> set[Endpoint]:
         """Return the servers that reply again, or that are no longer primaries of the cluster."""

@@ -58,18 +58,20 @@ class Guard:
         )
 
     def _prepare(self, call: Call[Any], fallback: bool) -> Call[Any]:
-        if self.health.failing:
-            outage = self.health.outage(_key(call))
-            if outage is not None and (fallback or outage.confirmed):
-                fallback = True  # The transport rejects the call.
-            else:
-                self.check_owed(call)
-        if fallback:
+        """Mark a call that the transport must reject in an outage."""
+        outage = self.health.outage(_key(call)) if self.health.failing else None
+        if fallback or (outage is not None and outage.confirmed):
             call.fallback = True
+        if self.health.failing and not (outage is not None and call.fallback):
+            self.check_owed(call)
         return call
 
     def _run(self, fallback: bool, call: Call[Any]) -> Any:
-        return self._send(self._prepare(call, fallback))
+        if self.health.failing:
+            self._prepare(call, fallback)
+        elif fallback:  # A hit saves the call above.
+            call.fallback = True
+        return self._send(call)
 
     def _send(self, call: Call[Any]) -> Any:
         start = monotonic()
