@@ -24,7 +24,6 @@ from fencepost import (
     Unavailable,
 )
 from fencepost._core import commands
-from fencepost._core.breaker import FAILURES
 from fencepost._core.keys import lock_keys
 from fencepost._core.script import SERVER, Call, OtherServer
 from fencepost.cache import NearOptions
@@ -433,8 +432,8 @@ async def test_unresponsive_node_does_not_disable_cache_on_other_nodes(
         await request(cache.set, name, "cached")
     pausable_cluster.nodes[0].pause()
     try:
-        requests = (request(cache.get, name, lambda: "loaded") for name in [*lost][:FAILURES])
-        assert await asyncio.gather(*requests) == ["loaded"] * FAILURES
+        requests = (request(cache.get, name, lambda: "loaded") for name in [*lost][:3])
+        assert await asyncio.gather(*requests) == ["loaded"] * 3
         assert cache.stats()["bypassed"]
         expected = {name: "loaded" if name in lost else "cached" for name in names}
         for name in set(names) - lost:

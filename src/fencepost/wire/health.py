@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 RECOVERED: Final = "the server has recovered"
 _PROBES: Final = Backoff(0.05, 0.25)
+_QUIET_ROUNDS: Final = 10  # About two seconds, in which a server can start without a warning.
 _CLOSE_WAIT: Final = 0.2  # A probe of an unresponsive server ends later, by its own timeout.
 
 
@@ -218,7 +219,8 @@ class Health(PerProcess):
         for server, reply in zip(probed, replies, strict=True):
             if isinstance(reply, Unavailable | OutcomeUnknown):
                 back.remove(server)
-                self._log.failed(reply)
+                if self._rounds >= _QUIET_ROUNDS:
+                    self._log.failed(reply)
         return back
 
     def _apply_owed(self, transport: Transport, down: set[Endpoint]) -> None:
