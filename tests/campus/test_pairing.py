@@ -4,12 +4,15 @@ import contextlib
 import sqlite3
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 
 from support.programs import __file__ as programs
+from support.releases import release_env
 from support.servers.valkey import ServerProcess
 
+PROGRAM = programs.replace("__init__", "paired_site")
 pytestmark = pytest.mark.extended
 MODELS = """
 from django.db import models
@@ -47,6 +50,11 @@ def dump(path):
         return list(database.iterdump())
 
 
+def start_site(kind, namespace, url, database, env=None):
+    command, pipe = [sys.executable, PROGRAM, kind, url, namespace, database], subprocess.PIPE
+    return subprocess.Popen(command, stdin=pipe, stdout=pipe, bufsize=0, env=env)
+
+
 def ask(site, line):
     with contextlib.suppress(BrokenPipeError):
         site.stdin.write(f"{line}\n".encode())
@@ -57,11 +65,7 @@ def ask(site, line):
 def test_every_acknowledged_like_ends_in_the_right_database(
     kind, tmp_path, server_url, namespace, migrated_database
 ):
-    def start(url, database):
-        program = programs.replace("__init__", "paired_site")
-        command = [sys.executable, program, kind, url, namespace, database]
-        return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
-
+    start = partial(start_site, kind, namespace)
     (tmp_path / "board").mkdir()
     (tmp_path / "board" / "models.py").write_text(MODELS)
     right, wrong = tmp_path / "right.db", tmp_path / "wrong.db"
@@ -99,11 +103,21 @@ def test_refused_campus_leaves_a_foreign_database_unchanged(tmp_path, server_url
     with connect(foreign) as database:
         database.execute("CREATE TABLE salaries (id INTEGER PRIMARY KEY)")
     before = foreign.read_bytes()
-    program = programs.replace("__init__", "paired_site")
-    command = [sys.executable, program, "campus", server_url, namespace]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
-    with subprocess.Popen([*command, tmp_path / "campus.db"], **pipes) as live:
+    start = partial(start_site, "campus", namespace, server_url)
+    with start(tmp_path / "campus.db") as live:
         assert ask(live, "ann") == "done"
-        with subprocess.Popen([*command, foreign], **pipes) as refused:
+        with start(foreign) as refused:
             assert "another database" in ask(refused, "bob")
     assert foreign.read_bytes() == before
+
+
+def test_release_without_leases_runs_before_beside_and_after(tmp_path, server_url, namespace):
+    start = partial(start_site, "campus", namespace, server_url, tmp_path / "campus.db")
+    release = release_env("52056f9")
+    with start(release) as old:
+        assert ask(old, "before") == "done"
+        with start() as new, start(release) as restarted:
+            assert [ask(new, "new"), ask(restarted, "beside"), ask(old, "old")] == ["done"] * 3
+    with start(release) as rolled_back:
+        assert ask(rolled_back, "") == "done"
+    assert likers(tmp_path / "campus.db") == {"before", "new", "beside", "old"}

@@ -1,0 +1,123 @@
+"""Two servers compete for one database. Each server is modelled by a key namespace of its own."""
+
+import dataclasses
+from functools import partial
+
+import pytest
+
+from fencepost import Unavailable
+from fencepost._core import keys
+from fencepost.journal.leases import Database, Lease, rival
+from fencepost.journal.owner import Owner
+from fencepost.journal.protocol import ShardId, open_now, open_shard
+from fencepost.likes import LikeOptions
+from fencepost.likes.protocol import flush, state
+from fencepost.likes.protocol.shard import Shard
+from fencepost.testing import Scenario, explore
+from fencepost.testing.models.likes import ModelLikes
+from support.explore import clean, found
+
+
+class Store(ModelLikes):
+    def overtaken(self, place, items, epoch, intact):
+        row = self.state.item("post")
+        newer = row.version[0] > epoch
+        if newer and intact:
+            reset = dataclasses.replace(row, version=(0, 0))
+            self.state = self.state._replace(items=(("post", reset),))
+        return int(newer), intact
+
+
+class LeaseTable:
+    """Each method that changes ``state`` is one transaction."""
+
+    def __init__(self, rival):
+        self.state, self.rival = (), rival
+
+    async def identify(self, io):
+        return Database("db", "db", ("db",))
+
+    async def read(self, io):
+        return await io.call(self.select)
+
+    async def renew(self, io, own, peer, keep):
+        return await io.call(self.take, own._replace(renewed=1), peer)
+
+    def select(self):
+        return self.state
+
+    def take(self, own, peer):
+        other = self.rival(self.state, own, peer)
+        if other is None:
+            self.state = tuple(sorted({*self.state, own}))
+        return other or own
+
+    def expire(self):
+        self.state = ()
+
+
+@dataclasses.dataclass(frozen=True)
+class Process:
+    server: str
+
+    def lease(self, _identity, database):
+        return Lease(self.server, self.server, self.server, database)
+
+    def join(self, *_):
+        pass
+
+    async def notify(self, *_):
+        return False
+
+
+async def give_up():
+    raise Unavailable("the shard was closed")
+
+
+def scenario(*, expires, store_type=Store, check=rival):
+    store, table = store_type({"post": []}), LeaseTable(check)
+
+    async def process(server, io):
+        async def shared_open():
+            return await open_now(io, shard, bind=Owner([shard], table, Process(server)).bind)
+
+        shard = Shard(
+            "l",
+            keys.like_shard(server, "l", 0),
+            ShardId("likes:l", 0, 1),
+            store,
+            LikeOptions(shards=1, rounds=4),
+            shared_open=shared_open,
+        )
+        # A shard is opened only here, which keeps the search small.
+        known = await open_shard(io, shard) or await give_up()
+        stopped = dataclasses.replace(shard, shared_open=give_up)
+        _, known = await state.set_like(io, stopped, known, "post", server, True)
+        if expires and server == "old":  # It pauses, and returns once the other lease has ended.
+            await io.call(table.expire)
+            await io.call(table.expire)
+            known = await open_shard(io, shard) or await give_up()
+        await flush.flush_items(io, stopped, known, ["post"])
+        return "saved"
+
+    def final(view):
+        saved = {name for name in ("old", "new") if view.results.get(name) == "saved"}
+        if saved - store.state.item("post").likers:
+            return "a flush dropped an acknowledged like"
+        return "both servers saved likes" if len(saved) == 2 and not expires else None
+
+    actors = {name: partial(process, name) for name in ("old", "new")}
+    return Scenario(actors=actors, cells=[store, table], final=final)
+
+
+@pytest.mark.parametrize("expires", [False, True])
+def test_no_like_is_dropped_between_two_servers(scratch, expires):
+    clean(explore(scenario(expires=expires), server=scratch))
+
+
+def test_control_without_leases_both_servers_write(scratch):
+    found(explore(scenario(expires=False, check=lambda *_: None), server=scratch), "both servers")
+
+
+def test_control_an_overtaken_like_is_skipped_as_a_repetition(scratch):
+    found(explore(scenario(expires=True, store_type=ModelLikes), server=scratch), "dropped")
