@@ -18,7 +18,10 @@ from click.testing import CliRunner, Result
 from fencepost import Client
 from fencepost._core.keys import job_keys
 from fencepost.cli import main
+from fencepost.jobs import RateLimit
+from fencepost.jobs.protocol import WorkerIdentity
 from support.until import until_sync
+from support.worlds.jobs import QueueDriver
 
 
 @pytest.fixture
@@ -157,6 +160,40 @@ def test_replay_reports_the_remaining_dead_jobs_or_takes_all(run: Any, mail: Mai
     assert (mail.jobs.count().ready, mail.jobs.count().dead) == (150, 0)
 
 
+def test_stats_name_the_limit_that_holds_jobs(run: Any, client: Client) -> None:
+    queue, rate = client.jobs("q"), RateLimit(1, per=3600, key=lambda host: host)
+    task = queue.job(name="get", rate_limit=rate, concurrency=5)(lambda host: None)
+    queue.add_many([task.message("a:\x1b") for _ in range(3)])
+    assert "limit" not in run("stats", "q").output
+    queue.worker().run(burst=True, signals=False)
+    assert "up to 2 wait for a limit: get[a:\\x1b] (1 per 3600 s)" in run("stats", "q").output
+
+
+def test_purge_deletes_waiting_jobs_after_a_confirmation(run: Any, client: Client) -> None:
+    queue = client.jobs("q")
+    limited = queue.job(name="limited", concurrency=1, key=lambda n: n)(lambda n: None)
+    running, plain = limited.send(-1), queue.task("plain")
+    QueueDriver(client, name="q").take(WorkerIdentity("a"))
+    queue.add_many([task.message(n) for task in (limited, plain) for n in range(300)])
+    queue.add_many([limited.after(60).message(-2), plain.after(60).message()])
+    refused = run("purge", "q")
+    assert (refused.exit_code, "600 ready and 2 delayed" in refused.output) == (1, True)
+    assert run("purge", "q", "--task", "limited", "--keep-delayed", "-y").stdout == "300 deleted\n"
+    assert limited.send(0).verdict == "created"
+    assert queue.purge() == 303
+    assert (queue.count().ready, queue.count().due, running.status().state) == (0, 0, "running")
+    assert not client.command("EXISTS", queue.binding.context.keys.waiting)
+
+
+def test_health_shows_long_running_jobs_and_still_succeeds(run: Any, mail: Mail) -> None:
+    handle = mail.welcome.send(7)
+    QueueDriver(mail.jobs.binding.client, name="ma:il").take(WorkerIdentity("w:1"))
+    assert handle.id not in run("health", "ma:il", "--name", "w").output
+    args = ("health", "ma:il", "--name", "w", "--long-run", "0.001")
+    until_sync(lambda: f"job {handle.id} has run for" in run(*args).output)
+    assert run(*args).exit_code == 0
+
+
 def test_usage_errors_are_one_line() -> None:
     invoke = CliRunner().invoke
     assert invoke(main, ["jobs", "--url", "nonsense://"]).output.startswith("Error: ")
@@ -265,7 +302,7 @@ def test_hung_thread_does_not_prevent_the_exit(start: Any, server_url: str, name
         assert (process.returncode, "1 could not be stopped" in output) == (0, True), output
         # The job waits out its lease, and the shutdown does not count as a crash.
         status = stuck.status()
-        assert (status.state, status.counts.crashes) == ("due", 0)
+        assert (status.state, status.counts.crashes) == ("running", 0)
 
 
 @pytest.mark.extended

@@ -7,6 +7,9 @@ import pytest
 from fencepost import AsyncClient, Client
 from fencepost.dashboard import monitor
 from fencepost.dashboard.pages import PAGE_SIZE
+from fencepost.jobs import ConcurrencyLimit
+from fencepost.jobs.protocol import WorkerIdentity
+from support.worlds.jobs import QueueDriver
 
 
 @pytest.fixture(params=["sync", "async"])
@@ -42,6 +45,14 @@ async def test_actions_change_only_their_target(http, dead_jobs):
     assert queue.count().paused
     await act("resume")
     assert not queue.count().paused
+
+
+async def test_queue_page_names_the_limit_that_holds_jobs(client, http):
+    task = client.jobs("mail").task("send", concurrency=ConcurrencyLimit(1, key=lambda: "<b>"))
+    task.queue.add_many([task.message() for _ in range(3)])
+    QueueDriver(client, name="mail").take(WorkerIdentity("a"))
+    page = (await http.get("/queue?name=mail")).text
+    assert "Up to 2 jobs wait for a limit: send[&lt;b&gt;] (1 at once)." in page
 
 
 async def test_jobs_are_paginated(client, http):

@@ -98,7 +98,9 @@ def test_workers_limit_applies_to_jobs_that_were_sent_without_it_or_with_other_v
 
 
 @pytest.mark.parametrize("count", [1000, pytest.param(100_000, marks=pytest.mark.robustness)])
-@pytest.mark.parametrize("limits", ["c:t:hot:1:0", "r:t::1:3600000 c:t:{}:1:0"])
+@pytest.mark.parametrize(
+    "limits", ["c:t:hot:1:0", "r:t::1:3600000 c:t:{}:1:0", "r:t:{}:1:3600000 c:t:hot:1:0"]
+)
 def test_waiting_jobs_cost_a_poll_nothing(count, limits):
     with ServerProcess() as server, Client.from_url(server.url, timeout=60) as client:
         driver = QueueDriver(client)

@@ -26,20 +26,11 @@ from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
 from fencepost.jobs.protocol import Ack, WorkerIdentity
-from fencepost.jobs.scripts import SCRIPTS, Claim, PollResult, Scripts
+from fencepost.jobs.scripts import Claim, PollResult, Scripts
 from support.explore import mutate
-from support.worlds.jobs import QueueDriver, keys_of, make_job
+from support.worlds.jobs import CLOCKED, QueueDriver, keys_of, make_job
 
 MINUTE = 60_000
-TIME, KEY = "redis.call('TIME')", "KEYS[1]:match('^.*}') .. ':clock'"  # in the queue's slot
-CLOCKED = Scripts(
-    **{
-        name: script.with_text(script.plain.replace(TIME, f"{{redis.call('GET', {KEY}), 0}}"))
-        for name, script in (
-            (item.name, getattr(SCRIPTS, item.name)) for item in dataclasses.fields(SCRIPTS)
-        )
-    }
-)
 WINDOWS = st.sampled_from(["-", "r", "p", "p"])
 LEASE = 90.0  # The lease outlasts one minute of model time, but not two.
 JOBS = st.sampled_from(["1", "2", "3", "4"])

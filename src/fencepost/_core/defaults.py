@@ -25,8 +25,8 @@ VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
         "likes": {"on_down": "load", "trust_count": True},
         "lock": {"counter_ttl": 600},
         # A run that is being retried makes a schedule skip its next runs, so it gives up sooner.
-        "schedule": {"retries": 10},
-        "task": {"retries": 60},
+        "schedule": {"retries": 10, "hold_on_timeout": True},
+        "task": {"retries": 60, "hold_on_timeout": True},
     },
 }
 

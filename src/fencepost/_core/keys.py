@@ -326,6 +326,7 @@ class JobKeys:
     - ``t`` is the token that wakes a worker.
     - ``g`` lists the jobs that have limits, ``n`` the open counters and ``z`` the sleeping groups.
     - ``a`` holds the usage of the limits, and ``i`` its expiry times.
+    - ``p`` holds the limits that the workers declare.
     - ``f`` lists the argument fields that live workers declare.
     - ``ended`` is the pub/sub channel that announces finished jobs.
     """
@@ -350,12 +351,13 @@ class JobKeys:
     sleeping: str
     usage: str
     expiries: str
+    rules: str
     channel: str
 
     @property
-    def groups(self) -> tuple[str, str, str]:
+    def groups(self) -> tuple[str, str, str, str]:
         """The keys that a script needs to enqueue a job with limits."""
-        return self.waiting, self.open, self.sleeping
+        return self.waiting, self.open, self.sleeping, self.rules
 
     @property
     def turn(self) -> tuple[str, ...]:
@@ -379,7 +381,7 @@ class JobKeys:
 def job_keys(namespace: str, queue: str) -> JobKeys:
     """Return the keys of a job queue."""
     tag = f"{{{escape(namespace)}:jobs:{bounded(queue)}}}"
-    return JobKeys(*[f"{tag}:{letter}" for letter in (*"bdrcemqwkluoxthgnzai", "ended")])
+    return JobKeys(*[f"{tag}:{letter}" for letter in (*"bdrcemqwkluoxthgnzaip", "ended")])
 
 
 def shard_number(item: str, shards: int) -> int:

@@ -19,14 +19,16 @@ from fencepost.cli.params import DURATION
 from fencepost.cli.server import ServerGroup, read_or_skip, server_options, with_client
 from fencepost.dashboard.queries.queues import QueueReport, format_call, read_queue
 from fencepost.dashboard.text import utc
-from fencepost.jobs import DeadJob, Jobs, JobStatus, inspect
+from fencepost.jobs import DeadJob, Jobs, JobStatus, inspect, protocol
 from fencepost.jobs.inspect import STATES, HistoryEntry, JobSummary
 from fencepost.jobs.protocol import QueueContext
 from fencepost.jobs.record import Unreadable, unpack_value
 from fencepost.jobs.worker.api import MAX_SILENCE, name_prefix
+from fencepost.jobs.worker.renewer import LONG_RUN
 
 T = TypeVar("T")
 _PAGE: Final = 100
+_PROGRESS_STEP: Final = 10_000
 _STATE_LABELS: Final = {
     "due": "due",
     "ready": "ready since",
@@ -132,6 +134,9 @@ def _format_stats(row: QueueReport) -> str:
         line += f", {row.dead} dead"
     if row.late > 0:
         line += f"; the oldest job is {row.late:.1f} s late"
+    if row.full_limits:
+        names = ", ".join(row.full_limits[:3]) + (" and others" if row.full_limits[3:] else "")
+        line += f"; up to {row.limited} wait for a limit: {names}"
     if row.stuck:
         return f"{line}; STUCK: {row.stuck}"
     return f"{line}; paused" if row.paused else line
@@ -147,23 +152,36 @@ def _format_stats(row: QueueReport) -> str:
     show_default=True,
     help="Maximum time since the last poll.",
 )
+@click.option(
+    "--long-run",
+    type=DURATION,
+    default=LONG_RUN,
+    show_default=True,
+    help="List the jobs that have run for longer. They do not affect the exit status.",
+)
 @click.pass_obj
-def health(settings: _Settings, queue: str, name: str | None, max_silence: float) -> None:
+def health(
+    settings: _Settings, queue: str, name: str | None, max_silence: float, long_run: float
+) -> None:
     """Exit 0 if a worker of this host is polling QUEUE, and 1 otherwise. Use it as a probe."""
     worker_name = name or socket.gethostname()
-
-    def find(target: Jobs) -> dict[str, float]:
-        ages, prefix = run_sync(inspect.workers(*_access(target))), name_prefix(worker_name)
-        return {
-            worker: age
-            for worker, age in ages.items()
-            if worker.startswith(prefix) and age <= max_silence
-        }
-
-    alive = settings.run(queue, find)
-    lines = [f"worker {worker} polled {age:.1f} s ago" for worker, age in alive.items()]
+    ages, running = settings.run(
+        queue,
+        lambda target: (
+            run_sync(inspect.workers(*_access(target))),
+            run_sync(inspect.long_running(*_access(target), long_run)),
+        ),
+    )
+    prefix = name_prefix(worker_name)
+    alive = {key: age for key, age in ages.items() if key.startswith(prefix) and age <= max_silence}
+    slow = {id: seconds for id, (worker, seconds) in running.items() if worker.startswith(prefix)}
     problem = f"no worker named {worker_name!r} polled {settings.describe(queue)} within {max_silence:g} s"
-    settings.print({"healthy": bool(alive), "workers": alive}, lines or [problem], ok=bool(alive))
+    lines = [f"worker {worker} polled {age:.1f} s ago" for worker, age in alive.items()] or [
+        problem
+    ]
+    lines += [f"job {quote(id)} has run for {seconds:.0f} s" for id, seconds in slow.items()]
+    report = {"healthy": bool(alive), "workers": alive, "long_running": slow}
+    settings.print(report, lines, ok=bool(alive))
 
 
 @jobs.command()
@@ -182,6 +200,37 @@ def resume(settings: _Settings, queue: str) -> None:
     """Let workers start jobs of QUEUE again."""
     settings.run(queue, Jobs.resume, must_exist=True)
     settings.print({"queue": queue, "paused": False}, [f"resumed {settings.describe(queue)}"])
+
+
+@jobs.command()
+@click.argument("queue")
+@click.option("--task", help="Delete only the jobs of this task.")
+@click.option("--keep-delayed", is_flag=True, help="Keep the jobs that are not due yet.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@click.pass_obj
+def purge(settings: _Settings, queue: str, task: str | None, keep_delayed: bool, yes: bool) -> None:
+    """Delete the waiting jobs of QUEUE. Running and dead jobs remain."""
+    next_report = _PROGRESS_STEP
+
+    def report(deleted: int) -> None:
+        nonlocal next_report
+        if deleted >= next_report:
+            click.echo(f"{deleted} deleted so far", err=True)
+            next_report += _PROGRESS_STEP
+
+    if not yes:
+        counts = settings.run(queue, Jobs.count, must_exist=True)
+        scope = f"{counts.ready + counts.overdue} ready"
+        scope += "" if keep_delayed else f" and {counts.due - counts.overdue} delayed"
+        which = "the" if task is None else f"the jobs of task {task!r} among the"
+        question = f"Permanently delete {which} {scope} jobs of {settings.describe(queue)}?"
+        click.confirm(question, abort=True, err=True)
+    deleted = settings.run(
+        queue,
+        lambda target: run_sync(protocol.purge(*_access(target), task, not keep_delayed, report)),
+        must_exist=True,
+    )
+    settings.print({"queue": queue, "deleted": deleted}, [f"{deleted} deleted"])
 
 
 # -- Jobs

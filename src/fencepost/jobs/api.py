@@ -160,6 +160,17 @@ class AsyncJobs(QueueBase):
         """Let workers start jobs again after ``pause()``."""
         await protocol.pause(self.binding.client.port, self.binding.context, False)
 
+    async def purge(self, task: str | None = None, *, delayed: bool = True) -> int:
+        """Delete the jobs that have not started or that wait for a retry, and return their number.
+
+        Their status becomes ``gone``. Jobs that are sent during the call may be deleted too.
+
+        Args:
+            task: Name of the only task whose jobs are deleted.
+            delayed: Whether to delete jobs that are not due yet.
+        """
+        return await protocol.purge(self.binding.client.port, self.binding.context, task, delayed)
+
     async def count(self) -> QueueStats:
         """Return the number of jobs in each state, and how late the queue is."""
         return await protocol.count(self.binding.client.port, self.binding.context)
@@ -293,6 +304,19 @@ class Jobs(QueueBase):
     def resume(self) -> None:
         """Let workers start jobs again after ``pause()``."""
         run_sync(protocol.pause(self.binding.client.port, self.binding.context, False))
+
+    def purge(self, task: str | None = None, *, delayed: bool = True) -> int:
+        """Delete the jobs that have not started or that wait for a retry, and return their number.
+
+        Their status becomes ``gone``. Jobs that are sent during the call may be deleted too.
+
+        Args:
+            task: Name of the only task whose jobs are deleted.
+            delayed: Whether to delete jobs that are not due yet.
+        """
+        return run_sync(
+            protocol.purge(self.binding.client.port, self.binding.context, task, delayed)
+        )
 
     def count(self) -> QueueStats:
         """Return the number of jobs in each state, and how late the queue is."""

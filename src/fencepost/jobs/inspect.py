@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Any, Final
+from urllib.parse import unquote
 
 from fencepost._core import commands
 from fencepost._core.keys import escape, unescape
@@ -16,6 +18,7 @@ from fencepost.jobs.scripts import NO_FAILURES, Counts, parse_counts
 STATES: Final = ("due", "ready", "running", "dead")
 # A ready job's score is its priority times this, plus its due time.
 _PRIORITY_STEP: Final = 1 << 42
+_LIMIT: Final = re.compile(r"([cr]:[^ ]+):(\d+):(\d+)")
 # These strings appear in the JSON output of the CLI, so they must stay stable.
 _HISTORY_EVENTS: Final = {
     "A": "added",
@@ -142,7 +145,7 @@ async def _rank_ranges(io: Port, queue: QueueContext, state: str) -> list[tuple[
         [
             commands.read("ZCARD", key),
             commands.read("ZCOUNT", keys.due, "-inf", f"({PARKED}"),
-            commands.read("ZCOUNT", keys.due, PARKED, PARKED + await server_time_ms(io)),
+            commands.read("ZCOUNT", keys.due, PARKED, f"({PARKED + 1 + await server_time_ms(io)}"),
         ]
     )
     if state == "due":
@@ -155,13 +158,52 @@ def _summarize(
 ) -> JobSummary:
     body = unpack_for_display(record)
     arguments = (*body.args, *(f"{name}={value!r}" for name, value in body.kwargs.items()))
-    at = (score % _PRIORITY_STEP if state == "ready" else int(score) % PARKED) / 1000
+    at = int(score) % _PRIORITY_STEP / 1000
     if state != "running" or claim is None:
         return JobSummary(id, state, at, body.task, arguments, counts)
     epoch, _, since_ms, *_, worker = claim.decode().split(" ")
     return JobSummary(
         id, state, int(since_ms) / 1000, body.task, arguments, counts, int(epoch), worker, at
     )
+
+
+async def full_limits(io: Port, queue: QueueContext, examine: int = 10) -> list[str]:
+    """Describe the limits that hold jobs back, among the first ``examine`` keys of each kind."""
+    keys, found = queue.keys, {}
+    for kind in "cr":
+        after = f"[{kind}"
+        for _ in range(examine):
+            read = commands.read("ZRANGEBYLEX", keys.waiting, after, f"({kind};", "LIMIT", 0, 1)
+            if not (members := await io.run(read)):
+                break
+            listed_under, _, group = members[0].decode(errors="replace").split("\t")
+            after = f"({listed_under}\n"
+            for counter, maximum, period_ms in _LIMIT.findall(group):
+                if int(await io.run(commands.read("HGET", keys.usage, counter)) or 0) >= int(
+                    maximum
+                ):
+                    found[counter] = _describe_limit(counter, int(maximum), int(period_ms))
+    return list(found.values())
+
+
+def _describe_limit(counter: str, maximum: int, period_ms: int) -> str:
+    _, name, key = (unquote(part) for part in counter.split(":"))
+    amount = f"{maximum} per {period_ms / 1000:.10g} s" if period_ms else f"{maximum} at once"
+    return f"{name}[{key}] ({amount})" if key else f"{name} ({amount})"
+
+
+async def long_running(
+    io: Port, queue: QueueContext, seconds: float
+) -> dict[str, tuple[str, float]]:
+    """Return the worker and the duration of each job that has run for more than ``seconds``."""
+    reply = await io.run(commands.read("HGETALL", queue.keys.claims))
+    claims = reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)
+    now_ms, found = await server_time_ms(io), {}
+    for id, claim in claims:
+        _, _, since_ms, *_, worker = claim.decode().split(" ")
+        if (duration := (now_ms - int(since_ms)) / 1000) > seconds:
+            found[unescape(id.decode())] = worker, duration
+    return found
 
 
 async def queues(io: Port, namespace: str) -> list[str]:

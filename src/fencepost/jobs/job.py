@@ -53,6 +53,8 @@ class Job:
         "ended",
         "fence",
         "headers",
+        "holds",
+        "in_thread",
         "keep_ms",
         "kwargs",
         "late",
@@ -83,9 +85,11 @@ class Job:
         self.keep_ms = keep_ms  # The result's TTL.
         self.renewed_at = sent  # When the last successful claim or renewal request was sent.
         self.due = sent + lease / 3  # When the next renewal is due.
-        self.claimed_at = sent
+        self.claimed_at = clock()
         self.started_at = 0.0
         self.task: asyncio.Task[Any] | None = None  # None while a thread runs the handler.
+        self.in_thread = False  # This can outlast the attempt, because a thread cannot be stopped.
+        self.holds = False  # Whether the handler keeps its share after a timeout.
         self.ended = False
         self.loss_reason = ""
 

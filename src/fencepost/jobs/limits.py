@@ -14,15 +14,25 @@ of one of its counters, or sleeps until its first job is due. Workers visit only
 in rotation. A counter closes when a worker finds it full, and opens when it falls. A poll therefore
 never scans waiting jobs. All lists are ranges of one lexicographically sorted set.
 
+A *stamp* such as ``vcr.1f0c9a7e52b3`` identifies the declaration that a record's limits came from, and
+names their kinds. The server stores one stamp per task, that of the live worker which started last.
+A job with another stamp, or with none, is *unsorted* and cannot start. ``worker/sorter.py`` computes
+its limits again. All jobs of a task therefore start under one declaration at a time.
+
 A limited job also stays in the delayed set, with a score centuries ahead. Older workers therefore
 neither run it nor mistake it for an orphan, and older clients can still move or cancel it.
 """
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import hashlib
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
+from operator import attrgetter, itemgetter, methodcaller
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
 from fencepost._core import validate
@@ -31,6 +41,8 @@ from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
 
 DEBOUNCED: Final = "d"
+NO_LIMITS: Final = "-"
+"""The stamp of a task without limits. Records do not store it."""
 PARKED: Final = 1 << 43
 """Milliseconds that are added to the score of a limited job in the delayed set."""
 MAX_LIMIT: Final = 1_000_000
@@ -97,7 +109,12 @@ class TaskLimit(NamedTuple):
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Return the stored form of the limit for a job with these arguments."""
         key = validate.key("the key of a limit", self.key(*args, **kwargs)) if self.key else ""
-        return self.prefix + (key and shorten(key, _MAX_PART_BYTES)) + self.suffix
+        return self.prefix + _stored_part(key) + self.suffix
+
+
+@functools.lru_cache(maxsize=256)
+def _stored_part(text: str) -> str:
+    return text and shorten(text, _MAX_PART_BYTES)
 
 
 def task_limits(
@@ -109,12 +126,47 @@ def task_limits(
     period_ms = math.ceil(validate.seconds("per", rate.per) * 1000) if rate else 0
     limits = [
         TaskLimit(
-            f"{kind}:{shorten(limit.name or task, _MAX_PART_BYTES)}:",
+            f"{kind}:{_stored_part(limit.name or task)}:",
             limit.key,
             f":{limit.limit}:{period}",
         )
         for kind, limit, period in (("r", rate, period_ms), ("c", concurrency, 0))
         if limit is not None
     ]
-    # A new group waits under its first counter. One without a key holds back all groups at once.
+    # The order is part of a group's name, so it must not change between releases.
     return sorted(limits, key=lambda limit: limit.key is not None)
+
+
+def stamp_of(limits: Sequence[TaskLimit], debounced: bool) -> str:
+    """Return the stamp of a task's limits, which changes whenever their effect may change."""
+    if not (limits or debounced):
+        return NO_LIMITS
+    parts = [(limit.prefix, limit.suffix, _describe(limit.key, 3)) for limit in limits]
+    digest = hashlib.sha256(repr((parts, debounced)).encode()).hexdigest()[:12]
+    return f"v{''.join(limit.prefix[0] for limit in limits)}.{digest}"
+
+
+def _describe(value: Any, depth: int) -> object:
+    """Return the code of a key function, with the functions and constants that it refers to.
+
+    A difference without an effect is harmless, because sorting then computes the same keys.
+    """
+    if value is None or isinstance(value, str | bytes | int | float):
+        return value
+    if isinstance(value, tuple | frozenset):
+        items = [repr(_describe(item, depth)) for item in value]
+        return items if isinstance(value, tuple) else sorted(items)
+    if isinstance(value, CodeType):
+        return _describe((value.co_code, value.co_names, value.co_varnames, value.co_consts), depth)
+    if isinstance(value, functools.partial):
+        return _describe((value.func, value.args, *value.keywords.items()), depth)
+    if depth and isinstance(value, FunctionType | MethodType) and hasattr(value, "__code__"):
+        function: Any = value
+        used = [function.__globals__.get(name) for name in function.__code__.co_names]
+        for cell in function.__closure__ or ():
+            with contextlib.suppress(ValueError):  # The variable is not assigned yet.
+                used.append(cell.cell_contents)
+        return _describe((function.__code__, function.__defaults__, *used), depth - 1)
+    if isinstance(value, attrgetter | itemgetter | methodcaller):
+        return repr(value)
+    return value.__name__ if isinstance(value, type | BuiltinFunctionType) else type(value).__name__

@@ -83,6 +83,8 @@ class TaskOptions:
         time_limit: Maximum duration of one attempt, which then fails with ``TimeoutError``. A
             coroutine is cancelled, and a thread is abandoned. With ``--processes``, the handler is
             interrupted and its process is replaced.
+        hold_on_timeout: Whether a thread that exceeds ``time_limit`` counts towards ``concurrency``
+            until it ends. It is True with ``defaults="0.5"``.
         expires: Cancel the job if an attempt cannot start within this time after it became due.
         crashes: Number of crashes after which a job that kills its process is dead-lettered.
         priority: From 0 (runs first) to 9 (runs last).
@@ -117,12 +119,15 @@ class TaskOptions:
     concurrency: int | ConcurrencyLimit | None = None
     rate_limit: RateLimit | None = None
     ignore_fields: Collection[str] = ()
+    hold_on_timeout: bool = False
 
     def __post_init__(self) -> None:
         if self.name is not None and not (isinstance(self.name, str) and 0 < len(self.name) <= 200):
             raise Refused(f"name must be a str of 1 to 200 characters, got {self.name!r}")
         if not isinstance(self.backoff, Backoff):
             raise Refused(f"backoff must be a Backoff, got {self.backoff!r}")
+        if not isinstance(self.hold_on_timeout, bool):
+            raise Refused(f"hold_on_timeout must be True or False, got {self.hold_on_timeout!r}")
         validate.integer("retries", self.retries, 0, 1_000_000)
         validate.integer("crashes", self.crashes, 1, 1000)
         validate.integer("priority", self.priority, 0, 9)
@@ -186,6 +191,7 @@ class ScheduleKwargs(_RecordKwargs, total=False):
     no_retry_on: ExceptionTypes
     time_limit: Duration | None
     ignore_fields: Collection[str]
+    hold_on_timeout: bool
 
 
 class TaskKwargs(ScheduleKwargs, SenderKwargs, total=False):

@@ -27,9 +27,9 @@ Epochs keep increasing after a server loses its data, unless its clock also goes
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.backoff import Backoff
@@ -42,6 +42,7 @@ from fencepost.errors import (
     FencepostError,
     OutcomeUnknown,
     Overloaded,
+    Refused,
     Unavailable,
 )
 from fencepost.jobs.scripts import (
@@ -59,6 +60,8 @@ from fencepost.jobs.scripts import (
     Scripts,
     StalePoll,
 )
+
+T = TypeVar("T")
 
 POLL_INTERVAL: Final = 2.0
 """Maximum seconds between two polls of a worker."""
@@ -125,7 +128,8 @@ class Ack(NamedTuple):
             ``S`` (snoozed) and ``B`` (returned) requeue it. ``X`` (failed), ``Z`` (crashed) and
             ``P`` (unreadable) dead-letter it. ``E`` (expired) and ``U`` (left to other workers) act
             like ``C`` and ``S``, but do not count towards a rate limit. ``T`` acts like ``B``, and
-            replaces the job's record.
+            replaces the job's record. ``r`` and ``x`` act like ``R`` and ``X``, but the handler is
+            still running and keeps its share under the id ``~epoch``.
         number: The result's TTL, or the delay before the next attempt, in milliseconds.
         text: The encoded result, the reason or the new record.
     """
@@ -152,12 +156,10 @@ class PollOptions(NamedTuple):
         reclaims: The expired leases to reclaim. ``seen`` selects those that had expired by the
             worker's previous poll, so a delayed poll cannot reclaim a job that has finished since.
         dead_hooks: Number of ``on_dead`` jobs to enqueue for each job that becomes dead.
-        limits: The worker's limits without keys. Their values replace those stored with the jobs.
     """
 
     reclaims: Literal["all", "seen", "none"] = "all"
     dead_hooks: int = 0
-    limits: str = ""
 
 
 _DEFAULT_POLL: Final = PollOptions()
@@ -222,20 +224,22 @@ def add_call(
 ) -> Call[EnqueueResult]:
     """Build the call that adds jobs. Pass ``again`` if an earlier reply was lost.
 
-    Consecutive jobs with the same header and options form a run, which the server adds in bulk.
+    Consecutive jobs with the same header and options and ascending ids form a run, which the server
+    adds in bulk.
     """
     keys = queue.keys
     names = (*enqueue_keys(keys), keys.history, keys.counts, *keys.groups)
     args: list[Any] = [ms(POLL_INTERVAL), queue.history]
     options: tuple[Any, ...] = ()
-    header, count_index = b"", 0
+    header, count_index, previous_id = b"", 0, ""
     for id, when, record, moves, remember, _ in jobs:
-        if options != (when, moves, remember) or not record.startswith(header):
+        if options != (when, moves, remember) or id < previous_id or not record.startswith(header):
             options, header = (when, moves, remember), record[: record.find(b"\n") + 1]
             count_index = len(args)
             args += (0, when, "m" if moves else "k", ms(remember) if remember else 0)
         args[count_index] += 1
         args += (id, record)
+        previous_id = id
     if again:
         names += tuple([keys.result(job.id) for job in jobs])
     return queue.scripts.add(names, args)
@@ -385,18 +389,25 @@ async def turn(
     Returns:
         The server's reply. ``StalePoll`` means that another process uses the worker's name.
     """
-    call, failures = poll_call(place, me, room, acks, limit, held, options), 0
+    call = poll_call(place, me, room, acks, limit, held, options)
+    reply = await retrying(io, lambda: io.run(call), should_retry)
+    me.turn += 1
+    return reply
+
+
+async def retrying(
+    io: Port, step: Callable[[], Awaitable[T]], should_retry: Callable[[FencepostError], bool]
+) -> T:
+    """Repeat a step with a backoff until it succeeds, or until ``should_retry`` returns False."""
+    failures = 0
     while True:
         try:
-            reply = await io.run(call)
+            return await step()
         except FencepostError as error:
             if not should_retry(error):
                 raise
-            failures += 1
-            await io.sleep(RETRY.delay(failures, io.chance()))
-            continue
-        me.turn += 1
-        return reply
+        failures += 1
+        await io.sleep(RETRY.delay(failures, io.chance()))
 
 
 def confirm_call(queue: QueueContext, worker: WorkerIdentity) -> Call[Any]:
@@ -409,10 +420,11 @@ async def renew(
 ) -> str:
     """Renew ``(id, epoch, lease)`` claims. Return ``R`` (renewed) or ``L`` (lost) for each."""
     keys = queue.keys
+    names = (keys.claimed, keys.claims, keys.known, keys.expiries)
     args: list[Any] = [worker.name, worker.turn]
     for job, epoch, lease in claims:
         args += (job, epoch, ms(lease))
-    return await io.run(queue.scripts.renew((keys.claimed, keys.claims, keys.known), args))
+    return await io.run(queue.scripts.renew(names, args))
 
 
 async def mark_stopping(io: Port, queue: QueueContext, claims: Sequence[tuple[str, int]]) -> None:
@@ -462,6 +474,27 @@ async def _in_batches(
     for start in range(0, len(ids), MAX_BATCH):
         total += await io.run(script(keys, ids[start : start + MAX_BATCH]))
     return total
+
+
+async def purge(
+    io: Port,
+    queue: QueueContext,
+    task: str | None,
+    delayed: bool,
+    progress: Callable[[int], object] = lambda _: None,
+) -> int:
+    """Delete waiting jobs page by page, and return their number. ``progress`` gets each subtotal."""
+    if task is not None and not (isinstance(task, str) and task):
+        raise Refused(f"task must be the name of a task, or None for all tasks, got {task!r}")
+    keys, cursor, total = queue.keys, b"0", 0
+    names = (keys.bodies, keys.due, keys.ready, keys.counts, keys.unique, keys.dead)
+    while True:
+        args = (cursor, task or "", int(delayed))
+        cursor, count = await io.run(queue.scripts.purge((*names, *keys.groups, keys.usage), args))
+        total += int(count)
+        progress(total)
+        if cursor == b"0":
+            return total
 
 
 async def pause(io: Port, queue: QueueContext, paused: bool) -> None:

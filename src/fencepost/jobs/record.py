@@ -5,7 +5,8 @@ A record is a header line for the Lua scripts, followed by a msgpack body for wo
     1 lease_ms priority crashes window key result_ttl_ms
     [task, args, kwargs, metadata, limits]
 
-The limits are a string that starts with a newline, so that scripts find them at the end of the record.
+The limits are a string with a newline before its stamp and before its list, so that scripts find both at
+the end of the record; see ``limits.py``.
 A leading zero in ``lease_ms`` announces them, because older releases accept no further header field.
 
 Empty trailing elements are omitted, and readers ignore elements and metadata that they do not know.
@@ -176,11 +177,14 @@ def _check_size(task: str, size: int, most: int) -> None:
         )
 
 
-def with_limits(record: bytes, limits: list[str]) -> bytes:
-    """Return a copy of a record with these limits; see ``limits.py``."""
+def with_limits(record: bytes, limits: list[str], stamp: str = "") -> bytes:
+    """Return a copy of a record with these limits and the stamp of their declaration."""
     header, elements = _split(record)
-    body = _encode([*elements[:4], "\n" + " ".join(limits)])
-    return b"1 0" + header[2:].lstrip(b"0") + body
+    header = header[2:].lstrip(b"0")
+    if not (limits or stamp):
+        return b"1 " + header + _encode(elements[:4])
+    text = (stamp and f"\n{stamp}") + "\n" + " ".join(limits)
+    return b"1 0" + header + _encode([*elements[:4], text])
 
 
 def with_metadata(record: bytes, **changes: object) -> bytes:

@@ -69,6 +69,7 @@ class PollResult:
         reclaimed: Number of expired leases that the poll found.
         claims: The newly claimed jobs.
         dead: Ids of the reclaimed jobs that reached their crash limit.
+        unsorted: Whether jobs wait for a worker to compute their limits.
     """
 
     applied: tuple[bool, ...]
@@ -76,6 +77,7 @@ class PollResult:
     reclaimed: int
     claims: tuple[Claim, ...]
     dead: tuple[str, ...] = ()
+    unsorted: bool = False
 
     @property
     def late(self) -> float:
@@ -222,7 +224,7 @@ def _rows(values: list[Any], width: int) -> zip[tuple[Any, ...]]:
 def _parse_poll(reply: list[Any]) -> PollResult | StalePoll:
     if reply[0] == b"LATE":
         return StalePoll()
-    _, codes, wait_us, expired, *values = reply
+    _, codes, wait_us, unsorted, expired, *values = reply
     reclaimed, *dead = expired.decode().split(" ")
     claims = [
         Claim(id.decode(), int(epoch), parse_counts(counts), record, late_ms)
@@ -230,7 +232,9 @@ def _parse_poll(reply: list[Any]) -> PollResult | StalePoll:
     ]
     applied = [code == "A" for code in codes.decode().strip("-")]
     wait = None if wait_us < 0 else wait_us / 1e6
-    return PollResult(tuple(applied), wait, int(reclaimed), tuple(claims), tuple(dead))
+    return PollResult(
+        tuple(applied), wait, int(reclaimed), tuple(claims), tuple(dead), bool(unsorted)
+    )
 
 
 def _parse_add(reply: list[bytes]) -> EnqueueResult:
@@ -308,6 +312,10 @@ class Scripts:
     count: Script[QueueStats]
     maintain: Script[MaintenanceResult]
     stopping: Script[bool]
+    declare: Script[list[bytes]]
+    unsorted: Script[list[bytes]]
+    sort: Script[int]
+    purge: Script[list[Any]]
 
 
 _PARSERS: Final[dict[str, Any]] = {
@@ -324,6 +332,10 @@ _PARSERS: Final[dict[str, Any]] = {
     "count": _parse_count,
     "maintain": _parse_maintain,
     "stopping": bool,
+    "declare": list,
+    "unsorted": list,
+    "sort": int,
+    "purge": list,
 }
 SCRIPTS: Final = Scripts(
     **{name: load_script(__package__, name, parse) for name, parse in _PARSERS.items()}

@@ -17,7 +17,7 @@ from fencepost.jobs.arguments import ArgumentConverter
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.ids import new_id
 from fencepost.jobs.job import Job
-from fencepost.jobs.limits import DEBOUNCED, task_limits
+from fencepost.jobs.limits import DEBOUNCED, stamp_of, task_limits
 from fencepost.jobs.options import MAX_DELAY, TaskOptions, as_seconds, total_delay, unix_ms
 from fencepost.jobs.protocol import NewJob, ms
 from fencepost.jobs.record import Body, Metadata, Unreadable, head, pack, parse_header, with_limits
@@ -140,16 +140,51 @@ class Task(Generic[P, R]):
     ) -> bytes:
         """Add each kind of limit that this task has, and that the ``stored`` limits lack.
 
-        A worker calls this too, for a job that was sent by name or before the task had the limit.
+        A worker calls this too, in case the worker that sorted the job could not compute a key.
         """
-        limits = stored.split()
+        limits = stored.rpartition("\n")[2].split() if stored else self._debounce(record)
         kinds = [limit[0] for limit in limits]
-        if self.options.debounce and DEBOUNCED not in kinds and parse_header(record).window == "p":
-            limits.insert(0, DEBOUNCED)
-        limits += [
-            limit.encode(args, kwargs) for limit in self.limits if limit.prefix[0] not in kinds
-        ]
-        return with_limits(record, limits) if len(limits) > len(kinds) else record
+        new = [limit.encode(args, kwargs) for limit in self.limits if limit.prefix[0] not in kinds]
+        return self.with_limits(record, limits + new) if new or not stored else record
+
+    def has_stamped(self, body: Body) -> bool:
+        """Return whether a job's limits come from this declaration."""
+        return body.limits.startswith(f"\n{self.stamp}\n")
+
+    @functools.cached_property
+    def stamp(self) -> str:
+        """The identity of this task's limits. It is computed late, when all helpers are defined."""
+        return stamp_of(self.limits, bool(self.options.debounce))
+
+    def _debounce(self, record: bytes) -> list[str]:
+        return [DEBOUNCED] if self.options.debounce and parse_header(record).window == "p" else []
+
+    def current_limits(self, record: bytes, body: Body) -> list[str]:
+        """Return a stored job's limits under this task's declaration.
+
+        A limit whose key cannot be computed keeps its stored key. Without one, the limit is left to
+        ``add_limits``.
+        """
+        stamp, _, text = body.limits.rpartition("\n")
+        stored = {limit[0]: limit for limit in text.split()}
+        limits = [DEBOUNCED] if stored.pop(DEBOUNCED, None) else self._debounce(record)
+        replaced, call = stamp.partition(".")[0], None
+        for limit in self.limits:
+            old = stored.pop(limit.prefix[0], None)
+            try:
+                if limit.key and call is None:
+                    call = self._convert(body, set())
+                limits.append(limit.encode(*call or ((), {})))
+            except Exception:  # A key function may raise anything.
+                if old:
+                    limits.append(limit.prefix + old.split(":")[2] + limit.suffix)
+        return limits + [limit for kind, limit in stored.items() if kind not in replaced]
+
+    def with_limits(self, record: bytes, limits: list[str]) -> bytes:
+        """Return a record with these limits and this task's stamp."""
+        # Limits that a sender passes to queue.task() belong to the job, and have no stamp.
+        stamped = self.has_limits and self.function is not remote_function
+        return with_limits(record, limits, self.stamp if stamped else "")
 
     def load(self, job: Job, body: Body) -> list[str]:
         """Set a claimed job's arguments and headers, and return the fields that must not be dropped.
@@ -159,10 +194,8 @@ class Task(Generic[P, R]):
         """
         if body.metadata is not None:
             job.headers = body.metadata.headers
-        if self.options.ignore_fields:
-            self._drop_ignored_keywords(body)
         fields: set[str] = set()
-        job.args, job.kwargs = self.converter.convert(body, fields)
+        job.args, job.kwargs = self._convert(body, fields)
         if job.kwargs is body.kwargs:  # No argument needed a conversion.
             return []
         fields |= unknown_fields(
@@ -170,6 +203,11 @@ class Task(Generic[P, R]):
         )
         fields.difference_update(body.metadata.ignored if body.metadata else ())
         return sorted(field for field in fields if not self._ignores(field))
+
+    def _convert(self, body: Body, dropped: set[str]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        if self.options.ignore_fields:
+            self._drop_ignored_keywords(body)
+        return self.converter.convert(body, dropped)
 
     def _ignores(self, field: str) -> bool:
         return not {"*", field, field.partition(".")[2]}.isdisjoint(self.options.ignore_fields)
@@ -283,8 +321,6 @@ class Tasks:
     def __init__(self) -> None:
         self.by_name: dict[str, Task[..., Any]] = {}
         self.schedules: list[Schedule] = []
-        self.limits = ""
-        """The limits of all tasks in their stored form, without keys."""
         self._limit_values: dict[str, str] = {}
 
     def add(self, task: Task[..., Any]) -> None:
@@ -297,7 +333,6 @@ class Tasks:
                     f"task {task.name!r} shares the limit {unescape(prefix[2:-1])!r} with another "
                     "task, but has different values; use the same values or another name"
                 )
-        self.limits = " ".join(map("".join, self._limit_values.items()))
         self.by_name[task.name] = task
 
     def find(self, name: str) -> Task[..., Any]:

@@ -30,7 +30,7 @@ def queued(scratch, world, jobs):
     run_sync(protocol.add(scratch.port, world.queue, jobs))
     return [command for command in setup if command[0] == "HSET"] + [
         ("ZADD", key, call("ZSCORE", key, member), member)
-        for key in (keys.due, keys.ready, *keys.groups)
+        for key in (keys.due, keys.ready, *keys.groups[:3])
         for member in call("ZRANGE", key, 0, -1)
     ]
 
@@ -125,8 +125,20 @@ def test_limit_holds_and_every_job_can_still_run(scratch, limits, check, faults)
         (ONE_AT_ONCE, one_at_once, "if used >= ", "if used > ", "two jobs"),
         (ONE_PER_PERIOD, one_per_period, "now_ms + period_ms", "now_ms", "one period"),
         (ONE_PER_PERIOD, one_per_period, "if refund then", "if true then", "one period"),
-        (ONE_AT_ONCE, one_at_once, "end\n  open_counter(q, counter)", "end", "is lost"),
-        (ONE_AT_ONCE, one_at_once, "if counter ~= '' then", "if false then", "is lost"),
+        (
+            ONE_AT_ONCE,
+            one_at_once,
+            "usage, counter) end\n  open_counter(q, counter)",
+            "usage, counter) end",
+            "is lost",
+        ),
+        (
+            ONE_AT_ONCE,
+            one_at_once,
+            "if counter ~= '' then decrement",
+            "if false then decrement",
+            "is lost",
+        ),
     ],
     ids=["maximum", "window", "refund", "reopening", "release"],
 )

@@ -101,10 +101,10 @@ def test_epochs_need_the_counter_when_the_clock_is_frozen(run: Run) -> None:
 LATE_ACKS = mutate(
     SCRIPTS,
     "turn",
-    "codes = acknowledge(q, ARGV, 15, KEYS, 21, now_ms)\npromote(q, now_ms, slots > 0 and batch or 0)\n"
+    "codes = acknowledge(q, ARGV, 14, KEYS, 22, now_ms)\npromote(q, now_ms, slots > 0 and batch or 0)\n"
     "local reclaimed = reclaim(q, now_ms, batch)\n",
     "promote(q, now_ms, slots > 0 and batch or 0)\nlocal reclaimed = reclaim(q, now_ms, batch)\n"
-    "codes = acknowledge(q, ARGV, 15, KEYS, 21, now_ms)\n",
+    "codes = acknowledge(q, ARGV, 14, KEYS, 22, now_ms)\n",
 )
 
 

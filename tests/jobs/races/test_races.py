@@ -14,6 +14,7 @@ import pytest
 
 from fencepost import AsyncClient, Client, Denied, LeaseLost, OutcomeUnknown, ServerError
 from fencepost.jobs import AsyncJobs, JobFailed, this_job
+from fencepost.jobs.worker.sorter import Sorter
 from support.keys import keys_like
 from support.loops import eager_too, on_both_loops
 from support.require import require
@@ -324,7 +325,7 @@ async def test_finished_jobs_leave_no_keys(aclient: AsyncClient) -> None:
     await mail.worker(concurrency=20).run(burst=True, signals=False)
     keys = await keys_like(aclient.command, f"*{aclient.namespace}:jobs:*")
     # Only the epoch and the worker's entries remain.
-    assert {key.decode().rpartition("}:")[2] for key in keys} <= {"q", "w", "k", "l", "t"}
+    assert {key.decode().rpartition("}:")[2] for key in keys} <= {"q", "w", "k", "l", "t", "p"}
 
 
 # -- Failures of connections and servers
@@ -502,7 +503,15 @@ async def claim_in_transit(
     await aclient.jobs("x").worker().run(burst=True, signals=False)  # This loads the scripts.
     # Send before the first poll. A worker whose empty poll is held would never claim the job.
     handle = await aclient.jobs("x").task("note", lease=lease).send()
-    proxy.hold("reply", "EVALSHA")
+    declare = Sorter.declare
+
+    async def declare_and_hold(sorter: Sorter) -> None:
+        patch.undo()
+        await declare(sorter)
+        proxy.hold("reply", "EVALSHA")  # The first poll follows.
+
+    patch = pytest.MonkeyPatch()
+    patch.setattr(Sorter, "declare", declare_and_hold)
     async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace, timeout=LONG) as client:
         mail = client.jobs("x")
         mail.job(name="note")(lambda: fences.append(this_job().fence))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 from fencepost._core.keys import job_keys
@@ -11,6 +12,17 @@ from fencepost.jobs.protocol import Ack, Added, NewJob, QueueContext, WorkerIden
 from fencepost.jobs.record import head, pack, with_limits
 from fencepost.jobs.scripts import SCRIPTS, Claim, PollResult, Scripts
 from support.keys import keys_like
+
+TIME, KEY = "redis.call('TIME')", "KEYS[1]:match('^.*}') .. ':clock'"  # in the queue's slot
+CLOCKED = Scripts(
+    **{
+        name: script.with_text(script.plain.replace(TIME, f"{{redis.call('GET', {KEY}), 0}}"))
+        for name, script in (
+            (item.name, getattr(SCRIPTS, item.name)) for item in dataclasses.fields(SCRIPTS)
+        )
+    }
+)
+"""Scripts that read their time from a key, so that only the test advances the clock."""
 
 
 def make_queue(namespace: str = "t", name: str = "x", scripts: Scripts = SCRIPTS) -> QueueContext:
@@ -102,6 +114,10 @@ class QueueDriver:
             score = float(self.client.command("ZSCORE", self.keys.due, job))
             self.client.command("ZADD", self.keys.due, "XX", 1 + score % 1, job)
 
+    def set_clock(self, seconds: float) -> None:
+        """Set the time of the ``CLOCKED`` scripts."""
+        self.client.command("SET", self.keys.due.rpartition(":")[0] + ":clock", seconds)
+
     def tokens(self) -> int:
         return int(self.client.command("LLEN", self.keys.wake))
 
@@ -109,7 +125,7 @@ class QueueDriver:
         """Return the suffixes of the queue's keys, except those that an empty queue also has."""
         found = keys_of(self.client)
         names = {key.decode().rpartition("}:")[2] for key in found}
-        return names - {"q", "w", "k", "l", "t"}
+        return names - {"q", "w", "k", "l", "t", "p", "f"}
 
 
 def done(claim: Claim, value: bytes = b"\xc0", keep: int = 0) -> Ack:

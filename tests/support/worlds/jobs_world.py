@@ -68,7 +68,7 @@ class Trace:
 
 def acks_of(call: Any) -> list[Ack]:
     """Return the acknowledgements of a poll."""
-    args = call.args[14:]
+    args = call.args[13:]
     return [Ack(*args[n : n + 5]) for n in range(0, len(args), 5)]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Final
 
 from fencepost._context import ClientContext
@@ -24,6 +24,7 @@ class QueueReport(QueueStats):
         schedules: The Unix time up to which each schedule has been checked.
         stuck: Why waiting jobs are not being started, or an empty string.
         exists: Whether the queue has jobs or has been used by a worker.
+        full_limits: Some of the concurrency and rate limits that hold jobs back.
     """
 
     queue: str
@@ -31,6 +32,7 @@ class QueueReport(QueueStats):
     schedules: dict[str, float]
     stuck: str
     exists: bool
+    full_limits: list[str] = field(default_factory=list, kw_only=True)
 
     @property
     def waiting(self) -> int:
@@ -59,6 +61,7 @@ async def read_queue(client: ClientContext, name: str) -> QueueReport:
         schedules=await inspect.schedules(io, queue),
         stuck=_why_stuck(counts, ages),
         exists=await inspect.exists(io, queue),
+        full_limits=await inspect.full_limits(io, queue) if counts.limited else [],
     )
 
 

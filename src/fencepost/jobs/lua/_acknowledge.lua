@@ -36,6 +36,11 @@ local function acknowledge(q, args, from, names, first, now_ms)
   for i, id in ipairs(ids) do
     local at, claim = from + 5 * i, held[i]
     local epoch, verdict, number, text = args[at - 4], args[at - 3], tonumber(args[at - 2]), args[at - 1]
+    if verdict == 'r' or verdict == 'x' then
+      verdict = verdict:upper()
+      local counter = (redis.call('HGET', q.usage, 's' .. id) or ''):match('^[^\t]*')
+      move_share(q, '~' .. epoch, counter, now_ms + parse_header(redis.call('HGET', q.bodies, id) or ''))
+    end
     if verdict == 'E' then verdict = 'C' elseif verdict == 'U' then verdict = 'S' end
     -- Check the following space (byte 32) too, so that a prefix of the epoch does not match.
     if claim and claim:sub(1, #epoch) == epoch and claim:byte(#epoch + 1) == 32 then

@@ -40,7 +40,7 @@ local function add_one(q, id, when, mode, remember_ms, record, result, now_ms)
     if code == 'K' and mode == 'm' then
       redis.call('HDEL', q.counts, holder) -- The failures belonged to the old arguments.
       take_out(q, holder, redis.call('HGET', q.bodies, holder), now_ms)
-      put(q, holder, record, priority, due_ms, now_ms)
+      put_last(q, holder, record, priority, due_ms, now_ms)
       redis.call('HSET', q.bodies, holder, record)
       log_event(q, 'A', holder, now_ms, digits(due_ms))
       return 'M', holder, due_ms
@@ -49,7 +49,7 @@ local function add_one(q, id, when, mode, remember_ms, record, result, now_ms)
   end
   if redis.call('HEXISTS', q.bodies, id) == 1 then return 'K', id end
   -- Write the sorted set first. It can fail with WRONGTYPE, and an error does not roll back a script.
-  put(q, id, record, priority, due_ms, now_ms)
+  put_last(q, id, record, priority, due_ms, now_ms)
   redis.call('HSET', q.bodies, id, record)
   if window ~= '-' then redis.call('HSET', q.unique, key, id) end
   if remember_ms ~= '0' then

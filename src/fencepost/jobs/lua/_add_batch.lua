@@ -1,15 +1,19 @@
 -- Jobs can be added in bulk if they have no unique key, no limits and no remembered id.
-local function can_batch(remember_ms, record)
-  local _, _, _, window = parse_header(record)
-  return remember_ms == '0' and window == '-' and not limits_of(record)
+local function can_batch(q, args, from, count, remember_ms)
+  local _, _, _, window = parse_header(args[from + 1])
+  if remember_ms ~= '0' or window ~= '-' or args[from + 1]:byte(3) == 48 then return false end
+  for n = 1, has_rules(q) and count or 0 do
+    if is_unsorted(q, args[from + 2 * n - 1]) then return false end
+  end
+  return true
 end
 
--- Adds jobs that share a header and a due time, using three commands in total. Starting at index `from`,
--- `args` contains the id and the record of each job.
+-- Adds jobs with one header, one due time and ascending ids, using four commands in total. Starting at index
+-- `from`, `args` contains the id and the record of each job.
 local function add_batch(q, args, from, count, when, now_ms, codes, existing_ids)
   local _, priority = parse_header(args[from + 1])
   local due_ms = due_time(when, now_ms)
-  local name, score = position(q, priority, due_ms, now_ms)
+  local name, score = position(q, priority, last_place(q, args[from], priority, false, due_ms, now_ms))
   local ids, rows, scores, new = {}, {}, {}, {}
   for n = 1, count do ids[n] = args[from + 2 * n - 2] end
   local existing = redis.call('HMGET', q.bodies, unpack(ids))

@@ -5,23 +5,26 @@ local function claim_ready(q, worker, turn, slots, batch, now_us, now_ms)
   local epoch = math.max(tonumber(redis.call('HGET', q.head, 'epoch') or '0') + 1, now_us)
   q.serial = epoch
   local ids, scores, admitted = select_jobs(q, slots, batch, now_ms)
-  if #ids == 0 then return {}, '' end
+  if #ids == 0 and not q.sweep_due then return {}, '' end
   local taken, claims, leases, kept, at, t = {}, {}, {}, {}, 0, 0
-  local records = redis.call('HMGET', q.bodies, unpack(ids))
-  local counts = redis.call('HMGET', q.counts, unpack(ids))
+  local records = ids[1] and redis.call('HMGET', q.bodies, unpack(ids))
+  local counts = ids[1] and redis.call('HMGET', q.counts, unpack(ids))
   -- A claim is 'epoch poll start_ms ready_ms flag worker'. The flag is u (holds a unique key), m (has
   -- failure counts), b (both) or '-'.
   local since = ' ' .. turn .. ' ' .. digits(now_ms) .. ' '
-  -- Consecutive jobs usually share a header and a score, so each is parsed only when it changes.
-  local header, until_text, window, key, score, ready_ms, middle
+  -- Consecutive jobs usually share a header and a due time, so each is parsed only when it changes.
+  local header, until_text, window, key, last_due_ms, ready_ms, middle
   for i, id in ipairs(ids) do
     local record = records[i]
-    if scores[i] ~= score then
-      score = scores[i]
-      ready_ms = tonumber(score) % 4398046511104
-      middle = since .. digits(ready_ms) .. ' '
+    local due_ms = record and scores[i] % 4398046511104
+    if record and not admitted[id] and (record:byte(3) == 48 or is_unsorted(q, record)) then
+      due_ms = admit(q, id, record, due_ms, now_ms)
     end
-    if record and (not limits_of(record) or admitted[id] or admit(q, id, record, ready_ms, now_ms)) then
+    if due_ms then
+      if due_ms ~= last_due_ms then
+        last_due_ms, ready_ms = due_ms, math.floor(due_ms)
+        middle = since .. digits(ready_ms) .. ' '
+      end
       if not header or record:sub(1, #header) ~= header then
         local lease_ms, _
         header = record:match('^[^\n]*\n')
@@ -41,6 +44,10 @@ local function claim_ready(q, worker, turn, slots, batch, now_us, now_ms)
       at, t, epoch = at + 2, t + 5, epoch + 1
     end
   end
+  -- Unsorted jobs usually come in bursts, and a poll would otherwise find only one per slot.
+  if q.sweep_ready then sweep(q, q.ready, 0) end
+  local rank = q.sweep_due and redis.call('ZRANK', q.due, q.sweep_due)
+  if rank then sweep(q, q.due, rank) end
   if #claims > 0 then
     redis.call('HSET', q.claims, unpack(claims))
     redis.call('ZADD', q.claimed, unpack(leases))

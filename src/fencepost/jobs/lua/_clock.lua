@@ -6,4 +6,5 @@ local function clock()
 end
 
 local function digits(number) return string.format('%.0f', number) end
+local function exact(number) return string.format('%.17g', number) end
 

@@ -1,6 +1,6 @@
 -- A debounced job runs only after its predecessor has ended, including all retries. In the unique hash, the
 -- field '~key' holds the id of the job that has started. If a successor was postponed, its id and new due
--- time follow.
+-- time follow, and '~~key' holds its original due time, from which its expiry counts.
 
 local function has_ended(q, id, key)
   -- A job that was cancelled while it ran keeps its share until its handler has stopped.
@@ -9,32 +9,39 @@ local function has_ended(q, id, key)
   return current_key ~= key or redis.call('ZSCORE', q.dead, id)
 end
 
--- Returns whether a debounced job may start, and postpones it otherwise. The end of the predecessor makes it
--- due again. The delay matters only if an older release ends the predecessor.
-local function follow_predecessor(q, id, record, now_ms)
+-- Returns the original due time of a debounced job that may start, and postpones it otherwise. The end of the
+-- predecessor makes it due again. The delay matters only if an older release ends the predecessor.
+local function follow_predecessor(q, id, record, due_ms, now_ms)
   local _, priority, _, _, key = parse_header(record)
-  local started = (redis.call('HGET', q.unique, '~' .. key) or ''):match('^%S+')
-  if started and started ~= id and not has_ended(q, started, key) then
-    local due_ms = now_ms + 20000
-    put(q, id, record, priority, due_ms, now_ms)
-    redis.call('HSET', q.unique, '~' .. key, table.concat({started, id, digits(due_ms)}, ' '))
-    return false
+  local started, successor, until_ms = (redis.call('HGET', q.unique, '~' .. key) or ''):match('^(%S+) ?(%S*) ?(%d*)$')
+  if successor == id and tonumber(until_ms) == due_ms then
+    due_ms = tonumber(redis.call('HGET', q.unique, '~~' .. key) or due_ms)
   end
-  if started ~= id then redis.call('HSET', q.unique, '~' .. key, id) end
-  return true
+  if started and started ~= id and not has_ended(q, started, key) then
+    put(q, id, record, priority, now_ms + 20000, now_ms)
+    local state = table.concat({started, id, digits(now_ms + 20000)}, ' ')
+    redis.call('HSET', q.unique, '~' .. key, state, '~~' .. key, exact(due_ms))
+    return
+  end
+  if started ~= id then
+    redis.call('HSET', q.unique, '~' .. key, id)
+    redis.call('HDEL', q.unique, '~~' .. key)
+  end
+  return due_ms
 end
 
 -- If a debounced job has ended, makes its postponed successor due.
 local function release_successor(q, id, key, now_ms)
   local started, successor, due_ms = (redis.call('HGET', q.unique, '~' .. key) or ''):match('^(%S+) ?(%S*) ?(%d*)$')
   if started ~= id or not has_ended(q, id, key) then return end
-  redis.call('HDEL', q.unique, '~' .. key)
+  local original_ms = tonumber(redis.call('HGET', q.unique, '~~' .. key) or now_ms)
+  redis.call('HDEL', q.unique, '~' .. key, '~~' .. key)
   local record, score = redis.call('HGET', q.bodies, successor), redis.call('ZSCORE', q.due, successor)
   -- Another due time means that the key was sent again, which restarted the debounce delay.
   if record and score and math.floor(score % PARKED) == tonumber(due_ms) then
     local _, priority = parse_header(record)
     take_out(q, successor, record, now_ms)
-    put(q, successor, record, priority, now_ms, now_ms)
+    put(q, successor, record, priority, original_ms, now_ms)
   end
 end
 

@@ -1,7 +1,18 @@
--- Returns the microseconds until a job is due or a lease or a share expires, or -1 if there is none.
-local function next_us(q, now_us)
-  local wait_us = -1
-  local keys = q.limited and {q.due, q.sleeping, q.expiries} or {q.due}
+-- Returns the time before `until_ms` at which a counter with waiting groups may fall, or nil.
+local function next_expiry(q, until_ms)
+  if redis.call('ZLEXCOUNT', q.waiting, '[c', '(s') == 0 then return end
+  local found = redis.call('ZRANGEBYSCORE', q.expiries, '-inf', digits(until_ms), 'WITHSCORES', 'LIMIT', 0, 50)
+  for i = 1, #found, 2 do
+    local counter = found[i]:match('^r%S+')
+    if i == 99 or not counter or first_entry(q, counter) then return found[i + 1] end
+  end
+end
+
+-- Returns the microseconds until a job is due, a lease expires or a limit may let a job start, or -1.
+local function next_us(q, now_us, poll_ms)
+  local expiry_ms = q.limited and next_expiry(q, q.now_ms + poll_ms)
+  local wait_us = expiry_ms and math.max(expiry_ms * 1000 - now_us, 0) or -1
+  local keys = q.limited and {q.due, q.sleeping} or {q.due}
   if q.reclaims ~= 'none' then keys[#keys + 1] = q.claimed end
   for _, key in ipairs(keys) do
     local first = redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')[2]
@@ -13,7 +24,10 @@ local function next_us(q, now_us)
   return wait_us
 end
 
-local function has_candidates(q) return redis.call('EXISTS', q.ready, q.open) > 0 end
+local function has_candidates(q) return redis.call('EXISTS', q.ready, q.frozen and q.ready or q.open) > 0 end
+
+-- Returns 1 if the queue has unsorted jobs, and 0 otherwise.
+local function has_unsorted(q) return first_entry(q, 'u') and 1 or 0 end
 
 -- Wakes another worker if this one leaves ready jobs behind, or has no slot for a job that is due soon.
 -- This worker consumed the wake-up token, so the others would otherwise keep sleeping.

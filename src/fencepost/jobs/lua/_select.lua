@@ -5,41 +5,63 @@ local function fits_reply(q, id)
   return first or q.bytes <= q.max_bytes
 end
 
--- Returns a counter of the group that is at its maximum, or nil. It prefers the group's `current` counter.
-local function full_counter(q, group, current)
+-- Returns the counter for which a group must wait, or nil. It prefers the group's `current` counter.
+local function blocking_counter(q, group, entry, current)
   local full
-  for counter, maximum, period_ms in each_limit(group) do
+  for counter, maximum in each_limit(group) do
     local used = tonumber(redis.call('HGET', q.usage, counter) or '0')
-    if used >= current_values(q, counter, maximum, period_ms) and full ~= current then full = counter end
+    if used >= tonumber(maximum) and full ~= current then full = counter end
   end
-  return full
+  -- With a concurrency of 1, a group must not overtake an earlier one that has another rate key.
+  local concurrency, maximum = counters_of(group)
+  local earlier = not full and maximum == '1' and concurrency ~= current and first_entry(q, concurrency)
+  return earlier and sorts_before(earlier, entry) and concurrency or full
+end
+
+-- Returns the id, due time and record of a group's entry, if the job is still there. An older release cancels,
+-- moves and replaces jobs without removing them from their group.
+local function read_entry(q, group, entry)
+  local priority, due_ms, id = parse_entry(entry)
+  if tonumber(redis.call('ZSCORE', q.due, id) or '0') ~= PARKED + due_ms then return end
+  local record = redis.call('HGET', q.bodies, id)
+  if not record then redis.call('ZREM', q.due, id) end
+  if record and group_of(record, priority) == group then return id, due_ms, record end
 end
 
 -- Examines the first group of an open counter. Returns the id and due time of its first job if that starts.
 local function select_limited(q, counter, now_ms)
-  local entry, group = (first_entry(q, counter) or ''):match('^(.*)\t(.*)$')
-  local full = entry and full_counter(q, group, counter)
-  if not entry or full == counter then
-    redis.call('ZREM', q.open, counter) -- decrement() opens it again.
+  local listed, group = (first_entry(q, counter) or ''):match('^(.*)\t(.*)$')
+  local entry = listed and first_entry(q, group)
+  local id, due_ms, record
+  if entry then id, due_ms, record = read_entry(q, group, entry) end
+  local unsorted = id and is_unsorted(q, record)
+  local blocking = id and blocking_counter(q, group, entry, counter)
+  if unsorted then
+    park_unsorted(q, id, due_ms)
+    q.sweep_due = q.sweep_due or id
+  end
+  if not listed or unsorted or blocking == counter then
+    redis.call('ZREM', q.open, counter) -- decrement() and unpark() open it again.
     return
   end
-  local priority, due_ms, id = tonumber(entry:sub(1, 1)), tonumber(entry:sub(3, 16)), entry:sub(18)
-  if not full and not fits_reply(q, id) then return end
+  -- An older release may have left the group in this list although its first job is not due.
+  local early = id and entry ~= listed and due_ms >= now_ms + 1
+  local starts = id and not blocking and not early
+  if starts and not fits_reply(q, id) then return end
   redis.call('ZREM', q.open, counter)
-  redis.call('ZREM', q.waiting, group_member(counter, entry, group))
-  if full then
-    redis.call('ZADD', q.waiting, 0, group_member(full, entry, group))
-    return open_counter(q, counter)
+  redis.call('ZREM', q.waiting, group_member(counter, listed, group))
+  if blocking and not early then
+    list_under(q, blocking, group, entry)
+  else
+    if entry and not early then redis.call('ZREM', q.waiting, group .. '\t' .. entry) end
+    unlist_group(q, group, entry or listed, true)
+    list_group(q, group, now_ms)
   end
-  redis.call('ZREM', q.waiting, group .. '\t' .. entry)
-  list_group(q, group, now_ms)
   open_counter(q, counter)
-  -- An older release cancels, moves and replaces jobs without removing them from their group.
-  if tonumber(redis.call('ZSCORE', q.due, id) or '0') ~= PARKED + due_ms then return end
-  local record = redis.call('HGET', q.bodies, id)
-  if record and group_of(record, priority) ~= group then return end
+  if not starts then return end
   redis.call('ZREM', q.due, id)
-  if record and take_share(q, id, record, now_ms) then return id, due_ms end
+  due_ms = take_share(q, id, record, due_ms, now_ms)
+  return due_ms and id, due_ms
 end
 
 -- Removes up to `slots` jobs from the ready set and the groups. Within a priority, the two alternate. Returns
@@ -47,7 +69,7 @@ end
 local function select_jobs(q, slots, batch, now_ms)
   local ready = redis.call('ZRANGE', q.ready, 0, slots - 1, 'WITHSCORES')
   local ids, scores, admitted, count, plain = {}, {}, {}, 0, 0
-  local open = q.limited and redis.call('ZRANGE', q.open, 0, 0, 'WITHSCORES') or {}
+  local open = q.limited and not q.frozen and redis.call('ZRANGE', q.open, 0, 0, 'WITHSCORES') or {}
   local alternates = open[1] and ready[1]
   local limited_next = alternates and redis.call('HGET', q.head, 'next') == 'limited'
   while count < slots and (q.bytes or 0) <= q.max_bytes do
@@ -78,13 +100,17 @@ local function select_jobs(q, slots, batch, now_ms)
   return ids, scores, admitted
 end
 
--- Returns whether a job with limits that was in the ready set may start. Debounced jobs belong there. Other
--- limited jobs were put there by an older release, and move to their group.
+-- Returns the due time of a job from the ready set that may start despite its limits. Debounced jobs belong in
+-- that set. Others are there because of an older release or a new limit, and move to where they belong.
 local function admit(q, id, record, ready_ms, now_ms)
   local _, priority = parse_header(record)
-  if not group_of(record, priority) then return take_share(q, id, record, now_ms) end
+  if is_unsorted(q, record) then
+    q.sweep_ready = true
+  elseif not group_of(record, priority) then
+    if not limits_of(record) then return ready_ms end
+    return take_share(q, id, record, ready_ms, now_ms)
+  end
   release_share(q, id, now_ms)
   put(q, id, record, priority, ready_ms, now_ms)
-  return false
 end
 

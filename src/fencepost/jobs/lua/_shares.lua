@@ -23,32 +23,34 @@ local function release_share(q, id, now_ms, refund)
   if refund then release_rate_entry(q, rate_entry) end
 end
 
--- Returns the maximum and the period of a limit. The worker's values replace those that the sender stored.
-local function current_values(q, counter, maximum, period_ms)
-  if not q.values then
-    q.values = {}
-    for name, count, ms in each_limit(q.limits) do q.values[name] = {count, ms} end
-  end
-  local values = q.values[counter:match('^.*:')] or {maximum, period_ms}
-  return tonumber(values[1]), tonumber(values[2])
+-- Makes a share count towards another concurrency counter, or towards none. It is created if necessary.
+local function move_share(q, id, counter, until_ms)
+  local old, rest = (redis.call('HGET', q.usage, 's' .. id) or '\t\t'):match('^([^\t]*)(.*)$')
+  if counter == old then return end
+  if counter ~= '' then redis.call('HINCRBY', q.usage, counter, 1) end
+  if old ~= '' then decrement(q, old) end
+  redis.call('HSET', q.usage, 's' .. id, counter .. rest)
+  redis.call('ZADD', q.expiries, 'GT', digits(until_ms), 's' .. id)
 end
 
--- Counts a job that is about to be claimed. Returns false if it was postponed behind its predecessor instead.
-local function take_share(q, id, record, now_ms)
+-- Counts a job that is about to be claimed, and returns the time at which it first became due. Returns nil if it
+-- was postponed behind its predecessor instead.
+local function take_share(q, id, record, due_ms, now_ms)
   local limits, share = limits_of(record), {'', '', ''}
   local lease_ms, _, _, _, key = parse_header(record)
   release_share(q, id, now_ms) -- An older release may have ended the previous attempt.
   if limits:sub(1, 1) == 'd' then
-    if not follow_predecessor(q, id, record, now_ms) then return false end
+    due_ms = follow_predecessor(q, id, record, due_ms, now_ms)
+    if not due_ms then return end
     share[2] = key
   end
-  for counter, maximum, stored_period_ms in each_limit(limits) do
-    local _, period_ms = current_values(q, counter, maximum, stored_period_ms)
+  for counter, _, period_ms in each_limit(limits) do
     redis.call('HINCRBY', q.usage, counter, 1)
-    if period_ms == 0 then
+    if period_ms == '0' then
       share[1] = counter
     else
-      -- A poll has no more rate entries than claims, so these numbers are as unique as epochs.
+      -- A poll has no more rate entries than claims, so these numbers are as unique as epochs. Like
+      -- those, they are the time in microseconds.
       share[3] = string.format('%s %.0f', counter, q.serial)
       q.serial = q.serial + 1
       redis.call('ZADD', q.expiries, digits(now_ms + period_ms), share[3])
@@ -58,7 +60,7 @@ local function take_share(q, id, record, now_ms)
   redis.call('HSET', q.usage, field, table.concat(share, '\t'))
   redis.call('ZADD', q.expiries, digits(now_ms + lease_ms), field)
   q.limited = true
-  return true
+  return due_ms
 end
 
 -- Removes up to `batch` rate entries that have left their window, and shares that have outlived their claim.

@@ -1,6 +1,6 @@
 -- maintain: apply the retention limits for dead jobs, and recover one page of orphaned jobs.
 -- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claimed :c, claims :e, counts :m, dead :x,
---        waiting :g, open :n, sleeping :z
+--        waiting :g, open :n, sleeping :z, rules :p
 -- ARGV   cursor, max_dead, dead_ttl_ms
 -- needs: clock, record, position, full
 -- flags: allow-oom
@@ -8,10 +8,11 @@
 -- ->     cursor unfinished dead deleted recovered    See MaintenanceResult in scripts.py.
 local bodies, due, ready, claimed = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local claims, counts, dead = KEYS[5], KEYS[6], KEYS[7]
-local waiting, open, sleeping = KEYS[8], KEYS[9], KEYS[10]
+local waiting, open, sleeping, rules = KEYS[8], KEYS[9], KEYS[10], KEYS[11]
 local cursor, max_dead, dead_ttl_ms = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 
-local q = {due = due, ready = ready, waiting = waiting, open = open, sleeping = sleeping}
+local q = {due = due, ready = ready, waiting = waiting, open = open, sleeping = sleeping,
+  rules = rules}
 local DELETE_BATCH, SCAN_BATCH = 500, 50
 local _, now_ms = clock()
 allow_writes_when_full(counts)
@@ -38,11 +39,14 @@ for i = 1, #page[2], 2 do
   local lease_ms, priority = parse_header(record)
   local score = redis.call('ZSCORE', due, id)
   if score and tonumber(score) >= PARKED then
-    -- This restores the index of a limited job, and makes workers check a limit that a deployment has raised.
-    local group = group_of(record, priority)
-    take_out(q, id, record, now_ms)
-    put(q, id, record, priority, score - PARKED, now_ms)
-    if group then relist_group(q, group, first_entry(q, group), now_ms) end
+    -- This restores the index of a limited job.
+    local due_ms, group = score - PARKED, group_of(record, priority)
+    local unsorted = redis.call('ZSCORE', waiting, unsorted_member(id, due_ms))
+    if not unsorted then
+      if not group then redis.call('ZREM', due, id) end
+      put(q, id, record, priority, due_ms, now_ms)
+      if group then relist_group(q, group, first_entry(q, group), now_ms) end
+    end
   elseif not (score or redis.call('ZSCORE', ready, id)
       or redis.call('ZSCORE', claimed, id) or redis.call('ZSCORE', dead, id)) then
     if redis.call('HEXISTS', claims, id) == 1 then
@@ -60,5 +64,6 @@ for _, key in ipairs({due, ready, claimed, dead}) do indexed = indexed + redis.c
 local stored = redis.call('HLEN', bodies)
 -- The names of groups start with a digit.
 local ungrouped = redis.call('ZCOUNT', due, digits(PARKED), '+inf') - redis.call('ZLEXCOUNT', waiting, '[0', '(:')
+  - redis.call('ZLEXCOUNT', waiting, '[u', '(v')
 local unfinished = excess > deleted or stored > indexed or (stored == indexed and ungrouped > 0)
 return {page[1], unfinished and 1 or 0, redis.call('ZCARD', dead), deleted, recovered}

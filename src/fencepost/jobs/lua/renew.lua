@@ -1,11 +1,11 @@
 -- renew: extend the leases of valid claims, and confirm that the worker received them.
--- KEYS   claimed {ns:jobs:queue}:c, claims :e, known :k
+-- KEYS   claimed {ns:jobs:queue}:c, claims :e, known :k, expiries :i
 -- ARGV   worker, turn, held…
 -- needs: clock, full
 -- flags: allow-oom
 -- resend: harmless, leases are extended from the current time
 -- ->     codes    One code per claim (id, epoch, lease_ms): R renewed, L lost.
-local claimed, claims, known = KEYS[1], KEYS[2], KEYS[3]
+local claimed, claims, known, expiries = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local worker, turn = ARGV[1], ARGV[2]
 
 local _, now_ms = clock()
@@ -20,6 +20,8 @@ for i = 3, #ARGV, 3 do
   local valid = claim and claim:match('^%d+') == epoch
   -- GT prevents a renewal from shortening the lease.
   if valid then redis.call('ZADD', claimed, 'XX', 'GT', digits(now_ms + lease_ms), id) end
+  -- The handler of a cancelled or timed-out job has no claim, but keeps its share.
+  if not claim then redis.call('ZADD', expiries, 'XX', digits(now_ms + lease_ms), 's' .. id) end
   codes[#codes + 1] = valid and 'R' or 'L'
 end
 return table.concat(codes)

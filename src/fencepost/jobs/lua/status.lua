@@ -24,8 +24,8 @@ if claim then return {'RUNNING', claim, tried} end
 local at_ms = redis.call('ZSCORE', due, id)
 if at_ms and tonumber(at_ms) >= PARKED then
   local _, now_ms = clock()
-  if at_ms - PARKED <= now_ms then return {'READY', tried} end
-  at_ms = digits(at_ms - PARKED)
+  if at_ms - PARKED < now_ms + 1 then return {'READY', tried} end
+  at_ms = digits(math.floor(at_ms - PARKED))
 end
 if at_ms then return {'DUE', at_ms, tried} end
 if redis.call('ZSCORE', ready, id) then return {'READY', tried} end

@@ -1,28 +1,28 @@
 -- turn: one worker poll. Acknowledge finished jobs, promote due ones, reclaim lost ones, claim ready ones.
 -- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claimed :c, claims :e, counts :m, head :q, workers :w,
 --        known :k, alive :l, unique :u, remembered :o, dead :x, wake :t, history :h,
---        waiting :g, open :n, sleeping :z, usage :a, expiries :i, results …:R:id…
+--        waiting :g, open :n, sleeping :z, usage :a, expiries :i, rules :p, results …:R:id…
 -- ARGV   worker, turn, slots, limit, batch, poll_ms, keep_ms, channel, history_size, held, max_bytes,
---        reclaims, dead_hooks, limits, acks…
+--        reclaims, dead_hooks, acks…
 -- needs: clock, record, position, history, unique, debounce, shares, result, dead_letter, acknowledge,
---        promote, reclaim, select, claim, poll, full
+--        promote, reclaim, sweep, select, claim, poll, full
 -- flags: allow-oom
 -- resend: harmless, a repeated poll gets the stored reply
--- ->     TURN codes wait_us reclaimed claims…   See PollResult in scripts.py.
+-- ->     TURN codes wait_us unsorted reclaimed claims…   See PollResult in scripts.py.
 -- ->     LATE    A later poll of this worker has already run. Nothing changed.
 local bodies, due, ready, claimed, claims = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local counts, head, workers, known, alive = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
 local unique, remembered, dead, wake, history = KEYS[11], KEYS[12], KEYS[13], KEYS[14], KEYS[15]
-local waiting, open, sleeping, usage, expiries = KEYS[16], KEYS[17], KEYS[18], KEYS[19], KEYS[20]
+local waiting, open, sleeping, usage, expiries, rules = KEYS[16], KEYS[17], KEYS[18], KEYS[19], KEYS[20], KEYS[21]
 local worker, turn, slots, limit = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 local batch, poll_ms, keep_ms, channel = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7]), ARGV[8]
 local history_size, held, max_bytes = tonumber(ARGV[9]), tonumber(ARGV[10]), tonumber(ARGV[11])
-local reclaims, dead_hooks, limits = ARGV[12], tonumber(ARGV[13]), ARGV[14]
+local reclaims, dead_hooks = ARGV[12], tonumber(ARGV[13])
 
 local q = {bodies = bodies, due = due, ready = ready, claimed = claimed, claims = claims, counts = counts, head = head,
   workers = workers, known = known, alive = alive, unique = unique, remembered = remembered, dead = dead, wake = wake,
   channel = channel, history = history, history_size = history_size, max_bytes = max_bytes, reclaims = reclaims,
-  waiting = waiting, open = open, sleeping = sleeping, usage = usage, expiries = expiries, limits = limits,
+  waiting = waiting, open = open, sleeping = sleeping, usage = usage, expiries = expiries, rules = rules,
   dead_hooks = dead_hooks}
 local now_us, now_ms = clock()
 q.now_ms, q.worker, q.turn = now_ms, worker, turn
@@ -32,14 +32,18 @@ q.limited = redis.call('EXISTS', open, sleeping, usage, expiries) > 0
 local number, codes, kept = (redis.call('HGET', workers, worker) or '0 - '):match('^(%d+)%+? (%S+) (.*)$')
 if tonumber(turn) < tonumber(number) then return {'LATE'} end
 -- Check this first: a repeated poll must not acknowledge, count or claim anything twice.
-if turn == number then return {'TURN', codes, next_us(q, now_us), '0', unpack(replay_claims(q, kept))} end
+if turn == number then
+  return {'TURN', codes, next_us(q, now_us, poll_ms), has_unsorted(q), '0', unpack(replay_claims(q, kept))}
+end
 -- Acknowledge before reclaiming, so that a job that finished just after its lease does not run again.
-codes = acknowledge(q, ARGV, 15, KEYS, 21, now_ms)
+codes = acknowledge(q, ARGV, 14, KEYS, 22, now_ms)
 promote(q, now_ms, slots > 0 and batch or 0)
 local reclaimed = reclaim(q, now_ms, batch)
 if q.limited then
   expire_shares(q, now_ms, batch)
   promote_groups(q, now_ms, batch)
+  -- After a limit has changed, the counters are wrong until the running jobs have been sorted.
+  q.frozen = (first_entry(q, 'u') or ''):sub(1, 1) == '0'
 end
 local taken
 taken, kept = claim_ready(q, worker, turn, math.min(slots, capacity(q, limit)), batch, now_us, now_ms)
@@ -50,11 +54,11 @@ redis.call('ZADD', alive, digits(now_ms), worker)
 local wait_us = -1
 -- A paused or saturated queue wakes no worker. The next worker to finish a job claims another.
 if capacity(q, limit) > 0 then
-  wait_us = next_us(q, now_us)
+  wait_us = next_us(q, now_us, poll_ms)
   -- The reply and batch limits can leave both free slots and ready jobs. The worker then polls again at once.
   if count < slots and has_candidates(q) then wait_us = 0 end
   pass_wakeup(q, slots - count, wait_us, poll_ms)
 end
 prune(q, now_ms, keep_ms)
 trim_history(q)
-return {'TURN', codes, wait_us, reclaimed, unpack(taken)}
+return {'TURN', codes, wait_us, has_unsorted(q), reclaimed, unpack(taken)}

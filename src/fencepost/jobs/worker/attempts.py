@@ -48,6 +48,9 @@ class Poller(Protocol):
     def wake(self) -> None:
         """Poll soon."""
 
+    def wake_threadsafe(self) -> None:
+        """Poll soon. Any thread may call this."""
+
     def stop(self) -> None:
         """Stop claiming jobs."""
 
@@ -63,6 +66,7 @@ class Attempts:
 
     Attributes:
         running: The jobs that occupy a slot, by epoch.
+        lingering: The jobs without a slot whose claim or share is renewed while their handler runs.
         acks: Acknowledgements that the server has not answered yet.
         interrupted: Whether the shutdown grace period is over.
         forced: Whether all jobs must be returned at once. Any thread may set this.
@@ -83,6 +87,7 @@ class Attempts:
         self._reporter = reporter
         self._loop = asyncio.get_running_loop()
         self.running: dict[int, Job] = {}
+        self.lingering: set[Job] = set()
         self.acks: list[Ack] = []
         self.interrupted = False
         self.forced = False
@@ -94,6 +99,15 @@ class Attempts:
     def abandoned(self) -> int:
         """The number of handlers that are still running without a claim."""
         return len(self._abandoned | self._executor.abandoned)
+
+    def is_running(self, job: Job) -> bool:
+        """Return whether the handler of a lingering job is still running. Any thread may call this."""
+        return job.in_thread or (job in self._abandoned and not self._loop.is_closed())
+
+    def released(self, job: Job) -> None:
+        """Forget a lingering job whose handler has ended. The renewer calls this from its thread."""
+        self.lingering.discard(job)
+        self._poller.wake_threadsafe()
 
     def start(self, claim: Claim, sent: float) -> Job:
         """Start a job that was claimed by a poll sent at ``sent``."""
@@ -116,6 +130,8 @@ class Attempts:
                     "job %s may have crashed a worker, so it runs alone", job.id
                 )
                 await self._poller.wait_until_alone()
+            if self._abandoned:
+                await self._wait_for_earlier_attempt(job)
             if job.lost:  # For example, the reply to the poll arrived after the lease had expired.
                 return
             body = unpack(job.record)
@@ -134,6 +150,7 @@ class Attempts:
             if task.options.time_limit is not None:
                 delay = as_seconds(task.options.time_limit) + CANCEL_TIMEOUT
                 delay += self._executor.cleanup_time
+                job.holds = task.options.hold_on_timeout and task.has_limits
                 backstop = self._loop.call_later(delay, self._force_timeout, job, task.options)
             self._reporter.started(job)
             outcome = await self._executor.execute(job, task, body)
@@ -148,6 +165,12 @@ class Attempts:
             if outcome.verdict in "PU" and metadata.expires.startswith("+"):
                 outcome = self._keep_deadline(job, metadata, outcome)
             self._finish(job, outcome)
+
+    async def _wait_for_earlier_attempt(self, job: Job) -> None:
+        """Wait for an attempt of this job that lost its claim, and is still running here."""
+        for earlier in [old for old in self._abandoned if old.stored == job.stored]:
+            while not (earlier.ended or job.lost):  # noqa: ASYNC110 - This is too rare for an event.
+                await asyncio.sleep(0.05)
 
     def _time_left(self, job: Job, metadata: Metadata) -> float:
         """Return the milliseconds until a job that has an expiry expires."""
@@ -174,7 +197,12 @@ class Attempts:
             outcome = RETURNED  # A process manager may kill the children before their supervisor.
         elif outcome.name == "snoozed" and (job.crashes or isolation.suspect is job):
             outcome.reason = "snoozed"  # A new reason ends the suspicion.
-        self.acks.append(outcome.ack(job))
+        ack = outcome.ack(job)
+        job.holds = job.holds and ack.verdict in "RX" and self.is_running(job)
+        if job.holds:
+            ack = ack._replace(verdict=ack.verdict.lower())
+            self.lingering.add(job)
+        self.acks.append(ack)
         self._free_slot(job)
         self._reporter.finished(job, outcome)
 
@@ -263,6 +291,7 @@ class Attempts:
         """Free the slot of a handler that cannot be stopped. The server judges its late outcome."""
         if not job.ended:
             self._abandoned.add(job)
+            self.lingering.add(job)
             self._free_slot(job)
 
     def _force_timeout(self, job: Job, options: TaskOptions) -> None:
@@ -285,21 +314,23 @@ class Attempts:
                 self._loop.call_soon(job.task.cancel)
 
     def return_unfinished(self, *, immediately: bool) -> None:
-        """Requeue the jobs that are still running, so that a shutdown does not count as a crash.
+        """Free the slots of the jobs that are still running at the end of a shutdown.
 
-        Unless ``immediately`` is set, each job waits out its lease, because its handler continues.
+        Unless ``immediately`` is set, each job keeps its claim, because its handler continues. The
+        renewer returns it when the handler ends. If the process exits first, the lease expires.
         """
         for job in list(self.running.values()):
             self._abandon(job)
-            delayed = Outcome("returned", "S", delay=max(job.ends - clock(), 0.0))
-            self._finish(job, RETURNED if immediately else delayed)
+            if immediately:
+                self._finish(job, RETURNED)
+                self.lingering.discard(job)
 
     async def close(self) -> None:
-        """Cancel all remaining jobs. Their leases expire on the server."""
+        """Cancel all remaining jobs, and leave those that continue to the renewer."""
         self.interrupt()
         tasks = [job.task for job in self.running.values() if job.task is not None]
         try:
             if tasks:
                 await asyncio.wait(tasks, timeout=1.0)
         finally:
-            self.return_unfinished(immediately=True)
+            self.return_unfinished(immediately=self.forced)

@@ -76,7 +76,7 @@ class LocalExecutor:
         try:
             if fields := task.load(job, body):
                 return Outcome("returned", "U", unknown_fields=tuple(fields))
-            if task.has_limits:
+            if task.limits and task.has_stamped(body):
                 record = task.add_limits(job.record, body.limits, job.args, job.kwargs)
                 if record is not job.record:
                     return outcome.rewritten(record)
@@ -120,9 +120,17 @@ class LocalExecutor:
         def call() -> Any:
             nonlocal thread_id
             thread_id = threading.get_ident()
-            return context.run(self._call_sync, job, task)
+            try:
+                return context.run(self._call_sync, job, task)
+            finally:
+                job.in_thread = False
 
-        future = self._threads.submit(call, interruptible=task.options.time_limit is not None)
+        job.in_thread = True
+        try:
+            future = self._threads.submit(call, interruptible=task.options.time_limit is not None)
+        except RuntimeError:  # The system cannot start a thread.
+            job.in_thread = False
+            raise
         awaiting, job.task = job.task, None  # A thread cannot be cancelled.
         try:
             value, error = await asyncio.shield(future)

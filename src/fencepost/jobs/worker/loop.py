@@ -31,6 +31,7 @@ from fencepost.jobs.worker.maintenance import Maintenance
 from fencepost.jobs.worker.renewer import Renewer
 from fencepost.jobs.worker.reporting import Reporter
 from fencepost.jobs.worker.scheduler import Scheduler
+from fencepost.jobs.worker.sorter import Sorter
 from fencepost.jobs.worker.subtasks import contain_exits
 from fencepost.wire.factory import open_async
 
@@ -140,9 +141,12 @@ class WorkerLoop:
             self._port, self._queue.context, self._tasks.schedules, self.reporter.counts
         )
         self.maintenance = Maintenance(self._port, self._queue, self._tasks)
+        self._sorter = Sorter(self._port, self._queue.context, self._tasks, self._identity.name)
         steps: dict[str, Callable[[], Awaitable[float | None]]] = {"wakeup": self._wait_for_token}
+        steps |= {"limits": self._sorter.keep_declared}
         if not self.burst:
             steps |= {"scheduler": self._scheduler.step, "maintenance": self.maintenance.step}
+            steps |= {"sorter": self._sorter.step}
         for name, step in steps.items():
             failures = FailureLog(f"the {name} task of queue {self._queue.name!r}", log)
             await stack.enter_async_context(
@@ -219,6 +223,10 @@ class WorkerLoop:
 
     async def _poll_until_idle(self) -> None:
         attempts = self.attempts
+        sent = clock()
+        await protocol.retrying(self._port, self._sorter.declare, self._should_retry)
+        if clock() - sent > SLOW_POLL and not self.burst:  # The worker has started in an outage.
+            self._reclaim_at = clock() + RECOVERY_TIME
         if self.burst:
             await self._run_once(self._scheduler.step)
             await self._run_once(self.maintenance.catch_up)
@@ -232,7 +240,14 @@ class WorkerLoop:
             wait = None
             # A busy worker keeps polling to show that it is alive. An exhausted one does not.
             if attempts.acks or not self.exhausted:
-                wait = (await self._poll(slots)).wait
+                reply = await self._poll(slots)
+                wait, self._claiming = reply.wait, False
+                if reply.unsorted and not self.burst:
+                    self._sorter.wanted.set()
+                elif reply.unsorted and await protocol.retrying(
+                    self._port, self._sorter.sort, self._should_retry
+                ):
+                    wait = 0
             self._claiming = False
             self._report_abandoned()
             if not attempts.running and not attempts.acks:
@@ -281,9 +296,7 @@ class WorkerLoop:
         # The first poll may wait for an outage to end, and has no earlier poll to limit it.
         established = self.burst or self._identity.turn > 0
         reclaims = reports_all and established and now >= self._reclaim_at
-        return PollOptions(
-            "seen" if reclaims else "none", self._queue.hooks.dead_count, self._tasks.limits
-        )
+        return PollOptions("seen" if reclaims else "none", self._queue.hooks.dead_count)
 
     def _schedule_reclaiming(self, sent: float) -> None:
         """Pause reclaiming if the poll that was just answered met an outage."""

@@ -2,10 +2,14 @@
 
 Leases therefore survive a handler that blocks the event loop. They expire only if every thread
 stops, as in a paused process or in C code that holds the GIL.
+
+A handler keeps its claim for as long as it runs, even if it was told to stop. The thread therefore
+outlives a worker whose handlers outlast its shutdown.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from typing import Final
 
@@ -16,7 +20,7 @@ from fencepost._core.sync import SyncPort
 from fencepost.errors import FencepostError
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job
-from fencepost.jobs.log import log
+from fencepost.jobs.log import ThrottledLog, log
 from fencepost.jobs.protocol import (
     MAX_BATCH,
     Ack,
@@ -29,6 +33,8 @@ from fencepost.jobs.protocol import (
 from fencepost.jobs.worker.attempts import Attempts
 from fencepost.wire.factory import open_sync
 
+LONG_RUN: Final = 600.0
+"""Seconds after which a running job is logged."""
 _MAX_INTERVAL: Final = 0.5
 
 
@@ -40,6 +46,8 @@ class Renewer:
         self._transport = transport = open_sync(client.endpoint, client.wire_options, client.hook)
         self._port = SyncPort(transport.run, transport.all, transport.server_ms)
         self._queue = queue.context
+        self._hooks = queue.hooks
+        self._log = ThrottledLog()
         self._worker = worker
         self._attempts = attempts
         self._interval = _MAX_INTERVAL
@@ -47,6 +55,7 @@ class Renewer:
         self._thread = BackgroundThread("fencepost-renewer", self._step)
         self._stopping = False
         self._marked: set[tuple[str, int]] = set()
+        self._closing = False
         self.counts = Counter[str]()
 
     def start(self) -> None:
@@ -67,22 +76,24 @@ class Renewer:
         self._thread.wake()
 
     def close(self) -> None:
-        """Stop the thread and close its connection."""
+        """Stop the thread and close its connection, now or when the last handler has ended."""
+        if self._attempts.lingering and not self._attempts.forced:
+            self._closing = True
+            return
         self._thread.close(timeout=5.0)
         self._transport.close()
 
-    def _step(self) -> float:
-        if self._attempts.forced:
+    def _step(self) -> float | None:
+        attempts = self._attempts
+        if attempts.forced:
             self._return_claims()
-            return self._interval
-        now, due = clock(), []
-        for job in list(self._attempts.running.values()):
-            if job.ended:
-                continue
+        now, running = clock(), [job for job in list(attempts.running.values()) if not job.ended]
+        for job in running:
             if job.lost:
-                self._attempts.claim_lost(job, "the lease was not renewed in time")
-            elif job.due <= now:
-                due.append(job)
+                attempts.claim_lost(job, "the lease was not renewed in time")
+        lingering = attempts.lingering.copy()
+        ended = {job for job in lingering if not attempts.is_running(job)}
+        due = [job for job in {*running, *lingering} - ended if job.due <= now]
         try:
             if self._stopping:
                 self._mark_claims()
@@ -90,7 +101,22 @@ class Renewer:
                 self._renew(due[start : start + MAX_BATCH])
         except FencepostError as error:  # Do not back off, because the leases are running out.
             self._failures.failed(error)
+        for job in ended:
+            self._release(job)
+        if self._closing and not attempts.lingering:
+            self._transport.close()
+            return None
         return self._interval
+
+    def _release(self, job: Job) -> None:
+        """Free what a lingering handler held. If that fails, it expires with the lease."""
+        with contextlib.suppress(FencepostError):
+            if job.holds:
+                run_sync(renew(self._port, self._queue, self._worker, [(_holder(job), 0, 0)]))
+            if self._closing:  # The worker no longer polls.
+                acks = [ack for ack in self._attempts.acks if ack.epoch == job.fence]
+                self._acknowledge(acks or [Ack(job.stored, job.fence, "B")])
+        self._attempts.released(job)
 
     def _mark_claims(self) -> None:
         claims = {(job.stored, job.fence) for job in list(self._attempts.running.values())}
@@ -104,22 +130,34 @@ class Renewer:
         for job in jobs:
             job.lose("its worker was forced to stop")
         for start in range(0, len(jobs), MAX_BATCH):
-            acks = [Ack(job.stored, job.fence, "B") for job in jobs[start : start + MAX_BATCH]]
-            # The event loop owns the worker's poll numbers, so this poll needs its own identity.
-            identity = WorkerIdentity(f"{self._worker.name}:{acks[0].epoch}")
-            self._transport.run(
-                poll_call(self._queue, identity, 0, acks, options=PollOptions("none"))
-            )
+            batch = jobs[start : start + MAX_BATCH]
+            self._acknowledge([Ack(job.stored, job.fence, "B") for job in batch])
+
+    def _acknowledge(self, acks: list[Ack]) -> None:
+        # The event loop owns the worker's poll numbers, so this poll needs its own identity.
+        identity = WorkerIdentity(f"{self._worker.name}:{acks[0].epoch}")
+        options = PollOptions("none", self._hooks.dead_count)
+        self._transport.run(poll_call(self._queue, identity, 0, acks, options=options))
 
     def _renew(self, jobs: list[Job]) -> None:
         sent = clock()
-        claims = [(job.stored, job.fence, job.lease) for job in jobs]
+        claims = [(_holder(job), job.fence, job.lease) for job in jobs]
         codes = run_sync(renew(self._port, self._queue, self._worker, claims))
         self._failures.succeeded()
         for job, code in zip(jobs, codes, strict=True):
             if code == "R":
+                if job.renewed_at - job.claimed_at < LONG_RUN <= sent - job.claimed_at:
+                    message = "job %s of %s has run for %.0f s"
+                    self._log.warning(message, job.id, job.name, sent - job.claimed_at)
                 job.renewed(sent)
                 self.counts["renewed"] += 1
-            elif not job.ended:
+            elif job.ended or job.loss_reason:
+                job.due = sent + job.lease / 3  # The call has extended its share.
+            else:
                 self.counts["lost"] += 1
                 self._attempts.claim_lost(job, "the job was cancelled or given to another worker")
+
+
+def _holder(job: Job) -> str:
+    """Return the id under which the server keeps a job's claim or share."""
+    return f"~{job.fence}" if job.ended and job.holds else job.stored

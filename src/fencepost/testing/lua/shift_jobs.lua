@@ -17,13 +17,14 @@ end
 for _, key in ipairs({due, claimed, remembered, sleeping, expiries}) do
   local all = redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
   for i = 1, #all, 2 do
-    redis.call('ZADD', key, string.format('%.4f', tonumber(all[i + 1]) - step_ms), all[i])
+    redis.call('ZADD', key, string.format('%.17g', tonumber(all[i + 1]) - step_ms), all[i])
   end
 end
 local members = redis.call('ZRANGE', waiting, 0, -1)
 redis.call('DEL', waiting)
 for _, member in ipairs(members) do
-  local before, due_ms, after = member:match('^([^\t]*\t%d )(%d+)(.*)$')
-  redis.call('ZADD', waiting, 0, string.format('%s%014.0f%s', before, due_ms - step_ms, after))
+  local before, rest = member:match('^([^\t]*\t%d )(.*)$')
+  local due_ms = math.max(rest:sub(1, 14) - step_ms, 0)
+  redis.call('ZADD', waiting, 0, string.format('%s%014.0f%s', before, due_ms, rest:sub(15)))
 end
 return step_ms

@@ -1,0 +1,55 @@
+"""How long another key's job waits behind a burst of limited jobs.
+
+Run ``python -m benches.job_bursts [JOBS]``. Each time runs from the later of the job's ``send()`` and
+the worker's start.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+
+from fencepost import Client
+from fencepost.jobs import ConcurrencyLimit, RateLimit
+from support.servers.valkey import ServerProcess
+
+
+def delay(count: int, *, by_name: bool, worker_first: bool) -> float:
+    """Return the seconds until a job starts that was sent after ``count`` jobs of a busy key."""
+    started, finish = threading.Event(), threading.Event()
+    with ServerProcess(port=0) as server, Client.from_url(server.url, timeout=60) as client:
+        queue = client.jobs("bursts")
+
+        @queue.job(
+            concurrency=ConcurrencyLimit(1, key=lambda tenant, user: tenant),
+            rate_limit=None if by_name else RateLimit(1, 60, key=lambda tenant, user: user),
+        )
+        def call(tenant: str, user: int) -> None:
+            if tenant == "other":
+                started.set()
+            finish.wait()
+
+        sender = client.jobs("bursts").task("call") if by_name else call
+
+        def send() -> None:
+            sender.queue.add_many([sender.message("busy", user) for user in range(count)])
+            sender.send("other", -1)
+
+        if not worker_first:
+            send()
+        with queue.worker():
+            if worker_first:
+                send()
+            start = time.perf_counter()
+            started.wait()
+            finish.set()
+            return time.perf_counter() - start
+
+
+if __name__ == "__main__":
+    jobs = int(sys.argv[1]) if sys.argv[1:] else 100_000
+    for by_name, burst in ((True, "sent by name"), (False, "distinct rate keys")):
+        for worker_first, worker in ((True, "running worker"), (False, "first worker")):
+            seconds = delay(jobs, by_name=by_name, worker_first=worker_first)
+            sys.stdout.write(f"{jobs} jobs, {burst}, {worker}: {seconds:.2f} s\n")

@@ -1,0 +1,72 @@
+-- unsorted: return a page of unsorted jobs. After a limit has changed, first scan the queue for them.
+-- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, waiting :g, open :n, sleeping :z, rules :p, usage :a,
+--        expiries :i, wake :t
+-- ARGV   worker, version, after, only_due, count, max_bytes
+-- needs: clock, record, position, sweep, debounce, shares, full
+-- flags: allow-oom
+-- resend: harmless, the scan continues where it is
+-- ->     SCANNING           One step of the scan is done.
+-- ->     BUSY               Another worker with the same declarations is sorting.
+-- ->     PAGE entry record…    The jobs behind the entry `after`. The record of a job that is gone is empty.
+local bodies, due, ready, waiting, open, sleeping = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
+local rules, usage, expiries, wake = KEYS[7], KEYS[8], KEYS[9], KEYS[10]
+local worker, version, after, only_due = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local count, max_bytes = tonumber(ARGV[5]), tonumber(ARGV[6])
+
+local q = {bodies = bodies, due = due, ready = ready, waiting = waiting, open = open, sleeping = sleeping,
+  rules = rules, usage = usage, expiries = expiries, wake = wake}
+local _, now_ms = clock()
+allow_writes_when_full(rules)
+
+-- The lease only saves work. Sorting is correct with any number of workers.
+local sorter, seen_ms = (redis.call('HGET', rules, 'l' .. version) or '- 0'):match('^(%S+) (%d+)$')
+if sorter ~= worker and now_ms - seen_ms < 2000 then return {'BUSY'} end
+redis.call('HSET', rules, 'l' .. version, worker .. ' ' .. digits(now_ms))
+
+-- Gives a page of past starts the current period of their limit. A limit without a key counts those of all keys.
+local function adopt_starts(cursor)
+  local page = redis.call('ZSCAN', expiries, cursor, 'MATCH', 'r:*', 'COUNT', 500)
+  for i = 1, #page[2], 2 do
+    local entry = page[2][i]
+    local name, key, start_us = entry:match('^(r:[^:]*:)(%S*) (%d+)$')
+    local keyed, period_ms = (redis.call('HGET', rules, name) or ''):match('^r:[^:]*:(%*?):%d+:(%d+)')
+    if keyed == '' and key ~= '' then
+      release_rate_entry(q, entry)
+      entry = name .. ' ' .. start_us
+      redis.call('HINCRBY', usage, name, 1)
+    end
+    if keyed then redis.call('ZADD', expiries, digits(math.floor(start_us / 1000) + period_ms), entry) end
+  end
+  return page[1] == '0' and 'due ' .. digits(PARKED) .. ' 0' or 'rates ' .. page[1] .. ' 0'
+end
+
+-- Sweeps a page of a set. Ranks change between calls, so the cursor is a score and a rank among its members.
+local function sweep_from(name, score, skip)
+  local key = q[name]
+  local rank = sweep(q, key, redis.call('ZCOUNT', key, '-inf', '(' .. score) + skip)
+  score = redis.call('ZRANGE', key, rank, rank, 'WITHSCORES')[2]
+  if score and (key == ready or score - PARKED < now_ms + 1000) then
+    return table.concat({name, score, rank - redis.call('ZCOUNT', key, '-inf', '(' .. score)}, ' ')
+  end
+  -- A poll finds the delayed jobs when they become due.
+  return key == due and 'ready 0 0' or nil
+end
+
+local phase, cursor, skip = (redis.call('HGET', rules, 'scan') or ''):match('^(%S+) (%S+) (%d+)$')
+local scan = phase == 'rates' and adopt_starts(cursor) or phase and sweep_from(phase, cursor, skip)
+if scan then
+  redis.call('HSET', rules, 'scan', scan)
+  return {'SCANNING'}
+end
+redis.call('HDEL', rules, 'scan')
+if redis.call('ZREM', waiting, unsorted_member('')) == 1 then wake_worker(q) end
+
+local last = only_due == '1' and '(' .. unsorted_member('', now_ms + 1) or '(u\n'
+local reply, bytes = {'PAGE'}, 0
+for i, member in ipairs(redis.call('ZRANGEBYLEX', waiting, '(u\t' .. after, last, 'LIMIT', 0, count)) do
+  local record = redis.call('HGET', bodies, member:sub(20)) or ''
+  reply[2 * i], reply[2 * i + 1], bytes = member:sub(3), record, bytes + #record
+  if bytes > max_bytes then break end
+end
+if #reply == 1 and only_due ~= '1' then redis.call('HDEL', rules, 'l' .. version) end
+return reply

@@ -1,0 +1,144 @@
+"""Declare a worker's limits, and compute the limits of unsorted jobs; see ``limits.py``.
+
+Sorting a burst takes seconds, and a job of another key may be at its end. Two cursors therefore read
+the unsorted list. The *scout* reads ahead quickly, and sorts only the first jobs of each key. The
+other cursor sorts the rest from the front. Either way, the jobs of one key are sorted in order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, Final
+
+from fencepost._core.port import Port
+from fencepost.jobs.protocol import MAX_BATCH, MAX_BATCH_BYTES, QueueContext, ms
+from fencepost.jobs.record import unpack_for_display
+from fencepost.jobs.task import Tasks
+
+DECLARE_INTERVAL: Final = 3.0
+LIVE_TIME: Final = 10.0
+"""Seconds without a declaration after which an older worker's limits apply again."""
+FORGET_TIME: Final = 600.0
+"""Seconds after which the server forgets the limits of a task that no worker declares."""
+SCOUT_JOBS: Final = 20
+"""Number of jobs per key that the scout sorts."""
+_PAGE: Final = 1000
+_WRITE_BATCH: Final = 200  # This many jobs occupy the server for about 10 ms.
+
+_Page = list[tuple[bytes, bytes]]
+"""The list entries and the records of unsorted jobs."""
+
+
+class Sorter:
+    """Keeps the limits of a queue's jobs in line with the tasks of one worker."""
+
+    def __init__(self, port: Port, queue: QueueContext, tasks: Tasks, worker: str) -> None:
+        self._port = port
+        self._scripts = queue.scripts
+        self._tasks = tasks
+        self._worker = worker
+        keys = self._keys = queue.keys
+        self._names: tuple[str, ...] = (keys.bodies, keys.due, keys.ready, *keys.groups)
+        self._names += (keys.usage, keys.expiries, keys.wake)
+        self._started_us = 0
+        self._version = ""
+        self._changed = False
+        self._overruled: set[str] = set()
+        self.wanted = asyncio.Event()
+        """Set this when a poll reports unsorted jobs."""
+
+    async def declare(self) -> None:
+        """Publish the limits of the worker's tasks, and find out which of them rule."""
+        rows = []
+        for task in list(self._tasks.by_name.values()):
+            rates = [limit for limit in task.limits if limit.prefix[0] == "r"]
+            rate = "".join(prefix + "*" * bool(key) + suffix for prefix, key, suffix in rates)
+            rows.append((task.name, task.stamp, rate))
+        names = (self._keys.bodies, self._keys.claimed, self._keys.waiting, self._keys.rules)
+        overruled: set[str] = set()
+        for start in range(0, len(rows), MAX_BATCH):
+            args = [part for row in rows[start : start + MAX_BATCH] for part in row]
+            times = (self._started_us, ms(LIVE_TIME), ms(FORGET_TIME))
+            started_us, *tasks = await self._port.run(self._scripts.declare(names, (*times, *args)))
+            self._started_us = int(started_us)
+            overruled.update(name.decode() for name in tasks)
+        self._overruled, self._version = overruled, _digest(repr(rows).encode())
+
+    async def keep_declared(self) -> float:
+        """Repeat the declaration after a pause. The worker itself makes the first one."""
+        await self._port.sleep(DECLARE_INTERVAL)
+        await self.declare()
+        return 0.0
+
+    async def step(self) -> float:
+        """Wait until a poll reports unsorted jobs, and sort them."""
+        await self.wanted.wait()
+        self.wanted.clear()
+        # The remaining jobs may be for other workers, and each poll reports them again.
+        return 0.0 if await self.sort() else 0.1
+
+    async def sort(self) -> bool:
+        """Sort all jobs that this worker can sort, and return whether anything changed."""
+        scout = front = b""
+        seen, self._changed = Counter[str](), False
+        while (page := await self._read(scout, only_due=True)) is not None:
+            if page:
+                scout = page[-1][0]
+                await self._write(list(self._sorted(page, seen)))
+                if len(page) == _PAGE or sum(len(row[1]) for row in page) > MAX_BATCH_BYTES:
+                    continue
+            if not (page := await self._read(front, only_due=False)):
+                break
+            count = await self._write(list(self._sorted(page, None)))
+            if count < len(page):  # Skip the jobs that this worker cannot sort.
+                front = page[-1][0]
+            if page[-1][0] >= scout:
+                scout = front
+                seen.clear()
+        return self._changed
+
+    async def _read(self, after: bytes, *, only_due: bool) -> _Page | None:
+        """Return the next page of unsorted jobs, or None if another worker is sorting."""
+        args = (self._worker, self._version, after, int(only_due), _PAGE, MAX_BATCH_BYTES)
+        while True:
+            code, *rows = await self._port.run(self._scripts.unsorted(self._names, args))
+            if code != b"SCANNING":
+                return list(zip(rows[::2], rows[1::2], strict=True)) if code == b"PAGE" else None
+            self._changed = True
+
+    def _sorted(self, page: _Page, seen: Counter[str] | None) -> Iterator[Any]:
+        """Yield the arguments of the sort script. With ``seen``, skip the later jobs of each key."""
+        for entry, record in page:
+            body = unpack_for_display(record)
+            task = self._tasks.by_name.get(body.task)
+            if body.task in self._overruled:
+                continue
+            if task is not None and not task.has_stamped(body):
+                limits = task.current_limits(record, body)
+            else:
+                task, limits = None, body.limits.rpartition("\n")[2].split()
+            if seen is not None and limits and not entry.startswith(b"0"):  # 0 is a running job.
+                seen[key := _ordering_key(limits)] += 1
+                if seen[key] > SCOUT_JOBS:
+                    continue
+            yield from (entry, _digest(record), task.with_limits(record, limits) if task else b"")
+
+    async def _write(self, args: list[Any]) -> int:
+        names, count = (*self._names, self._keys.claims), 0
+        for start in range(0, len(args), 3 * _WRITE_BATCH):
+            batch = args[start : start + 3 * _WRITE_BATCH]
+            count += await self._port.run(self._scripts.sort(names, batch))
+        self._changed |= count > 0
+        return count
+
+
+def _ordering_key(limits: list[str]) -> str:
+    """Return the limit within which a job must keep its order. A limit with a key comes last."""
+    return limits[-2] if len(limits) > 1 and limits[-2].endswith(":1:0") else limits[-1]
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.sha1(data, usedforsecurity=False).hexdigest()

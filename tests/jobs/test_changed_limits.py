@@ -1,0 +1,184 @@
+"""Limits that a deployment changes, and bursts of jobs whose limits a worker must compute."""
+
+import functools
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+from fencepost._core.port import run_sync
+from fencepost.jobs import ConcurrencyLimit, RateLimit
+from fencepost.jobs.limits import stamp_of, task_limits
+from fencepost.jobs.protocol import WorkerIdentity
+from fencepost.jobs.worker import sorter
+from fencepost.testing import DueJobs
+from support.releases import release_env
+from support.until import until_sync
+from support.worlds.jobs import CLOCKED, QueueDriver
+
+HOUR = 3600
+
+
+def by_host(host, page):
+    return host
+
+
+def release(client, ran=None, **limits):
+    def fetch(host: str, page: int):
+        ran.append((host, page))
+
+    return client.jobs("x").job(**limits)(fetch)
+
+
+def start_sorter(driver, task, name="a"):
+    worker = sorter.Sorter(driver.io, driver.queue, task.queue.tasks, name)
+    run_sync(worker.declare())
+    return worker
+
+
+@pytest.mark.parametrize(
+    ("new", "expected"),
+    [
+        (RateLimit(1, HOUR, key=by_host), 0),
+        (RateLimit(3, HOUR, key=by_host), 4),
+        (RateLimit(3, HOUR), 1),
+        (RateLimit(1, HOUR, key=lambda host, page: page), 3),
+        (None, 6),
+    ],
+    ids=["unchanged", "number", "no key", "other key", "removed"],
+)
+def test_waiting_jobs_obey_the_new_limit(client, new, expected):
+    old = release(client, [], rate_limit=RateLimit(1, HOUR, key=by_host))
+    old.queue.add_many([old.after(days=7).message("later", page) for page in range(600)])
+    old.queue.add_many([old.message(host, page) for host in "ab" for page in range(4)])
+    assert DueJobs(old.queue).run_due() == 2
+    assert DueJobs(release(client, [], rate_limit=new).queue).run_due() == expected
+
+
+def test_delayed_job_obeys_the_limit_of_the_time_when_it_is_due(client):
+    old, ran = release(client, rate_limit=RateLimit(1, HOUR)), []
+    old.queue.add_many([old.after(minutes=1).message("a", page) for page in range(5)])
+    DueJobs(release(client, ran, rate_limit=RateLimit(3, HOUR)).queue).advance(minutes=2)
+    assert ran == [("a", 0), ("a", 1), ("a", 2)]
+
+
+def test_limit_of_a_sender_by_name_remains_if_the_worker_has_none_of_its_kind(client):
+    sender = client.jobs("x").task("fetch", rate_limit=RateLimit(2, HOUR))
+    sender.queue.add_many([sender.message("a", page) for page in range(5)])
+    assert DueJobs(release(client, [], concurrency=1).queue).run_due() == 2
+    assert DueJobs(release(client, []).queue).run_due() == 0
+
+
+def test_older_worker_rules_again_when_the_newer_one_is_gone(client):
+    driver, worker = QueueDriver(client, CLOCKED), WorkerIdentity("a")
+    driver.set_clock(1000)
+    old = start_sorter(driver, task := release(client, concurrency=3))
+    driver.set_clock(1001)
+    start_sorter(driver, release(client, concurrency=1), "gone")
+    driver.add(*[task.message("a", page).new for page in range(5)])
+    for now, expected in ((1010, 0), (1012, 3)):
+        driver.set_clock(now)
+        run_sync(old.declare())
+        run_sync(old.sort())
+        assert len(driver.take(worker)) == expected
+
+
+def test_jobs_of_a_task_that_no_worker_has_any_more_can_be_claimed(client):
+    driver = QueueDriver(client, CLOCKED)
+    driver.set_clock(1000)
+    start_sorter(driver, release(client, concurrency=1))
+    driver.add(client.jobs("x").task("fetch").message("a", 1).new)
+    for now, expected in ((1010, 0), (1700, 1)):
+        driver.set_clock(now)
+        run_sync(start_sorter(driver, release(client, name="other")).sort())
+        assert len(driver.take(WorkerIdentity(str(now)))) == expected
+
+
+def test_job_whose_key_cannot_be_computed_is_dead_and_delays_no_other(client):
+    task = release(client, [], concurrency=ConcurrencyLimit(1, key=lambda host, page: 1 // page))
+    sender = client.jobs("x").task("fetch")
+    handles = [sender.send("a", 0), sender.send("too few"), sender.send("a", 1)]
+    task.queue.worker().run(burst=True)
+    assert [handle.status().state for handle in handles] == ["dead", "dead", "done"]
+
+
+@pytest.mark.parametrize("scouts", [True, False], ids=["scout", "control"])
+def test_other_key_is_sorted_before_the_rest_of_a_burst(client, driver, monkeypatch, scouts):
+    monkeypatch.setattr(sorter, "SCOUT_JOBS", 20 if scouts else 10**6)
+    sender, writes = client.jobs("x").task("fetch"), []
+    sender.queue.add_many([sender.message("busy", page) for page in range(2500)])
+    other = sender.named("other").send("other", 0)
+    worker = start_sorter(driver, release(client, concurrency=ConcurrencyLimit(1, key=by_host)))
+    write = worker._write
+    monkeypatch.setattr(worker, "_write", lambda args: writes.extend(args[::3]) or write(args))
+    run_sync(worker.sort())
+    ahead = next(n for n, entry in enumerate(writes) if entry.endswith(other.id.encode()))
+    assert ahead == (20 if scouts else 2500)
+
+
+def test_running_worker_sorts_jobs_that_are_sent_by_name(client):
+    task = release(client, ran := [], concurrency=1)
+    sender = client.jobs("x").task("fetch")
+    with task.queue.worker():
+        for page in range(30):
+            (sender if page % 3 else task).send("a", page)
+        until_sync(lambda: len(ran) == 30)
+    assert ran == sorted(ran)
+
+
+def test_stamp_follows_the_code_of_the_key():
+    def stamp(key):
+        return stamp_of(task_limits("t", ConcurrencyLimit(1, key=key), None), False)
+
+    def nth(n):
+        return lambda *args: args[n]
+
+    def calling(helper):
+        return lambda *args: helper(*args)
+
+    keys = [None, by_host, nth(0), nth(1), calling(nth(0)), calling(nth(1))]
+    keys += [functools.partial(by_host, "a"), functools.partial(by_host, "b"), str, int]
+    assert len(set(map(stamp, keys))) == len(keys)
+    assert stamp(nth(1)) == stamp(nth(1))
+
+
+RELEASE_0_4 = """
+import sys
+from fencepost import Client
+from fencepost.jobs import RateLimit
+
+with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
+    queue = client.jobs("x")
+    rate = RateLimit(int(sys.argv[3]), 3600, key=lambda host, page: host)
+    fetch = queue.job(name="fetch", rate_limit=rate, concurrency=1)(lambda host, page: None)
+    queue.job(name="plain")(lambda: None)
+    for page in range(3):
+        fetch.named(f"old {sys.argv[3]} {page}").send("a", page)
+    for _ in range(3):  # Each run restores the index of the jobs that the previous one skipped.
+        queue.worker().run(burst=True)
+"""
+
+
+@pytest.mark.extended
+def test_release_0_4_shares_the_limits_and_loses_no_job_in_a_rollback(client, server_url):
+    def run_old(limit):
+        command = [sys.executable, "-c", RELEASE_0_4, server_url, client.namespace, str(limit)]
+        subprocess.run(command, env=release_env("52056f9"), check=True, timeout=120)
+
+    task = release(client, [], rate_limit=RateLimit(5, HOUR, key=by_host), concurrency=1)
+    queue, sender = task.queue, client.jobs("x")
+    run_old(1)
+    assert DueJobs(queue).run_due() == 2
+    messages = [task.named(f"new {9 - page}").message("a", page) for page in range(6)]
+    handles = queue.add_many(messages)
+    run_old(5)
+    assert Counter(handle.status().state for handle in handles) == {"done": 2, "ready": 4}
+    assert DueJobs(queue).run_due() == 0
+
+    plain, by_name = sender.task("plain").after(0.001), sender.task("fetch")
+    handles += sender.add_many([plain.named(f"plain {9 - n}").message() for n in range(3)])
+    handles += sender.add_many([by_name.message("b", page) for page in range(3)])
+    run_old(100)
+    assert {handle.status().state for handle in handles} == {"done"}
+    assert (queue.count().ready, queue.count().due) == (0, 0)
