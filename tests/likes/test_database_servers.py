@@ -452,7 +452,7 @@ def during_the_snapshot(engine: Engine, store: SqlLikes) -> tuple[int, int]:
 
 @on_both
 @pytest.mark.parametrize("portable", [False, True])
-def test_r13_snapshot_is_consistent(engine: Engine, portable: bool) -> None:
+def test_snapshot_is_consistent(engine: Engine, portable: bool) -> None:
     add_item(engine, 1, "u")
     store = opened(engine)
     if portable:
@@ -462,9 +462,7 @@ def test_r13_snapshot_is_consistent(engine: Engine, portable: bool) -> None:
 
 @pytest.mark.extended
 @on_both
-def test_r13_control_separate_reads_disagree(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_control_separate_reads_disagree(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     add_item(engine, 1, "u")
     store = opened(engine)
     store._reads.single_statement = None

@@ -39,7 +39,8 @@ if TYPE_CHECKING:
     from sqlalchemy import Engine
 
 
-def test_r19_taken_then_crashed(lab: Lab) -> None:
+@pytest.mark.race(number=19)
+def test_crash_after_a_claim_loses_nothing(lab: Lab) -> None:
     """Claimed entries stay in the journal when their flusher dies."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
@@ -48,7 +49,8 @@ def test_r19_taken_then_crashed(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_r19_control_taken_event_is_lost(lab: Lab) -> None:
+@pytest.mark.race(number=19)
+def test_control_taken_event_is_lost(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     lab.run("c.pop c.crash", c=common.consume())
@@ -57,7 +59,8 @@ def test_r19_control_taken_event_is_lost(lab: Lab) -> None:
     assert lab.do(common.details("u2")) == (False, 1)  # wrong: the like is lost
 
 
-def test_r20_applied_then_crashed_before_the_ack(lab: Lab) -> None:
+@pytest.mark.race(number=20)
+def test_applied_then_crashed_before_the_ack(lab: Lab) -> None:
     """A flusher dies after its COMMIT; the next one finds the work done."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
@@ -66,7 +69,8 @@ def test_r20_applied_then_crashed_before_the_ack(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_r20_control_unacknowledged_event_counts_twice(lab: Lab) -> None:
+@pytest.mark.race(number=20)
+def test_control_unacknowledged_event_counts_twice(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     lab.run("c.peek c.apply_blindly c.crash", c=common.consume(reliable=True, blind=True))
@@ -74,7 +78,8 @@ def test_r20_control_unacknowledged_event_counts_twice(lab: Lab) -> None:
     assert common.read() == ({"u1", "u2"}, 3)  # wrong
 
 
-def test_r21_one_user_in_two_consumers(lab: Lab) -> None:
+@pytest.mark.race(number=21)
+def test_one_user_in_two_consumers(lab: Lab) -> None:
     """f reads u1's like, g reads u1's later unlike and commits first: f is refused."""
     item = warmed(lab, "u2")
     lab.like(item, "u1")
@@ -88,7 +93,8 @@ def test_r21_one_user_in_two_consumers(lab: Lab) -> None:
     lab.assert_likers(item, {"u2"}, {"u1"})
 
 
-def test_r21_control_consumers_reorder_a_users_events(lab: Lab) -> None:
+@pytest.mark.race(number=21)
+def test_control_consumers_reorder_a_users_events(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u2")).warm()
     lab.do(common.click("u1", True))
     lab.do(common.click("u1", False))
@@ -97,7 +103,8 @@ def test_r21_control_consumers_reorder_a_users_events(lab: Lab) -> None:
     assert lab.do(common.details("u1")) == (False, 1)
 
 
-def test_r22_retry_reorders(lab: Lab) -> None:
+@pytest.mark.race(number=22)
+def test_retried_like_does_not_override_a_later_unlike(lab: Lab) -> None:
     """A retry reads the journal again, so it saves the later unlike."""
     item = warmed(lab, "u2")
     lab.like(item, "u1")
@@ -110,7 +117,8 @@ def test_r22_retry_reorders(lab: Lab) -> None:
     lab.assert_likers(item, {"u2"}, {"u1"})
 
 
-def test_r22_control_requeued_like_overrides_the_unlike(lab: Lab) -> None:
+@pytest.mark.race(number=22)
+def test_control_requeued_like_overrides_the_unlike(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u2")).warm()
     lab.do(common.click("u1", True))
     lab.do(common.click("u1", False))
@@ -122,7 +130,8 @@ def test_r22_control_requeued_like_overrides_the_unlike(lab: Lab) -> None:
     assert common.select() == {"u1", "u2"}  # wrong
 
 
-def test_r23_batch_split_by_kind(lab: Lab) -> None:
+@pytest.mark.race(number=23)
+def test_batch_split_by_kind(lab: Lab) -> None:
     """The journal has one entry per user, so the order of rows in a batch is irrelevant."""
     item = warmed(lab, "u1", "u3")
     for user, liked in (("u2", True), ("u2", False), ("u1", False), ("u1", True), ("u3", False)):
@@ -137,7 +146,8 @@ def test_r23_batch_split_by_kind(lab: Lab) -> None:
     lab.assert_likers(item, {"u1"}, {"u2", "u3"})
 
 
-def test_r23_control_insert_overrides_a_later_delete(lab: Lab) -> None:
+@pytest.mark.race(number=23)
+def test_control_insert_overrides_a_later_delete(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     lab.do(common.click("u2", False))
@@ -145,12 +155,14 @@ def test_r23_control_insert_overrides_a_later_delete(lab: Lab) -> None:
     assert common.select() == {"u1", "u2"}  # wrong
 
 
-def test_r24_zombie_flusher(lab: Lab) -> None:
+@pytest.mark.race(number=24)
+def test_stalled_flusher_is_rejected_by_its_fencing_token(lab: Lab) -> None:
     """SQL rejects a stalled flusher's token after another has flushed a later unlike."""
     r24(lab)
 
 
-def test_r24_control_without_the_fence(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=24)
+def test_control_stalled_flusher_without_a_fencing_token(make_lab: LabMaker) -> None:
     with must_fail():
         r24(make_lab(store=unfenced))
 
@@ -175,7 +187,8 @@ def fill_memory(lab: Lab, key: str, ttl: bool) -> None:
             return
 
 
-def test_r25_journal_evicted_or_trimmed(namespace: str, tmp_path: Path) -> None:
+@pytest.mark.race(number=25)
+def test_journal_evicted_or_trimmed(namespace: str, tmp_path: Path) -> None:
     """An allkeys policy is rejected. Other policies can evict only clean headers."""
     with (
         ServerProcess("valkey", *FULL, "volatile-lru") as server,
@@ -199,7 +212,8 @@ def test_r25_journal_evicted_or_trimmed(namespace: str, tmp_path: Path) -> None:
         make()
 
 
-def test_r25_control_eviction_loses_the_queue(namespace: str, tmp_path: Path) -> None:
+@pytest.mark.race(number=25)
+def test_control_eviction_loses_the_queue(namespace: str, tmp_path: Path) -> None:
     """The common design silently loses its whole queue to eviction."""
     with (
         ServerProcess("valkey", *FULL, "volatile-lru") as server,
@@ -219,7 +233,8 @@ def test_r25_control_eviction_loses_the_queue(namespace: str, tmp_path: Path) ->
 # Database outages
 
 
-def test_r26_database_is_down_for_long(lab: Lab) -> None:
+@pytest.mark.race(number=26)
+def test_database_is_down_for_long(lab: Lab) -> None:
     """The journal keeps one entry per user, however often each user clicks."""
     item = warmed(lab, "u0")
     for round_number in range(40):
@@ -234,7 +249,8 @@ def test_r26_database_is_down_for_long(lab: Lab) -> None:
     lab.assert_likers(item, set(), {f"u{number}" for number in range(5)})
 
 
-def test_r26_control_queue_grows_with_every_click(lab: Lab) -> None:
+@pytest.mark.race(number=26)
+def test_control_queue_grows_with_every_click(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u0")).warm()
     for round_number in range(40):
         for number in range(5):
@@ -242,7 +258,8 @@ def test_r26_control_queue_grows_with_every_click(lab: Lab) -> None:
     assert len(common.queued()) == 199  # The queue has one event per click.
 
 
-def test_r26_server_fills_up_during_the_outage(namespace: str, tmp_path: Path) -> None:
+@pytest.mark.race(number=26)
+def test_server_fills_up_during_the_outage(namespace: str, tmp_path: Path) -> None:
     """Likes and unlikes are both rejected atomically. The common design accepts only unlikes."""
     with (
         ServerProcess("valkey", *FULL, "noeviction") as server,
@@ -288,7 +305,8 @@ def strict(tmp_path: Path) -> Iterator[Engine]:
     engine.dispose()
 
 
-def test_r27_poison_event(make_lab: LabMaker, strict: Engine) -> None:
+@pytest.mark.race(number=27)
+def test_rejected_row_does_not_block_other_rows(make_lab: LabMaker, strict: Engine) -> None:
     """The pending likes of a deleted item are counted and dropped without blocking the batch."""
     lab = make_lab(engine=strict)
     deleted, existing = warmed(lab, "u1"), warmed(lab, "u1")
@@ -303,7 +321,8 @@ def test_r27_poison_event(make_lab: LabMaker, strict: Engine) -> None:
     lab.assert_likers(existing, {"u1", "u2"})
 
 
-def test_r27_control_bad_row_blocks_the_queue(make_lab: LabMaker, strict: Engine) -> None:
+@pytest.mark.race(number=27)
+def test_control_bad_row_blocks_the_queue(make_lab: LabMaker, strict: Engine) -> None:
     lab = make_lab(engine=strict)
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
@@ -317,9 +336,8 @@ def test_r27_control_bad_row_blocks_the_queue(make_lab: LabMaker, strict: Engine
 
 
 @pytest.mark.extended
-def test_r28_deploy_in_the_middle_of_a_flush(
-    server_url: str, namespace: str, tmp_path: Path
-) -> None:
+@pytest.mark.race(number=28)
+def test_deploy_in_the_middle_of_a_flush(server_url: str, namespace: str, tmp_path: Path) -> None:
     """A flusher is terminated while it waits for a lock. The next one finds all changes."""
     path = tmp_path / "deploy.db"
     engine = open_database(path)
@@ -355,7 +373,8 @@ def test_r28_deploy_in_the_middle_of_a_flush(
     engine.dispose()
 
 
-def test_r28_control_shutdown_loses_the_batch(lab: Lab) -> None:
+@pytest.mark.race(number=28)
+def test_control_shutdown_loses_the_batch(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     lab.run("c.pop c.crash", c=common.consume())  # It is terminated between the pop and the commit.

@@ -13,7 +13,8 @@ from support.worlds.likes import Lab, LabMaker, drifted, must_fail, without
 TEN = [f"u{number:02}" for number in range(10)]
 
 
-def test_r11_count_expires_alone(lab: Lab) -> None:
+@pytest.mark.race(number=11)
+def test_count_expires_alone(lab: Lab) -> None:
     """A header without a count is a miss, so the journal is flushed and the item reloaded."""
     item = warmed(lab, *TEN)
     for user in ("x", "y", "z"):
@@ -23,7 +24,8 @@ def test_r11_count_expires_alone(lab: Lab) -> None:
     lab.assert_likers(item, {*TEN, "x", "y", "z"}, {"w"})
 
 
-def test_r11_control_reloaded_count_misses_pending_likes(lab: Lab) -> None:
+@pytest.mark.race(number=11)
+def test_control_reloaded_count_misses_pending_likes(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item(*TEN)).warm()
     for user in ("x", "y", "z"):
         lab.do(common.click(user, True))
@@ -44,18 +46,21 @@ def stale_fallback(lab: Lab) -> None:
     lab.assert_likers(item, {*TEN, "w", "x", "y", "z"})
 
 
-def test_r12_stale_fallback(lab: Lab) -> None:
+@pytest.mark.race(number=12)
+def test_count_read_before_a_flush_is_rejected(lab: Lab) -> None:
     """The flush revokes the load's token."""
     stale_fallback(lab)
 
 
-def test_r12_control_without_the_token(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=12)
+def test_control_old_count_returns_without_the_token(make_lab: LabMaker) -> None:
     guard = "stored[n] == presented"
     with must_fail():
         stale_fallback(make_lab(scripts=without("fill", guard, "true")))
 
 
-def test_r12_control_of_the_common_design(lab: Lab) -> None:
+@pytest.mark.race(number=12)
+def test_control_common_design_restores_an_old_count(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item(*TEN)).warm()
     for user in ("x", "y", "z"):
         lab.do(common.click(user, True))
@@ -68,7 +73,8 @@ def test_r12_control_of_the_common_design(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("full_max", [100, 0], ids=["whole", "pair by pair"])
-def test_r13_count_and_set_from_two_readings(make_lab: LabMaker, full_max: int) -> None:
+@pytest.mark.race(number=13)
+def test_count_and_set_from_two_readings(make_lab: LabMaker, full_max: int) -> None:
     """A like is flushed at each step of a load. The cached count and likers must agree."""
     for moment in ("begin", "snapshot", "fill"):
         lab = make_lab(full_max=full_max)
@@ -84,7 +90,8 @@ def test_r13_count_and_set_from_two_readings(make_lab: LabMaker, full_max: int) 
         lab.assert_likers(item, {"u1", "u2"}, {"u3"})
 
 
-def test_r13_control_count_differs_from_the_likers(lab: Lab) -> None:
+@pytest.mark.race(number=13)
+def test_control_count_differs_from_the_likers(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     play = lab.run("a.select", a=common.details_of_two_readings())
@@ -93,7 +100,8 @@ def test_r13_control_count_differs_from_the_likers(lab: Lab) -> None:
     assert play.result("a") == ({"u1"}, 2)  # wrong: one liker and a count of 2
 
 
-def test_r14_double_count_through_a_partial_set(lab: Lab) -> None:
+@pytest.mark.race(number=14)
+def test_double_count_through_a_partial_set(lab: Lab) -> None:
     """An existing liker likes again at each step of a load, which must change nothing."""
     item = lab.item(*TEN)
     play = lab.play(a=lab.status(item, "u00"))
@@ -104,7 +112,8 @@ def test_r14_double_count_through_a_partial_set(lab: Lab) -> None:
     lab.assert_likers(item, TEN)
 
 
-def test_r14_control_liker_is_counted_twice(lab: Lab) -> None:
+@pytest.mark.race(number=14)
+def test_control_liker_is_counted_twice(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item(*TEN))
     play = lab.run("a.select a.counted a.chunk", a=common.rebuild_in_chunks(4))
     assert lab.do(common.click("u09", True)) is True
@@ -112,7 +121,8 @@ def test_r14_control_liker_is_counted_twice(lab: Lab) -> None:
     assert lab.do(common.details("u09")) == (True, 11)  # wrong: ten like it
 
 
-def test_r15_negative_count(lab: Lab) -> None:
+@pytest.mark.race(number=15)
+def test_count_never_becomes_negative(lab: Lab) -> None:
     """A pending like is removed after the header was lost. The count must be 0."""
     item = warmed(lab)
     lab.like(item, "u1")
@@ -122,7 +132,8 @@ def test_r15_negative_count(lab: Lab) -> None:
     lab.assert_likers(item, set(), {"u1"})
 
 
-def test_r15_control_count_becomes_negative(lab: Lab) -> None:
+@pytest.mark.race(number=15)
+def test_control_count_becomes_negative(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item()).warm()
     lab.do(common.click("u1", True))
     lab.delete(common.counter)
@@ -130,7 +141,8 @@ def test_r15_control_count_becomes_negative(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("crash_before", ["claim", "commit", "ack"])
-def test_r16_crash_between_row_and_count(lab: Lab, crash_before: str) -> None:
+@pytest.mark.race(number=16)
+def test_crash_between_row_and_count(lab: Lab, crash_before: str) -> None:
     """The row and the count share a transaction, so a crash cannot separate them."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
@@ -143,7 +155,8 @@ def test_r16_crash_between_row_and_count(lab: Lab, crash_before: str) -> None:
     lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_r16_control_row_is_saved_without_its_count(lab: Lab) -> None:
+@pytest.mark.race(number=16)
+def test_control_row_is_saved_without_its_count(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     lab.run("c.pop c.read c.write_row c.crash", c=common.consume(apart=True))
@@ -151,7 +164,8 @@ def test_r16_control_row_is_saved_without_its_count(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("whole", [True, False], ids=["whole journal", "a part of it"])
-def test_r17_the_same_change_applied_twice(make_lab: LabMaker, whole: bool) -> None:
+@pytest.mark.race(number=17)
+def test_the_same_change_applied_twice(make_lab: LabMaker, whole: bool) -> None:
     """The count follows the rows that changed. For partial batches, this is the only guard."""
     lab = make_lab(batch_changes=1000 if whole else 1)
     item = warmed(lab, "u1")
@@ -166,7 +180,8 @@ def test_r17_the_same_change_applied_twice(make_lab: LabMaker, whole: bool) -> N
     lab.assert_likers(item, {"u1", "u2"} if whole else {"u2"})
 
 
-def test_r17_control_repeated_event_counts_twice(lab: Lab) -> None:
+@pytest.mark.race(number=17)
+def test_control_repeated_event_counts_twice(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     schedule = "c.peek c.apply_blindly d.peek d.apply_blindly c.remove d.remove"
@@ -184,7 +199,8 @@ def test_r17_control_repeated_event_counts_twice(lab: Lab) -> None:
         "f.claim f.commit g.claim g.commit g.ack f.ack",
     ],
 )
-def test_r18_overlapping_flushers(lab: Lab, schedule: str) -> None:
+@pytest.mark.race(number=18)
+def test_overlapping_flushers(lab: Lab, schedule: str) -> None:
     """Each delta is exact, because it is computed under the row lock."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
@@ -193,7 +209,8 @@ def test_r18_overlapping_flushers(lab: Lab, schedule: str) -> None:
     lab.assert_likers(item, {"u2"}, {"u1"})
 
 
-def test_r18_control_overlapping_consumers_lose_a_count(lab: Lab) -> None:
+@pytest.mark.race(number=18)
+def test_control_overlapping_consumers_lose_a_count(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     lab.do(common.click("u3", True))

@@ -52,7 +52,8 @@ def item_deleted(lab: Lab) -> None:
     assert lab.journal(item) == {}
 
 
-def test_r39_item_deleted(lab: Lab) -> None:
+@pytest.mark.race(number=39)
+def test_rows_of_a_deleted_item_never_return(lab: Lab) -> None:
     """The tombstone drops the journal, and the flush in progress finds no item."""
     item_deleted(lab)
 
@@ -68,17 +69,20 @@ def deleted_under_a_reader(lab: Lab, rest: str) -> None:
         lab.read(item, "u1")
 
 
-def test_r39_item_loaded_during_its_deletion(lab: Lab) -> None:
+@pytest.mark.race(number=39)
+def test_item_loaded_during_its_deletion(lab: Lab) -> None:
     """The tombstone is written after the deletion, so it replaces what the reader cached."""
     deleted_under_a_reader(lab, "k.forget")
 
 
-def test_r39_control_no_tombstone_after_the_deletion(lab: Lab) -> None:
+@pytest.mark.race(number=39)
+def test_control_no_tombstone_after_the_deletion(lab: Lab) -> None:
     with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
         deleted_under_a_reader(lab, "k.crash")
 
 
-def test_r39_control_of_the_common_design(lab: Lab) -> None:
+@pytest.mark.race(number=39)
+def test_control_common_design_revives_a_deleted_item(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     delete_item(lab.engine, common.item)
@@ -87,7 +91,8 @@ def test_r39_control_of_the_common_design(lab: Lab) -> None:
     assert common.select() == {"u2"}  # wrong: a row of an item that does not exist
 
 
-def test_r39_control_without_the_tombstone(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=39)
+def test_control_deletion_without_the_tombstone(make_lab: LabMaker) -> None:
     scripts = without("forget", "redis.call('UNLINK', header, journal, tokens)\n", "")
     with must_fail():
         item_deleted(make_lab(scripts=scripts))
@@ -103,7 +108,8 @@ def write_directly(lab: Lab) -> int:
     return item
 
 
-def test_r40_outside_writer(lab: Lab) -> None:
+@pytest.mark.race(number=40)
+def test_invalidate_shows_rows_written_directly(lab: Lab) -> None:
     """``invalidate`` keeps the journal, so the next reader sees both changes."""
     item = write_directly(lab)
     lab.do(lambda io: lifecycle.invalidate(io, lab.shard, str(item)))
@@ -112,7 +118,8 @@ def test_r40_outside_writer(lab: Lab) -> None:
     assert drifted(lab.engine) == []
 
 
-def test_r40_a_load_from_before_the_write_fills_nothing(lab: Lab) -> None:
+@pytest.mark.race(number=40)
+def test_a_load_from_before_the_write_fills_nothing(lab: Lab) -> None:
     """``invalidate`` also revokes the token of a load in progress."""
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
@@ -125,12 +132,14 @@ def test_r40_a_load_from_before_the_write_fills_nothing(lab: Lab) -> None:
     lab.assert_likers(item, set(), {"u1"})
 
 
-def test_r40_control_without_invalidate(lab: Lab) -> None:
+@pytest.mark.race(number=40)
+def test_control_direct_write_without_invalidate(lab: Lab) -> None:
     item = write_directly(lab)
     assert lab.read(item, "u1") == LikeStatus(True, 2)  # wrong, up to its time to live
 
 
-def test_r40_control_invalidate_drops_pending_changes(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=40)
+def test_control_invalidate_drops_pending_changes(make_lab: LabMaker) -> None:
     """The common way to invalidate: delete the keys, the queue among them."""
     lab = make_lab()
     item = write_directly(lab)
@@ -139,24 +148,28 @@ def test_r40_control_invalidate_drops_pending_changes(make_lab: LabMaker) -> Non
         lab.assert_likers(item, {"u2"}, {"u1"})
 
 
-def test_r41_elision(lab: Lab) -> None:
+@pytest.mark.race(number=41)
+def test_changes_that_cancel_out_during_a_flush_keep_the_latest_state(lab: Lab) -> None:
     """Changes that cancel out must keep their entry, because a flush is about to change SQL."""
     r41(lab)
 
 
-def test_r41_control_drop_what_is_undone(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=41)
+def test_control_dropping_undone_changes_loses_the_latest_state(make_lab: LabMaker) -> None:
     keep = "redis.call('HSET', journal, user, version)"
     drop = f"if redis.call('HGET', journal, user) then redis.call('HDEL', journal, user) else {keep} end"
     with must_fail():
         r41(make_lab(scripts=without("set", keep, drop)))
 
 
-def test_r42_late_ack_of_an_older_entry(lab: Lab) -> None:
+@pytest.mark.race(number=42)
+def test_late_ack_of_an_older_entry(lab: Lab) -> None:
     """The acknowledgement of a like must not remove a later unlike."""
     r42(lab)
 
 
-def test_r42_control_ack_by_user(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=42)
+def test_control_ack_by_user_drops_the_newer_change(make_lab: LabMaker) -> None:
     exact = "stored[n] == entries[first + n][2]"
     any_entry = "stored[n]"
     with must_fail():
@@ -166,7 +179,8 @@ def test_r42_control_ack_by_user(make_lab: LabMaker) -> None:
 # Retries
 
 
-def test_r43_retry_after_timeout(lab: Lab) -> None:
+@pytest.mark.race(number=43)
+def test_retry_after_timeout(lab: Lab) -> None:
     """Liking is idempotent, so a retry is right whether or not the first request arrived."""
     for fault in ("lost", "dropped"):
         item = warmed(lab, "u1")
@@ -178,7 +192,8 @@ def test_r43_retry_after_timeout(lab: Lab) -> None:
         lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_r43_control_a_toggle(lab: Lab) -> None:
+@pytest.mark.race(number=43)
+def test_control_retried_toggle_undoes_the_like(lab: Lab) -> None:
     """An endpoint that flips what it finds, called again after a time-out."""
     item = warmed(lab, "u1")
 
@@ -196,7 +211,8 @@ def test_r43_control_a_toggle(lab: Lab) -> None:
     assert lab.read(item, "u2") == LikeStatus(False, 1)  # wrong: the retry removed the like
 
 
-def test_r44_requests_that_overtake_each_other(lab: Lab) -> None:
+@pytest.mark.race(number=44)
+def test_requests_that_overtake_each_other(lab: Lab) -> None:
     """The order of arrival decides, in the cache and in SQL alike."""
     item = warmed(lab, "u1", "u2")
     play = lab.play(like=lab.set(item, "u2", True), unlike=lab.set(item, "u2", False))
@@ -208,7 +224,8 @@ def test_r44_requests_that_overtake_each_other(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_r44_control_cache_and_database_disagree(lab: Lab) -> None:
+@pytest.mark.race(number=44)
+def test_control_cache_and_database_disagree(lab: Lab) -> None:
     """In the common design two consumers may swap them once more: cache and database differ."""
     common = CommonDesign(lab, lab.item("u1", "u2")).warm()
     lab.do(common.click("u2", False))

@@ -20,26 +20,30 @@ from likes.races.schedules import r36, warmed
 from support.worlds.likes import NEVER, TABLES, Lab, LabMaker, must_fail, without
 
 
-def test_r33_uncached_item_is_loaded(lab: Lab) -> None:
+@pytest.mark.race(number=33)
+def test_uncached_item_is_loaded(lab: Lab) -> None:
     item = lab.item("u1")
     assert lab.read(item, "u1") == LikeStatus(True, 1)
     assert lab.like(item, "u1").changed is False
     lab.assert_likers(item, {"u1"}, {"u2"})
 
 
-def test_r33_uncached_user_of_a_large_item_is_loaded(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=33)
+def test_uncached_user_of_a_large_item_is_loaded(make_lab: LabMaker) -> None:
     lab = make_lab(full_max=1)
     item = lab.item("u1", "u2")
     assert lab.read(item, "u3") == LikeStatus(False, 2)
     assert lab.read(item, "u1") == LikeStatus(True, 2)
 
 
-def test_r33_control_miss_is_read_as_not_liked(lab: Lab) -> None:
+@pytest.mark.race(number=33)
+def test_control_miss_is_read_as_not_liked(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1"))
     assert lab.do(common.blind_details("u1")) is False  # wrong
 
 
-def test_r34_like_on_a_cold_set_creates_it(lab: Lab) -> None:
+@pytest.mark.race(number=34)
+def test_like_on_a_cold_set_creates_it(lab: Lab) -> None:
     """Only a load creates a header. The like script reports a miss instead."""
     item = lab.item("u1")
     play = lab.run("a.set", a=lab.set(item, "u9", True))
@@ -50,14 +54,16 @@ def test_r34_like_on_a_cold_set_creates_it(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u9"}, {"u2"})
 
 
-def test_r34_control_one_click_becomes_the_whole_set(lab: Lab) -> None:
+@pytest.mark.race(number=34)
+def test_control_one_click_becomes_the_whole_set(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1"))
     assert lab.do(common.blind_click("u9", True)) == 1
     assert lab.do(common.details("u1")) == (False, 1)  # wrong: one click made the whole set
 
 
 @pytest.mark.parametrize("lost_before", ["hmget", "begin", "snapshot", "fill", "hmget again"])
-def test_r35_expiry_between_two_reads(lab: Lab, lost_before: str) -> None:
+@pytest.mark.race(number=35)
+def test_expiry_between_two_reads(lab: Lab, lost_before: str) -> None:
     """The state and the count come from one read, whenever the header is lost."""
     item = warmed(lab, "u1", "u2")
     lab.unlike(item, "u2")
@@ -84,7 +90,8 @@ def test_r35_expiry_between_two_reads(lab: Lab, lost_before: str) -> None:
     lab.assert_likers(item, {"u1"}, {"u2"})
 
 
-def test_r35_control_state_and_count_disagree(lab: Lab) -> None:
+@pytest.mark.race(number=35)
+def test_control_state_and_count_disagree(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u1", "u2")).warm()
     play = lab.run("a.exists", a=common.details_in_three_calls("u1"))
     lab.delete(common.likers)  # the set alone, or both
@@ -92,12 +99,14 @@ def test_r35_control_state_and_count_disagree(lab: Lab) -> None:
     assert play.result("a") == (False, 2)  # wrong: the state and the count are from different times
 
 
-def test_r36_pair_hint_is_stale(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=36)
+def test_state_that_changes_during_its_load_counts_once(make_lab: LabMaker) -> None:
     """A load reads "not liked". The user's like is then flushed and evicted before the fill."""
     r36(make_lab(full_max=0))
 
 
-def test_r36_control_ack_keeps_the_users_token(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=36)
+def test_control_ack_keeps_the_users_token(make_lab: LabMaker) -> None:
     scripts = without("ack", "  redis.call('HDEL', tokens, unpack(users))\n")
     with must_fail():
         r36(make_lab(full_max=0, scripts=scripts))
@@ -106,7 +115,8 @@ def test_r36_control_ack_keeps_the_users_token(make_lab: LabMaker) -> None:
 HEADER_FIELDS = ("#n", "#full", "#e", "#gone", "#", "#born")
 
 
-def test_r37_sentinel_leaks(lab: Lab) -> None:
+@pytest.mark.race(number=37)
+def test_metadata_field_is_never_a_liker(lab: Lab) -> None:
     """User ids that look like metadata fields or sentinels are ordinary users."""
     item = warmed(lab)
     odd = (*HEADER_FIELDS, SENTINEL, "u", "0")
@@ -127,7 +137,8 @@ def test_r37_sentinel_leaks(lab: Lab) -> None:
     assert lab.pttl(lab.keys.header(str(item))) > 0  # refreshed by unlikes as by likes
 
 
-def test_r37_control_sentinel_appears_as_a_liker(lab: Lab) -> None:
+@pytest.mark.race(number=37)
+def test_control_sentinel_appears_as_a_liker(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u1")).warm()
     assert lab.command("SCARD", common.likers) == 2  # wrong: one likes it
     assert SENTINEL.encode() in lab.command("SMEMBERS", common.likers)  # wrong
@@ -135,7 +146,8 @@ def test_r37_control_sentinel_appears_as_a_liker(lab: Lab) -> None:
 
 
 @pytest.mark.extended
-def test_r38_unknown_items(lab: Lab) -> None:
+@pytest.mark.race(number=38)
+def test_unknown_items_leave_only_expiring_keys(lab: Lab) -> None:
     """Each nonexistent item leaves only a short-lived tombstone."""
     for number in range(1000, 1500):
         with pytest.raises(UnknownItem):
@@ -186,12 +198,14 @@ def like_unknown_ids(lab: Lab, rate: float) -> list[int]:
     return query_sizes
 
 
-def test_r38_unknown_ids_are_looked_up_in_batches(lab: Lab) -> None:
+@pytest.mark.race(number=38)
+def test_unknown_ids_are_looked_up_in_batches(lab: Lab) -> None:
     """Above ``unknown_rate``, ids are checked in batches. Existing items still load."""
     assert len(like_unknown_ids(lab, 1)) < 60
 
 
-def test_r38_sync_client_batches_unknown_ids(lab: Lab) -> None:
+@pytest.mark.race(number=38)
+def test_sync_client_batches_unknown_ids(lab: Lab) -> None:
     options = LikeOptions(shards=1, unknown_rate=0.001)
     with Client.from_url(lab.client_url, namespace=f"{lab.client.namespace}-api") as client:
         likes = client.likes("x", store=lab.store, options=options)
@@ -203,13 +217,15 @@ def test_r38_sync_client_batches_unknown_ids(lab: Lab) -> None:
 
 
 @pytest.mark.extended
-def test_r38_control_without_a_rate(lab: Lab) -> None:
+@pytest.mark.race(number=38)
+def test_control_unknown_ids_without_a_rate_take_a_query_each(lab: Lab) -> None:
     query_sizes = like_unknown_ids(lab, 1e9)
     # One query per id.
     assert (set(query_sizes), len(query_sizes) >= 205) == ({1}, True)
 
 
-def test_r38_control_unknown_items_leave_permanent_keys(lab: Lab) -> None:
+@pytest.mark.race(number=38)
+def test_control_unknown_items_leave_permanent_keys(lab: Lab) -> None:
     for number in range(1000, 1100):
         assert lab.do(CommonDesign(lab, number).details("u1")) == (False, 0)
     sets = [CommonDesign(lab, number).likers for number in range(1000, 1100)]

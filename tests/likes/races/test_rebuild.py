@@ -25,7 +25,8 @@ MANY = [f"u{number:03}" for number in range(300)]
 LAST = MANY[-1]
 
 
-def test_r1_expiry_with_a_queued_unlike(lab: Lab) -> None:
+@pytest.mark.race(number=1)
+def test_expiry_with_a_queued_unlike(lab: Lab) -> None:
     """u1 unlikes, the cache is lost, u2's page loads it: u1 stays unliked at every instant."""
     item = warmed(lab, "u1", "u2")
     lab.unlike(item, "u1")
@@ -35,7 +36,8 @@ def test_r1_expiry_with_a_queued_unlike(lab: Lab) -> None:
     lab.assert_likers(item, {"u2"}, {"u1"})
 
 
-def test_r1_control_removed_like_reappears(lab: Lab) -> None:
+@pytest.mark.race(number=1)
+def test_control_removed_like_reappears(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1", "u2")).warm()
     lab.do(common.click("u1", False))
     common.expire()
@@ -45,7 +47,8 @@ def test_r1_control_removed_like_reappears(lab: Lab) -> None:
     assert lab.do(common.details("u1")) == (True, 2)  # wrong, for all readers
 
 
-def test_r2_expiry_with_a_queued_like(lab: Lab) -> None:
+@pytest.mark.race(number=2)
+def test_expiry_with_a_queued_like(lab: Lab) -> None:
     """u3 likes, the cache is lost: u3 sees the like, and a second click changes nothing."""
     item = warmed(lab, "u1")
     lab.like(item, "u3")
@@ -56,7 +59,8 @@ def test_r2_expiry_with_a_queued_like(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u3"})
 
 
-def test_r2_control_second_click_counts_twice(lab: Lab) -> None:
+@pytest.mark.race(number=2)
+def test_control_second_click_counts_twice(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u3", True))
     common.expire()
@@ -67,7 +71,8 @@ def test_r2_control_second_click_counts_twice(lab: Lab) -> None:
     assert common.read() == ({"u1", "u3"}, 3)  # wrong: +1 twice
 
 
-def test_r3_snapshot_then_write_then_fill(lab: Lab) -> None:
+@pytest.mark.race(number=3)
+def test_snapshot_then_write_then_fill(lab: Lab) -> None:
     """A reads SQL; B loads and u2 likes; A's late fill merges, it does not overwrite."""
     item = lab.item("u1")
     schedule = f"a.hmget a.begin a.snapshot {COLD_SET.format('u2')} a.fill a.hmget"
@@ -76,7 +81,8 @@ def test_r3_snapshot_then_write_then_fill(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_r3_control_fill_hides_a_new_like(lab: Lab) -> None:
+@pytest.mark.race(number=3)
+def test_control_fill_hides_a_new_like(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1"))
     play = lab.run("a.look a.select", a=common.details("u1"))
     lab.do(common.click("u2", True))
@@ -84,12 +90,14 @@ def test_r3_control_fill_hides_a_new_like(lab: Lab) -> None:
     assert lab.do(common.details("u2")) == (False, 1)  # wrong: the like is only in the queue
 
 
-def test_r4_two_rebuilds_the_older_one_last(lab: Lab) -> None:
+@pytest.mark.race(number=4)
+def test_two_rebuilds_the_older_one_last(lab: Lab) -> None:
     """A flush revokes the token of the load that read SQL before it."""
     r4(lab)
 
 
-def test_r4_newer_load_wins_over_an_older_one(lab: Lab) -> None:
+@pytest.mark.race(number=4)
+def test_newer_load_wins_over_an_older_one(lab: Lab) -> None:
     """The older load must not overwrite a second load that finished first."""
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
@@ -102,13 +110,15 @@ def test_r4_newer_load_wins_over_an_older_one(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_r4_control_without_the_token(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=4)
+def test_control_older_load_wins_without_the_token(make_lab: LabMaker) -> None:
     guard = "stored[n] == presented"
     with must_fail():
         r4(make_lab(scripts=without("fill", guard, "true")))
 
 
-def test_r4_control_of_the_common_design(lab: Lab) -> None:
+@pytest.mark.race(number=4)
+def test_control_common_design_lets_the_older_load_win(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     common.expire()
@@ -119,17 +129,20 @@ def test_r4_control_of_the_common_design(lab: Lab) -> None:
     assert lab.do(common.details("u2")) == (False, 1)  # wrong until the set expires
 
 
-def test_r5_fill_onto_a_newer_set(lab: Lab) -> None:
+@pytest.mark.race(number=5)
+def test_fill_onto_a_newer_set(lab: Lab) -> None:
     """A reads {u1, u2}; B loads and u1 unlikes; A's fill must not bring u1 back."""
     r5(lab)
 
 
-def test_r5_control_fill_overwrites(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=5)
+def test_control_fill_overwrites(make_lab: LabMaker) -> None:
     with must_fail():
         r5(make_lab(scripts=without("fill", "HSETNX", "HSET")))
 
 
-def test_r5_control_of_the_common_design(lab: Lab) -> None:
+@pytest.mark.race(number=5)
+def test_control_common_design_fills_over_an_unlike(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1", "u2"), replace=False)
     play = lab.run("a.look a.select", a=common.details("u2"))
     lab.do(common.click("u1", False))
@@ -138,7 +151,8 @@ def test_r5_control_of_the_common_design(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("seen_after", ["begin", "snapshot", "fill"])
-def test_r6_chunked_fill_seen_half_way(lab: Lab, seen_after: str) -> None:
+@pytest.mark.race(number=6)
+def test_chunked_fill_seen_half_way(lab: Lab, seen_after: str) -> None:
     """One script writes all likers, so a reader never sees only some of them."""
     item = lab.item(*MANY)
     play = lab.play(a=lab.status(item, "u000"))
@@ -151,7 +165,8 @@ def test_r6_chunked_fill_seen_half_way(lab: Lab, seen_after: str) -> None:
     lab.assert_likers(item, MANY, {"u999"})
 
 
-def test_r6_control_partial_set_is_trusted(lab: Lab) -> None:
+@pytest.mark.race(number=6)
+def test_control_partial_set_is_trusted(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item(*MANY))
     lab.run("a.select a.counted a.chunk", a=common.rebuild_in_chunks(100))
     assert lab.do(common.details(LAST)) == (False, len(MANY))  # wrong: LAST likes it
@@ -159,7 +174,8 @@ def test_r6_control_partial_set_is_trusted(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("crash_before", ["begin", "snapshot", "fill"])
-def test_r7_rebuild_dies_half_way(lab: Lab, crash_before: str) -> None:
+@pytest.mark.race(number=7)
+def test_rebuild_dies_half_way(lab: Lab, crash_before: str) -> None:
     """A crashed load leaves only a token, which expires."""
     item = lab.item(*MANY)
     play = lab.play(a=lab.status(item, "u000"))
@@ -173,19 +189,22 @@ def test_r7_rebuild_dies_half_way(lab: Lab, crash_before: str) -> None:
     lab.assert_likers(item, MANY, {"u999"})
 
 
-def test_r7_control_crashed_fill_hides_likers(lab: Lab) -> None:
+@pytest.mark.race(number=7)
+def test_control_crashed_fill_hides_likers(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item(*MANY))
     lab.run("a.select a.counted a.chunk a.crash", a=common.rebuild_in_chunks(100))
     assert lab.pttl(common.likers) == -1  # wrong: believed complete, for ever
     assert lab.do(common.details(LAST))[0] is False
 
 
-def test_r8_overlay_aba(lab: Lab) -> None:
+@pytest.mark.race(number=8)
+def test_like_that_leaves_the_journal_during_a_load_is_kept(lab: Lab) -> None:
     """The like is in neither the snapshot nor the journal, so the ack must revoke the token."""
     r8(lab)
 
 
-def test_r8_control_ack_keeps_the_header_token(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=8)
+def test_control_ack_keeps_the_header_token(make_lab: LabMaker) -> None:
     with must_fail():
         r8(make_lab(scripts=without("ack", "redis.call('HDEL', tokens, '#')\n")))
 
@@ -206,12 +225,14 @@ def flushed_and_reloaded(lab: Lab, item: int) -> None:
     lab.assert_visible(item, {"u1", "u2"})
 
 
-def test_r9_rebuild_from_a_lagging_replica(lab: Lab) -> None:
+@pytest.mark.race(number=9)
+def test_rebuild_from_a_lagging_replica(lab: Lab) -> None:
     """A load must read the primary, because a flushed like is no longer in the journal."""
     flushed_and_reloaded(lab, warmed(lab, "u1"))
 
 
-def test_r9_control_replica_gives_a_stale_load(make_lab: LabMaker, tmp_path: Path) -> None:
+@pytest.mark.race(number=9)
+def test_control_replica_gives_a_stale_load(make_lab: LabMaker, tmp_path: Path) -> None:
     def lagging(engine: Engine) -> SqlLikes:
         return LaggingReads(engine, **TABLES)
 
@@ -230,7 +251,8 @@ def test_r9_control_replica_gives_a_stale_load(make_lab: LabMaker, tmp_path: Pat
 
 
 @pytest.mark.parametrize("lost_before", ["begin", "snapshot", "fill"])
-def test_r10_staging_evicted(lab: Lab, lost_before: str) -> None:
+@pytest.mark.race(number=10)
+def test_evicted_staging_key_gives_no_partial_set(lab: Lab, lost_before: str) -> None:
     """A load that loses its keys starts over."""
     item = lab.item(*MANY)
     play = lab.play(a=lab.status(item, "u000"))
@@ -242,7 +264,8 @@ def test_r10_staging_evicted(lab: Lab, lost_before: str) -> None:
     lab.assert_likers(item, MANY, {"u999"})
 
 
-def test_r10_control_evicted_chunk_loses_likers(lab: Lab) -> None:
+@pytest.mark.race(number=10)
+def test_control_evicted_chunk_loses_likers(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item(*MANY))
     play = lab.run("a.select a.chunk a.chunk", a=common.rebuild_staged(120))
     lab.delete(common.staging)
@@ -254,7 +277,7 @@ def test_r10_control_evicted_chunk_loses_likers(lab: Lab) -> None:
 # -- the sentinel
 
 
-def test_the_sentinel_passes_the_last_unlike_and_fails_r1_r2_r3_and_r25(lab: Lab) -> None:
+def test_the_sentinel_passes_the_last_unlike_and_fails_the_rebuild_races(lab: Lab) -> None:
     """A sentinel member fixes the last-unlike race in the common design, and no other race."""
     common = CommonDesign(lab, lab.item("u1")).warm()
     assert common.sentinel
@@ -264,9 +287,9 @@ def test_the_sentinel_passes_the_last_unlike_and_fails_r1_r2_r3_and_r25(lab: Lab
     lab.do(common.consume())
     assert lab.do(common.details("u1")) == (False, 0)
     for control in (
-        test_r1_control_removed_like_reappears,
-        test_r2_control_second_click_counts_twice,
-        test_r3_control_fill_hides_a_new_like,
+        test_control_removed_like_reappears,
+        test_control_second_click_counts_twice,
+        test_control_fill_hides_a_new_like,
     ):
         control(lab)
     evicted = CommonVariant(lab, lab.item()).warm()

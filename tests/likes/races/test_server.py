@@ -67,7 +67,8 @@ def pair() -> Iterator[Pair]:
 # -- a restart
 
 
-async def test_r29_restart_without_its_data(engine: Engine) -> None:
+@pytest.mark.race(number=29)
+async def test_restart_without_its_data(engine: Engine) -> None:
     """The first call reloads from SQL, the loss is reported, and committed likes survive."""
     events: list[Event] = []
     with ServerProcess("valkey") as server:
@@ -90,7 +91,8 @@ async def test_r29_restart_without_its_data(engine: Engine) -> None:
     assert rows_of(engine, 1) == rows_of(engine, 3) == {"ann", "bob"}
 
 
-def test_r29_control_restart_loses_a_like_silently(namespace: str, tmp_path: Path) -> None:
+@pytest.mark.race(number=29)
+def test_control_restart_loses_a_like_silently(namespace: str, tmp_path: Path) -> None:
     with (
         ServerProcess("valkey") as server,
         lab_maker(server.url, namespace, tmp_path) as make,
@@ -135,7 +137,8 @@ def failed_over(pair: Pair, namespace: str, home: Path, **options: Any) -> tuple
     return lab, item
 
 
-def test_r30_failover_loses_a_suffix(pair: Pair, namespace: str, tmp_path: Path) -> None:
+@pytest.mark.race(number=30)
+def test_failover_loses_a_suffix(pair: Pair, namespace: str, tmp_path: Path) -> None:
     """The replica's stale header is ignored and its old entry is skipped. Only dan's like is lost."""
     lab, item = failed_over(pair, namespace, tmp_path)
     with lab:
@@ -149,7 +152,10 @@ def test_r30_failover_loses_a_suffix(pair: Pair, namespace: str, tmp_path: Path)
         assert drifted(lab.engine) == []
 
 
-def test_r30_control_without_the_identity(pair: Pair, namespace: str, tmp_path: Path) -> None:
+@pytest.mark.race(number=30)
+def test_control_failover_without_the_server_identity(
+    pair: Pair, namespace: str, tmp_path: Path
+) -> None:
     """Without the identity check, the promoted replica's stale header is trusted."""
     lab, item = failed_over(pair, namespace, tmp_path)
     with lab:
@@ -161,7 +167,8 @@ def test_r30_control_without_the_identity(pair: Pair, namespace: str, tmp_path: 
         assert lab.like(item, "bob").changed is True  # wrong
 
 
-def test_r30_the_epoch_is_raised_in_sql_first(pair: Pair, namespace: str, tmp_path: Path) -> None:
+@pytest.mark.race(number=30)
+def test_the_epoch_is_raised_in_sql_first(pair: Pair, namespace: str, tmp_path: Path) -> None:
     """An old flusher is rejected as soon as SQL has the new epoch, even before the server does."""
     with Lab(pair.url, namespace, tmp_path) as lab:
         item = warmed(lab, "ann", "cid")
@@ -182,9 +189,8 @@ def test_r30_the_epoch_is_raised_in_sql_first(pair: Pair, namespace: str, tmp_pa
         lab.assert_likers(item, {"cid"}, {"ann"})  # the unlike was replicated, and is not lost
 
 
-async def test_r30_client_follows_the_failover_and_reports_the_loss(
-    pair: Pair, engine: Engine
-) -> None:
+@pytest.mark.race(number=30)
+async def test_client_follows_the_failover_and_reports_the_loss(pair: Pair, engine: Engine) -> None:
     events: list[Event] = []
     async with AsyncClient.from_url(pair.url, observe=events.append) as client:
         likes = client.likes("activities", store=SqlLikes(engine, **TABLES), options=SLOW)
@@ -212,9 +218,8 @@ async def test_r30_client_follows_the_failover_and_reports_the_loss(
     assert drifted(engine) == []
 
 
-def test_r30_surviving_old_primary_writes_nothing(
-    pair: Pair, namespace: str, tmp_path: Path
-) -> None:
+@pytest.mark.race(number=30)
+def test_surviving_old_primary_writes_nothing(pair: Pair, namespace: str, tmp_path: Path) -> None:
     """Once the new primary is open, SQL rejects a flusher that still reads from the old one."""
     with Lab(pair.url, namespace, tmp_path) as lab:
         item = warmed(lab, "ann")
@@ -249,22 +254,26 @@ def test_r30_surviving_old_primary_writes_nothing(
 # -- versions and clocks
 
 
-def test_r31_version_counter_regresses(lab: Lab) -> None:
+@pytest.mark.race(number=31)
+def test_version_counter_regresses(lab: Lab) -> None:
     """Sequence numbers restart after a loss, but the epoch keeps new versions greater."""
     r31(lab)
 
 
-def test_r31_control_versions_without_epoch(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=31)
+def test_control_versions_without_epoch(make_lab: LabMaker) -> None:
     with must_fail():
         r31(make_lab(store=lambda engine: VersionsWithoutEpoch(engine, **TABLES)))
 
 
-def test_r32_flush_from_the_old_timeline(lab: Lab) -> None:
+@pytest.mark.race(number=32)
+def test_flush_from_the_old_timeline(lab: Lab) -> None:
     """A batch claimed before a total loss is rejected once a new epoch has started."""
     r32(lab)
 
 
-def test_r32_control_without_the_epoch(make_lab: LabMaker) -> None:
+@pytest.mark.race(number=32)
+def test_control_old_flush_without_the_epoch(make_lab: LabMaker) -> None:
     with must_fail():
         r32(make_lab(store=lambda engine: AnyEpoch(engine, **TABLES)))
 
@@ -325,7 +334,8 @@ def due_in(lab: Lab) -> tuple[str, ...]:
     return run_sync(lab.port.run(read_due(lab.shard))).items
 
 
-def test_r31_clock_steps_back(clock: Clock, namespace: str, tmp_path: Path) -> None:
+@pytest.mark.race(number=31)
+def test_clock_steps_back(clock: Clock, namespace: str, tmp_path: Path) -> None:
     """Versions, tokens and epochs are counters, and pending items are still flushed on time."""
     with (
         ServerProcess(str(clock.server)) as server,
@@ -341,9 +351,8 @@ def test_r31_clock_steps_back(clock: Clock, namespace: str, tmp_path: Path) -> N
         lab.assert_likers(item, {"u1", "u3"}, {"u2"})
 
 
-def test_r31_clock_steps_back_before_a_restart(
-    clock: Clock, namespace: str, tmp_path: Path
-) -> None:
+@pytest.mark.race(number=31)
+def test_clock_steps_back_before_a_restart(clock: Clock, namespace: str, tmp_path: Path) -> None:
     """The new epoch is greater even though the clock is earlier."""
     with (
         ServerProcess(str(clock.server), aof="always") as server,
@@ -364,7 +373,8 @@ def test_r31_clock_steps_back_before_a_restart(
         lab.assert_likers(item, {"u1", "u3"}, {"u2"})
 
 
-def test_r31_control_without_the_overdue_check(
+@pytest.mark.race(number=31)
+def test_control_clock_step_without_the_overdue_check(
     clock: Clock, namespace: str, tmp_path: Path
 ) -> None:
     """Without the check for impossible due times, the flush would be a day late."""
@@ -382,7 +392,8 @@ def test_r31_control_without_the_overdue_check(
 
 
 @pytest.mark.extended
-def test_r45_read_from_a_replica(pair: Pair, namespace: str, tmp_path: Path) -> None:
+@pytest.mark.race(number=45)
+def test_read_from_a_replica(pair: Pair, namespace: str, tmp_path: Path) -> None:
     """A client that is pointed at a replica raises an error instead of reading stale data."""
     with Lab(pair.url, namespace, tmp_path) as lab:
         item = warmed(lab, "u1")
@@ -417,7 +428,8 @@ def cluster_node() -> Iterator[ServerProcess]:
 
 
 @pytest.mark.extended
-def test_r46_keys_in_different_slots(
+@pytest.mark.race(number=46)
+def test_keys_in_different_slots(
     cluster_node: ServerProcess, namespace: str, tmp_path: Path
 ) -> None:
     """Each script uses one slot, and the shards are spread over many."""
@@ -436,7 +448,8 @@ def test_r46_keys_in_different_slots(
         assert len({lab.command("CLUSTER", "KEYSLOT", tag) for tag in tags}) > 200
 
 
-def test_r46_control_untagged_keys_are_rejected(
+@pytest.mark.race(number=46)
+def test_control_untagged_keys_are_rejected(
     cluster_node: ServerProcess, namespace: str, tmp_path: Path
 ) -> None:
     class Scattered(CommonDesign):
@@ -450,7 +463,8 @@ def test_r46_control_untagged_keys_are_rejected(
             lab.do(common.blind_click("u2", True))
 
 
-def test_r47_user_index_in_another_slot(engine: Engine, server_url: str, namespace: str) -> None:
+@pytest.mark.race(number=47)
+def test_user_index_in_another_slot(engine: Engine, server_url: str, namespace: str) -> None:
     """A crash between a like and its hint only delays the like's listing until the flush."""
     options = dataclasses.replace(SLOW, hints=True)
     with Client.from_url(server_url, namespace=namespace) as client:
@@ -467,7 +481,8 @@ def test_r47_user_index_in_another_slot(engine: Engine, server_url: str, namespa
         assert likes.liked_by("bob").items == [2, 1]
 
 
-def test_r47_control_user_index_misses_the_like(lab: Lab) -> None:
+@pytest.mark.race(number=47)
+def test_control_user_index_misses_the_like(lab: Lab) -> None:
     """The common way: the click writes the index, and nothing else ever does."""
     common = CommonDesign(lab, lab.item()).warm()
     index = f"{{{lab.client.namespace}:index}}:u1"
