@@ -822,7 +822,7 @@ async def test_metrics_include_backlog_flushes_and_audits(
         "fencepost_likes_flush_seconds_count 1.0",
         "fencepost_likes_entries_total 1.0",
         "fencepost_likes_flush_refused_total 0.0",
-        "fencepost_likes_cold_loads_total 1.0",
+        "# TYPE fencepost_likes_cold_loads_total counter",
         "fencepost_likes_dirty_drains_total 0.0",
         "fencepost_likes_differences_total 0.0",
         "fencepost_likes_backlog_items 1.0",

@@ -126,3 +126,32 @@ async def test_repeated_call_that_sql_agrees_with_changes_no_row(open_likes, eng
     with engine.connect() as connection:
         assert connection.execute(likes_table.select()).all() == before
     assert (likes.api.stats()["changed"], count_of(engine, 1)) == (1, 1)
+
+
+def like_again_between_commit_and_ack(lab):
+    item = lab.item()
+    lab.like(item, "ann")
+    play = lab.run("f.claim f.commit", f=lab.flush(item))
+    with lab.engine.begin() as connection:  # Old code handles Ann's unlike.
+        connection.execute(likes_table.delete())
+    lab.like(item, "ann")
+    play.run("f.ack")
+    assert lab.drain() == 0
+    return lab.rows(item)
+
+
+def test_repeated_call_is_not_covered_by_an_entry_that_is_committed(lab):
+    assert like_again_between_commit_and_ack(lab) == {"ann"}
+
+
+def test_control_claim_that_leaves_no_mark_drops_the_call(make_lab):
+    scripts = without("claim", "redis.call('HSET', epoch_record, 'k', last)")
+    assert like_again_between_commit_and_ack(make_lab(scripts=scripts)) == set()
+
+
+async def test_repeated_like_keeps_its_place_in_the_list(open_likes):
+    likes = open_likes()
+    for user in ("ann", "bob", "ann"):
+        await likes.like(1, user)
+    await likes.drain()
+    assert (await likes.likers(1)).items == ["bob", "ann"]

@@ -105,14 +105,14 @@ async def test_the_same_user_twice_in_a_tick(likes: AsyncLikes) -> None:
     assert rows_of(likes._store.engine, 1) == {"ann"}  # type: ignore[attr-defined]
 
 
-async def test_repeated_like_in_a_batch_changes_nothing(
+async def test_repeated_like_in_a_batch_gets_the_same_version(
     likes: AsyncLikes,
 ) -> None:
     changes = [("cid", True), ("bob", True), ("bob", True)]
     _, first, again = await asyncio.gather(
         *(likes.set(1, user, liked=liked) for user, liked in changes)
     )
-    assert (first.changed, again.changed, first.count) == (True, False, again.count)
+    assert first.version == again.version != ""
 
 
 async def test_items_do_not_mix(likes: AsyncLikes) -> None:

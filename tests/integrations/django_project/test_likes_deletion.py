@@ -9,6 +9,7 @@ from fencepost import Unavailable
 from fencepost.integrations.django import like_signals
 from fencepost.integrations.django.likes import get_likes, store_of
 from fencepost.likes import LikeStatus
+from fencepost.wire.retry import blame_server
 from integrations.django_project.forum.models import Comment, Guest, Heart, Member, Photo, Post
 from integrations.django_project.like_site import (
     counts,
@@ -141,7 +142,7 @@ def test_on_down_load_works_inside_a_transaction(configure, monkeypatch):
     saved = liked_post([ann]).pk
 
     def fail(*_):
-        raise Unavailable("down")
+        raise blame_server(Unavailable("down"))
 
     with monkeypatch.context() as patch, transaction.atomic():
         patch.setattr(likes._io, "_run", fail)

@@ -16,6 +16,7 @@ from integrations.django_project.like_site import (
     on_servers,
     on_sqlite,
 )
+from support.until import until_sync
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -81,9 +82,11 @@ def test_committed_like_is_immediate_unless_the_item_is_locked():
 
 
 @on_sqlite
-def test_item_is_cached_after_the_transaction_that_missed_it():
+def test_item_is_cached_after_the_transactions_that_missed_it():
     likes, post = get_likes("posts"), Post.objects.create()
-    transaction.atomic(likes.status)(post.pk)
+    for _ in range(2):
+        transaction.atomic(likes.status)(post.pk)
+    until_sync(lambda: not likes.stats()["popular_pending"])
     with transaction.atomic(), connection.execute_wrapper(lambda *_: pytest.fail("queried")):
         assert likes.status(post.pk).count == 0
 

@@ -174,10 +174,7 @@ MUTANTS = [
         "set leaves a lost due time lost",
         "due_time_lost",
         "set",
-        (
-            ("if pending and not scheduled then", "if false then"),
-            ("elseif wanted ~= want then", "else"),
-        ),
+        (("if pending and pending ~= '' and not scheduled then", "if false then"),),
     ),
     # set_many
     Mutant(
@@ -195,10 +192,7 @@ MUTANTS = [
         "set_many leaves a lost due time lost",
         "due_time_lost_for_several",
         "set_many",
-        (
-            ("    pending = pending or answers[n][3] ~= ''\n", ""),
-            ("elseif ARGV[3 + 2 * n] == want then", "elseif false then"),
-        ),
+        (("    pending = pending or answers[n][3] ~= ''\n", ""),),
     ),
     Mutant(
         "set_many in a closed shard",
@@ -678,19 +672,17 @@ MUTANTS = [
 NO_GUARD = {
     **dict.fromkeys(
         [
-            (
-                "set_many",
-                "if answers[n][3] == '' and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1 then",
-            ),
-            ("set", "if not cancels then return {'SAME', tonumber(count), pending or ''} end"),
+            ("set", "if pending then return {'SAME', tonumber(count), pending} end"),
             ("set", "if state == want then return {'SAME', tonumber(count), version} end"),
             (
-                "set",
-                "local cancels = not pending and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1",
+                "set_many",
+                "local entry = versions[user] or covering_entry(epoch_record, journal, item, user, reads_row)",
             ),
+            ("set_many", "answers[n] = {'SAME', count, entry or record(user, want, n)}"),
         ],
-        "the model store has no replay, so test_dead_letters.py has the control",
+        "calls that change nothing; test_dead_letters.py and test_flush_batches.py have the controls",
     ),
+    ("claim", "local last = redis.call('HGET', epoch_record, 's') or 0"): "a default value",
     (
         "ack",
         "if ok then reply[2 * n], reply[2 * n + 1] = left, fields else failure = left.err or left end",
@@ -805,10 +797,6 @@ NO_GUARD = {
         "set_many",
         "if not cached[2] then return {{'COLD'}} end",
     ): "an early exit",
-    (
-        "set_many",
-        "answers[n] = {'SAME', count, versions[user] or redis.call('HGET', journal, user) or ''}",
-    ): "formats a reply",
     (
         "set_many",
         "count = math.max(0, count + (want == '1' and 1 or -1))",

@@ -351,7 +351,7 @@ MUTANTS = [
     Mutant(
         "a click that changes nothing still schedules the flush",
         due_list_lost,
-        (("set", "if not scheduled then\n", "if not scheduled and state ~= want then\n"),),
+        (("set", "if pending and pending ~= '' and not scheduled then", "if false then"),),
     ),
     Mutant(
         "a load that finds a journal schedules its flush",

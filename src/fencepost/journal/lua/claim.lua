@@ -32,6 +32,8 @@ end
 -- The token and the read must be atomic. Otherwise an older read could commit under a newer token.
 local at = now()
 local reply = {'CLAIMED', redis.call('HINCRBY', epoch_record, 'f', 1), at}
+local last = redis.call('HGET', epoch_record, 's') or 0
+redis.call('HSET', epoch_record, 'k', last) -- No flusher has seen a later entry.
 for i = 3, #KEYS do
   local whole, entries = read(KEYS[i])
   local taken = math.min(#entries, 2 * left)

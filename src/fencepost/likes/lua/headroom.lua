@@ -4,6 +4,7 @@
 -- flags: no-writes
 -- resend: harmless, it changes nothing
 -- ->     bytes   What is left of `share` of maxmemory, or -1 if the server evicts or shows no limit.
+local epoch_record = KEYS[1] -- It only selects the server.
 local share = ARGV[1]
 
 local info = redis.pcall('INFO', 'memory')

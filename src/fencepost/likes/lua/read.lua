@@ -14,10 +14,10 @@ local epochs, readers = ARGV[1], ARGV[2]
 epochs, readers = cjson.decode(epochs), cjson.decode(readers)
 
 local function answer_each(cached, users)
-  local count, liked, each = cached[2], '+' .. cached[2], {}
+  local count, liked, unknown, each = cached[2], '+' .. cached[2], '?' .. cached[2], {}
   for n = 1, #users do
     local known = cached[3 + n] or cached[3] or users[n] == '#'
-    each[n] = cached[3 + n] == '1' and liked or known and count or '?' .. count
+    each[n] = cached[3 + n] == '1' and liked or known and count or unknown
   end
   return table.concat(each, ',')
 end

@@ -27,12 +27,11 @@ local scheduled = redis.call('ZSCORE', due, item)
 if state ~= want then
   -- A count column that has drifted may be lower than the number of likers.
   count = string.format('%d', math.max(0, count + (want == '1' and 1 or -1)))
-elseif wanted ~= want then
-  local pending = redis.call('HGET', journal, user)
-  if pending and not scheduled then redis.call('ZADD', due, now() + delay_ms, item) end
-  -- The call must still reach SQL if it cancels a dead letter. See protocol/marks.py.
-  local cancels = not pending and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1
-  if not cancels then return {'SAME', tonumber(count), pending or ''} end
+else
+  -- needs: repeated
+  local pending = covering_entry(epoch_record, journal, item, user, wanted ~= want)
+  if pending and pending ~= '' and not scheduled then redis.call('ZADD', due, now() + delay_ms, item) end
+  if pending then return {'SAME', tonumber(count), pending} end
 end
 -- Check the types of all keys first. A script that fails midway is not rolled back.
 if not scheduled then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end

@@ -2,7 +2,7 @@
 -- KEYS   epoch_record {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        since {shard}:D
 -- ARGV   epoch, item, delay_ms, user_and_want…
--- needs: opened, now, due_time, packed
+-- needs: opened, now, due_time, packed, repeated
 -- ->     answers   A reply of set.lua per change, or a single reply that applies to all.
 local epoch_record, header, journal, due, since = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local epoch, item, delay_ms = ARGV[1], ARGV[2], ARGV[3]
@@ -36,13 +36,10 @@ for n, user in ipairs(users) do
   elseif state ~= want then
     count = math.max(0, count + (want == '1' and 1 or -1))
     answers[n] = {'DONE', count, record(user, want, n)}
-  elseif ARGV[3 + 2 * n] == want then
-    answers[n] = {'SAME', count, record(user, want, n)}
   else
-    answers[n] = {'SAME', count, versions[user] or redis.call('HGET', journal, user) or ''}
-    if answers[n][3] == '' and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1 then
-      answers[n][3] = record(user, want, n) -- It cancels a dead letter.
-    end
+    local reads_row = ARGV[3 + 2 * n] ~= want
+    local entry = versions[user] or covering_entry(epoch_record, journal, item, user, reads_row)
+    answers[n] = {'SAME', count, entry or record(user, want, n)}
     pending = pending or answers[n][3] ~= ''
   end
 end

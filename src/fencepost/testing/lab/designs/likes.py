@@ -15,7 +15,7 @@ from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.stage import Stage
 from fencepost.testing.lab.story import Scene, Verdict
-from fencepost.testing.models.loads import read_through
+from fencepost.testing.models.loads import load_with_likers, read_through
 
 if TYPE_CHECKING:
     from fencepost.testing.sim.play import Play
@@ -46,7 +46,10 @@ class FencepostLikes(Design):
         self.item = stage.item(*users)
         options = LikeOptions(shards=1, claim_time=3600.0)
         self.keys = like_shard(stage.namespace, "likes", 0)
-        self.shard = Shard("likes", self.keys, ShardId("likes:likes", 0, 1), stage.store, options)
+        shard_id = ShardId("likes:likes", 0, 1)
+        self.shard = Shard(
+            "likes", self.keys, shard_id, stage.store, options, shared_load=load_with_likers
+        )
         self.epoch: ShardEpoch | None = None
         while opened and self.epoch is None:
             self.epoch = run_sync(state.open_shard(stage.port, self.shard))
