@@ -185,7 +185,7 @@ class Owner:
                 if due:
                     self._renew_at = io.now() + RENEWAL_INTERVAL
                     self._refresh_at = io.now() + LEASE_TIME / 2
-                self.presence.join(self._channel(record), self, io)
+                self.presence.join(self._channel(record), self)
                 return record.id
         raise retries_exhausted(first, "opening the journal")
 
@@ -204,7 +204,7 @@ class Owner:
 
         # The record's holder has used this server, unless the server is a copy.
         found = await attempt("" if own.server else current.holder)
-        if found and found.holder != own.holder:
+        if found and found.holder != own.holder and not self._admitted_as:
             # A proxy can hide that two addresses lead to one server. A reply through it is proof.
             peer = await self._await_renewal(io, leases, current)
             found = await attempt(peer) if peer else found
@@ -254,16 +254,17 @@ class Owner:
         same_route = not known.isdisjoint(map(digest, database.routes))
         same_identity = digest(database.identity) in known
         visible = await self._sees(io, self.leases, current)
-        if not same_route and visible is False:
-            return False
         if visible and known.issuperset(database.names):
             return True
-        # A recent copy has the last renewal too, and a restored database may lack it.
-        peer = None if visible is None else await self._await_renewal(io, self.leases, current)
-        if peer is not None:
-            return bool(peer)
+        if visible or (visible is False and (same_route or same_identity)):
+            # A recent copy has the last renewal too, and a restored database may lack it.
+            peer = await self._await_renewal(io, self.leases, current)
+            if peer is not None:
+                return bool(peer)
+        if visible is False:
+            return same_route
         # Processes of earlier releases do not renew. A clone falls behind as they flush.
-        doubtful = same_route != same_identity and not force and visible is not False
+        doubtful = same_route != same_identity and not force
         others = doubtful and await self.presence.notify(io, self._channel(current), "")
         if others and await self._is_behind(io):
             await self._reject_if_in_use(io, current)

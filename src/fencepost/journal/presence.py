@@ -95,11 +95,12 @@ class Presence:
         self._client, self._leases = client, leases
         self._subscriber: Subscriber | None = None
         self._unsubscribe: weakref.finalize[..., Presence] | None = None
-        self._joined: tuple[_Owner, Port] | None = None
+        self._owner: _Owner | None = None
         self.holder: _Holder | None = None
         self.channel = ""
         self.flushers = 0
         self.renew_at = 0.0
+        after_fork(self._close_shards)  # A child needs a lease of its own.
 
     def lease(self, server: str, database: str) -> Lease:
         """Return the client's lease, given the identities of its server and of the database."""
@@ -118,9 +119,9 @@ class Presence:
         server = f"{server}/{number}" if server.strip("?:") else ""
         return Lease(holder.token, address[:255], server, database)
 
-    def join(self, channel: str, owner: _Owner, io: Port) -> None:
+    def join(self, channel: str, owner: _Owner) -> None:
         """Subscribe to ``channel`` instead of any earlier one, and keep calling ``owner.renew``."""
-        self._joined = owner, io
+        self._owner = owner
         if self.holder is not None and isinstance(self._client.port, AsyncPort):
             self.holder.loop = asyncio.get_running_loop()
         self._subscribe(channel)
@@ -147,15 +148,18 @@ class Presence:
         """End the subscription and the renewals, until the object is used again."""
         _in_this_process.discard(self)
         self._leave()
-        if self._joined is not None:
-            self._joined[0].close_shards()
+        self._close_shards()
+
+    def _close_shards(self) -> None:
+        if self._owner is not None:
+            self._owner.close_shards()
 
     def renew(self) -> None:
         """Renew the lease. This runs in the renewal thread."""
         self.renew_at = clock() + RENEWAL_INTERVAL
-        if self.holder in _holders and self.holder and self._joined:
+        if self.holder in _holders and self.holder and self._owner:
             with contextlib.suppress(Exception):  # The event loop is blocked or has ended.
-                self.holder.run(self._joined[0].renew(self._joined[1]))
+                self.holder.run(self._owner.renew(self._client.port))
 
     @contextlib.contextmanager
     def flushing(self) -> Iterator[None]:

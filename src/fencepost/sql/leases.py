@@ -13,7 +13,7 @@ import socket
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, delete, select, update
 from sqlalchemy.exc import DBAPIError
@@ -55,6 +55,7 @@ class SqlLeases:
     scope: str
     location: str
     _file: str = field(default="", compare=False)
+    _private: Database | None = field(default=None, compare=False)
     _warned: bool = field(default=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -62,23 +63,29 @@ class SqlLeases:
 
     async def identify(self, io: Port) -> Database:
         """Return the names of the database."""
-        return cast("Database", await io.call(self._transaction(self._identify)))
+        database = self._private or await io.call(self._transaction(self._identify))
+        # An in-memory database is this process's own, and a single connection is the application's.
+        shared = not isinstance(self.engine.pool, StaticPool | SingletonThreadPool)
+        if not shared or (self.engine.dialect.name == "sqlite" and not self._file):
+            self._private = database
+        return database
 
     async def read(self, io: Port) -> list[Lease] | None:
         """Return all leases, or None if the database cannot store any."""
         work = partial(self._if_usable, lambda connection: self._read(connection)[1], warn=False)
-        return cast("list[Lease] | None", await io.call(self._transaction(work)))
+        return None if self._private else await io.call(self._transaction(work))
 
     async def renew(self, io: Port, own: Lease, peer: str, keep: str) -> Lease | None:
         """Store and return ``own``, or return its rival. Return None if it cannot be stored."""
         write = self._writing(partial(self._renew, own, peer, keep))
-        return cast("Lease | None", await io.call(write))
+        return None if self._private else await io.call(write)
 
     def release(self, holder: str) -> Any:
         """End a lease, and keep its row. For an async engine, return a coroutine that does so."""
         row = update(leases).where(leases.c.scope == self.scope, leases.c.holder == holder)
         self._warned = True
-        return self._writing(lambda c: c.execute(row.values(expires_ms=0)).close())()
+        end = self._writing(lambda connection: connection.execute(row.values(expires_ms=0)).close())
+        return None if self._private else end()
 
     def _transaction(self, work: Work[Any], *, write: bool = False) -> Callable[[], Any]:
         if self._file and not os.path.exists(self._file):  # Connecting would create it again.
@@ -111,8 +118,6 @@ class SqlLeases:
 
     def _if_usable(self, work: Work[Any], connection: Connection, *, warn: bool = True) -> Any:
         """Return the result of ``work``, or None if the table is missing, read-only or locked."""
-        if isinstance(connection.engine.pool, StaticPool | SingletonThreadPool):
-            return None  # The database is in memory, or its only connection is the application's.
         try:
             return work(connection)
         except DBAPIError as error:
