@@ -57,7 +57,9 @@ class Site:
 @pytest.fixture
 def site(request, configure, database_url):
     added = ["django.contrib.contenttypes", "integrations.django_project.legacy"]
-    configure(INSTALLED_APPS=[*settings.INSTALLED_APPS, *added])
+    configure(
+        INSTALLED_APPS=[*settings.INSTALLED_APPS, *added], MIGRATION_MODULES={"contenttypes": None}
+    )
     request.getfixturevalue("database")
     site = Site()
     generic = {"MODEL": "legacy.Favorite", "ITEM": "target", "LIKED_AT": "at"}

@@ -104,7 +104,8 @@ def _user(schema: LikeModels, instance: Any) -> Any:
 
 def _noted(schema: LikeModels, what: str) -> set[Any]:
     """Return a set that lasts for one deletion, which Django runs in an atomic block of its own."""
-    notes: dict[str, set[Any]] = vars(schema.connection.atomic_blocks[-1])
+    blocks = schema.connection.atomic_blocks or [schema.connection]  # Others send signals too.
+    notes: dict[str, set[Any]] = vars(blocks[-1])
     return notes.setdefault(f"_{what}_{schema.name}", set())
 
 
@@ -134,8 +135,9 @@ def _after_item_delete(schema: LikeModels, instance: Any, **_: object) -> None:
 def _after_item_save(schema: LikeModels, instance: Any, raw: bool, **_: object) -> None:
     if raw:  # A fixture has overwritten the count. Without likes, that value stays.
         items = {_item(schema, instance)}
-        with transaction.atomic(schema.using):
-            schema.recount(items if schema.recounts and schema.likes(items).exists() else ())
+        if schema.recounts and schema.likes(items).exists():
+            _changed(schema, items)
+        else:
             after_commit(schema, _submit, changed=items)
 
 

@@ -188,12 +188,18 @@ def _like_table(schema: LikeModels) -> sa.Table:
     given = {*schema.where, *schema.values, schema.content_type}
     columns = [*map(_column, written)]
     for field in schema.model._meta.concrete_fields:
-        filled = field in given or _database_fills(field)
-        if field not in written and (not filled or field in given or field in schema.on_unlike):
-            kind, default = _FieldValue(field, schema.using), None if filled else _default(field)
-            columns.append(
-                sa.Column(field.column, kind, default=default, primary_key=field.primary_key)
+        if field not in written and (
+            field in {*given, *schema.on_unlike} or not _database_fills(field)
+        ):
+            default = None if field in given or _database_fills(field) else _default(field)
+            column = sa.Column(
+                field.column,
+                _FieldValue(field, schema.using),
+                primary_key=field.primary_key,
+                default=default,
+                onupdate=default if getattr(field, "auto_now", False) else None,
             )
+            columns.append(column)
     keys = [key for key in schema.unique_sets if key <= {*written, *given}]
     unique = [sa.UniqueConstraint(*(field.column for field in key)) for key in keys]
     # ON CONFLICT cannot use a deferrable key, so the store must know that there is one.
