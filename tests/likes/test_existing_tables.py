@@ -305,8 +305,7 @@ async def test_async_store_converts_rows_and_sends_jobs_from_its_hook(
 ):
     client = AsyncClient.from_url(server_url, namespace=namespace, timeout=30)
 
-    @client.jobs("mail").task("notify")
-    async def notify(post: int, user: int) -> None: ...
+    notify = client.jobs("mail").task("notify")
 
     def hook(connection, added, _removed):
         for post, user in added:
