@@ -6,7 +6,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
-from fencepost import Refused
+from fencepost import Client, Refused
 from fencepost.likes import SqlLikes
 
 OLD = datetime.datetime(2020, 1, 1)
@@ -103,3 +103,13 @@ def test_drifted_count_does_not_reject_an_unlike(client, engine, portable):
 def test_option_must_be_a_boolean(engine):
     with pytest.raises(Refused, match="preserve_onupdate must be True or False"):
         create_store(engine, preserve_onupdate="no")
+
+
+@pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("chosen", [None, False])
+def test_new_defaults_preserve_onupdate(server_url, namespace, engine, chosen, caplog):
+    column = sa.Column("updated_at", sa.DateTime, default=OLD, onupdate=sa.func.now())
+    store = create_store(engine, column, preserve_onupdate=chosen)
+    with Client.from_url(server_url, namespace=namespace, defaults="0.5") as client:
+        likes = client.likes("posts", store=store)
+        assert_only_expected_edits(likes, engine, chosen is None, caplog)

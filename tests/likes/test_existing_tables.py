@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from fencepost import AsyncClient, Client, Refused
+from fencepost import AsyncClient, Client, Refused, Unavailable
 from fencepost.jobs import outbox
 from fencepost.likes import AsyncSqlLikes, LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.store import Change, ItemBatch, ShardId
@@ -299,6 +299,21 @@ def test_hook_that_fails_for_every_like_makes_changes_wait(site, fault):
     assert site.per_user() == {1: 1}
 
 
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+def test_deadlock_in_a_hook_is_not_the_fault_of_its_like(site):
+    def hook(connection, added, _removed):
+        if (1, 2) in added:
+            connection.exec_driver_sql("DO $$ BEGIN RAISE deadlock_detected; END $$")
+
+    site.create(unique())
+    store = site.store(on_flush=hook)
+    assert store.raise_epoch(SHARD, store.epoch(SHARD), 1)
+    changes = tuple(Change(user, True, (1, user)) for user in (1, 2))
+    with pytest.raises(Unavailable, match="deadlock"):
+        store.commit(SHARD, 1, 1, [ItemBatch(1, True, changes)])
+    assert store.poison(SHARD, 10) == []
+
+
 @everywhere
 async def test_async_store_converts_rows_and_sends_jobs_from_its_hook(
     site, database_url, server_url, namespace
@@ -335,6 +350,7 @@ def test_flush_does_not_count_rows(site, attach):
     site.create(unique())
     likes, statements = attach(), []
     likes.like(1, 1, durability="committed")
+    likes.preload([1])
     sa.event.listen(site.engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
     likes.like(1, 2)
     assert likes.drain(60) == 0

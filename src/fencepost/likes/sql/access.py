@@ -1,24 +1,38 @@
-"""What ``check()`` examines in SQL: the privileges of the role, and a few counts."""
+"""Examines what the tables' definitions do not show: privileges, counts and MySQL's settings."""
 
 from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, Table, select, text
 from sqlalchemy.exc import DBAPIError
 
+from fencepost.errors import Refused
+from fencepost.likes.sql.ids import holds_uuids
 from fencepost.likes.sql.lookup import rows_in
 from fencepost.likes.sql.maintenance import count_rows
 from fencepost.likes.sql.schema import SCHEMA
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.sql import controls, fence
 from fencepost.sql.roles import Access, check_access, check_writable, schema_access
+from fencepost.sql.types import exact_collation
 
 log = logging.getLogger("fencepost.likes")
 _SAMPLE: Final = 10
 _MAX_SAMPLED_COUNT: Final = 10_000
+
+_STORAGE_ENGINE = text(
+    "SELECT engine FROM information_schema.tables JOIN information_schema.engines USING (engine) "
+    "WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :table "
+    "AND transactions = 'NO'"
+)
+_COLLATION = text(
+    "SELECT collation_name FROM information_schema.columns "
+    "WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :table "
+    "AND column_name = :column"
+)
 
 
 def write_problems(connection: Connection, tables: LikeTables) -> list[str]:
@@ -73,3 +87,32 @@ def _examine_tables(connection: Connection, tables: LikeTables) -> None:
                 *(tables.count, counts[item], item, tables.likes.name, rows),
             )
             return
+
+
+def check_mysql_tables(connection: Connection, tables: LikeTables) -> None:
+    """Reject tables without transactions, and warn if distinct user ids can collide.
+
+    Raises:
+        Refused: A table uses a storage engine such as MyISAM.
+    """
+    for table in (tables.items, tables.likes):
+        if engine := connection.scalar(_STORAGE_ENGINE, _location(connection, table)):
+            raise Refused(
+                f"the table {table.name} uses {engine}, which has no transactions; convert it to InnoDB"
+            )
+    user = tables.like_user
+    collation = connection.scalar(
+        _COLLATION, {**_location(connection, tables.likes), "column": user.name}
+    )
+    if collation and collation.endswith("_ci") and not holds_uuids(user):
+        log.warning(
+            "%s has the collation %s, so it cannot hold likes of both 'Ann' and 'ann' for one item. "
+            "The second would be dead-lettered. Pass each user id in one spelling, or use %s",
+            user,
+            collation,
+            exact_collation(connection.dialect),
+        )
+
+
+def _location(connection: Connection, table: Table) -> dict[str, Any]:
+    return {"schema": connection.schema_for_object(table), "table": table.name}

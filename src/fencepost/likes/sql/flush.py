@@ -24,7 +24,7 @@ from sqlalchemy.exc import ProgrammingError
 
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
-from fencepost.likes.sql import dead_letters, mysql
+from fencepost.likes.sql import access, dead_letters
 from fencepost.likes.sql.effects import NoEffect, may_hide_rows, require_absent
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.lookup import ids_in
@@ -78,7 +78,7 @@ class BatchWriter:
         if not fencing.raise_epoch(connection, scope_of(shard), seen, epoch):
             return False
         if self._needs_mysql_check:
-            mysql.check_tables(connection, self._tables)
+            access.check_mysql_tables(connection, self._tables)
             self._needs_mysql_check = False
         if (counts := self._tables.counts) is not None:  # Warn before the first like.
             counts.warn_about_onupdate()

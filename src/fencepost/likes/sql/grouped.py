@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from sqlalchemy import BigInteger, Connection, Text, and_, bindparam, column, func, select, update
+from sqlalchemy import BigInteger, Connection, Text, and_, bindparam, select, update
 
 from fencepost.likes.sql import dead_letters
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.flush import BatchWriter, Version
 from fencepost.likes.sql.ids import array_element_type
 from fencepost.likes.sql.lookup import ids_in, rows_in
-from fencepost.likes.sql.postgres import array, array_literal
+from fencepost.likes.sql.postgres import array_literal, unnested
 from fencepost.likes.sql.row_locks import can_skip_locked
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.tables import LikeTables
@@ -81,11 +81,11 @@ class GroupWriter:
         items, keys = [*scopes], [*map(self._ids.item_key, scopes)]
         if self._postgres is not None:
             arrays: dict[str, list[Any]] = {
-                "names": [*requests],
-                "tokens": [request.fence for request in requests.values()],
-                "ids": items,
-                "keys": keys,
-                "scopes": [*scopes.values()],
+                "claims_name": [*requests],
+                "claims_token": [request.fence for request in requests.values()],
+                "given_id": items,
+                "given_key": keys,
+                "given_scope": [*scopes.values()],
             }
             rows = connection.execute(
                 self._postgres, {k: array_literal(v) for k, v in arrays.items()}
@@ -131,23 +131,10 @@ def is_new(request: CommitRequest, committed: Mapping[Id, Version]) -> bool:
 
 def _advance_and_lock(tables: LikeTables) -> Any:
     """Build PostgreSQL's statement for ``GroupWriter._advance_and_lock``."""
-    claims = (
-        func.unnest(array("names", Text()), array("tokens", BigInteger()))
-        .table_valued(column("name", Text()), column("token", BigInteger()))
-        .render_derived(name="claims")
-    )
+    claims = unnested("claims", {"name": Text(), "token": BigInteger()})
     advanced = update(fences).where(fences.c.scope == claims.c.name).values(fence=claims.c.token)
-    id_type = array_element_type(tables.item)
-    given = (
-        func.unnest(array("ids", id_type), array("keys", Text()), array("scopes", Text()))
-        .table_valued(
-            column("id", id_type),
-            column("key", Text()),
-            column("scope", Text()),
-            with_ordinality="n",
-        )
-        .render_derived(name="given")
-    )
+    types = {"id": array_element_type(tables.item), "key": Text(), "scope": Text()}
+    given = unnested("given", types, numbered=True)
     version = and_(versions.c.scope == given.c.scope, versions.c.item == given.c.key)
     return (
         select(given.c.n, versions.c.epoch, versions.c.seq)

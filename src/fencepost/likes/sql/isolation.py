@@ -12,12 +12,11 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from sqlalchemy import Connection, select
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy import Connection, and_, column, exists, inspect, or_, select, table
+from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from fencepost._core.port import run_sync
 from fencepost.journal.policy import Control, Decision, Failure, FailurePolicy, Isolated, isolate
-from fencepost.likes.sql.foreign_keys import Apply, checking_foreign_keys
 from fencepost.likes.sql.rows import AFTER_COMMIT, Changes, HookFailed
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Change, Id
@@ -27,6 +26,7 @@ from fencepost.sql.controls import TransactionLost, attempt, fails_without_value
 ItemChange = tuple[Id, Change]
 FatalSteps = dict[Hashable, Exception]
 """The errors of steps that ended a transaction. The next transaction does not repeat those steps."""
+Apply = Callable[[Connection, Changes], int]
 
 
 def by_item(changes: Sequence[ItemChange]) -> Changes:
@@ -51,7 +51,7 @@ class Isolation:
         self.result = Isolated[ItemChange]()
         self.changed = 0
         self._connection, self._tables, self._fatal = connection, tables, fatal
-        self._apply = checking_foreign_keys(connection, tables, apply)
+        self._apply = _checking_foreign_keys(connection, tables, apply)
         self._inserted = False
         self._controls: dict[bool, Control] = {}
         dialects.check_deferred_constraints(connection)
@@ -98,7 +98,7 @@ class Isolation:
             self._inserted |= changed > sum(not change.liked for _, change in changes)
 
         error = self._attempt(frozenset(changes), save)
-        if isinstance(error, DBAPIError) and failures.is_locked(error):
+        if error is not None and _met_other_transaction(error):
             raise error  # The database has not rejected anything.
         return error
 
@@ -110,6 +110,8 @@ class Isolation:
         try:
             error = self._fatal.get(step) or attempt(self._connection, work, keep=keep)
         except TransactionLost as lost:
+            if _met_other_transaction(lost.error):  # MySQL rolls back after a deadlock.
+                raise lost.error from None
             self._fatal[step] = lost.error
             raise
         if error is not None or not keep:
@@ -166,3 +168,49 @@ class Isolation:
         self._apply(self._connection, {item: [Change(user, False, (0, 0))]})
         if liked:
             self._apply(self._connection, {item: [Change(user, True, (0, 0))]})
+
+
+def _met_other_transaction(error: Exception) -> bool:
+    """Return whether an error is a lock timeout or a deadlock, as between two flushers' hooks."""
+    if not isinstance(error, DBAPIError) or error.connection_invalidated:
+        return False
+    return failures.is_locked(error) or failures.is_retryable(error)
+
+
+def _checking_foreign_keys(connection: Connection, tables: LikeTables, apply: Apply) -> Apply:
+    """Wrap ``apply`` so that it raises ``IntegrityError`` if a like refers to a missing row.
+
+    SQLite cannot make a deferred key immediate, so one bad row would fail the whole commit. Its own
+    ``PRAGMA foreign_key_check`` reads the entire table, so only the batch's rows are checked here.
+    """
+    if connection.dialect.name != "sqlite":
+        return apply
+    if not connection.exec_driver_sql("PRAGMA foreign_keys").scalar():
+        return apply
+    # The application's Table may omit keys and columns, so they are read from the database.
+    schema = connection.schema_for_object(tables.likes)
+    inspector, name = inspect(connection), tables.likes.name
+    keys = inspector.get_foreign_keys(name, schema) if inspector.has_table(name, schema) else []
+    if not keys:
+        return apply
+    item, user = (column(c.name, c.type) for c in (tables.like_item, tables.like_user))
+    others = {name for key in keys for name in key["constrained_columns"]} - {item.name, user.name}
+    likes = table(tables.likes.name, item, user, *map(column, others), schema=schema)
+    violations = []
+    for key in keys:
+        parent = table(key["referred_table"], *map(column, key["referred_columns"]), schema=schema)
+        sources = [likes.c[name] for name in key["constrained_columns"]]
+        pairs = zip(parent.alias().c, sources, strict=True)
+        has_parent = exists().where(*(target == source for target, source in pairs))
+        violations.append(and_(~has_parent, *(source.is_not(None) for source in sources)))
+    invalid = select(user).where(or_(*violations)).limit(1)
+
+    def checked(connection: Connection, by_item: Changes) -> int:
+        changed = apply(connection, by_item)
+        for item_id, changes in by_item.items():
+            users = [change.user for change in changes]
+            if connection.execute(invalid.where(item == item_id, user.in_(users))).first():
+                raise IntegrityError(None, None, ValueError("FOREIGN KEY constraint failed"))
+        return changed
+
+    return checked

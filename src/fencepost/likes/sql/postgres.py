@@ -61,7 +61,7 @@ class PostgresLookups:
         items, users = zip(*pairs, strict=True)
         positions = connection.execute(
             find_query(self._tables, condition, lock),
-            {"items": array_literal(items), "members": array_literal(users)},
+            {"given_item": array_literal(items), "given_member": array_literal(users)},
         )
         return {pairs[position - 1] for position in positions.scalars()}
 
@@ -229,11 +229,7 @@ def find_query(tables: LikeTables, condition: ColumnElement[bool], lock: bool = 
     likes whenever its statistics predate them, which is the case for every item that goes viral.
     """
     item_type, user_type = array_element_type(tables.item), array_element_type(tables.like_user)
-    given = (
-        func.unnest(array("items", item_type), array("members", user_type))
-        .table_valued(column("item", item_type), column("member", user_type), with_ordinality="n")
-        .render_derived(name="given")
-    )
+    given = unnested("given", {"item": item_type, "member": user_type}, numbered=True)
     pair = tables.like_item == given.c.item, tables.like_user == given.c.member
     query = select(given.c.n).where(*pair, condition)
     return query.with_for_update(of=tables.likes) if lock else query
@@ -272,11 +268,12 @@ def _upsert_versions() -> Any:
     )
 
 
-def unnested(name: str, types: Mapping[str, TypeEngine[Any]]) -> Any:
-    """Return a table whose columns are the array parameters ``<name>_<column>``."""
+def unnested(name: str, types: Mapping[str, TypeEngine[Any]], *, numbered: bool = False) -> Any:
+    """Return a table of the array parameters ``<name>_<column>``, optionally numbered as ``n``."""
+    columns = [column(part, type_) for part, type_ in types.items()]
     return (
         func.unnest(*(array(f"{name}_{part}", type_) for part, type_ in types.items()))
-        .table_valued(*(column(part, type_) for part, type_ in types.items()))
+        .table_valued(*columns, with_ordinality="n" if numbered else None)
         .render_derived(name=name)
     )
 

@@ -10,11 +10,11 @@ from typing import Any
 from uuid import UUID
 
 import msgspec
-from sqlalchemy import Connection, Integer, Text, any_, case, cast, column, func, null, select
+from sqlalchemy import Connection, Integer, Text, any_, case, cast, func, null, select
 
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.ids import array_element_type
-from fencepost.likes.sql.postgres import Precompiled, array, array_literal, find_query
+from fencepost.likes.sql.postgres import Precompiled, array, array_literal, find_query, unnested
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Id, Snapshot, SnapshotRequest
 from fencepost.sql.fence import fences
@@ -40,10 +40,10 @@ class PostgresSnapshots:
             connection,
             {
                 "scopes": array_literal([*set(scopes)]),
-                "ids": array_literal([*limits]),
-                "limits": array_literal([*limits.values()]),
-                "items": array_literal([item for item, _ in pairs]),
-                "members": array_literal([user for _, user in pairs]),
+                "wanted_id": array_literal([*limits]),
+                "wanted_full_max": array_literal([*limits.values()]),
+                "given_item": array_literal([item for item, _ in pairs]),
+                "given_member": array_literal([user for _, user in pairs]),
             },
         )
         epochs, rows, positions = msgspec.json.decode(document)
@@ -67,11 +67,7 @@ class PostgresSnapshots:
 def _query(tables: LikeTables, *, with_likers: bool) -> Any:
     """Build the query. It returns JSON text, because drivers differ in how they parse arrays."""
     id_type = array_element_type(tables.item)
-    wanted = (
-        func.unnest(array("ids", id_type), array("limits", Integer()))
-        .table_valued(column("id", id_type), column("full_max", Integer()), with_ordinality="n")
-        .render_derived(name="wanted")
-    )
+    wanted = unnested("wanted", {"id": id_type, "full_max": Integer()}, numbered=True)
     rows = (
         tables.likers()
         .where(tables.like_item == wanted.c.id)

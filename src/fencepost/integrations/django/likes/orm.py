@@ -46,7 +46,7 @@ def transact(engine: Engine, work: transactions.Work[T]) -> T:
     """Run a write transaction, and then the ``on_commit`` callbacks that the ORM has registered."""
 
     def collecting(connection: Connection) -> tuple[T, list[Any]]:
-        callbacks = connection.info[AFTER_COMMIT] = []  # type: ignore[var-annotated]
+        callbacks = connection.info[AFTER_COMMIT] = []
         return work(connection), callbacks
 
     result, callbacks = transactions.transact(engine, collecting, write=True)
