@@ -4,7 +4,7 @@ from fencepost import Client
 from fencepost._core.keys import job_keys, like_shard
 from fencepost._core.port import run_sync
 from fencepost.dashboard import snapshot
-from fencepost.dashboard.history import WINDOW, Chart, History
+from fencepost.dashboard.monitor import WINDOW, Chart, History
 from fencepost.dashboard.queries.discovery import Discovery, discover
 
 

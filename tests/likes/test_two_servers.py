@@ -282,3 +282,13 @@ def test_renewals_leave_an_in_memory_database_alone(client):
     client.close()
     assert statements == []
     engine.dispose()
+
+
+@on_sqlite
+def test_renewal_leaves_no_connection_in_a_pool_that_is_disposed_meanwhile(engine, client):
+    likes = likes_in(client, engine)
+    likes.check()
+    pool = engine.pool
+    sa.event.listen(engine, "before_cursor_execute", lambda *_: engine.dispose(), once=True)
+    run_sync(likes._owner.renew(client.port))
+    assert (pool.checkedin(), engine.pool.checkedin()) == (0, 0)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from fencepost._core.typed import service_url
 from fencepost.cli.db import reported_errors
 from fencepost.cli.output import echo
 from fencepost.cli.params import LocalPath, data_option
@@ -80,9 +81,9 @@ def _require_embedded(data: Path) -> None:
         path = (database or "").partition(":///")[2].partition("?")[0]
         return bool(database) and (base / path).resolve() not in files
 
-    if os.environ.get("FENCEPOST_URL"):
+    if os.environ.get("FENCEPOST_URL", "").strip() not in ("", installation.EMBEDDED):
         setting = "FENCEPOST_URL"
-    elif is_outside(os.environ.get("FENCEPOST_DATABASE"), Path()):
+    elif is_outside(service_url(os.environ.get("FENCEPOST_DATABASE", "")), Path()):
         setting = "FENCEPOST_DATABASE"
     elif record.url:
         setting = f"The remembered server {record.url}"

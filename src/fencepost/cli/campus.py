@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from fencepost.cli.params import URL, data_option
+from fencepost.cli.params import URL, data_option, setting
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
@@ -17,27 +17,21 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _OPTIONS = [
     data_option,
-    click.option(
+    setting(
         "--url",
         **URL,
-        envvar="FENCEPOST_URL",
-        show_envvar=True,
         help="Redis or Valkey URL, or `embedded`. Defaults to the server that the data folder last"
         " used, and at first to an embedded one.",
     ),
-    click.option(
+    setting(
         "--database",
         **URL,
-        envvar="FENCEPOST_DATABASE",
-        show_envvar=True,
         help="SQLAlchemy URL. Defaults to the database that the data folder last used, and at first"
         " to a SQLite file in it.",
     ),
-    click.option(
+    setting(
         "--namespace",
-        envvar="FENCEPOST_NAMESPACE",
         show_default="that of the data folder, or campus",
-        show_envvar=True,
         help="Key prefix that separates installations on the same server.",
     ),
 ]

@@ -14,7 +14,7 @@ from fencepost import Client
 from fencepost._core.root_path import parse_root_path, set_root_path
 from fencepost.cli.log import log_to_stderr
 from fencepost.cli.output import echo, printable
-from fencepost.cli.params import data_option
+from fencepost.cli.params import data_option, setting
 from fencepost.cli.server import namespace_option, resolve, server_of, url_option
 from fencepost.errors import FencepostError
 from fencepost.server import installation
@@ -29,10 +29,9 @@ from fencepost.server.directory import server_folder
 @click.option(
     "--port", type=click.IntRange(0, 65535), default=8001, help="Port; 0 picks a free one."
 )
-@click.option(
+@setting(
     "--token",
     envvar="FENCEPOST_DASHBOARD_TOKEN",
-    show_envvar=True,
     help="Password of at least 16 characters, required beyond loopback. Prefer the environment"
     " variable, because other users of this machine can see command lines.",
 )

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from fencepost.cli.output import echo, printable
-from fencepost.cli.params import URL, data_option
+from fencepost.cli.params import URL, data_option, setting
 from fencepost.doctor.schemas import CAMPUS_SCHEMAS, SCHEMA_MODULES, installed_schemas, load_schema
 from fencepost.errors import FencepostError
 from fencepost.server import installation
@@ -19,12 +19,8 @@ from fencepost.server.format import check_format
 if TYPE_CHECKING:
     from sqlalchemy import Engine
 
-database_option = click.option(
-    "--database",
-    **URL,
-    envvar="FENCEPOST_DATABASE",
-    show_envvar=True,
-    help="A SQLAlchemy URL. The default is the database of the data folder.",
+database_option = setting(
+    "--database", **URL, help="A SQLAlchemy URL. The default is the database of the data folder."
 )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import os
-from typing import Any, Final
+from typing import Any
 
 import click
 
@@ -22,18 +22,13 @@ from fencepost.cli.leaders import leaders
 from fencepost.cli.likes import likes
 from fencepost.cli.locks import locks
 from fencepost.cli.output import printable
+from fencepost.cli.params import PREFIX, VARIABLES
 from fencepost.cli.quorum import quorum
 from fencepost.cli.record import record
 from fencepost.cli.serve import serve
 from fencepost.cli.simulate import simulate
 from fencepost.cli.top import top
 from fencepost.observe import log
-
-_PREFIX: Final = "FENCEPOST_"
-_VARIABLES: Final = """
-    ADMIN ALLOW_HOST DASHBOARD_TOKEN DATA DATABASE DEFAULTS NAMESPACE OIDC_CLIENT_ID OIDC_CLIENT_SECRET
-    OIDC_ISSUER PEERS ROOT_PATH SECRET SERVER TARGET TOKEN URL
-""".split()  # noqa: SIM905
 
 
 class _MainGroup(click.Group):
@@ -54,10 +49,10 @@ def main() -> None:
     for name, value in os.environ.items():
         if name == "FENCEPOST_NAMESPACE" and value != value.strip():
             log.warning("%s=%r includes white space, which is part of the namespace", name, value)
-        elif name.startswith(_PREFIX) and (suffix := name.removeprefix(_PREFIX)) not in _VARIABLES:
-            for meant in difflib.get_close_matches(suffix, _VARIABLES, 1, 0.75):
-                if _PREFIX + meant not in os.environ:
-                    log.warning("%r is not a setting; did you mean %s%s?", name, _PREFIX, meant)
+        elif name.startswith(PREFIX) and (suffix := name.removeprefix(PREFIX)) not in VARIABLES:
+            for meant in difflib.get_close_matches(suffix, VARIABLES, 1, 0.75):
+                if PREFIX + meant not in os.environ:
+                    log.warning("%r is not a setting; did you mean %s%s?", name, PREFIX, meant)
 
 
 db.add_command(copy)

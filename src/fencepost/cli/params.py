@@ -18,6 +18,9 @@ from click.core import ParameterSource
 from fencepost._core.typed import local_path, service_url
 from fencepost.server.installation import root_of
 
+PREFIX: Final = "FENCEPOST_"
+VARIABLES: Final = {"DEFAULTS", "PEERS", "SERVER", "TARGET"}
+"""The environment variables that fencepost reads, without their prefix. ``setting`` adds to them."""
 _UNITS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
 _TERM: Final = re.compile(r"(\d+(?:\.\d+)?|\.\d+) ?(ms|s|m|h|d) ?")
 
@@ -62,13 +65,19 @@ class DataFolder(LocalPath):
 URL: Final[dict[str, Any]] = {"type": service_url, "metavar": "URL"}
 """The arguments of an option that takes the URL of a server or a database."""
 
-data_option = click.option(
+
+def setting(flag: str, *names: str, **options: Any) -> Any:
+    """Return an option that a variable can also set, such as FENCEPOST_ROOT_PATH for --root-path."""
+    variable = options.pop("envvar", PREFIX + flag[2:].upper().replace("-", "_"))
+    VARIABLES.add(variable.removeprefix(PREFIX))
+    return click.option(flag, *names, envvar=variable, show_envvar=True, **options)
+
+
+data_option = setting(
     "--data",
     type=DataFolder(),
     default=Path(".data"),
     show_default=True,
-    envvar="FENCEPOST_DATA",
-    show_envvar=True,
     help="The data folder of `fencepost serve` or Client.embedded(). It supplies the server, the"
     " database and the namespace unless you name others.",
 )

@@ -8,7 +8,7 @@ import click
 
 from fencepost.cli.campus import installation_options, make_settings, missing_extras_error
 from fencepost.cli.log import log_to_stderr
-from fencepost.cli.params import DURATION
+from fencepost.cli.params import DURATION, setting
 
 
 @click.command(context_settings={"show_default": True})
@@ -18,58 +18,32 @@ from fencepost.cli.params import DURATION
 )
 @click.option("--workers", type=int, default=1, help="Number of processes that serve requests.")
 @installation_options
-@click.option(
+@setting(
     "--token",
-    envvar="FENCEPOST_TOKEN",
-    show_envvar=True,
     help="Access token for API clients and visitors. Prefer the environment variable, because other"
     " users of this machine can see command lines.",
 )
-@click.option(
-    "--secret",
-    envvar="FENCEPOST_SECRET",
-    show_envvar=True,
-    help="Key that signs sessions. Required when several machines serve one address.",
+@setting(
+    "--secret", help="Key that signs sessions. Required when several machines serve one address."
 )
-@click.option(
+@setting(
     "--allow-host",
     "allow_hosts",
     multiple=True,
-    envvar="FENCEPOST_ALLOW_HOST",
-    show_envvar=True,
     help="Additional host name to serve. Repeat the option, or separate names with spaces in the"
     " environment variable.",
 )
-@click.option(
-    "--root-path",
-    envvar="FENCEPOST_ROOT_PATH",
-    show_envvar=True,
-    help="Path prefix under which a proxy serves campus, such as /campus.",
-)
-@click.option(
-    "--oidc-issuer",
-    envvar="FENCEPOST_OIDC_ISSUER",
-    show_envvar=True,
-    help="URL of an OpenID Connect provider. Replaces name-only sign-in.",
-)
-@click.option(
+@setting("--root-path", help="Path prefix under which a proxy serves campus, such as /campus.")
+@setting("--oidc-issuer", help="URL of an OpenID Connect provider. Replaces name-only sign-in.")
+@setting(
     "--oidc-client-id",
-    envvar="FENCEPOST_OIDC_CLIENT_ID",
-    show_envvar=True,
     help="Client id registered with the provider. The redirect path is /auth/callback.",
 )
-@click.option(
-    "--oidc-client-secret",
-    envvar="FENCEPOST_OIDC_CLIENT_SECRET",
-    show_envvar=True,
-    help="Client secret. Omit it for a public client.",
-)
-@click.option(
+@setting("--oidc-client-secret", help="Client secret. Omit it for a public client.")
+@setting(
     "--admin",
     "admins",
     multiple=True,
-    envvar="FENCEPOST_ADMIN",
-    show_envvar=True,
     help="An administrator's verified email address, or sub:SUBJECT. Can be repeated.",
 )
 @click.option("--flusher/--no-flusher", default=True, help="Write likes from the journal to SQL.")

@@ -13,7 +13,7 @@ from click.core import ParameterSource
 
 from fencepost import Client
 from fencepost.cli.output import echo, printable
-from fencepost.cli.params import URL, data_option, is_default
+from fencepost.cli.params import URL, data_option, is_default, setting
 from fencepost.errors import FencepostError, ServerError
 from fencepost.server import installation
 from fencepost.server.directory import server_folder
@@ -23,16 +23,12 @@ T = TypeVar("T")
 
 _DATA = "fencepost.data"
 
-url_option = click.option(
-    "--url", **URL, envvar="FENCEPOST_URL", show_envvar=True, help="The Redis or Valkey URL."
-)
+url_option = setting("--url", **URL, help="The Redis or Valkey URL.")
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-namespace_option = click.option(
+namespace_option = setting(
     "--namespace",
-    envvar="FENCEPOST_NAMESPACE",
     default="fp",
     show_default="that of the data folder, or fp",
-    show_envvar=True,
     help="The namespace of the application's clients.",
 )
 

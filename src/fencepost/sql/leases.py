@@ -18,6 +18,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine, delete, select, update
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
+from sqlalchemy.util import greenlet_spawn
 
 from fencepost._core.port import Port
 from fencepost._core.text import printable
@@ -92,22 +93,26 @@ class SqlLeases:
             raise Unavailable(f"the database file {self._file} no longer exists")
         engine, pool = self.engine, self.engine.pool
         replaced = pool is not self._pool and isinstance(pool, QueuePool)
-        # After the application has disposed of its engine, nobody would close a new connection.
         disposed = replaced and not pool.checkedin() + pool.checkedout()
+
+        def close_leftovers() -> None:
+            # Once the application has disposed of its engine, nobody else would close them.
+            if disposed or engine.pool is not pool:
+                for each in {pool, engine.pool}:
+                    if isinstance(each, QueuePool) and each.checkedout() <= 0:
+                        each.dispose()
 
         def run() -> Any:
             try:
                 return transact(engine, work, write=write)
             finally:
-                if disposed and not pool.checkedout():
-                    engine.dispose()
+                close_leftovers()
 
         async def run_async() -> Any:
             try:
                 return await transact_async(engine, work, write=write)
             finally:
-                if disposed and not pool.checkedout():
-                    await engine.dispose()
+                await greenlet_spawn(close_leftovers)
 
         return run if isinstance(engine, Engine) else run_async
 
