@@ -8,7 +8,7 @@ import threading
 import pytest
 import sqlalchemy as sa
 
-from fencepost import Client, Overloaded, Refused
+from fencepost import AsyncClient, Client, Overloaded, Refused
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, budget, loader
 from likes.test_batching import BasicStore, add_items, record_statements
 from support.releases import release_env
@@ -127,6 +127,32 @@ async def test_likes_alone_pay_for_a_load(open_likes, engine, headers):
     await settled(likes)
     assert headers() == {2: 51}
     assert await likes.status(2, "u3") == LikeStatus(False, 50)
+
+
+def test_items_are_loaded_although_each_event_loop_ends(server_url, namespace, engine, monkeypatch):
+    monkeypatch.setattr(loader, "BATCH_DELAY", 3600)
+    client = AsyncClient.from_url(server_url, namespace=namespace, timeout=30)
+    likes = client.likes("posts", store=SqlLikes(engine, **TABLES))
+    for _ in range(10):
+        assert asyncio.run(likes.status(1, "ann")) == LikeStatus(False, 0)
+    asyncio.run(client.aclose())
+    assert likes.stats()["misses"] == 3
+
+
+async def test_large_item_is_loaded_while_small_ones_keep_arriving(open_likes, engine, monkeypatch):
+    monkeypatch.setattr(loader, "_LIKERS_PER_BATCH", 100)
+    add_item(engine, 2, *LIKERS)
+    queue, loads = open_likes().api._loader, []
+
+    async def record(io, items, **_):
+        loads.extend(items)
+
+    monkeypatch.setattr(queue, "load_likers", record)
+    for small in ("1", "3", "4"):
+        for _ in range(10):
+            queue.charge({small: 0, "2": 1000}, 1, 0)
+        await queue.load_next(None)
+    assert "2" in loads
 
 
 async def test_callers_do_not_wait_for_a_load(open_likes, engine):

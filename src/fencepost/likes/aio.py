@@ -13,7 +13,7 @@ from fencepost._core.aio import AsyncPort
 from fencepost._core.background import BackgroundTask
 from fencepost._core.group_commit import AsyncGroupCommit
 from fencepost._core.validate import Duration
-from fencepost.errors import Unavailable
+from fencepost.errors import FencepostError, Unavailable
 from fencepost.journal.background import in_a_task
 from fencepost.journal.flusher import FlushStats, drain_all, log_unflushed
 from fencepost.journal.protocol import ShardEpoch
@@ -423,9 +423,13 @@ class AsyncLikes(LikesBase):
         group = self._load_groups[self._load_group_index(requests)]
         return await self._join_with_limit(group, requests)
 
-    def _join_lookup(self, lookup: Lookup) -> Awaitable[Found | Exception]:
+    async def _join_lookup(self, lookup: Lookup) -> Found | Exception:
+        if lookup.probed and len(self._loader) and not self._background.running:
+            # The task has ended with its event loop, as in a WSGI server, so a reader does its work.
+            with contextlib.suppress(FencepostError):
+                await self._loader.load_next(self._request_io, pack=False)
         group = self._lookup_groups[self._lookup_group_index(self._io.now())]
-        return self._join_with_limit(group, lookup)
+        return await self._join_with_limit(group, lookup)
 
     async def _join_with_limit(self, group: AsyncGroupCommit[A, R], request: A) -> R:
         try:

@@ -7,6 +7,7 @@ item that is read once takes no memory.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 from collections.abc import Iterable, Mapping, Sequence
@@ -102,26 +103,26 @@ class Loader(PerProcess):
         if not len(self):
             return None
         await io.sleep(BATCH_DELAY)  # More items arrive meanwhile.
+        with contextlib.suppress(ClientClosed):
+            await self.load_next(io)
+            return 0.0
+        return None
+
+    async def load_next(self, io: Port, *, pack: bool = True) -> None:
+        """Load the next batch of the queue. Without ``pack``, a large item gets only its count."""
         with self._lock:
-            uncounted = _first_batch(self._uncounted)
-            # Small items come first, because packing a large one can take seconds.
-            batch = _first_batch(dict(sorted(self._queue.items(), key=lambda entry: entry[1])))
+            uncounted, batch = _first_batch(self._uncounted), _first_batch(self._queue)
         try:
             await self._load(io, uncounted, read_rows)
-            await self.load_likers(io, batch)
-        except ClientClosed:
-            return None
+            await self.load_likers(io, batch, pack=pack)
         finally:
             with self._lock:
                 for item in uncounted:
-                    del self._uncounted[item]
+                    self._uncounted.pop(item, None)
                 for item in batch:  # An item that is still not cached must pay for another attempt.
-                    self._charged[item] = (
-                        _LOOKUP,
-                        self._charged.get(item, (0, self._queue[item]))[1],
-                    )
-                    del self._queue[item]
-        return 0.0
+                    self._queue.pop(item, None)
+                    if item in self._charged:
+                        self._charged[item] = _LOOKUP, self._charged[item][1]
 
     async def preload(self, io: Port, items: Iterable[str]) -> int:
         """Load the items now. Return the number whose likers are cached afterwards."""
@@ -145,7 +146,7 @@ class Loader(PerProcess):
                     del left[item]
         return loaded
 
-    async def load_likers(self, io: Port, items: Sequence[str]) -> None:
+    async def load_likers(self, io: Port, items: Sequence[str], *, pack: bool = True) -> None:
         """Try once to cache all likers of the items, as far as the budget allows."""
         large: dict[str, int] = {}
 
@@ -161,7 +162,8 @@ class Loader(PerProcess):
         await self._load(io, await self._incomplete(io, items), read)
         for item, count in large.items():
             self._charged[item] = _LOOKUP, count
-            await self._pack(io, item, count)
+            if pack:
+                await self._pack(io, item, count)
 
     async def _load(self, io: Port, items: Sequence[str], read: ReadRows) -> None:
         requests = [await self._request(io, item) for item in items]
