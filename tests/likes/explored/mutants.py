@@ -274,10 +274,16 @@ MUTANTS = [
     ),
     # load
     Mutant(
-        "fill replaces the count of a dirty header",
+        "fill recounts a header that lacks likers",
+        "user_load_during_flush sparse",
+        "fill",
+        (("if cached and full == '1' then", "if cached then"),),
+    ),
+    Mutant(
+        "fill counts removed likes",
         "background_load_and_likes",
         "fill",
-        (("if full == '1' and clean then", "if full == '1' then"),),
+        (("if all[i + 1] == '1' and all[i]", "if all[i]"),),
     ),
     Mutant("begin in a closed shard", "epoch_record_lost", "begin", ((REFUSAL, ""),)),
     Mutant("begin on another server", "another_server", "begin", ((ELSEWHERE, "if false then"),)),

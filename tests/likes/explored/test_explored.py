@@ -16,11 +16,12 @@ from typing import Any
 import pytest
 
 from fencepost._core.keys import field_of
-from fencepost.likes.protocol import committer, durable, lifecycle, load
+from fencepost.likes.protocol import committer, durable, lifecycle, load, misses
 from fencepost.likes.protocol import flush as flushing
 from fencepost.likes.protocol.durable import DONE, ChangeRequest, classify
 from fencepost.likes.protocol.flush import FlushedBatch
 from fencepost.likes.protocol.load import fill_arguments
+from fencepost.likes.protocol.rows import read_rows
 from fencepost.testing import PlayError, ScratchServer, explore, replay
 from likes.explored import popular
 from likes.explored.mutants import MUTANTS, NO_GUARD, Mutant, branches, cut_by
@@ -167,6 +168,16 @@ def test_control_committer_that_does_not_read_the_row(
     finding = explore(SCENARIOS["shared_commit_and_journal_lost"](), server=scratch).finding
     assert finding is not None
     assert "is in SQL" in finding.message
+
+
+def test_control_miss_that_ignores_the_epoch_in_sql(scratch, monkeypatch) -> None:
+    async def at_the_old_epoch(io: Any, query: Any) -> Any:
+        return replace(await read_rows(io, query), epochs={0: 1})
+
+    monkeypatch.setattr(misses, "read_rows", at_the_old_epoch)
+    finding = explore(SCENARIOS["miss_after_sql_moved_on"](), server=scratch).finding
+    assert finding is not None
+    assert "without opening" in finding.message
 
 
 def test_control_keeping_a_rejected_like_in_the_cache(

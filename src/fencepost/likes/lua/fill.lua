@@ -49,8 +49,6 @@ if not cached then
 end
 -- The flag precedes the states, because the server searches a small hash from its start.
 if full == '1' then redis.call('HSET', header, '#full', 1, '#e', epoch) end
--- The header may have taken its count from a column that has drifted.
-if full == '1' and clean then redis.call('HSET', header, '#n', count) end
 if not cached then
   for i = 1, #states, 2000 do -- unpack() is limited.
     redis.call('HSET', header, unpack(states, i, math.min(i + 1999, #states)))
@@ -59,6 +57,14 @@ else
   for i = 1, #states, 2 do
     if valid['#'] or valid[states[i]] then redis.call('HSETNX', header, states[i], states[i + 1]) end
   end
+end
+-- The header may have taken its count from a column that has drifted.
+if cached and full == '1' then
+  local all, likers = redis.call('HGETALL', header), 0
+  for i = 1, #all, 2 do
+    if all[i + 1] == '1' and all[i]:sub(1, 1) ~= '#' then likers = likers + 1 end
+  end
+  redis.call('HSET', header, '#n', likers)
 end
 -- Tokens that stayed would make memory grow with the number of viewers.
 if field ~= '#' then redis.call('HDEL', tokens, unpack(fields)) end
