@@ -29,6 +29,7 @@ from support.servers.databases import DATABASES
 from support.servers.mariadb import MYSQL_8, MariaDbProcess, has_mariadb
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess, find_binary
+from support.variants import keep_one_variant
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -60,6 +61,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     required()  # Fail early if FENCEPOST_REQUIRE contains an unknown name.
+
+
+@pytest.hookimpl(tryfirst=True)  # The marks must be there before -m selects by them.
+def pytest_collection_modifyitems(config, items):
+    if not config.option.keyword:
+        keep_one_variant(items)
 
 
 def pytest_collection_finish():
