@@ -46,6 +46,9 @@ def test_programs_import_the_current_code():
         ("0.2.0", "tests/integrations/test_fastapi.py::test_example"),
         ("0.2.0", "tests/integrations/django_project/test_example.py::test_publish_and_like"),
         ("0.2.0", "README.md docs"),
+        ("0.4.0", "tests/integrations/test_fastapi.py::test_example"),
+        ("0.4.0", "tests/integrations/django_project/test_example.py::test_publish_and_like"),
+        ("0.4.0", "README.md docs"),
     ],
 )
 def test_manual_and_applications_pass_their_release_checks(version, selection, tmp_path):

@@ -13,7 +13,7 @@ from fencepost.cli import main
 from fencepost.lock import sweep
 from fencepost.lock.protocol import AcquireRequest
 from support.adapters.lock import renewed_sync
-from support.releases import RELEASES, release_env
+from support.releases import EARLY_RELEASES, release_env
 from support.require import require
 from support.servers.valkey import MATRIX, ServerProcess, find_binary
 from support.until import until_sync
@@ -46,7 +46,7 @@ def client(request):
         yield client
 
 
-@pytest.fixture(params=RELEASES.values(), ids=RELEASES)
+@pytest.fixture(params=EARLY_RELEASES.values(), ids=EARLY_RELEASES)
 def old(request, client):
     """Evaluates an expression in a process of an earlier release, and returns its truth."""
     with subprocess.Popen(

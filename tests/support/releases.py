@@ -11,7 +11,8 @@ from pathlib import Path
 from support.require import require
 
 ROOT = Path(__file__).parents[2]
-RELEASES = {"0.1.0": "a28170f", "0.2.0": "dcda952"}
+EARLY_RELEASES = {"0.1.0": "a28170f", "0.2.0": "dcda952"}
+RELEASES = {**EARLY_RELEASES, "0.4.0": "52056f9"}
 
 
 @functools.cache
