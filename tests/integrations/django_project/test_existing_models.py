@@ -269,6 +269,8 @@ def test_admin_inline_of_a_many_to_many_field_recounts():
     assert formset.is_valid()
     formset.save()
     assert counts(post) == (1, 1, 1)
+    Post.fans.through.objects.all().delete()  # The admin's action does this.
+    assert counts(post) == (0, 0, 0)
 
 
 @on_sqlite

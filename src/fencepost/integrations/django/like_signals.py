@@ -50,7 +50,6 @@ def connect(setting: str = "FENCEPOST", **_: object) -> None:
             _watch_like_rows(schema)
             if not schema.user.is_relation:
                 continue
-            _listen(schema, schema.model, m2m_changed, _on_m2m_change)
             if schema.user.remote_field.on_delete is not models.DO_NOTHING:
                 _listen(schema, schema.user.related_model, pre_delete, _before_user_delete)
                 _listen(schema, schema.user.related_model, post_delete, _after_user_delete)
@@ -59,13 +58,20 @@ def connect(setting: str = "FENCEPOST", **_: object) -> None:
 def _watch_like_rows(schema: LikeModels) -> None:
     model = schema.model
     if not model._meta.auto_created:
+        if schema.user.is_relation:
+            _listen(schema, model, m2m_changed, _on_m2m_change)
         _listen(schema, model, pre_save, _before_like_save)
         _listen(schema, model, post_save, _after_like_save)
         if not schema.is_abstract_like:
             _listen(schema, model, pre_delete, _before_like_delete)
             _listen(schema, model, post_delete, _after_like_delete)
         return
-    # Django sends no signals for the model of a many-to-many field, which admin inlines edit.
+    # Django sends no signals for a many-to-many field's own model, so it is made to behave like an
+    # AbstractLike. The field's add() and remove() use this manager too.
+    from fencepost.integrations.django.models import LikeQuerySet  # It imports this module.
+
+    for manager in (*model._meta.local_managers, *model._meta.managers):
+        manager._queryset_class = LikeQuerySet
     for name in {"save", "delete"} - vars(model).keys():
         setattr(model, name, _watched(getattr(model, name)))
         _receivers.callback(delattr, model, name)
@@ -87,7 +93,7 @@ def _listen(schema: LikeModels, target: Any, signal: Any, handler: Callable[...,
         if using == schema.using:
             handler(schema, instance, **details)
 
-    for model in apps.get_models(include_auto_created=True):
+    for model in apps.get_models():
         # Deleting a child model signals its parent too.
         if model._meta.concrete_model is target._meta.concrete_model:
             signal.connect(receiver, model, weak=False)

@@ -26,6 +26,7 @@ from fencepost.sql import failures
 
 Changes = dict[Id, list[Change]]
 Times = Mapping[tuple[int, int], datetime.datetime]
+NewLike = tuple[Id, Id, datetime.datetime | None]
 BeforeDelete = Callable[[Connection, Pairs], None]
 AFTER_COMMIT: Final = "fencepost_after_commit"
 """The key in ``Connection.info`` of a list of callbacks, which a rolled-back step must not keep."""
@@ -42,6 +43,7 @@ class RowWriter:
         self, tables: LikeTables, reads: Reads, before_delete: BeforeDelete | None
     ) -> None:
         self._tables, self._reads, self._before_delete = tables, reads, before_delete
+        self._keys = [column.key for column in tables.written]
         self._pair = and_(
             tables.like_item == bindparam("p_item"), tables.like_user == bindparam("p_user")
         )
@@ -61,24 +63,22 @@ class RowWriter:
         ]
         # Remove first, in case the collation treats an added id as equal.
         written = self._remove(connection, removed) if removed else 0
-        if added:
-            rows = {pair: self.row(*pair, times.get(changes[pair].version)) for pair in added}
-            written += self._convert(connection, rows)
-            written += self._add(connection, [*rows.values()]) if rows else 0
+        new = [(*pair, times.get(changes[pair].version)) for pair in added]
+        converted, new = self._convert(connection, new)
+        written += converted + (self._add(connection, new) if new else 0)
         deltas = Counter(item for item, _ in added)
         deltas.subtract(item for item, _ in removed)
         self._add_to_counts(connection, {item: delta for item, delta in deltas.items() if delta})
         call_hook(connection, tables, added, removed)
         return len(added) + len(removed), written == len(added) + len(removed)
 
-    def row(self, item: Id, user: Id, at: datetime.datetime | None) -> dict[str, Any]:
-        """Return the values of a new like that differ between rows."""
-        columns = (column.key for column in self._tables.written)
-        return dict(zip(columns, (item, user, at), strict=False)) | _computed(self._tables.values)
-
-    def trial_row(self, item: Id, user: Id, at: datetime.datetime | None) -> dict[str, Any]:
+    def trial_row(self, like: NewLike) -> dict[str, Any]:
         """Return all values of a new like."""
-        return self.row(item, user, at) | _fixed(self._tables.values)
+        return self._row(like) | _fixed(self._tables.values)
+
+    def _row(self, like: NewLike) -> dict[str, Any]:
+        """Return the values of a new like that differ between rows."""
+        return dict(zip(self._keys, like, strict=False)) | _computed(self._tables.values)
 
     def _remove(self, connection: Connection, pairs: Pairs) -> int:
         marks = self._tables.on_unlike
@@ -90,14 +90,14 @@ class RowWriter:
         rows = [{"p_item": item, "p_user": user, **_computed(marks)} for item, user in pairs]
         return connection.execute(self._removal.where(self._pair), rows).rowcount
 
-    def _convert(self, connection: Connection, rows: dict[tuple[Id, Id], dict[str, Any]]) -> int:
-        """Turn the rows that hold the keys of new likes into likes, and take those out of ``rows``."""
+    def _convert(self, connection: Connection, new: list[NewLike]) -> tuple[int, list[NewLike]]:
+        """Turn the rows that hold the new likes' keys into likes. Return their number and the rest."""
         tables = self._tables
         if not tables.where or (in_the_way := tables.keys.read(connection).in_the_way) is None:
-            return 0
-        found = self._reads.find(connection, [*rows], in_the_way, lock=True)
+            return 0, new
+        found = self._reads.find(connection, [like[:2] for like in new], in_the_way, lock=True)
         if not found:
-            return 0
+            return 0, new
         identity = {tables.like_item, tables.like_user, *tables.likes.primary_key}
         kept = {column.key for column in identity - tables.where.keys()}
 
@@ -105,16 +105,19 @@ class RowWriter:
             return {key: value for key, value in values.items() if key not in kept}
 
         statement = update(tables.likes).where(self._pair, in_the_way)
-        return connection.execute(
-            statement.values(assigned(_fixed(tables.values))),
-            [{"p_item": i, "p_user": u, **assigned(rows.pop((i, u)))} for i, u in found],
-        ).rowcount
+        rows = [
+            {"p_item": like[0], "p_user": like[1], **assigned(self._row(like))}
+            for like in new
+            if like[:2] in found
+        ]
+        result = connection.execute(statement.values(assigned(_fixed(tables.values))), rows)
+        return result.rowcount, [like for like in new if like[:2] not in found]
 
-    def _add(self, connection: Connection, rows: list[dict[str, Any]]) -> int:
+    def _add(self, connection: Connection, new: list[NewLike]) -> int:
         if self._reads.sqlite is not None and not self._tables.has_python_defaults:
             with contextlib.suppress(NotEncodable):
-                return self._reads.sqlite.insert(connection, rows)
-        return connection.execute(self._insert, rows).rowcount
+                return self._reads.sqlite.insert(connection, new)
+        return connection.execute(self._insert, [*map(self._row, new)]).rowcount
 
     def _add_to_counts(self, connection: Connection, deltas: Mapping[Id, int]) -> None:
         counts = self._tables.counts

@@ -105,9 +105,9 @@ class SqliteBatches:
             for index, epoch, seq in msgspec.json.decode(result.scalar_one())
         }
 
-    def insert(self, connection: Connection, rows: Sequence[Mapping[str, Any]]) -> int:
+    def insert(self, connection: Connection, rows: Sequence[tuple[Any, ...]]) -> int:
         """Insert likes, given in the order of ``LikeTables.written``. Return the rows inserted."""
-        values = _encode(connection, self._tables.written, (tuple(row.values()) for row in rows))
+        values = _encode(connection, self._tables.written, rows)
         return connection.execute(self._insert, values).rowcount
 
     def delete(self, connection: Connection, pairs: Sequence[tuple[Id, Id]]) -> int:
