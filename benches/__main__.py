@@ -31,6 +31,7 @@ from benches.rounds import Settings
 SECTIONS = {  # The function that measures each section, and the software that it adds.
     "mix": (cache.mix, ["valkey-glide"]),
     "cache": (cache.operations, ["valkey-glide"]),
+    "busy_key": (cache.busy_key, []),
     "models": (models.run, ["cashews", "pydantic"]),
     "django": (django_cache.run, ["Django", "django-redis"]),
     "lock": (lock.run, []),

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import multiprocessing
+import random
+import statistics
+import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, wait
 from functools import partial
 
 from benches.delay import delayed
 from benches.rounds import Row, Settings, compare_clients, server_cpu
+from fencepost import Client, FencepostError
 from support.servers.cluster import ClusterProcess
 from support.servers.valkey import ServerProcess
 
 PEERS = ("redis-py", "valkey-glide")
 DEFAULTS = {"mode": "async", "workload": "mix", "callers": 64, "keys": 5000}
+LOAD_TIME = 0.3
+READERS = 16
 OPERATIONS = {
     "Hits, one hot key": {"workload": "hot"},
     "Hits": {"workload": "hit"},
@@ -46,3 +54,56 @@ def mix(settings: Settings) -> Iterator[Row]:
         yield _compare("Mix, 1 ms delay", [server], settings, port=port)
     with ClusterProcess(3, timeout=15_000) as cluster:
         yield _compare("Mix, 3 primaries", cluster.nodes, settings, mode="cluster")
+
+
+def _busy_key_process(url: str, cached: bool, seconds: float) -> tuple[int, int, list[float]]:
+    """Return the loads, the errors and the latencies of one process's readers."""
+    loads, errors, latencies = [], [], []
+
+    def report() -> int:
+        loads.append(1)
+        time.sleep(LOAD_TIME)
+        return 42
+
+    with Client.from_url(url, defaults="0.5") as client:
+        read = partial(client.cache("reports").get, "sales", report) if cached else report
+        end = time.monotonic() + seconds
+
+        def reader(_: int) -> None:
+            while (began := time.monotonic()) < end:
+                try:
+                    read()
+                except FencepostError as error:
+                    errors.append(error)
+                latencies.append(time.monotonic() - began)
+                time.sleep(random.uniform(0, LOAD_TIME))
+
+        with ThreadPoolExecutor(READERS) as threads:
+            list(threads.map(reader, range(READERS)))
+    return len(loads), len(errors), latencies
+
+
+def busy_key(settings: Settings) -> Iterator[Row]:
+    """Read a slow report from two processes, while writes invalidate it faster than it loads."""
+    seconds = max(settings.rounds * settings.seconds, 10 * LOAD_TIME)
+    spawn = multiprocessing.get_context("spawn")
+    for work, cached in (("Uncached function", False), ("fencepost", True)):
+        with (
+            ServerProcess(port=0) as server,
+            Client.from_url(server.url) as writer,
+            ProcessPoolExecutor(2, spawn) as pool,
+        ):
+            running = [
+                pool.submit(_busy_key_process, server.url, cached, seconds) for _ in range(2)
+            ]
+            while wait(running, LOAD_TIME / 3).not_done:
+                writer.cache("reports").invalidate("sales")
+            loads, errors, times = zip(*(process.result() for process in running), strict=True)
+        latencies = [each for process in times for each in process]
+        yield {
+            "work": work,
+            "calls": len(latencies),
+            "loads": sum(loads),
+            "errors": sum(errors),
+            "p99_ms": statistics.quantiles(latencies, n=100, method="inclusive")[-1] * 1000,
+        }

@@ -27,6 +27,8 @@ def number(value: float, digits: int = 2) -> str:
 def render(section: str, rows: Sequence[Row]) -> str:
     """Return the table of a section."""
     special = {"eviction": _eviction, "growth": _growth, "sizing": _sizing}
+    if section == "busy_key":
+        return _busy_key(rows)
     if section.startswith("likes"):
         return _likes(rows)
     return special.get(section, _comparison)(rows)
@@ -72,6 +74,18 @@ def _comparison(rows: Sequence[Row]) -> str:
 
 def _ratio(lower: float, median: float, upper: float) -> str:
     return f"{number(median)}x ±{(upper - lower) / 2 / median:.0%}"
+
+
+def _busy_key(rows: Sequence[Row]) -> str:
+    lines = [
+        [
+            row["work"],
+            *(f"{row[name]:,}" for name in ("calls", "loads", "errors")),
+            f"{number(row['p99_ms'])} ms",
+        ]
+        for row in rows
+    ]
+    return _table(["Reader", "Calls", "Loads", "Errors", "p99"], lines)
 
 
 def _eviction(rows: Sequence[Row]) -> str:
