@@ -9,8 +9,7 @@ import pytest
 
 from fencepost._core.codec import Codec
 from fencepost.cache.format import Header, Unreadable, decode, encode
-from fencepost.cache.header_cache import CachedHeader
-from fencepost.cache.protocol.lookup import Result
+from fencepost.cache.protocol.lookup import CachedHeader, Result
 from support.worlds.cache import packed
 
 CODEC: Codec[object] = Codec()

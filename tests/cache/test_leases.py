@@ -14,7 +14,7 @@ from fencepost import AsyncClient
 from fencepost.cache import Missing, this_load
 from fencepost.cache.engine.limiter import AsyncLimiter
 from fencepost.cache.format import TOKEN_CHARS
-from fencepost.cache.protocol.current_load import LoadContext
+from fencepost.cache.protocol.lease import LoadContext
 from fencepost.errors import Overloaded, WaitTimeout
 from support.adapters.cache import (
     CacheAdapter,

@@ -94,7 +94,7 @@ def check_every_path(api, annotation, value, argument):
     check(function)
     with (
         mock.patch("fencepost.cache.protocol.lookup.classify", return_value=EARLY),
-        mock.patch("fencepost.cache.header_cache.early_refresh_start", return_value=0),
+        mock.patch("fencepost.cache.protocol.lookup.early_refresh_start", return_value=0),
     ):
         check(function)  # An early refresh.
     assert cache.stats()["loads"] == 2

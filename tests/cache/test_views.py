@@ -224,7 +224,7 @@ async def test_caller_with_a_connection_does_not_queue_behind_a_load_without_one
 async def test_caller_with_a_connection_stops_waiting_for_a_load_without_one(
     make, kind, bulk, monkeypatch
 ):
-    monkeypatch.setattr("fencepost.cache.protocol.current_load._CONNECTION_WAIT", 0)
+    monkeypatch.setattr("fencepost.cache.protocol.lease._CONNECTION_WAIT", 0)
     api, slow = make(), Loader(kind, {"k": "first"}, held=True)
     first = asyncio.create_task(api.get_many(["k"], slow.load, session=Transaction(begun=False)))
     await slow.wait_began()

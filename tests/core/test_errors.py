@@ -10,7 +10,7 @@ import pytest
 import fencepost
 from fencepost import errors
 from fencepost._core.script import Call
-from fencepost.cache.protocol.current_load import Stopped
+from fencepost.cache.protocol.lease import Stopped
 from fencepost.errors import (
     ClientClosed,
     Denied,

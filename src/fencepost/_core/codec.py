@@ -29,7 +29,14 @@ from fencepost._core.exact import ExactFormat
 from fencepost._core.hints import declared_types, field_names, fields_fingerprint
 from fencepost._core.instances import SCALAR_BASES, copy_all
 from fencepost._core.orm_rows import mapper_of, result_row_tag
-from fencepost._core.values import PLAIN_TYPES, LossLog, differences, minimum_size, to_standard
+from fencepost._core.values import (
+    PLAIN_TYPES,
+    LossLog,
+    differences,
+    measure,
+    minimum_size,
+    to_standard,
+)
 from fencepost.errors import Refused
 
 T = TypeVar("T")
@@ -235,7 +242,8 @@ class Codec(Generic[T]):
         return value
 
     def _serialize(self, value: T, *, converted: bool = False) -> tuple[str, bytes, T]:
-        self._check_size(minimum_size(value))
+        size, is_plain = measure(value)
+        self._check_size(size)
         if self._keys:
             return self._pickle(value)
         if self._exact_first and (exact := self._try_exactly(value)):
@@ -253,6 +261,8 @@ class Codec(Generic[T]):
             if not (self._from_annotation or isinstance(error, BROKEN)):
                 raise
             return self._serialize_after_error(value, data, error)
+        if is_plain and self._checked is Any and self.plain == "m":
+            return "m", data, result  # msgpack changes nothing in such a value.
         if not (changes := differences(value, result)):
             return self.plain, data, result
         if not (losses := [pair for pair in changes if self._is_loss(*pair)]):

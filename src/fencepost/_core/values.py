@@ -68,12 +68,20 @@ def to_standard(value: Any) -> Any:
 def minimum_size(value: Any) -> int:
     """Return a lower bound of a value's encoded size, from its strings and containers.
 
-    msgspec crashes the process if it cannot grow its buffer, so callers check this first. Each level
-    of builtin data is measured at C speed.
+    msgspec crashes the process if it cannot grow its buffer, so callers check this first.
     """
-    size, parts, level = 0, 0, [value]
+    return measure(value)[0]
+
+
+def measure(value: Any) -> tuple[int, bool]:
+    """Return ``minimum_size``, and whether the value certainly consists of ``PLAIN_TYPES`` only.
+
+    Each level of builtin data is measured at C speed.
+    """
+    size, parts, level, plain = 0, 0, [value], True
     for _ in range(_MAX_DEPTH):
-        if not _BUILTIN.issuperset(map(type, level)):
+        plain = plain and PLAIN_TYPES.issuperset(map(type, level))
+        if not (plain or _BUILTIN.issuperset(map(type, level))):
             level = list(map(_as_builtin, level))
         size += (added := sum(map(operator.length_hint, level)))
         # The limits end the walk of a cyclic value, and bound the memory for the next level.
@@ -82,8 +90,8 @@ def minimum_size(value: Any) -> int:
         ):
             break
         if not (level := gc.get_referents(*level)):
-            break
-    return size
+            return size, plain
+    return size, False
 
 
 def _as_builtin(part: Any) -> Any:

@@ -12,9 +12,9 @@ from fencepost.cache.options import (
     NearOptions,
 )
 from fencepost.cache.protocol.behind import Batch, Unsaveable, Unsaved
-from fencepost.cache.protocol.current_load import LoadContext, UnderWay, this_load
 from fencepost.cache.protocol.explain import Explained, Explanation
 from fencepost.cache.protocol.flush import SaveReport
+from fencepost.cache.protocol.lease import LoadContext, UnderWay, this_load
 from fencepost.cache.protocol.write import WriteResult, Written
 from fencepost.cache.sync import Cache
 from fencepost.cache.view import SourceView

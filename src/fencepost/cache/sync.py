@@ -36,8 +36,8 @@ from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.behind import Batch
 from fencepost.cache.protocol.context import Loader
-from fencepost.cache.protocol.current_load import LoadContext, run_nested, this_load
 from fencepost.cache.protocol.explain import Explanation, explain
+from fencepost.cache.protocol.lease import LoadContext, run_nested, this_load
 from fencepost.cache.protocol.lookup import NOT_FOUND
 from fencepost.cache.protocol.write import WriteResult
 from fencepost.cache.write_behind import WriteBehind

@@ -19,16 +19,20 @@ from fencepost._core.codec import Codec
 from fencepost._core.port import Port, Waiter
 from fencepost._core.sampling import Sampler
 from fencepost._core.script import Call
-from fencepost.cache.engine.failures import RecentFailures
-from fencepost.cache.engine.local_state import LocalState
+from fencepost.cache.engine.local_state import LocalState, RecentFailures
 from fencepost.cache.engine.singleflight import AsyncFlights, Release, SyncFlights
 from fencepost.cache.functions.codecs import function_codecs
 from fencepost.cache.functions.keys import KeyRegistry
 from fencepost.cache.hot.near import Rates
 from fencepost.cache.options import DEFAULT_REMEMBER, CacheOptions
-from fencepost.cache.protocol.context import UNREACHABLE, CacheContext, CallLater, Limiter
+from fencepost.cache.protocol.context import (
+    UNREACHABLE,
+    CacheContext,
+    CacheRecorder,
+    CallLater,
+    Limiter,
+)
 from fencepost.cache.protocol.lease import release_leases
-from fencepost.cache.protocol.recorder import CacheRecorder
 from fencepost.cache.sessions import track_sessions
 from fencepost.errors import ClientClosed, ConfigMismatch, Overloaded, ServerError, Unavailable
 from fencepost.observe import CacheBypassed, OnceAMinute

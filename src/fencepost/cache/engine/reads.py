@@ -21,22 +21,15 @@ from fencepost.cache.engine.local_state import NearEntry
 from fencepost.cache.engine.singleflight import Outcome, Work
 from fencepost.cache.entry import Entry
 from fencepost.cache.format import TOKEN_CHARS, decode_metadata
-from fencepost.cache.header_cache import CachedHeader
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.context import Loader
-from fencepost.cache.protocol.current_load import LoadContext, limiter_for, starves_a_loader
-from fencepost.cache.protocol.fallback import (
-    dismiss_waiters_if_private,
-    fresh_result,
-    load_uncommitted,
-    load_without_waiting,
-)
-from fencepost.cache.protocol.lease import RefreshState
+from fencepost.cache.protocol.lease import LoadContext, RefreshState, limiter_for, starves_a_loader
 from fencepost.cache.protocol.lookup import (
     EARLY,
     FRESH,
     GONE,
     NOT_FOUND,
+    CachedHeader,
     Lookup,
     Result,
     evaluate,
@@ -44,7 +37,13 @@ from fencepost.cache.protocol.lookup import (
     still_usable,
 )
 from fencepost.cache.protocol.publish import load_uncached
-from fencepost.cache.protocol.refresh import refresh_keys
+from fencepost.cache.protocol.refresh import (
+    dismiss_waiters_if_private,
+    fresh_result,
+    load_uncommitted,
+    load_without_waiting,
+    refresh_keys,
+)
 from fencepost.cache.view import current_view
 from fencepost.errors import RefreshRejected, ServerError, Unavailable, WaitTimeout
 

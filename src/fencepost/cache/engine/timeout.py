@@ -27,7 +27,7 @@ from fencepost.cache.engine.fleet_limiter import AsyncFleetLimiter
 from fencepost.cache.engine.limiter import AsyncLimiter
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import Loader
-from fencepost.cache.protocol.current_load import LoadContext
+from fencepost.cache.protocol.lease import LoadContext
 from fencepost.errors import Refused, WaitTimeout
 
 _IDLE_CHECK: Final = 0.1

@@ -21,7 +21,7 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.cache.format import FINGERPRINT_BYTES
-from fencepost.cache.header_cache import CachedHeader, Fetch
+from fencepost.cache.protocol.lookup import CachedHeader, Fetch
 
 _REWRITE_BELOW: Final = 0.75  # Copies are rewritten when less than this share of their TTL is left.
 

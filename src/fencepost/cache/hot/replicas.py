@@ -23,7 +23,7 @@ from fencepost._core.aio import token
 from fencepost._core.keys import cache_heartbeat
 from fencepost._core.port import Port
 from fencepost._core.script import Call
-from fencepost.cache.header_cache import NO_SNAPSHOT, CachedHeader, Fetch
+from fencepost.cache.protocol.lookup import NO_SNAPSHOT, CachedHeader, Fetch
 from fencepost.errors import FencepostError
 
 HostPort = tuple[str, int]

@@ -10,11 +10,11 @@ from fencepost._core import commands
 from fencepost._core.aio import clock
 from fencepost._core.keys import cache_copies
 from fencepost._core.port import Port
-from fencepost.cache.header_cache import CachedHeader
 from fencepost.cache.hot.copies import CopyReader, write_copies
 from fencepost.cache.hot.near import Rates, mostly_read
 from fencepost.cache.hot.replicas import ReplicaReader, Replicas, check_replicas
 from fencepost.cache.options import HotOptions
+from fencepost.cache.protocol.lookup import CachedHeader
 from fencepost.errors import FencepostError
 
 _CLOCK_MARGIN: Final = 0.1  # Seconds of error allowed in the estimate of the server's clock.

@@ -25,19 +25,22 @@ from fencepost.cache.protocol.context import (
     UNREACHABLE,
     CacheContext,
     Loader,
+    RefreshRecord,
     new_token,
     run_all,
 )
-from fencepost.cache.protocol.current_load import Stopped, call_outside, limiter_for, skips_queue
 from fencepost.cache.protocol.lease import (
     RefreshState,
     Renewal,
+    Stopped,
+    call_outside,
+    limiter_for,
     release_after,
     release_keys,
     release_leases,
+    skips_queue,
 )
 from fencepost.cache.protocol.lookup import Lookup, Result
-from fencepost.cache.protocol.recorder import RefreshRecord
 from fencepost.cache.protocol.view_check import REQUEST_STATE, UNCOMMITTED, ViewCheck
 from fencepost.cache.scripts import Older, Published, Rejected
 from fencepost.cache.sessions import earlier_rows

@@ -37,7 +37,7 @@ def view_factory(kind: type) -> Callable[[Any], SourceView] | None:
 
 def earlier_rows(view: SourceView | None) -> Any:
     """Return the ``EarlierRows`` for a load that starts now, or None without SQLAlchemy."""
-    if _ADAPTER not in sys.modules and not track_sessions():
+    if _ADAPTER not in sys.modules and not ("sqlalchemy" in sys.modules and track_sessions()):
         return None
     from fencepost.cache.sessions.sqlalchemy import EarlierRows
 
