@@ -60,7 +60,7 @@ nav:
   - Caching: [cache.md, cached-functions.md, cache-writes.md, near-cache.md, hotkeys.md, eviction.md]
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, cron.md]
-  - Integrations: [django.md, django-likes.md, fastapi.md, flask.md, migrating.md]
+  - Integrations: [django.md, django-likes.md, fastapi.md, flask.md, sqlalchemy.md, migrating.md]
   - Production: [defaults.md, deployment.md, operations.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
   - Testing: [testing.md, explorer.md]
   - Guarantees:
