@@ -520,8 +520,7 @@ def test_writer_that_outlives_its_intent_and_crashes_leaves_an_old_value(run: Ex
             mutate(
                 SCRIPTS,
                 "write_begin",
-                "  for _, writer in ipairs(redis.call('HKEYS', intents)) do"
-                " redis.call('HSET', intents, writer, 'shared') end\n",
+                "redis.call('HSET', intents, writer, 'shared')",
                 "",
             ),
             id="begin marks the others",
@@ -563,8 +562,7 @@ def test_control_late_write_end_that_does_not_mark_other_writers(run: Explorer) 
     scripts = mutate(
         SCRIPTS,
         "write_end",
-        "  for _, writer in ipairs(redis.call('HKEYS', intents)) do"
-        " redis.call('HSET', intents, writer, 'shared') end\n",
+        "redis.call('HSET', intents, writer, 'shared')",
         "",
     )
     world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
@@ -576,8 +574,7 @@ def test_control_invalidation_that_does_not_mark_writers(run: Explorer) -> None:
     scripts = mutate(
         SCRIPTS,
         "invalidate",
-        "  for _, writer in ipairs(redis.call('HKEYS', intents)) do"
-        " redis.call('HSET', intents, writer, 'shared') end\n",
+        "redis.call('HSET', intents, writer, 'shared')",
         "",
     )
     world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
