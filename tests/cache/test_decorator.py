@@ -304,9 +304,9 @@ async def test_method_results_are_cached_per_instance(make: Make, kind: str) -> 
     assert cache.count["loads"] == 2
 
 
-def test_script_that_is_also_imported_does_not_conflict_with_itself(tmp_path: Path) -> None:
+def test_script_that_is_also_imported_does_not_conflict_with_itself(tmp_path: Path, client) -> None:
     """This happens with ``uvicorn.run("main:app")``."""
-    cache = Client.from_url("redis://nowhere").cache("c")
+    cache = client.cache("c")
     for name in ("main", "other"):
         text = "@cache.cached('{number}')\ndef user(number): return number\n"
         (tmp_path / f"{name}.py").write_text(text)
@@ -316,8 +316,8 @@ def test_script_that_is_also_imported_does_not_conflict_with_itself(tmp_path: Pa
         runpy.run_path(str(tmp_path / "other.py"), {"cache": cache}, "other")
 
 
-def test_script_uses_its_importable_name_in_keys(tmp_path: Path) -> None:
-    cache = Client.from_url("redis://nowhere").cache("c")
+def test_script_uses_its_importable_name_in_keys(tmp_path: Path, client) -> None:
+    cache = client.cache("c")
     keys = set()
     for name in ("report", "other"):
         (tmp_path / f"{name}.py").write_text("@cache.cached()\ndef total(day): return day\n")
@@ -356,8 +356,8 @@ async def test_a_method_is_not_invalidated_without_its_object(make: Make, kind: 
     assert Shop.page.key(shop, 2) == Shop.page.key(shop, number=2)  # type: ignore[attr-defined]
 
 
-def test_key_accepts_an_instance_a_subclass_or_none_for_self() -> None:
-    cache = Client.from_url("redis://nowhere").cache("c")
+def test_key_accepts_an_instance_a_subclass_or_none_for_self(client) -> None:
+    cache = client.cache("c")
 
     class Shop:
         @cache.cached("price:{x}")
@@ -383,14 +383,14 @@ def test_key_accepts_an_instance_a_subclass_or_none_for_self() -> None:
     assert Shop.tax.key(1) == "tax:1"  # type: ignore[attr-defined]
 
 
-def test_unsupported_function_is_named_in_the_error() -> None:
+def test_unsupported_function_is_named_in_the_error(server_url) -> None:
     async def stream() -> AsyncIterator[int]:
         yield 1
 
     async def fetch() -> int:
         return 1
 
-    server = "redis://nowhere"
+    server = server_url
     with pytest.raises(Refused, match=r"stream.* let it return a list"):
         AsyncClient.from_url(server).cache("c").cached()(stream)
     cache = Client.from_url(server, timeout=0.1).cache("c")
