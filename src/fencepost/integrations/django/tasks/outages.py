@@ -7,6 +7,7 @@ from itertools import takewhile
 from typing import Final
 
 from django import db
+from django.core.exceptions import ImproperlyConfigured
 
 from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Unavailable
 from fencepost.integrations.django.clients import get_client
@@ -64,6 +65,8 @@ def _database_is_up(alias: str) -> bool:
             cursor.execute("SELECT 1" + connection.features.bare_select_suffix)
     except db.Error:
         return False
+    except ImproperlyConfigured:  # A project may leave an alias empty.
+        pass
     finally:
         connection.close()
     return True
