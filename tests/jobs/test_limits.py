@@ -116,6 +116,14 @@ def test_waiting_jobs_cost_a_poll_nothing(count, limits):
         assert reply.wait > 0
 
 
+def test_burst_of_concurrency_keys_behind_one_rate_key_delays_no_other_key(driver):
+    for start in (0, 500):
+        limits = [f"r:t:hot:1:3600000 c:t:{n}:1:0" for n in range(start, start + 500)]
+        driver.add(*[make_job(f"hot{start + n}", limits=text) for n, text in enumerate(limits)])
+    driver.add(make_job("other", limits="r:t:other:1:3600000 c:t:other:1:0"))
+    assert ids(driver.take(WorkerIdentity("a"))) == ["hot0", "other"]
+
+
 def test_keys_take_turns_within_a_priority(driver):
     driver.add(*jobs_of("a", 3), *jobs_of("b", 2), make_job("p0"), make_job("p1"))
     driver.add(*jobs_of("last", 1, priority=9), make_job("urgent", limits="c:t:a:1:0", priority=0))

@@ -151,22 +151,23 @@ def _describe(value: Any, depth: int) -> object:
 
     A difference without an effect is harmless, because sorting then computes the same keys.
     """
-    if value is None or isinstance(value, str | bytes | int | float):
+    kind = type(value)  # isinstance() would evaluate a lazy proxy.
+    if value is None or issubclass(kind, str | bytes | int | float):
         return value
-    if isinstance(value, tuple | frozenset):
+    if issubclass(kind, tuple | frozenset):
         items = [repr(_describe(item, depth)) for item in value]
-        return items if isinstance(value, tuple) else sorted(items)
-    if isinstance(value, CodeType):
+        return items if issubclass(kind, tuple) else sorted(items)
+    if issubclass(kind, CodeType):
         return _describe((value.co_code, value.co_names, value.co_varnames, value.co_consts), depth)
-    if isinstance(value, functools.partial):
+    if issubclass(kind, functools.partial):
         return _describe((value.func, value.args, *value.keywords.items()), depth)
-    if depth and isinstance(value, FunctionType | MethodType) and hasattr(value, "__code__"):
+    if depth and issubclass(kind, FunctionType | MethodType) and hasattr(value, "__code__"):
         function: Any = value
         used = [function.__globals__.get(name) for name in function.__code__.co_names]
         for cell in function.__closure__ or ():
             with contextlib.suppress(ValueError):  # The variable is not assigned yet.
                 used.append(cell.cell_contents)
         return _describe((function.__code__, function.__defaults__, *used), depth - 1)
-    if isinstance(value, attrgetter | itemgetter | methodcaller):
+    if issubclass(kind, attrgetter | itemgetter | methodcaller):
         return repr(value)
-    return value.__name__ if isinstance(value, type | BuiltinFunctionType) else type(value).__name__
+    return value.__name__ if issubclass(kind, type | BuiltinFunctionType) else kind.__name__

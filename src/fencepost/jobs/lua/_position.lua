@@ -18,7 +18,8 @@ end
 
 -- Compares bytes, as a sorted set does. Lua's own operators depend on the server's locale.
 local function sorts_before(left, right)
-  for i = 1, #right do
+  local shared = #right - 4 -- Consecutive ids of one process differ only at their end.
+  for i = shared > 0 and left:sub(1, shared) == right:sub(1, shared) and shared or 1, #right do
     local a, b = left:byte(i) or -1, right:byte(i)
     if a ~= b then return a < b end
   end

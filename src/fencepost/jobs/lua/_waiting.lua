@@ -81,6 +81,12 @@ local function unlist_group(q, group, entry, ends_turn)
   if turn and ends_turn then redis.call('ZREM', q.waiting, '=' .. group .. '\t' .. turn) end
 end
 
+-- Returns whether a burst is opening a concurrency counter for each job, although all share this rate counter.
+local function is_rate_burst(q, concurrency, rate)
+  if redis.call('ZCARD', q.open) < 100 or first_entry(q, concurrency) then return false end
+  return (first_entry(q, redis.call('ZRANGE', q.open, -1, -1)[1]) or ''):find(' ' .. rate .. ':', 1, true)
+end
+
 -- Lists a group under one of its counters, or among the sleeping groups if none of its jobs is due.
 local function list_group(q, group, now_ms)
   local entry = first_entry(q, group)
@@ -89,7 +95,8 @@ local function list_group(q, group, now_ms)
   if due_ms > now_ms then return redis.call('ZADD', q.sleeping, digits(due_ms), group) end
   -- A poll examines each open counter, so prefer the one that holds back many groups at once.
   local concurrency, _, rate = counters_of(group)
-  local shared_rate = rate and has_key(concurrency) and (not has_key(rate) or first_entry(q, rate))
+  local shared_rate = rate and has_key(concurrency)
+    and (not has_key(rate) or first_entry(q, rate) or is_rate_burst(q, concurrency, rate))
   list_under(q, shared_rate and rate or concurrency or rate, group, entry)
 end
 

@@ -3,7 +3,7 @@
 Leases therefore survive a handler that blocks the event loop. They expire only if every thread
 stops, as in a paused process or in C code that holds the GIL.
 
-A handler keeps its claim for as long as it runs, even if it was told to stop. The thread therefore
+A handler keeps its claim for as long as it runs, even after ``job.lost`` is set. The thread therefore
 outlives a worker whose handlers outlast its shutdown.
 """
 
