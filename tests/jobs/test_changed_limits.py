@@ -13,7 +13,7 @@ from fencepost.jobs.limits import stamp_of, task_limits
 from fencepost.jobs.protocol import WorkerIdentity
 from fencepost.jobs.worker import sorter
 from fencepost.testing import DueJobs
-from support.releases import release_env
+from support.releases import RELEASES, release_env
 from support.until import until_sync
 from support.worlds.jobs import CLOCKED, QueueDriver
 
@@ -164,7 +164,7 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
 def test_release_0_4_shares_the_limits_and_loses_no_job_in_a_rollback(client, server_url):
     def run_old(limit):
         command = [sys.executable, "-c", RELEASE_0_4, server_url, client.namespace, str(limit)]
-        subprocess.run(command, env=release_env("52056f9"), check=True, timeout=120)
+        subprocess.run(command, env=release_env(RELEASES["0.4.0"]), check=True, timeout=120)
 
     task = release(client, [], rate_limit=RateLimit(5, HOUR, key=by_host), concurrency=1)
     queue, sender = task.queue, client.jobs("x")

@@ -14,7 +14,7 @@ from fencepost._core.port import run_sync
 from fencepost.jobs import Backoff, ConcurrencyLimit, RateLimit, inspect, protocol, this_job
 from fencepost.jobs.protocol import WorkerIdentity
 from fencepost.testing import DueJobs
-from support.releases import RELEASES, release_env
+from support.releases import EARLY_RELEASES, release_env
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
@@ -265,7 +265,7 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2], budget=60) as client:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("release", RELEASES.values())
+@pytest.mark.parametrize("release", EARLY_RELEASES.values())
 def test_older_release_leaves_limited_jobs_to_new_workers(client, server_url, release):
     queue, driver = client.jobs("q"), QueueDriver(client, name="q")
     limited = queue.job(name="limited", concurrency=1, rate_limit=RateLimit(1, HOUR))(lambda: "new")
