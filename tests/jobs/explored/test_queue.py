@@ -423,8 +423,8 @@ RENEWS_ANY = mutate(
 RECREATES_LEASE = mutate(
     SCRIPTS,
     "renew",
-    "  if valid then redis.call('ZADD', claimed, 'XX', 'GT', digits(now_ms + lease_ms), id) end\n",
-    "  redis.call('ZADD', claimed, digits(now_ms + lease_ms), id)\n",
+    "  if valid then redis.call('ZADD', claimed, 'XX', 'GT', until_text, id) end\n",
+    "  redis.call('ZADD', claimed, until_text, id)\n",
 )
 
 

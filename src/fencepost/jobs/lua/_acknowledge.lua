@@ -39,7 +39,8 @@ local function acknowledge(q, args, from, names, first, now_ms)
     if verdict == 'r' or verdict == 'x' then
       verdict = verdict:upper()
       local counter = (redis.call('HGET', q.usage, 's' .. id) or ''):match('^[^\t]*')
-      move_share(q, '~' .. epoch, counter, now_ms + parse_header(redis.call('HGET', q.bodies, id) or ''))
+      local until_ms = now_ms + parse_header(redis.call('HGET', q.bodies, id) or '')
+      move_share(q, '~' .. epoch, counter, until_ms)
     end
     if verdict == 'E' then verdict = 'C' elseif verdict == 'U' then verdict = 'S' end
     -- Check the following space (byte 32) too, so that a prefix of the epoch does not match.

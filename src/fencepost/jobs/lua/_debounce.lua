@@ -14,9 +14,8 @@ end
 local function follow_predecessor(q, id, record, due_ms, now_ms)
   local _, priority, _, _, key = parse_header(record)
   local started, successor, until_ms = (redis.call('HGET', q.unique, '~' .. key) or ''):match('^(%S+) ?(%S*) ?(%d*)$')
-  if successor == id and tonumber(until_ms) == due_ms then
-    due_ms = tonumber(redis.call('HGET', q.unique, '~~' .. key) or due_ms)
-  end
+  local original = successor == id and redis.call('HGET', q.unique, '~~' .. key)
+  if original and tonumber(until_ms) == due_ms then due_ms = tonumber(original) end
   if started and started ~= id and not has_ended(q, started, key) then
     put(q, id, record, priority, now_ms + 20000, now_ms)
     local state = table.concat({started, id, digits(now_ms + 20000)}, ' ')
@@ -34,14 +33,14 @@ end
 local function release_successor(q, id, key, now_ms)
   local started, successor, due_ms = (redis.call('HGET', q.unique, '~' .. key) or ''):match('^(%S+) ?(%S*) ?(%d*)$')
   if started ~= id or not has_ended(q, id, key) then return end
-  local original_ms = tonumber(redis.call('HGET', q.unique, '~~' .. key) or now_ms)
+  local original = redis.call('HGET', q.unique, '~~' .. key)
   redis.call('HDEL', q.unique, '~' .. key, '~~' .. key)
   local record, score = redis.call('HGET', q.bodies, successor), redis.call('ZSCORE', q.due, successor)
   -- Another due time means that the key was sent again, which restarted the debounce delay.
   if record and score and math.floor(score % PARKED) == tonumber(due_ms) then
     local _, priority = parse_header(record)
     take_out(q, successor, record, now_ms)
-    put(q, successor, record, priority, original_ms, now_ms)
+    put(q, successor, record, priority, tonumber(original or now_ms), now_ms)
   end
 end
 

@@ -16,9 +16,9 @@ for priority = 0, 9 do
   first = redis.call('ZRANGEBYSCORE', ready, from, '(' .. to, 'WITHSCORES', 'LIMIT', 0, 1)[2]
   if first then late_ms = math.max(late_ms, now_ms - tonumber(first) % 4398046511104) end
 end
-local overdue = redis.call('ZCOUNT', due, '-inf', '(' .. digits(now_ms + 1))
+local overdue = redis.call('ZCOUNT', due, '-inf', string.format('(%.0f', now_ms + 1))
 -- Jobs with limits stay in the delayed set, but count as ready once they are due.
-local from, to = digits(PARKED), '(' .. digits(PARKED + now_ms + 1)
+local from, to = digits(PARKED), string.format('(%.0f', PARKED + now_ms + 1)
 local limited = redis.call('ZCOUNT', due, from, to)
 first = redis.call('ZRANGEBYSCORE', due, from, to, 'WITHSCORES', 'LIMIT', 0, 1)[2]
 if first then late_ms = math.max(late_ms, PARKED + now_ms - first) end

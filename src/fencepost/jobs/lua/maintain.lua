@@ -62,8 +62,11 @@ end
 local indexed = 0
 for _, key in ipairs({due, ready, claimed, dead}) do indexed = indexed + redis.call('ZCARD', key) end
 local stored = redis.call('HLEN', bodies)
+local parked = redis.call('ZCOUNT', due, digits(PARKED), '+inf')
+-- An older release leaves the turn of a group behind.
+if parked == 0 then redis.call('ZREMRANGEBYLEX', waiting, '[=', '(>') end
 -- The names of groups start with a digit.
-local ungrouped = redis.call('ZCOUNT', due, digits(PARKED), '+inf') - redis.call('ZLEXCOUNT', waiting, '[0', '(:')
+local ungrouped = parked - redis.call('ZLEXCOUNT', waiting, '[0', '(:')
   - redis.call('ZLEXCOUNT', waiting, '[u', '(v')
 local unfinished = excess > deleted or stored > indexed or (stored == indexed and ungrouped > 0)
 return {page[1], unfinished and 1 or 0, redis.call('ZCARD', dead), deleted, recovered}

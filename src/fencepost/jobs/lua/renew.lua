@@ -18,10 +18,11 @@ for i = 3, #ARGV, 3 do
   local id, epoch, lease_ms = ARGV[i], ARGV[i + 1], tonumber(ARGV[i + 2])
   local claim = redis.call('HGET', claims, id)
   local valid = claim and claim:match('^%d+') == epoch
+  local until_text = digits(now_ms + lease_ms)
   -- GT prevents a renewal from shortening the lease.
-  if valid then redis.call('ZADD', claimed, 'XX', 'GT', digits(now_ms + lease_ms), id) end
+  if valid then redis.call('ZADD', claimed, 'XX', 'GT', until_text, id) end
   -- The handler of a cancelled or timed-out job has no claim, but keeps its share.
-  if not claim then redis.call('ZADD', expiries, 'XX', digits(now_ms + lease_ms), 's' .. id) end
+  if not claim then redis.call('ZADD', expiries, 'XX', until_text, 's' .. id) end
   codes[#codes + 1] = valid and 'R' or 'L'
 end
 return table.concat(codes)

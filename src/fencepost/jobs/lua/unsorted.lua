@@ -28,25 +28,27 @@ local function adopt_starts(cursor)
   local page = redis.call('ZSCAN', expiries, cursor, 'MATCH', 'r:*', 'COUNT', 500)
   for i = 1, #page[2], 2 do
     local entry = page[2][i]
-    local name, key, start_us = entry:match('^(r:[^:]*:)(%S*) (%d+)$')
+    local name, key, start = entry:match('^(r:[^:]*:)(%S*) (%d+)$')
     local keyed, period_ms = (redis.call('HGET', rules, name) or ''):match('^r:[^:]*:(%*?):%d+:(%d+)')
     if keyed == '' and key ~= '' then
       release_rate_entry(q, entry)
-      entry = name .. ' ' .. start_us
+      entry = name .. ' ' .. start
       redis.call('HINCRBY', usage, name, 1)
     end
-    if keyed then redis.call('ZADD', expiries, digits(math.floor(start_us / 1000) + period_ms), entry) end
+    if keyed then redis.call('ZADD', expiries, digits(math.floor(start / 1000) + period_ms), entry) end
   end
   return page[1] == '0' and 'due ' .. digits(PARKED) .. ' 0' or 'rates ' .. page[1] .. ' 0'
 end
 
+local function count_below(key, score) return redis.call('ZCOUNT', key, '-inf', '(' .. score) end
+
 -- Sweeps a page of a set. Ranks change between calls, so the cursor is a score and a rank among its members.
 local function sweep_from(name, score, skip)
   local key = q[name]
-  local rank = sweep(q, key, redis.call('ZCOUNT', key, '-inf', '(' .. score) + skip)
+  local rank = sweep(q, key, count_below(key, score) + skip)
   score = redis.call('ZRANGE', key, rank, rank, 'WITHSCORES')[2]
   if score and (key == ready or score - PARKED < now_ms + 1000) then
-    return table.concat({name, score, rank - redis.call('ZCOUNT', key, '-inf', '(' .. score)}, ' ')
+    return table.concat({name, score, rank - count_below(key, score)}, ' ')
   end
   -- A poll finds the delayed jobs when they become due.
   return key == due and 'ready 0 0' or nil
@@ -61,9 +63,9 @@ end
 redis.call('HDEL', rules, 'scan')
 if redis.call('ZREM', waiting, unsorted_member('')) == 1 then wake_worker(q) end
 
-local last = only_due == '1' and '(' .. unsorted_member('', now_ms + 1) or '(u\n'
+local last = only_due == '1' and unsorted_member('', now_ms + 1) or 'u\n'
 local reply, bytes = {'PAGE'}, 0
-for i, member in ipairs(redis.call('ZRANGEBYLEX', waiting, '(u\t' .. after, last, 'LIMIT', 0, count)) do
+for i, member in ipairs(redis.call('ZRANGEBYLEX', waiting, '(u\t' .. after, '(' .. last, 'LIMIT', 0, count)) do
   local record = redis.call('HGET', bodies, member:sub(20)) or ''
   reply[2 * i], reply[2 * i + 1], bytes = member:sub(3), record, bytes + #record
   if bytes > max_bytes then break end
