@@ -7,6 +7,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from fencepost import AsyncClient, Client, Unavailable
+from fencepost.cache import CacheBypassed
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
 from fencepost.wire import retry
@@ -105,6 +106,19 @@ async def test_missing_permission_of_one_cache_bypasses_no_other(kind, own_serve
         assert await call(allowed.get, "k", lambda: "loaded") == "cached"
     assert not client.health.failing
     await call(client.aclose if kind is AsyncClient else client.close)
+
+
+@pytest.mark.parametrize("client", [Client], indirect=True)
+async def test_cache_and_its_functions_report_an_outage_once(client):
+    cache, events = client.cache("prices"), []
+    client.observe(events.append)
+
+    @cache.cached("price")
+    def price() -> int:
+        return 1
+
+    assert (price(), cache.get("a", lambda: 1)) == (1, 1)
+    assert [event.open for event in events if isinstance(event, CacheBypassed)] == [True]
 
 
 async def test_probe_ends_with_its_client(client):

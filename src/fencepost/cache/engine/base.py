@@ -210,7 +210,7 @@ class CacheBase(Generic[T]):
             log.warning(
                 "cache %r is loading without caching; the server failed: %s", self.name, error
             )
-        self._health.watch(self._report_outage)
+        self._health.watch(self._original._report_outage)  # noqa: SLF001
 
     def _report_outage(self, down: bool, reason: str) -> None:
         if reason == RECOVERED:
