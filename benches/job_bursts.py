@@ -10,13 +10,14 @@ import sys
 import threading
 import time
 
+from benches.rounds import server_cpu
 from fencepost import Client
 from fencepost.jobs import ConcurrencyLimit, RateLimit
 from support.servers.valkey import ServerProcess
 
 
-def delay(count: int, *, by_name: bool, worker_first: bool) -> float:
-    """Return the seconds until a job starts that was sent after ``count`` jobs of a busy key."""
+def delay(count: int, *, by_name: bool, worker_first: bool) -> tuple[float, float]:
+    """Return the seconds and the CPU time until a job starts that follows a busy key's burst."""
     started, finish = threading.Event(), threading.Event()
     with ServerProcess(port=0) as server, Client.from_url(server.url, timeout=60) as client:
         queue = client.jobs("bursts")
@@ -41,15 +42,19 @@ def delay(count: int, *, by_name: bool, worker_first: bool) -> float:
         with queue.worker():
             if worker_first:
                 send()
-            start = time.perf_counter()
+            start, cpu = time.perf_counter(), time.process_time() + server_cpu(server.url)
             started.wait()
+            seconds = time.perf_counter() - start
+            cpu = time.process_time() + server_cpu(server.url) - cpu
             finish.set()
-            return time.perf_counter() - start
+            return seconds, cpu
 
 
 if __name__ == "__main__":
     jobs = int(sys.argv[1]) if sys.argv[1:] else 100_000
     for by_name, burst in ((True, "sent by name"), (False, "distinct rate keys")):
         for worker_first, worker in ((True, "running worker"), (False, "first worker")):
-            seconds = delay(jobs, by_name=by_name, worker_first=worker_first)
-            sys.stdout.write(f"{jobs} jobs, {burst}, {worker}: {seconds:.2f} s\n")
+            seconds, cpu = delay(jobs, by_name=by_name, worker_first=worker_first)
+            sys.stdout.write(
+                f"{jobs} jobs, {burst}, {worker}: {seconds:.2f} s ({cpu:.2f} s of CPU)\n"
+            )

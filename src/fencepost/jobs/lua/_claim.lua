@@ -44,8 +44,8 @@ local function claim_ready(q, worker, turn, slots, batch, now_us, now_ms)
       at, t, epoch = at + 2, t + 5, epoch + 1
     end
   end
-  -- Unsorted jobs usually come in bursts, and a poll would otherwise find only one per slot.
-  if q.sweep_ready then sweep(q, q.ready, 0) end
+  -- Unsorted jobs usually come in bursts, and a poll would otherwise find only one per slot. A scan finds all.
+  if q.sweep_ready and redis.call('HEXISTS', q.rules, 'scan') == 0 then sweep(q, q.ready, 0) end
   local rank = q.sweep_due and redis.call('ZRANK', q.due, q.sweep_due)
   if rank then sweep(q, q.due, rank) end
   if #claims > 0 then

@@ -1,17 +1,26 @@
--- Lists the unsorted jobs among 500 members of the ready or the delayed set, from `rank` on. Returns the rank of
--- the next member.
+-- Lists the unsorted jobs in a page of the ready or the delayed set, from `rank` on. Returns the rank of the next
+-- member. A page has 500 jobs, or about 1 MB if they are as large as its first.
 local function sweep(q, key, rank)
-  local found, ids, listed, parked, moved = redis.call('ZRANGE', key, rank, rank + 499, 'WITHSCORES'), {}, {}, {}, {}
+  local first = redis.call('ZRANGE', key, rank, rank)[1]
+  if not first then return rank end
+  local size = math.min(math.ceil(1e6 / (redis.call('HSTRLEN', q.bodies, first) + 1)), 500)
+  local found, ids, listed, parked, moved = redis.call('ZRANGE', key, rank, rank + size - 1, 'WITHSCORES'), {}, {}, {}, {}
   for i = 1, #found / 2 do ids[i] = found[2 * i - 1] end
-  for i, record in ipairs(ids[1] and redis.call('HMGET', q.bodies, unpack(ids)) or {}) do
+  local at, score, prefix, parked_score = 0
+  for i, record in ipairs(redis.call('HMGET', q.bodies, unpack(ids))) do
     if record and is_unsorted(q, record) then
-      local due_ms, at = found[2 * i] % 4398046511104, #listed
-      listed[at + 1], listed[at + 2] = '0', unsorted_member(ids[i], due_ms)
-      parked[at + 1], parked[at + 2], moved[at / 2 + 1] = exact(PARKED + due_ms), ids[i], ids[i]
+      if found[2 * i] ~= score then -- The jobs of a batch share their score.
+        score = found[2 * i]
+        prefix, parked_score = unsorted_member('', score % 4398046511104), exact(PARKED + score % 4398046511104)
+      end
+      local member = prefix .. ids[i]
+      listed[at + 1], listed[at + 2] = '0', member
+      parked[at + 1], parked[at + 2], moved[at / 2 + 1] = parked_score, ids[i], ids[i]
+      at = at + 2
     end
   end
-  if listed[1] then redis.call('ZADD', q.waiting, unpack(listed)) end
-  if key == q.due or not listed[1] then return rank + #ids end
+  if at > 0 then redis.call('ZADD', q.waiting, unpack(listed)) end
+  if key == q.due or at == 0 then return rank + #ids end
   redis.call('ZADD', q.due, unpack(parked))
   redis.call('ZREM', key, unpack(moved))
   return rank + #ids - #moved
