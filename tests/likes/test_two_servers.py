@@ -292,3 +292,19 @@ def test_renewal_leaves_no_connection_in_a_pool_that_is_disposed_meanwhile(engin
     sa.event.listen(engine, "before_cursor_execute", lambda *_: engine.dispose(), once=True)
     run_sync(likes._owner.renew(client.port))
     assert (pool.checkedin(), engine.pool.checkedin()) == (0, 0)
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+def test_read_only_table_is_reported_and_likes_are_saved(engine, client, caplog):
+    role = client.namespace
+    with engine.begin() as connection:
+        connection.exec_driver_sql(
+            f"CREATE ROLE {role}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}; "
+            f"REVOKE INSERT, UPDATE, DELETE ON fencepost_lease FROM {role}"
+        )
+    limited = sa.create_engine(engine.url, connect_args={"options": f"-c role={role}"})
+    SqlLikes(limited, **TABLES).create_tables()
+    likes_in(client, limited).like(1, "ann", durability="committed")
+    limited.dispose()
+    assert rows_of(engine, 1) == {"ann"}
+    assert "permission denied for table fencepost_lease" in caplog.text

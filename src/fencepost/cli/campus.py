@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from fencepost.cli.params import URL, data_option, setting
+from fencepost.cli.params import URL, F, data_option, setting
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
     from fencepost.campus.settings import Settings
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _OPTIONS = [
     data_option,

@@ -10,7 +10,7 @@ import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import click
 from click.core import ParameterSource
@@ -18,6 +18,7 @@ from click.core import ParameterSource
 from fencepost._core.typed import local_path, service_url
 from fencepost.server.installation import root_of
 
+F = TypeVar("F", bound=Callable[..., Any])
 PREFIX: Final = "FENCEPOST_"
 VARIABLES: Final = {"DEFAULTS", "PEERS", "SERVER", "TARGET"}
 """The environment variables that fencepost reads, without their prefix. ``setting`` adds to them."""
@@ -66,7 +67,7 @@ URL: Final[dict[str, Any]] = {"type": service_url, "metavar": "URL"}
 """The arguments of an option that takes the URL of a server or a database."""
 
 
-def setting(flag: str, *names: str, **options: Any) -> Any:
+def setting(flag: str, *names: str, **options: Any) -> Callable[[F], F]:
     """Return an option that a variable can also set, such as FENCEPOST_ROOT_PATH for --root-path."""
     variable = options.pop("envvar", PREFIX + flag[2:].upper().replace("-", "_"))
     VARIABLES.add(variable.removeprefix(PREFIX))

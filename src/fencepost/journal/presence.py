@@ -18,7 +18,7 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 from fencepost._core.aio import AsyncPort, clock
 from fencepost._core.background import BackgroundThread
@@ -106,10 +106,8 @@ class Presence:
         """Return the client's lease, given the identities of its server and of the database."""
         client = self._client
         assert self._leases is not None  # noqa: S101 - only an owner with a database calls this
-        holder: Any = client.closers.get(self._leases)
-        self.holder = holder = holder or client.closers.setdefault(
-            self._leases, _Holder(self._leases)
-        )
+        holder: Any = client.closers.get(self._leases) or _Holder(self._leases)
+        self.holder = holder = cast("_Holder", client.closers.setdefault(self._leases, holder))
         address, endpoint = client.location, client.endpoint
         local = getattr(endpoint, "host", None) in LOCAL_HOSTS or address.startswith("embedded:")
         address += f" on {socket.gethostname()}" if local else ""
