@@ -48,7 +48,8 @@ def check_settings(**_: object) -> list[Any]:
         for name in config.get("LIKES", ()):
             from fencepost.integrations.django.likes import get_likes
 
-            _ = get_likes(name), LikeModels(name).hook
+            get_likes(name)
+            LikeModels(name).hook  # noqa: B018  # This imports the hook.
     except ImportError as error:
         return [checks.Error(str(error), "Install fencepost's sql extra.", id="fencepost.E002")]
     except (ImproperlyConfigured, Refused) as error:

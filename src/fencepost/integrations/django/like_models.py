@@ -69,10 +69,11 @@ class LikeModels:
             )
         usual = any(field.name == "like_count" for field in self.item_model._meta.concrete_fields)
         count = config.get("COUNT", "like_count" if usual else None)
-        self.count = None if count is None else _field(self.item_model, count)
+        self.count: Any = None if count is None else _field(self.item_model, count)
         # With multi-table inheritance, the count may be in a parent's table.
-        in_parent = self.count is not None and self.target.primary_key
-        self.item_id = self.count.model._meta.pk if in_parent else self.target
+        self.item_id = self.target
+        if self.count is not None and self.target.primary_key:
+            self.item_id = self.count.model._meta.pk
         self.liked_at = _field(model, config["LIKED_AT"]) if config.get("LIKED_AT") else None
         self.where, self.values, self.on_unlike = (
             _by_field(model, config, key) for key in ("WHERE", "VALUES", "ON_UNLIKE")

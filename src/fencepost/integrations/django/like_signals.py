@@ -11,7 +11,7 @@ receiver for deletions, so Django still deletes an item's likes with one stateme
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import wraps
 from typing import Any, Final
 
@@ -68,8 +68,6 @@ def _watch_like_rows(schema: LikeModels) -> None:
         return
     # Django sends no signals for a many-to-many field's own model, so it is made to behave like an
     # AbstractLike. The field's add() and remove() use this manager too.
-    from fencepost.integrations.django.models import LikeQuerySet  # It imports this module.
-
     for manager in (*model._meta.local_managers, *model._meta.managers):
         manager._queryset_class = LikeQuerySet
     for name in {"save", "delete"} - vars(model).keys():
@@ -216,14 +214,31 @@ def _stored(like: Any) -> Any:
     return None if like.pk is None else models.QuerySet(type(like)).filter(pk=like.pk)
 
 
+class LikeQuerySet(models.QuerySet):
+    """The queryset of ``AbstractLike``. Build a custom manager on it."""
+
+    def delete(self) -> Any:
+        """Delete the likes and recount their items."""
+        with _changing_likes(self.model, self._db or router.db_for_write(self.model), rows=self):
+            return super().delete()
+
+    vars(delete).update(alters_data=True, queryset_only=True)  # Managers must not have delete().
+
+    def bulk_create(self, objs: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
+        """Insert the likes and recount their items."""
+        objs = list(objs)
+        with _changing_likes(self.model, self._db or router.db_for_write(self.model), objs):
+            return super().bulk_create(objs, *args, **kwargs)
+
+
 def changing_like(like: Any, using: str | None) -> contextlib.AbstractContextManager[None]:
     """Lock the old and the new item of a like object, and recount them after the block."""
     using = using or router.db_for_write(type(like), instance=like)
-    return changing_likes(type(like), using, [like], _stored(like))
+    return _changing_likes(type(like), using, [like], _stored(like))
 
 
 @contextlib.contextmanager
-def changing_likes(
+def _changing_likes(
     model: Any, using: str, objects: Sequence[Any] = (), rows: Any = None
 ) -> Iterator[None]:
     """Lock the items of like objects and of a queryset, and recount them after the block."""

@@ -2,31 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any
 
-from django.db import models, router
+from django.db import models
 
-from fencepost.integrations.django.like_signals import changing_like, changing_likes
+from fencepost.integrations.django.like_signals import LikeQuerySet, changing_like
 
 __all__ = ["AbstractLike", "LikeQuerySet"]
-
-
-class LikeQuerySet(models.QuerySet):
-    """The queryset of ``AbstractLike``. Build a custom manager on it."""
-
-    def delete(self) -> Any:
-        """Delete the likes and recount their items."""
-        with changing_likes(self.model, self._db or router.db_for_write(self.model), rows=self):
-            return super().delete()
-
-    vars(delete).update(alters_data=True, queryset_only=True)  # Managers must not have delete().
-
-    def bulk_create(self, objs: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
-        """Insert the likes and recount their items."""
-        objs = list(objs)
-        with changing_likes(self.model, self._db or router.db_for_write(self.model), objs):
-            return super().bulk_create(objs, *args, **kwargs)
 
 
 class AbstractLike(models.Model):

@@ -43,6 +43,11 @@ def count_after(count: ColumnElement[Any], delta: ColumnElement[Any]) -> ColumnE
     return case((current < -delta, 0), else_=current + delta)
 
 
+def is_python_default(default: Any) -> bool:
+    """Return whether SQLAlchemy computes this default in Python for each row."""
+    return default is not None and not (default.is_clause_element or default.is_sequence)
+
+
 class Counts:
     """The count column of one store.
 
@@ -57,6 +62,8 @@ class Counts:
         self._must_warn = preserve is None
         self._server_columns: list[str] | None = None
         self.item, self.count = _narrow_table(item, count).c if preserve else (item, count)
+        others = (column for column in self.item.table.c if column is not self.count)
+        self.has_python_onupdate = any(is_python_default(column.onupdate) for column in others)
 
     def warn_about_onupdate(self) -> None:
         """Log once if a like changes other columns and the application has not chosen that."""

@@ -43,8 +43,8 @@ from fencepost.likes.store import Change, Id
 from fencepost.sql.dialects import lock_wait_parameters
 
 
-class PostgresLookups:
-    """The queries that find and lock the rows of a batch."""
+class PostgresBatches:
+    """The statements that find, lock and count the rows of a batch, for any table."""
 
     def __init__(self, tables: LikeTables) -> None:
         self._tables = tables
@@ -78,6 +78,15 @@ class PostgresLookups:
             {"of_scope": scope, "given_id": array_literal(items), "given_key": array_literal(keys)},
         )
         return {item: (epoch or 0, seq or 0) for item, epoch, seq in rows}
+
+    def add_to_counts(
+        self, connection: Connection, counts: Counts, deltas: Mapping[Id, int]
+    ) -> None:
+        """Add a number to the count of each item."""
+        ids, numbers = array_literal([*deltas]), array_literal([*deltas.values()])
+        result = connection.execute(_count_update(counts), {"given_id": ids, "given_by": numbers})
+        if result.rowcount < len(deltas):
+            raise NoEffect(counts.item.table)
 
 
 class PostgresWriter:
@@ -233,6 +242,13 @@ def find_query(tables: LikeTables, condition: ColumnElement[bool], lock: bool = 
     pair = tables.like_item == given.c.item, tables.like_user == given.c.member
     query = select(given.c.n).where(*pair, condition)
     return query.with_for_update(of=tables.likes) if lock else query
+
+
+@functools.lru_cache(maxsize=256)
+def _count_update(counts: Counts) -> Any:
+    given = unnested("given", {"id": array_element_type(counts.item), "by": BigInteger()})
+    statement = update(counts.item.table).where(counts.item == given.c.id)
+    return statement.values({counts.count: count_after(counts.count, given.c.by)})
 
 
 def _lock_query(item: Column[Any]) -> Any:

@@ -19,7 +19,7 @@ from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.ids import fits_array
 from fencepost.likes.sql.lists import page
 from fencepost.likes.sql.lookup import equals, ids_in, rows_in
-from fencepost.likes.sql.postgres import PostgresLookups
+from fencepost.likes.sql.postgres import PostgresBatches
 from fencepost.likes.sql.postgres_snapshots import PostgresSnapshots
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.sqlite import NotEncodable, SqliteBatches, is_supported
@@ -49,7 +49,7 @@ class Reads:
         self.sqlite = SqliteBatches(tables) if is_supported(tables.dialect, url) else None
         id_columns = tables.item, tables.like_item, tables.like_user
         uses_arrays = tables.dialect.name == "postgresql" and all(map(fits_array, id_columns))
-        self.postgres = PostgresLookups(tables) if uses_arrays else None
+        self.postgres = PostgresBatches(tables) if uses_arrays else None
         self.single_statement = PostgresSnapshots(tables) if uses_arrays else None
 
     def snapshot_many(

@@ -93,9 +93,9 @@ class RowWriter:
     def _convert(self, connection: Connection, new: list[NewLike]) -> tuple[int, list[NewLike]]:
         """Turn the rows that hold the new likes' keys into likes. Return their number and the rest."""
         tables = self._tables
-        if not tables.where or (in_the_way := tables.keys.read(connection).in_the_way) is None:
+        if not tables.where or (conflict := tables.keys.read(connection).conflict) is None:
             return 0, new
-        found = self._reads.find(connection, [like[:2] for like in new], in_the_way, lock=True)
+        found = self._reads.find(connection, [like[:2] for like in new], conflict, lock=True)
         if not found:
             return 0, new
         identity = {tables.like_item, tables.like_user, *tables.likes.primary_key}
@@ -104,7 +104,7 @@ class RowWriter:
         def assigned(values: dict[str, Any]) -> dict[str, Any]:
             return {key: value for key, value in values.items() if key not in kept}
 
-        statement = update(tables.likes).where(self._pair, in_the_way)
+        statement = update(tables.likes).where(self._pair, conflict)
         rows = [
             {"p_item": like[0], "p_user": like[1], **assigned(self._row(like))}
             for like in new
@@ -123,9 +123,11 @@ class RowWriter:
         counts = self._tables.counts
         if counts is None or not deltas:
             return
-        if self._reads.sqlite is not None and not self._tables.has_python_defaults:
+        # One statement for all items cannot compute an on-update value for each.
+        batches = self._reads.sqlite or self._reads.postgres
+        if batches is not None and not counts.has_python_onupdate:
             with contextlib.suppress(NotEncodable):
-                self._reads.sqlite.add_to_counts(connection, counts, deltas)
+                batches.add_to_counts(connection, counts, deltas)
                 return
         counts.add(connection, deltas)
 

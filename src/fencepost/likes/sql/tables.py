@@ -23,7 +23,7 @@ from sqlalchemy import (
 )
 
 from fencepost.errors import Refused
-from fencepost.likes.sql.counts import Counts
+from fencepost.likes.sql.counts import Counts, is_python_default
 from fencepost.likes.sql.ids import IdColumn, as_text, needs_text, on_postgresql, with_text_ids
 from fencepost.likes.sql.unique_keys import UniqueKeys
 from fencepost.sql import dialects
@@ -216,17 +216,13 @@ class LikeTables:
                     f"the column {column} is NOT NULL and has no default; name it in where= or "
                     "values=, or set server_default=FetchedValue() if the database fills it"
                 )
-        defaults: list[Any] = [column.default for column in others]
-        if (counts := self.counts) is not None:
-            defaults += [c.onupdate for c in counts.item.table.c if c is not counts.count]
-        return any(map(callable, self.values.values())) or any(map(_is_python_default, defaults))
+        computed = [
+            *map(callable, self.values.values()),
+            *(is_python_default(c.default) for c in others),
+        ]
+        return any(computed) or (self.counts is not None and self.counts.has_python_onupdate)
 
 
 def _differs(first: Any, second: Any) -> bool:
     """Compare two values. An SQL expression is taken to differ from everything."""
     return (first == second) is not True
-
-
-def _is_python_default(default: Any) -> bool:
-    """Return whether SQLAlchemy computes this default in Python for each row."""
-    return default is not None and not (default.is_clause_element or default.is_sequence)

@@ -1,4 +1,4 @@
-"""Finds out whether a user can have several like rows, and which other rows stand in a like's way.
+"""Finds out whether a user can have several like rows, and which other rows conflict with a like.
 
 A downvote or a soft-deleted like may hold the unique key that a new like needs. The keys are read
 from the database, because an application's ``Table`` may omit them.
@@ -40,13 +40,13 @@ class Keys(NamedTuple):
     Attributes:
         unique: Whether a key allows only one like per item and user.
         on_pair: Whether a key has only those two columns and covers all rows.
-        in_the_way: The condition that a row of the same item and user holds the key of a new like,
+        conflict: The condition that a row of the same item and user holds the key of a new like,
             or None if no row can.
     """
 
     unique: bool = True
     on_pair: bool = True
-    in_the_way: ColumnElement[bool] | None = None
+    conflict: ColumnElement[bool] | None = None
 
 
 class UniqueKeys:
@@ -106,8 +106,8 @@ class UniqueKeys:
                 "like twice; such rows count once, and an unlike removes them all",
                 table.name,
             )
-        in_the_way = or_(*conditions) if conditions else None
-        self._keys = Keys(bool(found), (self._pair, None) in found, in_the_way)
+        conflict = or_(*conditions) if conditions else None
+        self._keys = Keys(bool(found), (self._pair, None) in found, conflict)
         return self._keys
 
     def _holds_key(self, names: set[str], predicate: str | None) -> ColumnElement[bool] | None:
