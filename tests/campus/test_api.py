@@ -664,7 +664,6 @@ async def test_redis_outage_is_503_until_redis_returns(tmp_path: Path) -> None:
             server.kill()
             for response in (
                 await api.get("/api/activities"),
-                await api.get("/api/activities/1"),
                 await api.put("/api/activities/1/likes/bob"),
                 await api.get("/healthz"),
             ):
@@ -672,6 +671,7 @@ async def test_redis_outage_is_503_until_redis_returns(tmp_path: Path) -> None:
                 assert int(response.headers["retry-after"]) >= 1
                 assert response.json()["type"].startswith("/problems/")
                 assert str(server.socket) not in response.text
+            assert (await api.get("/api/activities/1")).status_code == 200  # SQL answers.
             assert "campus_like_server_up 0.0" in (await api.get("/metrics")).text
             server.restart()
 

@@ -220,8 +220,8 @@ class Campus:
         return statuses
 
     def redis_responded(self) -> None:
-        """Record that Redis is up."""
-        self.metrics.redis_up.set(1)
+        """Record that Redis is up, unless the answer came from SQL because it is down."""
+        self.metrics.redis_up.set(not self.client.health.outages)
 
     async def like(
         self, activity_id: int, user: str, *, liked: bool, durability: Durability = "behind"
