@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from fencepost import Refused
 from fencepost.cache import (
     Loaded,
 )
@@ -117,3 +120,11 @@ async def test_touch_extends_tag_versions(make: Make, kind: str) -> None:
     await api.command("PEXPIRE", api.cache._context.tag_key("g"), 50_000)
     assert await api.touch("k")
     assert await api.command("PTTL", api.cache._context.tag_key("g")) > 60_000
+
+
+@both_apis
+async def test_refused_group_leaves_no_block(make: Make) -> None:
+    api = make()
+    with pytest.raises(Refused, match="revision"):
+        await api.invalidate("a", "b", revision=-1)
+    assert (await api.entry("a", lambda: 1)).published

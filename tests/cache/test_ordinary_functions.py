@@ -9,6 +9,7 @@ import pytest
 
 from fencepost import AsyncClient, Client, Refused
 from fencepost._core.codec import Undecodable
+from fencepost._core.orm_rows import build_result_row
 from fencepost._core.values import minimum_size
 from fencepost.cache import Codec, SourceView
 
@@ -63,6 +64,13 @@ def test_records_of_drivers_come_back(client, record, declared):
     for (result,) in miss_and_hit(client.cache("c"), [record], annotation):
         assert (result["id"], dict(result)) == (7, dict(record))
         assert type(result) is (type(record) if annotation else dict)
+
+
+def test_asyncpg_record_keeps_a_repeated_column_name():
+    pytest.importorskip("asyncpg")
+    codec = Codec().for_function("f", object, b"")
+    record = codec.decode(*codec.encode(build_result_row("Record", ("a", "a"), 1, 2)))
+    assert (repr(record), record["a"]) == ("<Record a=1 a=2>", 2)
 
 
 class Plain:

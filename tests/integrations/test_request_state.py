@@ -19,7 +19,7 @@ from sqlalchemy.orm import (
 )
 
 from fencepost import AsyncClient
-from fencepost.cache import Loaded
+from fencepost.cache import Codec, Loaded
 from fencepost.errors import Unavailable
 from support.servers.databases import async_url
 
@@ -123,6 +123,21 @@ def test_next_user_gets_what_the_plain_function_returns(engine, client, earlier,
         with Session(engine) as session:
             assert described(page()) == expected
     assert cache.stats()["hits"] == 1
+
+
+@pytest.mark.parametrize(
+    "codec", [Codec(zstd_above=0), Codec(format="pickle", secret="s" * 16)], ids=["zstd", "pickle"]
+)
+def test_marked_row_is_found_in_any_format(engine, client, codec):
+    cache = client.cache("pages", codec=codec)
+    with Session(engine) as session:
+        own = EARLIER["attribute"](session)
+
+        @cache.cached("rows")
+        def rows(session) -> list:
+            return session.execute(select(Post, Post.title)).all()
+
+        assert (rows(session)[0].Post is own, cache.peek("rows")) == (True, None)
 
 
 def test_control_stores_the_mark_without_the_check(engine, client, monkeypatch):

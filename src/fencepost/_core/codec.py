@@ -56,6 +56,7 @@ _FUNCTION_ADVICE: Final = (
     'add a return annotation, or pass keep_types=True to the cache or defaults="0.5" to the client'
 )
 _PICKLE_ADVICE: Final = 'to store any object, pass codec=Codec(format="pickle", secret=...)'
+_WITHOUT_ROW_TABLE: Final = 0x92  # The first byte of a msgpack array of two elements.
 _MIN_SECRET: Final = 16
 _SIGNATURE_BYTES: Final = 32
 
@@ -240,6 +241,17 @@ class Codec(Generic[T]):
                 if built and not isinstance(old, type(new)):
                     return result
         return value
+
+    def may_hold_rows(self, letter: str, data: bytes) -> bool:
+        """Return false if the stored form shows that a value has no ORM row. It is for internal use."""
+        if self._is_custom:
+            return True
+        start = 2 * ORIGIN_PART + 1 if letter == "o" else 0
+        letter = chr(data[start - 1]) if start else letter
+        if letter == "x":
+            return data[start] != _WITHOUT_ROW_TABLE
+        # An annotated function's rows need the exact format.
+        return not (letter == self.plain != "p" and self._from_annotation)
 
     def _serialize(self, value: T, *, converted: bool = False) -> tuple[str, bytes, T]:
         size, is_plain = measure(value)

@@ -9,7 +9,7 @@ import contextlib
 import functools
 import logging
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, ClassVar, Final
 
 STATE: Final = "_sa_instance_state"
@@ -65,7 +65,7 @@ def _result_row_factory(tag: str, names: tuple[str, ...]) -> Any:
     if tag == "Row":
         return library.result_tuple(names)
     if tag == "Record":
-        positions = {name: position for position, name in enumerate(names)}
+        positions = _Positions(names)
         return functools.partial(library.protocol.protocol._create_record, positions)  # noqa: SLF001
     # A row of sqlite3 takes its names from a cursor.
     columns = ", ".join('NULL AS "{}"'.format(name.replace('"', '""')) for name in names)
@@ -74,6 +74,17 @@ def _result_row_factory(tag: str, names: tuple[str, ...]) -> Any:
             return functools.partial(library.Row, connection.execute(f"SELECT {columns} LIMIT 0"))
         except library.Error as error:
             raise ValueError(f"invalid column names: {error}") from error
+
+
+class _Positions(dict[str, int]):
+    """The columns of an asyncpg record, which reads their names, even repeated ones, by iterating."""
+
+    def __init__(self, names: tuple[str, ...]) -> None:
+        super().__init__((name, position) for position, name in enumerate(names))
+        self._names = names
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names)
 
 
 def has_related_state(row: Any) -> bool:

@@ -20,8 +20,8 @@ import sys
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from inspect import ismodule
 from itertools import chain, compress, repeat
+from types import FunctionType, ModuleType
 from typing import Any, Final
 
 from fencepost._core import orm_rows
@@ -36,7 +36,8 @@ PLAIN_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, list, 
 """The types that msgpack represents directly."""
 
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes, datetime.date, uuid.UUID})
-_BUILTIN: Final = _SCALARS - {uuid.UUID} | {float, *CONTAINERS}
+_LEAVES: Final = _SCALARS | {float, decimal.Decimal, datetime.datetime}
+_BUILTIN: Final = _LEAVES - {uuid.UUID} | {*CONTAINERS}
 _STRINGS: Final = (str, bytes, bytearray, memoryview)
 _MAX_DEPTH: Final = 200
 _MAX_PARTS: Final = 4_000_000
@@ -82,7 +83,7 @@ def measure(value: Any) -> tuple[int, bool]:
     for _ in range(_MAX_DEPTH):
         plain = plain and PLAIN_TYPES.issuperset(map(type, level))
         if not (plain or _BUILTIN.issuperset(map(type, level))):
-            level = list(map(_as_builtin, level))
+            level = [part if type(part) in _BUILTIN else _as_builtin(part) for part in level]
         size += (added := sum(map(operator.length_hint, level)))
         # The limits end the walk of a cyclic value, and bound the memory for the next level.
         if (parts := parts + len(level)) + added > _MAX_PARTS and (
@@ -97,8 +98,8 @@ def measure(value: Any) -> tuple[int, bool]:
 def _as_builtin(part: Any) -> Any:
     """Return a builtin object that is at most as large as the part, and contains what it contains."""
     kind: Any = type(part)
-    if kind in _BUILTIN:
-        return part
+    if kind is uuid.UUID:
+        return None
     if issubclass(kind, _STRINGS):
         return range(len(part))
     if fields := _verbatim_fields(kind):
@@ -131,24 +132,27 @@ def rows_in(value: Any) -> list[Any]:
     with contextlib.suppress(ValueError):
         marshal.dumps(value)  # This succeeds, at C speed, only for builtin data.
         return []
-    states, pending = [], [value]
     seen: dict[int, Any] = {}
-    for item in pending:
-        if type(item) in _SCALARS or isinstance(item, type) or id(item) in seen:
-            continue
-        seen[id(item)] = item
-        kind: Any = type(item)
-        attributes = getattr(item, "__dict__", {})
-        if orm_rows.STATE in attributes:
-            states.append(attributes[orm_rows.STATE])
-            pending += attributes.values()
-        elif isinstance(item, (*CONTAINERS, deque)) or field_names(kind) is not None:
-            pending += gc.get_referents(item)
-        elif not kind.__module__.startswith("sqlalchemy."):
-            pending += () if callable(item) or ismodule(item) else attributes.values()
-        elif isinstance(item, Sequence | Mapping):  # It is a Row or a RowMapping.
-            pending += item.values() if isinstance(item, Mapping) else item
-    return states
+    level: list[Any] = [value]
+    while new := {id(p): p for p in level if type(p) not in _LEAVES and id(p) not in seen}:
+        seen |= new
+        level = [part for item in new.values() for part in _parts_getter(type(item))(item)]
+    mapped = {kind for kind in set(map(type, seen.values())) if orm_rows.mapper_of(kind)}
+    return [getattr(row, orm_rows.STATE) for row in seen.values() if type(row) in mapped]
+
+
+@functools.lru_cache(maxsize=1024)
+def _parts_getter(kind: Any) -> Callable[[Any], Iterable[Any]]:
+    """Return a function that gives the objects which an instance stores, without any query."""
+    if issubclass(kind, (*CONTAINERS, deque)) or field_names(kind) is not None:
+        return gc.get_referents
+    if kind.__module__.startswith("sqlalchemy."):  # Only a Row or a RowMapping holds data.
+        if issubclass(kind, Mapping):
+            return operator.methodcaller("values")
+        return tuple if issubclass(kind, Sequence) else lambda item: ()
+    if issubclass(kind, type | ModuleType | FunctionType):
+        return lambda item: ()
+    return lambda item: getattr(item, "__dict__", {}).values()
 
 
 class LossLog:

@@ -26,7 +26,14 @@ from fencepost.cache.protocol import write
 from fencepost.cache.protocol.clear import clear
 from fencepost.cache.protocol.context import UNREACHABLE
 from fencepost.cache.protocol.write import WriteResult
-from fencepost.errors import ClientClosed, Denied, FencepostError, Overloaded, Refused
+from fencepost.errors import (
+    ClientClosed,
+    ConfigMismatch,
+    Denied,
+    FencepostError,
+    Overloaded,
+    Refused,
+)
 from fencepost.wire.owed import Entries
 from fencepost.wire.retry import with_fallback
 
@@ -144,14 +151,18 @@ class Writes(CacheBase[T]):
 
     @contextlib.asynccontextmanager
     async def _grouped(self, io: Port, entries: Entries) -> AsyncIterator[None]:
-        """Block several entries while they are invalidated. After a failure, the block expires."""
+        """Block several entries while they are invalidated. In an outage, the block expires."""
         if len(entries) < 2:
             yield
             return
         keys = [entry for entry in entries if isinstance(entry, str)]
         tags = [entry[1] for entry in entries if not isinstance(entry, str) and entry[0] == "tag"]
         block = await write.block(io, self._context, keys, tags)
-        yield
+        try:
+            yield
+        except (Refused, ConfigMismatch):
+            await write.unblock(io, self._context, keys, tags, block)
+            raise
         await write.unblock(io, self._context, keys, tags, block)
 
     async def _block(self, invalidation: Invalidation) -> None:

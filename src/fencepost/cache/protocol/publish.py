@@ -79,9 +79,17 @@ class Candidate(Struct):
         return cls(io.now(), now_ms, now_ms, read.tags)
 
     def fill(
-        self, ctx: CacheContext, key: str, value: Any, previous: StoredEntry[Any] | None = None
+        self,
+        ctx: CacheContext,
+        key: str,
+        value: Any,
+        previous: StoredEntry[Any] | None = None,
+        rows: Any = None,
     ) -> Candidate:
-        """Validate and encode a plain value, a ``Loaded`` or a ``NotModified``. Returns ``self``."""
+        """Validate and encode a plain value, a ``Loaded`` or a ``NotModified``. Returns ``self``.
+
+        ``rows`` is the ``EarlierRows`` of the load that produced the value.
+        """
         if value is NotModified:
             value = NotModified()
         if isinstance(value, NotModified):
@@ -103,8 +111,8 @@ class Candidate(Struct):
             check_header_size(key, self.tags)
         if value is not None:
             self._encode(ctx, key, value)
-            if self.private and rows_in(self.value):
-                self.value = value
+            if rows and ctx.codec.may_hold_rows(*self.payload) and rows.found_in(value):
+                self.private, self.value = True, value if rows_in(self.value) else self.value
         return self
 
     def _encode(self, ctx: CacheContext, key: str, value: Any) -> None:
@@ -363,8 +371,7 @@ async def call_loader(
         ended_ms, candidates = io.server_ms(), {}
         for key in tokens:
             candidate = Candidate(began, began_ms, ended_ms, read.tags)
-            candidate.private = rows is not None and rows.found_in(values.get(key))
-            candidates[key] = candidate.fill(ctx, key, values.get(key), previous)
+            candidates[key] = candidate.fill(ctx, key, values.get(key), previous, rows)
             if read.bulk and candidate.tags != read.tags:
                 raise Refused(f"load_many added tags to {key!r}; pass all tags to get_many instead")
     except Exception as error:

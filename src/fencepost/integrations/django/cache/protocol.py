@@ -160,8 +160,10 @@ async def delete(io: Port, keys: Sequence[str], only_loaded: bool = False) -> in
     """
     try:
         calls = [_remove(*batch, only_loaded=only_loaded) for batch in _batches(keys)]
-        deleted = sum([await io.run(call) for call in calls])
-    except Refused:  # In a cluster, the keys are in different slots.
+        deleted: int = sum([await io.run(call) for call in calls])
+    except (Refused, ServerError) as error:  # In a cluster, the keys are in different slots.
+        if isinstance(error, ServerError) and error.code != "CROSSSLOT":
+            raise
         calls = [_remove(key, only_loaded=only_loaded) for key in keys]
         deleted = sum(await _run_all(io, calls))
     if len(calls) > 1:  # Revoke what was loaded between two scripts.

@@ -90,7 +90,8 @@ class TransitionCache(BaseCache):
         # A failure that is taken for a miss would lose entries.
         self.new._options = self.new._options._replace(ignore_exceptions=False)
         self.old._ignore_exceptions = False
-        source, copied, skipped = self.source, [], []
+        source, skipped = self.source, []
+        copied: list[tuple[str, Any]] = []
         # Keys that exist only in the new cache were deleted by a process with the old settings.
         keys = {parse_key(self.new, name) for name in self.new._stored_keys(f"{self.new._prefix}*")}
         old_keys = {name: parse_key(self.old, name) for name in source.stored_keys()}
