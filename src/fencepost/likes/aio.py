@@ -424,7 +424,7 @@ class AsyncLikes(LikesBase):
         return await self._join_with_limit(group, requests)
 
     async def _join_lookup(self, lookup: Lookup) -> Found | Exception:
-        if lookup.probed and len(self._loader) and not self._background.running:
+        if lookup.probe and len(self._loader) and not self._background.running:
             # The task has ended with its event loop, as in a WSGI server, so a reader does its work.
             with contextlib.suppress(FencepostError):
                 await self._loader.load_next(self._request_io, pack=False)

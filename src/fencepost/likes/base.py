@@ -517,7 +517,7 @@ class LikesBase(ABC):
     ) -> Sequence[misses.Found | Exception]:
         self._lookups_started[index] = io.now()
         try:
-            return await misses.look_up(io, lookups)
+            return await self._pages.look_up(io, lookups)
         finally:
             self._lookups_started[index] = math.inf
 
@@ -527,7 +527,7 @@ class LikesBase(ABC):
         return load_for_callers(io, self._rows_for_likes, callers)
 
     async def _shared_rows(self, io: Port, query: RowQuery) -> Rows:
-        found = await self._join_lookup(misses.Lookup(query, {}))
+        found = await self._join_lookup(misses.Lookup(query))
         if isinstance(found, Exception):
             raise copy_error(found)
         return found.rows

@@ -34,13 +34,25 @@ class MemoryBudget:
     def __init__(self, shards: Sequence[Shard], epochs: KnownEpochs) -> None:
         self._shards, self._epochs = shards, epochs
         self._cursor, self._next_sweep = b"0", 0.0
-        self.refusals = 0
+        self.refusals = self._reserved = 0
 
     async def reserve(
         self, io: Port, sizes: Mapping[str, int], token: str, hold: float = 0.0
     ) -> dict[str, Reservation]:
         """Reserve bytes for items, and keep loaders with another token away for ``hold`` seconds."""
-        await self._sweep(io)
+        self._reserved += len(sizes)
+        if self._reserved >= _PAGE // 2:  # The sweep is twice as fast as new shares arrive.
+            await self._sweep(io)
+        replies = await self._reserve_with_room(io, sizes, token, hold)
+        if Reservation.NO_ROOM in replies.values() and io.now() >= self._next_sweep:
+            await self._sweep(io)
+            replies = await self._reserve_with_room(io, sizes, token, hold)
+        self.refusals += sum(reply is Reservation.NO_ROOM for reply in replies.values())
+        return replies
+
+    async def _reserve_with_room(
+        self, io: Port, sizes: Mapping[str, int], token: str, hold: float
+    ) -> dict[str, Reservation]:
         room: dict[str, int] = {}
         fitting = {}
         for item, size in sizes.items():
@@ -50,11 +62,8 @@ class MemoryBudget:
             if room[server] < 0 or size <= room[server]:
                 fitting[item] = size
                 room[server] -= size
-        replies = dict.fromkeys(sizes, Reservation.NO_ROOM) | await self.set(
-            io, fitting, token, hold
-        )
-        self.refusals += sum(reply is Reservation.NO_ROOM for reply in replies.values())
-        return replies
+        stored = await self.set(io, fitting, token, hold)
+        return dict.fromkeys(sizes, Reservation.NO_ROOM) | stored
 
     async def set(
         self, io: Port, sizes: Mapping[str, int], token: str, hold: float = 0.0
@@ -86,9 +95,7 @@ class MemoryBudget:
 
     async def _sweep(self, io: Port) -> None:
         """Free the next few shares of items that have expired or were dropped."""
-        if io.now() < self._next_sweep:
-            return
-        self._next_sweep = io.now() + SWEEP_INTERVAL
+        self._reserved, self._next_sweep = 0, io.now() + SWEEP_INTERVAL
         scan = commands.read("HSCAN", self._shards[0].reservations, self._cursor, "COUNT", _PAGE)
         self._cursor, flat = await io.run(scan)
         items = _items(flat[::2])

@@ -33,7 +33,7 @@ log = logging.getLogger("fencepost.likes")
 _STATEMENT: Final = 500.0
 _CALLER: Final = 60.0
 _LOOKUP: Final = 15.0
-_LOAD: Final = 100.0
+_LOAD: Final = 300.0
 _LIKER: Final = 2.5
 
 _COUNT_AT_ONCE: Final = (
@@ -46,7 +46,7 @@ _ITEM_BYTES: Final = 400
 _STATE_BYTES: Final = 56  # What a hash field takes beside its name.
 _MIN_ID_BYTES: Final = 4
 _REST: Final = 4  # An item is not packed again for this many times the duration of its load.
-BATCH_DELAY = 0.02
+BATCH_DELAY = 0.05
 FAILURE_DELAY = 10.0
 
 

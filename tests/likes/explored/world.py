@@ -305,7 +305,7 @@ class LikesWorld:
 
         async def work(io: SimPort) -> None:
             async def look_up(lookup: misses.Lookup) -> Any:
-                return (await misses.look_up(io, [lookup]))[0]
+                return (await reader.look_up(io, [lookup]))[0]
 
             shared = Misses(look_up, partial(load_many, io), lambda *_: None)
             reader = PageReader([self.shard], [self.known], shared, False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import lru_cache
 from itertools import islice, repeat
 from operator import add
 from typing import Any, Final, NamedTuple, cast
@@ -16,7 +17,7 @@ from fencepost._core.script import OtherServer
 from fencepost.errors import Refused, ServerError, UnknownItem
 from fencepost.journal.protocol import ShardEpoch, ensure_open, retries_exhausted
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH
-from fencepost.likes.protocol.misses import Found, Lookup
+from fencepost.likes.protocol.misses import Found, Lookup, look_up
 from fencepost.likes.protocol.rows import RowQuery
 from fencepost.likes.protocol.shard import KnownEpochs, LoadRequest, LoadResult, Shard
 from fencepost.likes.protocol.state import (
@@ -40,7 +41,7 @@ class Misses(NamedTuple):
     """The steps of a read that use SQL. Concurrent callers share them.
 
     Attributes:
-        look_up: Runs ``misses.look_up``.
+        look_up: Runs ``PageReader.look_up``.
         load: Runs ``load_many``, which flushes the uncached items that have pending changes.
         charge: Receives the counts of a caller's misses, and the number of items in their statement.
     """
@@ -100,12 +101,12 @@ class PageReader:
             pending, rest = [], iter(missed.items())
             while batch := dict(islice(rest, MAX_LOAD_BATCH)):
                 # At first, an item is likely to be dirty because a like has just cached it.
-                pending += await self._look_up(io, batch, user, statuses, attempt > 0, charge)
+                pending += await self._answer_misses(io, batch, user, statuses, attempt > 0, charge)
             if not pending:
                 return [*map(statuses.get, items)]
         raise retries_exhausted(self._shards[0], "a status read")
 
-    async def _look_up(
+    async def _answer_misses(
         self,
         io: Port,
         missed: dict[str, int | None],
@@ -115,35 +116,32 @@ class PageReader:
         charge: bool,
     ) -> list[str]:
         """Add the statuses of items with at most a cached count. Return those to read again."""
-        numbers = dict(zip(missed, self._numbers([*missed]), strict=True))
-        known = {n: self._epochs[n] or await self._open(io, n) for n in set(numbers.values())}
+        shards = map(self._shards.__getitem__, self._numbers([*missed]))
         query = RowQuery(
-            {item: self._shards[number] for item, number in numbers.items()},
+            dict(zip(missed, shards, strict=True)),
             {item for item, count in missed.items() if count is None},
-            set() if user is None else {(item, user) for item in missed},
+            set() if user is None else set(zip(missed, repeat(user))),
         )
-        found = await self._misses.look_up(Lookup(query, known, self._per_shard))
+        found = await self._misses.look_up(Lookup(query, probe=True))
         if isinstance(found, Exception):
             raise copy_error(found)
-        rows, closed = found.rows, set()
-        for number, epoch in known.items():
-            if number in found.errors:
-                raise copy_error(found.errors[number])
-            if (number, epoch) in found.closed or rows.epochs[number] != int(epoch.epoch):
-                closed.add(number)
-                self._epochs[number] = None
-        again, dirty, answered = [], [], {}
+        rows, again, dirty, answered = found.rows, [], [], {}
         for item, cached in missed.items():
-            if numbers[item] in closed:
+            if item in found.errors:
+                raise copy_error(found.errors[item])
+            if item in found.closed:
                 again.append(item)
             elif cached is None and item in found.dirty:
-                dirty.append(LoadRequest(query.shards[item], known[numbers[item]], item, None))
+                dirty.append(item)
             elif (count := rows.counts[item] if cached is None else cached) is not None:
-                liked = (item, user) in rows.liked  # The row can be newer than a cached count.
-                statuses[item], answered[item] = LikeStatus(liked, max(count, int(liked))), count
+                statuses[item], answered[item] = _status((item, user) in rows.liked, count), count
         if charge:
             self._misses.charge(answered, rows.items)
-        return again + (await self._flush(dirty) if flush and dirty else [r.item for r in dirty])
+        return again + (await self._flush(io, dirty) if flush and dirty else dirty)
+
+    def look_up(self, io: Port, lookups: Sequence[Lookup]) -> Awaitable[list[Found | Exception]]:
+        """Serve the misses of several callers with one probe and one statement."""
+        return look_up(io, self._epochs, self._per_shard, lookups)
 
     async def _read_single(self, io: Port, item: str, user: str | None, field: str) -> Answers:
         """Read one header with HMGET, or with the slower script if its buckets are needed."""
@@ -247,9 +245,13 @@ class PageReader:
                     words[index] = word
         return words
 
-    async def _flush(self, requests: Sequence[LoadRequest]) -> list[str]:
+    async def _flush(self, io: Port, items: Sequence[str]) -> list[str]:
         """Try once to flush uncached items that have pending changes. Return those that exist."""
-        existing = []
+        existing, requests = [], []
+        for item, number in zip(items, self._numbers(items), strict=True):
+            requests.append(
+                LoadRequest(self._shards[number], await self._open(io, number), item, None)
+            )
         for request, result in zip(requests, await self._misses.load(requests), strict=True):
             if isinstance(result, UnknownItem):
                 continue
@@ -259,6 +261,11 @@ class PageReader:
             if result != request.known:
                 self._epochs[request.shard.shard_id.shard] = result
         return existing
+
+
+@lru_cache(maxsize=4096)  # Most items have one of a few small counts.
+def _status(liked: bool, count: int) -> LikeStatus:
+    return LikeStatus(liked, max(count, int(liked)))  # The row can be newer than a cached count.
 
 
 def _parse(words: Sequence[Any]) -> Answers:

@@ -68,16 +68,13 @@ async def read_rows(io: Port, query: RowQuery, *, exact: bool = True) -> Rows:
         rows.likers.clear()
         return rows
     shard_ids = {shard.shard_id.shard: shard.shard_id for shard in query.shards.values()}
-    counted, pairs, item_id, user_id = (
-        [*query.counted],
-        [*query.pairs],
-        store.item_id,
-        store.user_id,
-    )
+    counted, pairs = [*query.counted], [*query.pairs]
+    item_ids = {item: store.item_id(item) for item in query.shards}
+    user_ids = {user: store.user_id(user) for user in {user for _, user in pairs}}
     request = StatusRequest(
         [*shard_ids.values()],
-        [*map(item_id, counted)],
-        [(item_id(item), user_id(user)) for item, user in pairs],
+        [*map(item_ids.__getitem__, counted)],
+        [(item_ids[item], user_ids[user]) for item, user in pairs],
         exact_up_to,
     )
     found: Statuses = await io.call(statuses, request)
