@@ -82,7 +82,8 @@ def test_its_own_tests_pass(manage):
 
 
 def test_project_in_the_guide(tmp_path):
-    guide = (MANAGE.parents[2] / "docs" / "django-likes.md").read_text()
+    docs = MANAGE.parents[2] / "docs"
+    guide = "".join((docs / name).read_text() for name in ("django-likes.md", "testing.md"))
     (tmp_path / "blog").mkdir()
     (tmp_path / "blog" / "__init__.py").touch()
     for name, code in re.findall(r"```py\w*\n# (\S+)\n(.*?)```", guide, re.DOTALL):
@@ -94,7 +95,7 @@ def test_project_in_the_guide(tmp_path):
         "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db'}}"
     )
     command = [sys.executable, "-mdjango", "test", "--settings=full", "blog.tests", "blog.views"]
-    command.append("--testrunner=blog.runner.Runner")
+    command.append("--testrunner=fencepost.testing.django.runner.FencepostRunner")
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200)
     assert (result.returncode, "Ran 1 test" in result.stderr) == (0, True), result.stderr
 
