@@ -12,6 +12,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 from sqlalchemy.pool import AsyncAdaptedQueuePool
 
 from fencepost import AsyncClient, Refused
+from fencepost._core.port import run_sync
+from fencepost.cache.engine.writes import Invalidation
 from fencepost.cache.view import may_write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from support.releases import RELEASES, release_env
@@ -337,3 +339,23 @@ def test_page_is_not_built_again_from_a_part_of_the_same_commit(
         invalidate_on_commit(session, pages, "page")
         invalidate_on_commit(session, parts, "part")
     assert (page(), pages.peek("page").value) == (("new",) * 2 if blocks else ("old",) * 2)
+
+
+BLOCKED_READER = """
+import sys
+from fencepost import Client
+with Client.from_url(sys.argv[1], namespace=sys.argv[2]) as client:
+    cache = client.cache("users")
+    cache.invalidate("k")
+    print(cache.entry("k", lambda: 1).published)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("commit", RELEASES.values())
+def test_earlier_release_respects_the_block_of_a_key(client, server_url, namespace, commit):
+    cache, group = client.cache("users", intent=600), Invalidation({"k": None})
+    command = [sys.executable, "-c", BLOCKED_READER, server_url, namespace]
+    for step, published in ((cache._block, b"False\n"), (cache._unblock, b"True\n")):
+        run_sync(step(group))
+        assert subprocess.check_output(command, env=release_env(commit)) == published
