@@ -18,6 +18,7 @@ from support.worlds.jobs import CLOCKED, QueueDriver, ack_with
 
 KEYS = [None, lambda host, user: host, lambda host, user: user]
 TASKS = ("get", "put")
+QUICK = {0, 1, 2, 3, 4, 71}  # Seed 71 rolls a limit back before its jobs are sorted.
 
 
 def key_of(limit, args):
@@ -180,7 +181,7 @@ def small_pages(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.explore) for n in range(6, 200))]
+    "seed", [pytest.param(n, marks=() if n in QUICK else pytest.mark.explore) for n in range(200)]
 )
 def test_limits_order_and_fairness_hold_through_deployments(client, seed):
     Site(client, CLOCKED, seed).run(200)

@@ -25,7 +25,7 @@ local function sort(id, digest, new)
   local lease_ms, priority = parse_header(record)
   local score = tonumber(redis.call('ZSCORE', due, id) or '0')
   if score >= PARKED then
-    if record ~= old then unpark(q, id, old, now_ms) end
+    unpark(q, id, old, now_ms) -- Even with the same record, a poll may have closed its counter.
     if not group_of(record, priority) then redis.call('ZREM', due, id) end
     put(q, id, record, priority, score - PARKED, now_ms)
   elseif redis.call('HEXISTS', claims, id) == 1 then
