@@ -13,13 +13,22 @@ from typing import Any, Final, Literal
 from fencepost.errors import Refused
 
 Feature = Literal[
-    "cache", "django_cache", "election", "like_store", "likes", "lock", "schedule", "task"
+    "cache",
+    "django_cache",
+    "django_likes",
+    "election",
+    "like_store",
+    "likes",
+    "lock",
+    "schedule",
+    "task",
 ]
 
 VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
     "0.5": {
         "cache": {"retry_invalidations": True, "keep_types": True, "rounds": 1, "wait": None},
         "django_cache": {"invalidate_refills": False},
+        "django_likes": {"recount": True},
         "election": {"on_error": "retry"},
         "like_store": {"preserve_onupdate": True},
         "likes": {"on_down": "load", "trust_count": True},

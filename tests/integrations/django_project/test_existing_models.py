@@ -201,7 +201,8 @@ def test_deleting_items_and_users_calls_the_hook_once_per_like(site):
 
 
 @on_every_database
-def test_old_code_may_keep_writing_through_the_orm(site):
+def test_old_code_may_keep_writing_through_the_orm(site, configure):
+    configure(FENCEPOST={**settings.FENCEPOST, "DEFAULTS": "0.5"})
     (ann, bob), story = site.people(2), site.Story.objects.create()
 
     def shown():
@@ -220,6 +221,17 @@ def test_old_code_may_keep_writing_through_the_orm(site):
     assert shown() == [1, 1, 1]
     site.Vote.objects.all().delete()
     assert (shown()[2], site.Story.objects.get().upvotes, site.totals()) == (0, 0, [0, 0])
+
+
+@on_sqlite
+def test_code_that_adjusts_the_count_itself_stays_right_without_the_new_defaults(site):
+    [ann], story = site.people(1), site.Story.objects.create()
+    vote = site.Vote.objects.create(story=story, user_id=ann, value=1)
+    site.Story.objects.update(upvotes=F("upvotes") + 1)
+    assert site.Story.objects.get().upvotes == 1
+    vote.delete()
+    site.Story.objects.update(upvotes=F("upvotes") - 1)
+    assert site.Story.objects.get().upvotes == 0
 
 
 @on_sqlite

@@ -17,6 +17,7 @@ from django.db.models.deletion import Collector, get_candidate_relations_to_dele
 from django.db.models.functions import Coalesce, Concat, Replace, Substr
 from django.utils.module_loading import import_string
 
+from fencepost._core.defaults import Defaults
 from fencepost.integrations.django.clients import project_settings, reject_unknown
 from fencepost.integrations.django.fields import LikeCountField
 from fencepost.integrations.django.transactions import open_transaction
@@ -25,7 +26,7 @@ T = TypeVar("T")
 Pairs = list[tuple[Any, Any]]
 _SETTINGS: Final = (
     *("MODEL", "ITEM", "ITEM_MODEL", "USER", "COUNT", "LIKED_AT"),
-    *("WHERE", "VALUES", "ON_UNLIKE", "ON_FLUSH", "PRESERVE_ONUPDATE", "OPTIONS"),
+    *("WHERE", "VALUES", "ON_UNLIKE", "ON_FLUSH", "PRESERVE_ONUPDATE", "RECOUNT", "OPTIONS"),
 )
 _BATCH: Final = 500
 
@@ -40,6 +41,7 @@ class LikeModels:
         item_id: The same id in the table that a flush locks, which also holds the count.
         unique_sets: The fields of each unique key that includes the item and the user.
         recounts: Whether fencepost sets the count after the ORM has changed like rows.
+        recounts_edits: Whether that includes saving and deleting the rows of a plain model.
 
     Raises:
         ImproperlyConfigured: The setting does not match the models.
@@ -88,6 +90,12 @@ class LikeModels:
         self.recounts = self.count is not None and (
             self.is_abstract_like or isinstance(self.count, LikeCountField)
         )
+        defaults = Defaults(project_settings().get("DEFAULTS")).of("django_likes")
+        self.recounts_edits = config.get("RECOUNT", defaults.get("recount", False))
+        if not isinstance(self.recounts_edits, bool):
+            raise ImproperlyConfigured(
+                f"RECOUNT must be True or False, got {self.recounts_edits!r}"
+            )
 
     @cached_property
     def hook(self) -> Any:

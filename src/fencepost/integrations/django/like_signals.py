@@ -164,8 +164,8 @@ def _before_like_save(schema: LikeModels, like: Any, raw: bool, **_: object) -> 
         _lock(schema, items)
 
 
-def _after_like_save(schema: LikeModels, like: Any, **_: object) -> None:
-    _changed(schema, vars(like).pop(f"_liked_{schema.name}", set()))
+def _after_like_save(schema: LikeModels, like: Any, raw: bool, **_: object) -> None:
+    _changed(schema, vars(like).pop(f"_liked_{schema.name}", set()), raw or schema.recounts_edits)
 
 
 def _before_like_delete(schema: LikeModels, like: Any, **_: object) -> None:
@@ -178,7 +178,7 @@ def _before_like_delete(schema: LikeModels, like: Any, **_: object) -> None:
 def _after_like_delete(schema: LikeModels, like: Any, **_: object) -> None:
     # Django has deleted all of the model's rows by now, so the first call covers them.
     noted = _noted(schema, "items")
-    _changed(schema, noted)
+    _changed(schema, noted, schema.recounts_edits)
     noted.clear()
 
 
@@ -203,10 +203,11 @@ def _lock(schema: LikeModels, items: set[Any]) -> None:
         schema.lock_items(items)
 
 
-def _changed(schema: LikeModels, items: set[Any]) -> None:
+def _changed(schema: LikeModels, items: set[Any], recount: bool = True) -> None:
     if items:
         with transaction.atomic(schema.using, savepoint=False):
-            schema.recount(items)
+            if recount:  # Otherwise the project's own code adjusts the count.
+                schema.recount(items)
             after_commit(schema, _submit, changed=items)
 
 
