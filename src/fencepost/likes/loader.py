@@ -36,9 +36,7 @@ _LOOKUP: Final = 15.0
 _LOAD: Final = 300.0
 _LIKER: Final = 2.5
 
-_COUNT_AT_ONCE: Final = (
-    5_000  # A larger count is cached at its first miss, as it may mean counting.
-)
+_COUNT_AT_ONCE: Final = 500  # If the store counts rows, a larger count is cached at once.
 _MAX_CHARGED: Final = 100_000
 _MAX_QUEUED: Final = 10_000  # A later miss asks again.
 _LIKERS_PER_BATCH: Final = 20_000
@@ -63,6 +61,7 @@ class Loader(PerProcess):
         self.budget = MemoryBudget(shards, epochs)
         self.misses = self.packed = 0
         self._explained = False
+        self._counts_rows: bool = getattr(shards[0].store, "counts_rows", False)
         super().__init__()
 
     def _init_process_state(self) -> None:
@@ -94,7 +93,7 @@ class Loader(PerProcess):
                 if spent and spent + cost >= _LOAD + _LIKER * size:
                     if len(self._queue) < _MAX_QUEUED:
                         self._queue[item] = size
-                elif not spent and size > _COUNT_AT_ONCE:
+                elif not spent and self._counts_rows and (count or 0) > _COUNT_AT_ONCE:
                     self._uncounted[item] = 0
             return len(self) > 0
 
