@@ -136,7 +136,8 @@ def rows_in(value: Any) -> list[Any]:
     level: list[Any] = [value]
     while new := {id(p): p for p in level if type(p) not in _LEAVES and id(p) not in seen}:
         seen |= new
-        level = [part for item in new.values() for part in _parts_getter(type(item))(item)]
+        kinds: Iterable[Any] = map(type, new.values())
+        level = [*chain.from_iterable(map(operator.call, map(_parts_getter, kinds), new.values()))]
     mapped = {kind for kind in set(map(type, seen.values())) if orm_rows.mapper_of(kind)}
     return [getattr(row, orm_rows.STATE) for row in seen.values() if type(row) in mapped]
 
