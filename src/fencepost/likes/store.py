@@ -324,6 +324,9 @@ class LikeStore(Ids, Protocol):
 class LikeStoreExtensions(Protocol):
     """Optional methods of a ``LikeStore``. A store may implement any subset."""
 
+    counts_rows: bool
+    """Whether reading a count takes time in proportion to the likers, so that it is worth caching."""
+
     def snapshot_many(
         self, requests: Sequence[SnapshotRequest]
     ) -> Sequence[Snapshot] | Awaitable[Sequence[Snapshot]]:
