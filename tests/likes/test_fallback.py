@@ -1,13 +1,17 @@
 """Reads that the cache cannot answer, because a flush is stuck or Redis is down."""
 
 import socket
+from pathlib import Path
+from urllib.parse import urlparse
 
 import pytest
+import redis
 import sqlalchemy as sa
 
 from fencepost import ClientClosed, OutcomeUnknown, Overloaded, Refused, Unavailable, UnknownItem
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, fallback
 from support.servers.valkey import ServerProcess
+from support.until import until
 from support.worlds.likes import TABLES, add_item, rows_of
 
 REJECT_FLUSHES = """CREATE TRIGGER broken BEFORE UPDATE OF fence ON fencepost_fence
@@ -167,3 +171,26 @@ async def test_closed_client_does_not_fall_back(open_likes):
 def test_on_down_is_validated():
     with pytest.raises(Refused, match="on_down"):
         LikeOptions(on_down="sql")
+
+
+async def test_invalidation_in_an_outage_is_applied_when_the_server_returns(
+    open_likes, engine, own_server
+):
+    settings = {"reconnect_timeout": 0.01}
+    likes = open_likes(url=own_server.url, client={"defaults": "0.5", **settings})
+    without_retries = open_likes(url=own_server.url, client=settings)
+    await likes.preload([1])
+    path = Path(urlparse(own_server.url).path)
+    with redis.Redis.from_url(own_server.url, single_connection_client=True) as admin:
+        path.rename(path.with_name("hidden"))  # The server keeps its data and its identity.
+        try:
+            admin.client_kill_filter(_type="normal")
+            run(engine, "INSERT INTO activities_likes (activity_id, user_id) VALUES (1, 'ann')")
+            run(engine, "UPDATE activities SET like_count = 1")
+            await likes.invalidate(1)
+            with pytest.raises(Unavailable):
+                await without_retries.invalidate(1)
+        finally:
+            path.with_name("hidden").rename(path)
+    await until(lambda: not likes.api._client.health.failing)
+    assert await likes.status(1, "ann") == LikeStatus(True, 1)

@@ -4,7 +4,9 @@ import pytest
 import sqlalchemy as sa
 
 from fencepost import Refused
+from fencepost.likes import SqlLikes
 from fencepost.likes.sql.tables import LikeTables
+from support.worlds.likes import TABLES
 
 
 def item_column(*columns, user_target="users.id"):
@@ -34,3 +36,8 @@ def test_activity_id_has_precedence():
 def test_missing_or_ambiguous_foreign_key_is_refused(columns):
     with pytest.raises(Refused, match=f"has {len(columns)} foreign keys.*set like_item="):
         item_column(*columns)
+
+
+def test_item_and_user_cannot_share_a_column(engine):
+    with pytest.raises(Refused, match="must differ"):
+        SqlLikes(engine, **TABLES, like_user="activity_id")

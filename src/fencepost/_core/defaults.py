@@ -31,7 +31,7 @@ VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
         "django_likes": {"recount": True},
         "election": {"on_error": "retry"},
         "like_store": {"preserve_onupdate": True},
-        "likes": {"on_down": "load", "trust_count": True},
+        "likes": {"on_down": "load", "trust_count": True, "retry_invalidations": True},
         "lock": {"counter_ttl": 600},
         # A run that is being retried makes a schedule skip its next runs, so it gives up sooner.
         "schedule": {"retries": 10, "hold_on_timeout": True},

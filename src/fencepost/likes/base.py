@@ -20,7 +20,15 @@ from fencepost._core.group_commit import copy_error
 from fencepost._core.port import Port, Waiter
 from fencepost._core.sampling import Sampler
 from fencepost._core.validate import Duration
-from fencepost.errors import Denied, FencepostError, Overloaded, Refused, Unavailable
+from fencepost.errors import (
+    ClientClosed,
+    Denied,
+    FencepostError,
+    OutcomeUnknown,
+    Overloaded,
+    Refused,
+    Unavailable,
+)
 from fencepost.journal.background import Work
 from fencepost.journal.backpressure import Backpressure, Level, read_level
 from fencepost.journal.flusher import FlushStats, Periodic, flush_forever
@@ -66,6 +74,7 @@ from fencepost.observe import OnceAMinute
 from fencepost.sql.owner import owner_of
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.endpoint import endpoint_for_key
+from fencepost.wire.owed import Owed
 from fencepost.wire.replication import ReplicationRequirement
 from fencepost.wire.resp import is_out_of_memory
 from fencepost.wire.retry import with_fallback
@@ -157,6 +166,10 @@ class LikesBase(ABC):
         self._loader = Loader(self._shards, self._known)
         self._loader_log = FailureLog(
             f"likes {name!r}: background load", logging.getLogger("fencepost.likes")
+        )
+        self._health, log = client.health, logging.getLogger("fencepost.likes")
+        self._owed = Owed(
+            f"likes {name!r}", log, self._drop, lambda key: self._shard_of(key).keys.due
         )
         self._ledger = Ledger(count)
         self._loss_log = LossLog(partial(self._ledger.start_check, self._on_new_epoch))
@@ -263,6 +276,9 @@ class LikesBase(ABC):
         """Return an item's key and its shard number."""
         key = self._store.item_key(item)
         return key, keys.shard_number(key, len(self._shards))
+
+    def _shard_of(self, key: str) -> Shard:
+        return self._shards[keys.shard_number(key, len(self._shards))]
 
     async def _open(self, io: Port, number: int) -> ShardEpoch:
         known = self._known[number] = await ensure_open(io, self._shards[number])
@@ -616,9 +632,23 @@ class LikesBase(ABC):
         return await self._loader.preload(io, [*map(self._store.item_key, items)])
 
     async def _invalidate(self, io: Port, item: Any) -> None:
-        key, number = self._find(item)
-        await self._check_format(io, number)
-        await lifecycle.invalidate(io, self._shards[number], key)
+        entries = {self._store.item_key(item): None}
+        if not self.options.retry_invalidations:
+            await self._drop(io, entries)
+            return
+        try:
+            with with_fallback():
+                await self._drop(io, entries)
+        except (Unavailable, OutcomeUnknown, Overloaded) as error:
+            if isinstance(error, ClientClosed | Denied):  # Waiting does not cure these.
+                raise
+            self._health.owe(self._owed, entries, error)
+
+    async def _drop(self, io: Port, items: Iterable[str]) -> None:
+        for key in items:
+            shard = self._shard_of(key)
+            await self._check_format(io, shard.shard_id.shard)
+            await lifecycle.invalidate(io, shard, key)
 
     async def _invalidate_all(self, io: Port) -> None:
         for number in range(len(self._shards)):

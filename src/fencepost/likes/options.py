@@ -76,6 +76,8 @@ class LikeOptions:
         on_down: What reads do while Redis is unreachable. ``"raise"`` raises ``Unavailable``.
             ``"load"`` answers from SQL, without the changes that are still pending. Likes always raise.
             ``defaults="0.5"`` selects ``"load"``.
+        retry_invalidations: Whether ``invalidate`` succeeds while Redis is unreachable, and is applied
+            when it returns. The default is False, or True with ``defaults="0.5"``.
         max_loads: The maximum number of concurrent reads of SQL for cache misses, per process. Callers
             that arrive during a read share the next one.
         missing_ttl: How long a like of a nonexistent item leaves a tombstone. It never hides a new item.
@@ -131,6 +133,7 @@ class LikeOptions:
     rounds: int = 16
     memory: int | None = None
     trust_count: bool | None = None
+    retry_invalidations: bool | None = None
 
     def __init__(
         self,
@@ -163,6 +166,7 @@ class LikeOptions:
         rounds: int = 16,
         memory: int | None = None,
         trust_count: bool | None = None,
+        retry_invalidations: bool | None = None,
         load_limit: Duration | None = None,
     ) -> None:
         # The old name takes precedence, because replace(options, load_limit=1) passes both names.
@@ -212,7 +216,8 @@ class LikeOptions:
         for name in ("memory", "popular_memory"):
             if getattr(self, name) is not None:
                 validate.integer(name, getattr(self, name), 0, 10**15)
-        validate.choice("trust_count", self.trust_count, (None, False, True))
+        for name in ("trust_count", "retry_invalidations"):
+            validate.choice(name, getattr(self, name), (None, False, True))
         validate.integer("max_dirty", self.max_dirty, 1)
         for name in _POSITIVE_DURATIONS:
             object.__setattr__(

@@ -249,7 +249,8 @@ class Likes(LikesBase):
     def invalidate(self, item: Id) -> None:
         """Drop an item from the cache. Call this after changing its rows directly in SQL.
 
-        Pending changes are kept, and are flushed before the item is loaded again.
+        Pending changes are kept, and are flushed before the item is loaded again. While Redis is
+        unreachable, this raises ``Unavailable`` unless ``retry_invalidations`` is set.
         """
         run_sync(self._invalidate(self._io, item))
 

@@ -144,6 +144,10 @@ class LikeTables:
             self.likes = self.like_item.table
             self.of_item = self.like_item == as_text(self.item, self.dialect)
         self.like_user = self._like_column("like_user", like_user)
+        if self.like_user.key == self.like_item.key:
+            raise Refused(
+                f"like_item and like_user must differ, but both are {self.like_user.key!r}"
+            )
         self.user_ids = IdColumn(self.like_user, self.dialect, "user id")
         self.liked_at = None if liked_at is None else self._like_column("liked_at", liked_at)
         if self.liked_at is not None and not isinstance(on_postgresql(self.liked_at), DateTime):
