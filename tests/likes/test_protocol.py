@@ -15,6 +15,7 @@ import pytest
 from fencepost._core import commands
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
 from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.shard import LoadRequest
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.testing import Play, SimPort
 from support.worlds.likes import Actor, Lab, LabMaker, drifted, field, must_fail, without
@@ -349,7 +350,7 @@ def loader_and_flusher(lab: Lab) -> int:
         lab,
         lambda: dirty_item(lab),
         lambda item: {
-            "r": lambda io: protocol.load(io, lab.shard, lab.known, str(item), "u1"),
+            "r": lambda io: protocol.load(io, LoadRequest(lab.shard, lab.known, str(item), "u1")),
             "f": lab.flush(item),
             "lost": losing(lab, item),
         },
