@@ -108,6 +108,7 @@ class Presence:
         assert self._leases is not None  # noqa: S101 - only an owner with a database calls this
         holder: Any = client.closers.get(self._leases) or _Holder(self._leases)
         self.holder = holder = cast("_Holder", client.closers.setdefault(self._leases, holder))
+        self._note_loop()
         address, endpoint = client.location, client.endpoint
         local = getattr(endpoint, "host", None) in LOCAL_HOSTS or address.startswith("embedded:")
         address += f" on {socket.gethostname()}" if local else ""
@@ -120,9 +121,13 @@ class Presence:
     def join(self, channel: str, owner: _Owner) -> None:
         """Subscribe to ``channel`` instead of any earlier one, and keep calling ``owner.renew``."""
         self._owner = owner
+        self._note_loop()
+        self._subscribe(channel)
+
+    def _note_loop(self) -> None:
+        """Record the event loop on which renewals and the release must use an async engine."""
         if self.holder is not None and isinstance(self._client.port, AsyncPort):
             self.holder.loop = asyncio.get_running_loop()
-        self._subscribe(channel)
 
     def _subscribe(self, channel: str) -> None:
         with contextlib.suppress(ClientClosed, RuntimeError):  # No thread may be available.
