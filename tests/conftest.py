@@ -22,6 +22,7 @@ pytest.register_assert_rewrite(
 from fencepost import Client
 from fencepost.lock import sweep
 from fencepost.testing import ScratchServer
+from support.engines import keep_connections_of_disposed_engines
 from support.loops import ASYNCIO, UVLOOP, Backend, has_uvloop
 from support.require import require, required
 from support.servers.cluster import ClusterProcess
@@ -60,6 +61,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    keep_connections_of_disposed_engines()
     required()  # Fail early if FENCEPOST_REQUIRE contains an unknown name.
 
 

@@ -38,6 +38,13 @@ from support.servers.valkey import ServerProcess, register_child, unregister_chi
 from support.until import until_sync
 
 TIMEOUT = 60.0
+# The validator expects every acknowledged change in each read, so reads must fail during an outage.
+STRICT_CAMPUS = """
+from fencepost._core.defaults import VERSIONS
+from fencepost.cli import main
+del VERSIONS["0.5"]["likes"]["on_down"]
+main()
+"""
 _POSTGRES_SETTINGS: Final = {"deadlock_timeout": "100ms"}
 _TESTS = Path(__file__).parent.parent
 
@@ -199,7 +206,7 @@ class Fleet:
     def _start(self) -> None:
         services, flushers, items = self._count
         settings = self.settings
-        serve = [sys.executable, "-m", "fencepost.cli", "serve", "--port", "0", "--no-flusher"]
+        serve = [sys.executable, "-c", STRICT_CAMPUS, "serve", "--port", "0", "--no-flusher"]
         serve += ["--no-samples", "--data", str(settings.data)]
         url = self.proxy.url + (f"?ssl_ca_certs={self.home / 'ca.pem'}" if self._tls else "")
         serve += ["--url", url if self._behind_proxy else self.server.unix_url]
