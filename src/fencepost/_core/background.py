@@ -17,13 +17,12 @@ import asyncio
 import contextlib
 import logging
 import math
-import random
 import threading
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, Self, TypeVar
 
 from fencepost._core.aio import clock, new_task
-from fencepost._core.backoff import Backoff
+from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.forks import PerProcess
 from fencepost._core.text import printable
 from fencepost.errors import FencepostError
@@ -118,7 +117,7 @@ class _Background(PerProcess, Generic[R]):
         """Log a failed step and return the seconds to wait before the next one."""
         if not self.stopping:
             self.failure_log.failed(error)
-        return self._backoff.delay(self.failure_log.failures - 1, random.random())
+        return self._backoff.delay(self.failure_log.failures - 1, jitter())
 
 
 class BackgroundThread(_Background[float | None]):

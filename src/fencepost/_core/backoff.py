@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import dataclass
+from typing import Final
+
+jitter: Final = random.SystemRandom().random
+"""Returns a number in [0, 1). Background retries must not advance the application's seeded generator."""
 
 
 @dataclass(frozen=True, slots=True)

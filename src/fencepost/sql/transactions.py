@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -20,7 +19,7 @@ from sqlalchemy import (
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
-from fencepost._core.backoff import Backoff
+from fencepost._core.backoff import Backoff, jitter
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.sql import dialects, engines, failures
 
@@ -204,7 +203,7 @@ def _retry_delay(error: DBAPIError | PoolTimeout, tries: int) -> float:
     """Return the seconds to wait before retrying, or raise if the error is final."""
     if isinstance(error, DBAPIError):
         if tries < _TRIES and failures.is_retryable(error):
-            return _BACKOFF.delay(tries, random.random())
+            return _BACKOFF.delay(tries, jitter())
         if failures.is_row_error(error):
             raise error
         failures.raise_if_table_missing(error)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import random
 import threading
 import weakref
 from collections.abc import Callable
@@ -22,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fencepost._core import commands
 from fencepost._core.background import BackgroundThread, FailureLog
-from fencepost._core.backoff import Backoff
+from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.forks import PerProcess
 from fencepost._core.sync import SyncPort
 from fencepost.errors import Denied, FencepostError, OutcomeUnknown, Unavailable
@@ -206,7 +205,7 @@ class Health(PerProcess):
                 self._end_outage(server)
             self._update()
         self._rounds = self._rounds + 1 if self.failing else 0
-        return _PROBES.delay(self._rounds - 1, random.random()) if self._rounds else None
+        return _PROBES.delay(self._rounds - 1, jitter()) if self._rounds else None
 
     def _probe(self, client: _Client, transport: Transport, down: set[Endpoint]) -> set[Endpoint]:
         """Return the servers that reply again, or that are no longer primaries of the cluster."""

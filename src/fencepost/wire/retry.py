@@ -8,14 +8,13 @@ claim that nothing was, so the call ends with that attempt's ``OutcomeUnknown``.
 from __future__ import annotations
 
 import contextlib
-import random
 from collections.abc import Iterator
 from contextvars import ContextVar
 from enum import Enum, auto
 from time import monotonic
 from typing import Any, Final
 
-from fencepost._core.backoff import Backoff
+from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import (
     ClientClosed,
@@ -110,7 +109,7 @@ class RetryState:
             earlier, self.script_misses = self.script_misses, self.script_misses + 1
         else:
             earlier, self._failures = self._failures, self._failures + 1
-        self.pause = RECONNECT.delay(earlier, random.random()) if earlier else 0.0
+        self.pause = RECONNECT.delay(earlier, jitter()) if earlier else 0.0
         if action is None or self.pause + MIN_ATTEMPT_SECONDS >= left:
             raise blame_server(self._final_error(error, retryable=action is not None))
         return action
@@ -162,6 +161,6 @@ class ConnectBackoff:
 
     def failed(self) -> None:
         """Record a failed attempt and set ``not_before`` for the next one."""
-        pause = min(RECONNECT.delay(self.failures, random.random()), self._reconnect_timeout / 4)
+        pause = min(RECONNECT.delay(self.failures, jitter()), self._reconnect_timeout / 4)
         self.not_before = monotonic() + pause
         self.failures += 1
