@@ -4,12 +4,13 @@ import json
 import unittest
 
 import pytest
+from asgiref.sync import sync_to_async
 from django import test
 from django.apps import apps
 from django.conf import settings
 from django.core import checks
 from django.core.management import call_command
-from django.db import transaction
+from django.db import connections, transaction
 from django.db.models import F
 from django.forms import inlineformset_factory
 from django.utils import timezone
@@ -249,6 +250,7 @@ def test_duplicate_rows_count_once(site):
 @on_sqlite
 async def test_async_api_runs_the_hook(site):
     story, ann = await site.Story.objects.acreate(), await site.Person.objects.acreate()
+    await sync_to_async(connections.close_all)()  # of the thread that ran the two queries
     await get_async_likes("votes").like(str(story.pk), ann.pk, durability="committed")
     assert site.committed == [(story.pk, ann.pk, 1)]
 

@@ -201,10 +201,12 @@ def test_control_marking_a_header_full_after_a_single_user_load(
         count, _, states = fill_arguments(group, rows)
         return count, "1", states
 
+    scenario = SCENARIOS["user_load_without_likes"]
+    assert explore(scenario(full=False), server=scratch).finding is None
     monkeypatch.setattr(load, "fill_arguments", claims)
-    finding = explore(SCENARIOS["user_load_without_likes"](full=False), server=scratch).finding
+    finding = explore(scenario(full=False), server=scratch).finding
     assert finding is not None
-    assert "is full and lacks" in finding.message
+    assert "item 1 is" in finding.message  # It lacks a liker, or its count does.
 
 
 def test_control_dropping_the_journal_before_a_rejected_delete(scratch, monkeypatch) -> None:
