@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Work = Callable[[Connection], T]
 _TRIES: Final = 4
+_CANCEL_GRACE: Final = 1.0  # Seconds in which a cancelled SQLite transaction may end by itself.
 _BACKOFF: Final = Backoff(0.01, 0.2)
 
 
@@ -66,10 +67,40 @@ async def transact_async(engine: AsyncEngine, work: Work[T], *, write: bool) -> 
         engines.prepare(engine)
         try:
             async with _connected(engine) as connection:
+                if engine.dialect.name == "sqlite":
+                    return await _run_on_sqlite(connection, work, write)
                 return await connection.run_sync(_run_transaction, work, write)
         except (DBAPIError, PoolTimeout) as error:
             tries += 1
             await asyncio.sleep(_retry_delay(error, tries))
+
+
+async def _run_on_sqlite(connection: AsyncConnection, work: Work[T], write: bool) -> T:
+    """Run a transaction that a cancellation rolls back after its statements, not during one.
+
+    SQLAlchemy closes the connection of an interrupted statement. SQLite then keeps the locks of
+    that connection until the garbage collector frees the statement's cursor.
+    """
+    cancelled = False
+
+    def unless_cancelled(plain: Connection) -> T:
+        if not cancelled:
+            result = work(plain)
+        if cancelled:
+            raise asyncio.CancelledError
+        return result
+
+    task = asyncio.create_task(connection.run_sync(_run_transaction, unless_cancelled, write))
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        cancelled = True
+        try:
+            await asyncio.wait([task], timeout=_CANCEL_GRACE)
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+        raise
 
 
 @contextlib.asynccontextmanager
