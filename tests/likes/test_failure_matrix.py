@@ -1,5 +1,6 @@
 """Each SQL failure, on each driver and database, ends with every acknowledged like in SQL."""
 
+import asyncio
 import contextlib
 import secrets
 from typing import NamedTuple
@@ -171,11 +172,12 @@ async def survive(failure, likes, admin, post):
         return set(run(admin, f"SELECT user_id FROM likes WHERE activity_id = {post}"))
 
     everyone = {BAD, *range(2, 8)}
-    run(admin, f"INSERT INTO posts VALUES ({post}, 0)")
+    # A write that blocks the event loop would wait for the cache's background work on SQLite.
+    await asyncio.to_thread(run, admin, f"INSERT INTO posts VALUES ({post}, 0)")
     for user in everyone:
         await likes.set(post, user, liked=not failure.liked)
     assert await likes.drain(60) == 0
-    run(admin, *failure.cause)
+    await asyncio.to_thread(run, admin, *failure.cause)
     if not failure.whole:  # On a quiet site, no other change shows that the database works.
         await likes.set(post, BAD, liked=failure.liked)
         assert await likes.drain(60) == 0
@@ -190,7 +192,7 @@ async def survive(failure, likes, admin, post):
         assert saved() == (everyone - {BAD} if failure.liked else {BAD})
     assert [letter.user for letter in await likes.dead_letters()] == [BAD] * (not failure.whole)
 
-    run(admin, *failure.repair)
+    await asyncio.to_thread(run, admin, *failure.repair)
     assert await likes.drain(60) == 0
     assert await likes.replay_dead_letters() == (not failure.whole)
     assert saved() == (everyone if failure.liked else set())
