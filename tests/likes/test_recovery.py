@@ -90,6 +90,7 @@ def test_process_warns_after_a_restart_only_if_its_change_is_lost(engine, caplog
 
 
 async def like_then_restore(likes, engine):
+    await likes.preload([1])  # A background load could otherwise flush after the restore.
     await likes.like(1, "ann")
     await likes.drain()
     with restored_afterwards(engine):
