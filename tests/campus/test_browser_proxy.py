@@ -21,7 +21,7 @@ PROVIDER = """
 import time, oidc_provider_mock
 with oidc_provider_mock.run_server_in_thread(require_nonce=True) as server:
     print(f"http://127.0.0.1:{server.server_port}", flush=True)
-    time.sleep(600)
+    time.sleep(600)  # This keeps the provider running until the test ends it.
 """
 
 

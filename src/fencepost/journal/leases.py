@@ -19,7 +19,7 @@ class Database:
 
     Args:
         address: Its address, which messages show.
-        identity: What its server reports. Another server can report the same.
+        identity: The identifier that its server reports. It may not be unique.
         routes: The names that identify it even after a failover or a restore.
     """
 

@@ -30,13 +30,13 @@ _POSITIVE_DURATIONS: Final = (
 
 
 class _Default(int):
-    """A default that can be told from the same number given by the caller."""
+    """Marks a number as a default, so that it differs from one that the caller passed."""
 
     __slots__ = ()
 
 
 class _DefaultChoice(str):
-    """A default that can be told from the same string given by the caller."""
+    """Marks a string as a default, so that it differs from one that the caller passed."""
 
     __slots__ = ()
 

@@ -94,11 +94,11 @@ async def disrupt(
                 await asyncio.to_thread(server.restart, empty=True)
             case 1:
                 await asyncio.to_thread(server.kill)
-                await asyncio.sleep(rng.random() * TTL)
+                await asyncio.sleep(rng.random() * TTL)  # The length of the outage is the fault.
                 await asyncio.to_thread(server.start)
             case _:
                 server.pause()
-                await asyncio.sleep(rng.random() * TTL)
+                await asyncio.sleep(rng.random() * TTL)  # The length of the outage is the fault.
                 server.resume()
         # Let renewals and quarantines make progress.
         await asyncio.sleep(rng.random() * 0.3)

@@ -83,7 +83,7 @@ class KeyShape(NamedTuple):
         """Return the keys of the calls whose arguments an f-string would turn into ``key``."""
         values = self._split(key, False)
         if not values or any(each in values[-1] for each in self.literals[1:-1]):
-            return []  # The fields cannot be told apart.
+            return []  # The key does not show where each field ends.
         keys = [self.literals[0]]
         for name, text, literal in zip(self.fields, values, self.literals[1:], strict=True):
             forms = _encodings(text, self.parameters.classes(name))
