@@ -33,6 +33,7 @@ plugins:
         python:
           paths: [src]
           options:
+            extensions: [tools/griffe_options.py]
             filters:
               - "!^_"
               - "!^(lock_services|subscriber|taps|track|transport)$"

@@ -11,7 +11,7 @@ PROGRAM = """
 from datetime import timedelta
 from uuid import uuid4
 from fencepost import AsyncClient, Client
-from fencepost.cache import Loaded
+from fencepost.cache import Loaded, NearOptions
 from fencepost.local import LocalCache
 
 minute = timedelta(minutes=1)
@@ -48,6 +48,8 @@ async def main() -> None:
     Shop.size.invalidate(Shop(), 1)
     numbers.set(uuid4(), 1, ttl=minute)
     welcome.send(1)
+    seconds: float = NearOptions(ttl=minute).ttl
+    NearOptions(ttl="1")  # mistake
     Client.from_url("redis://", namespce="a")  # mistake
     Client.embedded(budget="2")  # mistake
     client.cache("a", tll=1)  # mistake

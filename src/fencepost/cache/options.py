@@ -1,15 +1,15 @@
 """Cache options, validated on construction.
 
-Durations are accepted as seconds or ``timedelta`` and stored as seconds. Each class declares its
-constructor for type checkers, because its parameters have wider types than its attributes.
+Durations are accepted as seconds or ``timedelta`` and stored as seconds.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields
-from typing import TYPE_CHECKING, Final, Literal, TypedDict, Unpack
+from dataclasses import field
+from typing import Final, Literal, TypedDict, get_args
 
-from fencepost._core import validate
+from fencepost._core import option
+from fencepost._core.option import OptionalSeconds, Seconds
 from fencepost._core.validate import Duration
 from fencepost.cache.arguments import MAX_SECONDS
 from fencepost.errors import Refused
@@ -53,7 +53,7 @@ class CacheKwargs(TypedDict, total=False):
     hot: HotOptions | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, init=False)
+@option.group
 class CacheOptions:
     """Options of a cache. Durations are seconds or ``timedelta``, up to 366 days.
 
@@ -104,64 +104,34 @@ class CacheOptions:
         Refused: An option is invalid.
     """
 
-    ttl: float = 60.0
-    stale: float = 0.0
-    negative_ttl: float | None = 5.0
-    jitter: float = 0.0
-    beta: float = 1.0
-    lease: float = 5.0
-    load_timeout: float = 30.0
-    soft_limit: float = 0.0
-    error_ttl: float = 0.0
-    wait: float | None = 10.0
-    on_timeout: OnTimeout = "raise"
-    on_rejected: OnRejected = "reread"
-    on_down: OnDown = "load"
-    retry_invalidations: bool = False
-    keep_types: bool = False
-    max_loads: int = 64
-    max_loads_total: int | None = None
-    max_queue: int = 10_000
-    coalesce: Coalesce = "fleet"
-    remember: float = DEFAULT_REMEMBER
-    intent: float = 10.0
-    rounds: int = 3
-    shards: int = 0
+    ttl: Seconds = option.seconds(60.0, 0.001, MAX_SECONDS)
+    stale: Seconds = option.seconds(0.0, 0, MAX_SECONDS)
+    negative_ttl: OptionalSeconds = option.seconds(5.0, 0.001, MAX_SECONDS, optional=True)
+    jitter: float = option.number(0.0, 0, 1)
+    beta: float = option.number(1.0, 0, 100)
+    lease: Seconds = option.seconds(5.0, 0.001, MAX_SECONDS)
+    load_timeout: Seconds = option.seconds(30.0, 0.001, MAX_SECONDS)
+    soft_limit: Seconds = option.seconds(0.0, 0, MAX_SECONDS)
+    error_ttl: Seconds = option.seconds(0.0, 0, MAX_SECONDS)
+    wait: OptionalSeconds = option.seconds(10.0, 0, MAX_SECONDS, optional=True)
+    on_timeout: OnTimeout = option.choice("raise", get_args(OnTimeout))
+    on_rejected: OnRejected = option.choice("reread", get_args(OnRejected))
+    on_down: OnDown = option.choice("load", get_args(OnDown))
+    retry_invalidations: bool = option.choice(False)
+    keep_types: bool = option.choice(False)
+    max_loads: int = option.integer(64, 1, 100_000)
+    max_loads_total: int | None = option.integer(None, 1, 100_000)
+    max_queue: int = option.integer(10_000, 1, 100_000)
+    coalesce: Coalesce = option.choice("fleet", get_args(Coalesce))
+    remember: Seconds = option.seconds(DEFAULT_REMEMBER, 0.001, MAX_SECONDS)
+    intent: Seconds = option.seconds(10.0, 0.001, MAX_SECONDS)
+    rounds: int = option.integer(3, 1, 100_000)
+    shards: int = option.integer(0, 0, 999)
     near: NearOptions | None = None
     hot: HotOptions | None = None
-
-    def __init__(self, **options: Unpack[CacheKwargs]) -> None:
-        given = dict(options)
-        if "load_limit" in given:  # It takes precedence, because replace() passes both names.
-            given["load_timeout"] = given.pop("load_limit")
-        for option in fields(self):
-            object.__setattr__(self, option.name, given.pop(option.name, option.default))
-        if given:
-            raise TypeError(
-                f"CacheOptions got an unexpected keyword argument {next(iter(given))!r}"
-            )
-        self.__post_init__()
+    load_limit: Seconds = option.alias("load_timeout")
 
     def __post_init__(self) -> None:
-        _store_seconds(self, "ttl", "lease", "load_timeout", "remember", "intent")
-        _store_seconds(self, "stale", "soft_limit", "error_ttl", minimum=0)
-        if self.wait is not None:
-            _store_seconds(self, "wait", minimum=0)
-        if self.negative_ttl is not None:
-            _store_seconds(self, "negative_ttl")
-        validate.number("jitter", self.jitter, 0, 1)
-        validate.number("beta", self.beta, 0, 100)
-        validate.choice("on_timeout", self.on_timeout, ("raise", "stale", "load"))
-        validate.choice("on_rejected", self.on_rejected, ("reread", "stale", "raise"))
-        validate.choice("coalesce", self.coalesce, ("fleet", "process", "none"))
-        validate.choice("on_down", self.on_down, ("load", "raise"))
-        validate.choice("retry_invalidations", self.retry_invalidations, (True, False))
-        validate.choice("keep_types", self.keep_types, (True, False))
-        for name in ("max_loads", "max_queue", "rounds"):
-            validate.integer(name, getattr(self, name), 1, 100_000)
-        if self.max_loads_total is not None:
-            validate.integer("max_loads_total", self.max_loads_total, 1, 100_000)
-        validate.integer("shards", self.shards, 0, 999)
         _check_optional("near", self.near, NearOptions)
         _check_optional("hot", self.hot, HotOptions)
         if self.shards and self.on_down != "raise":
@@ -185,13 +155,8 @@ class CacheOptions:
         """Seconds to wait for one load of another process, or for a replica."""
         return self.load_timeout if self.wait is None else self.wait
 
-    @property
-    def load_limit(self) -> float:
-        """The name of ``load_timeout`` in earlier releases."""
-        return self.load_timeout
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
+@option.group
 class NearOptions:
     """Options of a near cache, which keeps entries in the memory of each process.
 
@@ -208,34 +173,14 @@ class NearOptions:
         Refused: An option is invalid.
     """
 
-    maxsize: int = 10_000
-    max_bytes: int | None = None
-    ttl: float = 5.0
-    policy: PolicyName = "s3fifo"
-    values: Literal["copied", "shared"] = "copied"
-
-    if TYPE_CHECKING:
-
-        def __init__(
-            self,
-            *,
-            maxsize: int = ...,
-            max_bytes: int | None = ...,
-            ttl: Duration = ...,
-            policy: PolicyName = ...,
-            values: Literal["copied", "shared"] = ...,
-        ) -> None: ...
-
-    def __post_init__(self) -> None:
-        validate.integer("maxsize", self.maxsize, 1)
-        if self.max_bytes is not None:
-            validate.integer("max_bytes", self.max_bytes, 1)
-        _store_seconds(self, "ttl", maximum=3600)
-        validate.choice("policy", self.policy, POLICIES)
-        validate.choice("values", self.values, ("copied", "shared"))
+    maxsize: int = option.integer(10_000, 1)
+    max_bytes: int | None = option.integer(None, 1)
+    ttl: Seconds = option.seconds(5.0, 0.001, 3600)
+    policy: PolicyName = option.choice("s3fifo", POLICIES)
+    values: Literal["copied", "shared"] = option.choice("copied", ("copied", "shared"))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@option.group
 class HotOptions:
     """How a cache reads hot keys. Use exactly one of ``near``, ``copies`` and ``replica_lag``.
 
@@ -255,30 +200,13 @@ class HotOptions:
     """
 
     near: NearOptions | None = field(default_factory=lambda: NearOptions(maxsize=1_000))
-    copies: int = 0
-    copies_ttl: float = 3.0
-    replica_lag: float | None = None
-    read_share: float = 0.8
-
-    if TYPE_CHECKING:
-
-        def __init__(
-            self,
-            *,
-            near: NearOptions | None = ...,
-            copies: int = ...,
-            copies_ttl: Duration = ...,
-            replica_lag: Duration | None = ...,
-            read_share: float = ...,
-        ) -> None: ...
+    copies: int = option.integer(0, 0, 64)
+    copies_ttl: Seconds = option.seconds(3.0, 0.1, 3600)
+    replica_lag: OptionalSeconds = option.seconds(None, 0.1, 3600)
+    read_share: float = option.number(0.8, 0, 1)
 
     def __post_init__(self) -> None:
         _check_optional("near", self.near, NearOptions)
-        validate.integer("copies", self.copies, 0, 64)
-        validate.number("read_share", self.read_share, 0, 1)
-        _store_seconds(self, "copies_ttl", minimum=0.1, maximum=3600)
-        if self.replica_lag is not None:
-            _store_seconds(self, "replica_lag", minimum=0.1, maximum=3600)
         if sum(map(bool, (self.near, self.copies, self.replica_lag))) != 1:
             raise Refused(
                 "use exactly one of near, copies and replica_lag; "
@@ -300,7 +228,7 @@ class BehindKwargs(TypedDict, total=False):
     rounds: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@option.group
 class BehindOptions:
     """Options of write-behind. Durations are seconds or ``timedelta``.
 
@@ -322,29 +250,15 @@ class BehindOptions:
         Refused: An option is invalid.
     """
 
-    flush_delay: float = 0.25
-    claim_time: float = 10.0
-    batch_items: int = 100
-    max_age_dirty: float = 300.0
-    max_dirty: int = 100_000
-    tries: int = 5
-    max_aside: int = 1_000
-    rounds: int = 16
-    max_dead_letters: int | None = None
-
-    if TYPE_CHECKING:
-
-        def __init__(self, **options: Unpack[BehindKwargs]) -> None: ...
-
-    def __post_init__(self) -> None:
-        _store_seconds(self, "flush_delay", minimum=0)
-        _store_seconds(self, "claim_time", "max_age_dirty")
-        validate.integer("batch_items", self.batch_items, 1, 1_000)
-        validate.integer("max_dirty", self.max_dirty, 1, 100_000_000)
-        validate.integer("tries", self.tries, 1, 1_000)
-        validate.integer("max_aside", self.max_aside, 0, 100_000)
-        validate.integer("max_dead_letters", self.dead_letter_limit, 0, 100_000)
-        validate.integer("rounds", self.rounds, 4, 10_000)
+    flush_delay: Seconds = option.seconds(0.25, 0, MAX_SECONDS)
+    claim_time: Seconds = option.seconds(10.0, 0.001, MAX_SECONDS)
+    batch_items: int = option.integer(100, 1, 1_000)
+    max_age_dirty: Seconds = option.seconds(300.0, 0.001, MAX_SECONDS)
+    max_dirty: int = option.integer(100_000, 1, 100_000_000)
+    tries: int = option.integer(5, 1, 1_000)
+    max_aside: int = option.integer(1_000, 0, 100_000)
+    rounds: int = option.integer(16, 4, 10_000)
+    max_dead_letters: int | None = option.integer(None, 0, 100_000)
 
     @property
     def dead_letter_limit(self) -> int:
@@ -355,14 +269,6 @@ class BehindOptions:
     def batch_changes(self) -> int:
         """Maximum changes per batch. Each key has one unsaved value, so this is ``batch_items``."""
         return self.batch_items
-
-
-def _store_seconds(
-    options: object, *names: str, minimum: float = 0.001, maximum: float = MAX_SECONDS
-) -> None:
-    for name in names:
-        seconds = validate.seconds(name, getattr(options, name), minimum, maximum)
-        object.__setattr__(options, name, seconds)
 
 
 def _check_optional(name: str, value: object, expected: type) -> None:

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Literal, get_args
 
-from fencepost._core import validate
-from fencepost._core.validate import Duration
+from fencepost._core import option
+from fencepost._core.option import Converted, Seconds
 from fencepost.election.leader import encode_owner
 from fencepost.errors import Refused
 from fencepost.lock.options import MAX_TTL, MIN_TTL
 from fencepost.lock.protocol import drift
 
 OnError = Literal["raise", "retry"]
-_set: Final = object.__setattr__  # The dataclass is frozen.
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, init=False)
+def _mapping(name: str, value: object) -> object:
+    if value is not None and not isinstance(value, Mapping):
+        raise Refused(f"{name} must be a mapping of str to str, got {value!r}")
+    return {} if value is None else value
+
+
+@option.group
 class ElectionOptions:
     """Options of an election. Each duration is seconds or a ``timedelta``.
 
@@ -38,33 +42,17 @@ class ElectionOptions:
         Refused: An option is invalid.
     """
 
-    ttl: float
-    renew_deadline: float
-    retry: float
-    drain: float
-    identity: str | None
-    metadata: Mapping[str, str]
-    on_error: OnError
+    ttl: Seconds = option.seconds(15.0, MIN_TTL, MAX_TTL)
+    renew_deadline: Seconds = option.seconds(10.0)
+    retry: Seconds = option.seconds(2.0)
+    drain: Seconds = option.seconds(5.0, 0, MAX_TTL)
+    identity: str | None = None
+    metadata: Converted[Mapping[str, str], Mapping[str, str] | None] = option.checked(
+        None, _mapping
+    )
+    on_error: OnError = option.choice("raise", get_args(OnError))
 
-    def __init__(
-        self,
-        *,
-        ttl: Duration = 15.0,
-        renew_deadline: Duration = 10.0,
-        retry: Duration = 2.0,
-        drain: Duration = 5.0,
-        identity: str | None = None,
-        metadata: Mapping[str, str] | None = None,
-        on_error: OnError = "raise",
-    ) -> None:
-        _set(self, "ttl", validate.seconds("ttl", ttl, MIN_TTL, MAX_TTL))
-        _set(self, "renew_deadline", validate.seconds("renew_deadline", renew_deadline))
-        _set(self, "retry", validate.seconds("retry", retry))
-        _set(self, "drain", validate.seconds("drain", drain, 0, MAX_TTL))
-        _set(self, "identity", identity)
-        _set(self, "metadata", {} if metadata is None else metadata)
-        _set(self, "on_error", on_error)
-        validate.choice("on_error", on_error, ("raise", "retry"))
+    def __post_init__(self) -> None:
         if self.slack <= 0:
             raise Refused(
                 f"renew_deadline must be less than {self.ttl - drift(self.ttl):g} s (ttl minus "
@@ -76,10 +64,8 @@ class ElectionOptions:
                 f"retry must be positive and less than renew_deadline ({self.renew_deadline:g} s), "
                 f"got {self.retry:g}; a leader needs time to retry a failed renewal"
             )
-        if not isinstance(self.metadata, Mapping):
-            raise Refused(f"metadata must be a mapping of str to str, got {metadata!r}")
         # Encoding checks the types and the size now rather than on first use.
-        encode_owner("x" if identity is None else identity, self.ttl, self.metadata)
+        encode_owner("x" if self.identity is None else self.identity, self.ttl, self.metadata)
 
     @property
     def slack(self) -> float:

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass, field
-from typing import Final, Literal
+from dataclasses import field
+from typing import Final, Literal, get_args
 
-from fencepost._core import validate
-from fencepost._core.validate import Duration
+from fencepost._core import option
+from fencepost._core.option import Seconds
 from fencepost.errors import Refused
 
 Names = Literal["plain", "prefix", "hashed"]
 _MAX_NAME: Final = 256
 """Keys with more characters are reported as a prefix and a hash."""
-_set: Final = object.__setattr__  # The dataclass is frozen.
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, init=False)
+@option.group
 class HotKeysOptions:
     """Options of ``client.hotkeys.start()``. Use the same values in every process.
 
@@ -37,47 +36,26 @@ class HotKeysOptions:
         Refused: An option is invalid.
     """
 
-    every: int
-    counters: int
-    rows: int
-    interval: float
-    enter: float
-    leave: float
-    names: Names
-    prefix: int
-    secret: str = field(repr=False)
+    every: int = option.integer(32, 1, 10_000)
+    counters: int = option.integer(512, 16, 65_536)
+    rows: int = option.integer(32, 1, 256)
+    interval: Seconds = option.seconds(1.0, 0.1, 60)
+    enter: float = option.number(1_000.0, 1, 10**9)
+    leave: float = option.number(500.0, 0, 10**9)
+    names: Names = option.choice("plain", get_args(Names))
+    prefix: int = option.integer(8, 0, 64)
+    secret: str = field(default="", repr=False)
 
-    def __init__(
-        self,
-        *,
-        every: int = 32,
-        counters: int = 512,
-        rows: int = 32,
-        interval: Duration = 1.0,
-        enter: float = 1_000.0,
-        leave: float = 500.0,
-        names: Names = "plain",
-        prefix: int = 8,
-        secret: str = "",
-    ) -> None:
-        _set(self, "every", validate.integer("every", every, 1, 10_000))
-        _set(self, "counters", validate.integer("counters", counters, 16, 65_536))
-        _set(self, "rows", validate.integer("rows", rows, 1, 256))
-        _set(self, "interval", validate.seconds("interval", interval, 0.1, 60))
-        _set(self, "enter", validate.number("enter", enter, 1, 10**9))
-        _set(self, "leave", validate.number("leave", leave, 0, 10**9))
-        _set(self, "names", validate.choice("names", names, ("plain", "prefix", "hashed")))
-        _set(self, "prefix", validate.integer("prefix", prefix, 0, 64))
-        _set(self, "secret", secret)
-        if leave >= enter:
+    def __post_init__(self) -> None:
+        if self.leave >= self.enter:
             raise Refused(
-                f"leave must be less than enter ({enter:g}), got {leave:g}; otherwise a key at the "
-                "threshold would flap"
+                f"leave must be less than enter ({self.enter:g}), got {self.leave:g}; otherwise a "
+                "key at the threshold would flap"
             )
-        if rows > counters:
-            raise Refused(f"rows must be at most counters ({counters}), got {rows}")
-        if not isinstance(secret, str):
-            raise Refused(f"secret must be a str, got {type(secret).__name__}")
+        if self.rows > self.counters:
+            raise Refused(f"rows must be at most counters ({self.counters}), got {self.rows}")
+        if not isinstance(self.secret, str):
+            raise Refused(f"secret must be a str, got {type(self.secret).__name__}")
 
     @property
     def keep_ms(self) -> int:

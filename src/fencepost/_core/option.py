@@ -1,0 +1,137 @@
+"""Declare each option once, with its default and its range::
+
+    @option.group
+    class PoolOptions:
+        size: int = option.integer(8, 1, 100)
+        timeout: Seconds = option.seconds(2.0, 0.001, 3600)
+        budget: Seconds = option.alias("timeout")
+
+Rules that involve several options belong in ``__post_init__``, which runs after the range checks.
+An option whose default is None accepts None.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import math
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field, fields
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, dataclass_transform
+
+from fencepost._core import validate
+from fencepost._core.validate import Duration
+
+T = TypeVar("T")
+Given = TypeVar("Given")
+Check: TypeAlias = Callable[..., Any]
+"""Takes an option's name and value, and returns the value to store or raises ``Refused``."""
+
+
+class Converted(Generic[T, Given]):
+    """The annotation of an option that is passed as ``Given`` and stored as ``T``."""
+
+    if TYPE_CHECKING:
+
+        def __get__(self, options: object, owner: object) -> T: ...
+        def __set__(self, options: object, value: Given) -> None: ...
+
+    else:
+
+        def __class_getitem__(cls, types):
+            return types[0]
+
+
+Seconds: TypeAlias = Converted[float, Duration]
+OptionalSeconds: TypeAlias = Converted[float | None, Duration | None]
+
+
+def checked(default: object, check: Check) -> Any:
+    """Declare an option that ``check`` validates and converts."""
+    return field(default=default, metadata={"check": check})
+
+
+def _limited(default: object, check: Check, *limits: object, optional: bool = False) -> Any:
+    def check_limits(name: str, value: object) -> Any:
+        if value is None and (optional or default is None):
+            return None
+        return check(name, value, *limits)
+
+    return checked(default, check_limits)
+
+
+def seconds(
+    default: float | None, minimum: float = 0, maximum: float = math.inf, *, optional: bool = False
+) -> Any:
+    """Declare a duration, which is stored in seconds. With ``optional``, it may be None."""
+    return _limited(default, validate.seconds, minimum, maximum, optional=optional)
+
+
+def number(default: float | None, minimum: float = 0, maximum: float = math.inf) -> Any:
+    """Declare a number within inclusive bounds."""
+    return _limited(default, validate.number, minimum, maximum)
+
+
+def integer(default: int | None, minimum: int = 0, maximum: float = math.inf) -> Any:
+    """Declare an integer within inclusive bounds."""
+    return _limited(default, validate.integer, minimum, maximum)
+
+
+def choice(default: object, choices: Collection[object] = (True, False)) -> Any:
+    """Declare an option that is one of ``choices``."""
+    return _limited(default, validate.choice, choices)
+
+
+class _Alias(property):
+    target: str
+
+
+def alias(target: str) -> Any:
+    """Declare an earlier name of an option. It is a parameter and an attribute, but not a field."""
+    earlier = _Alias(attrgetter(target))
+    earlier.target, earlier.__doc__ = target, f"The name of ``{target}`` in earlier releases."
+    return earlier
+
+
+@dataclass_transform(kw_only_default=True, frozen_default=True)
+def group(declared: type[T]) -> type[T]:
+    """Make a class a frozen, keyword-only dataclass that validates its options."""
+    cls: Any = declared
+    aliases = {name: old.target for name, old in vars(cls).items() if isinstance(old, _Alias)}
+    for name in aliases:
+        del cls.__annotations__[name]
+    check_together = getattr(cls, "__post_init__", None)
+
+    def check_all(self: T) -> None:
+        for name, check in checks.items():
+            object.__setattr__(self, name, check(name, getattr(self, name)))
+        if check_together is not None:
+            check_together(self)
+
+    cls.__post_init__ = check_all
+    cls = dataclass(frozen=True, slots=True, kw_only=True)(cls)
+    checks = {each.name: each.metadata["check"] for each in fields(cls) if each.metadata}
+    if aliases:
+        cls.__init__ = _accepting(aliases, checks, cls.__init__)
+    return cls  # type: ignore[no-any-return]
+
+
+def _accepting(aliases: dict[str, str], checks: dict[str, Check], init: Any) -> Any:
+    """Return a constructor that also accepts the earlier names of options."""
+
+    @functools.wraps(init)
+    def with_aliases(self: object, **options: object) -> None:
+        # An earlier name takes precedence, because replace(options, old=1) passes both names.
+        for old, new in aliases.items():
+            if (value := options.pop(old, None)) is not None:
+                options[new] = checks[new](old, value)
+        init(self, **options)
+
+    signature = inspect.signature(init)
+    current = signature.parameters
+    earlier = [current[new].replace(name=old, default=None) for old, new in aliases.items()]
+    vars(with_aliases)["__signature__"] = signature.replace(
+        parameters=[*current.values(), *earlier]
+    )
+    return with_aliases

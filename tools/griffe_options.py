@@ -1,0 +1,37 @@
+"""A Griffe extension that shows the constructors of option classes in the API reference.
+
+Griffe reads the source, and does not know that ``option.group`` generates a constructor.
+"""
+
+import dataclasses
+import pkgutil
+from typing import Any
+
+import griffe
+
+_ACCEPTED = {"Seconds": "Duration", "OptionalSeconds": "Duration | None"}
+
+
+class OptionGroups(griffe.Extension):
+    """Gives each option class the parameters of its fields."""
+
+    def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
+        """Add ``__init__`` to a class that ``option.group`` decorates."""
+        if not any(str(decorator.value) == "option.group" for decorator in cls.decorators):
+            return
+        parameters = [griffe.Parameter("self")]
+        for field in dataclasses.fields(pkgutil.resolve_name(cls.path)):
+            default = field.default_factory() if callable(field.default_factory) else field.default
+            declared = cls.attributes[field.name].annotation
+            if str(declared).startswith("Converted["):
+                declared = declared.slice.elements[1]
+            parameters.append(
+                griffe.Parameter(
+                    field.name,
+                    annotation=_ACCEPTED.get(str(declared), declared),
+                    kind=griffe.ParameterKind.keyword_only,
+                    default=repr(default),
+                )
+            )
+        init = griffe.Function("__init__", parameters=griffe.Parameters(*parameters), parent=cls)
+        cls.set_member("__init__", init)
