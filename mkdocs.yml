@@ -37,7 +37,7 @@ plugins:
             filters:
               - "!^_"
               - "!^(lock_services|subscriber|taps|track|transport)$"
-              # reference/tables.md lists the names of earlier releases.
+              # CHANGELOG.md lists the names of earlier releases.
               - "!^(aside|budget|load_limit|poison|standing|waiting)$"
             show_overloads: false
             inherited_members: true
