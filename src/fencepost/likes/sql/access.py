@@ -1,12 +1,13 @@
-"""Examines what the tables' definitions do not show: privileges, counts and MySQL's settings."""
+"""Examines what only the database can show: privileges, indexes, counts and MySQL's settings."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Connection, Table, select, text
+from sqlalchemy import Connection, Table, inspect, select, text
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
@@ -62,7 +63,8 @@ def write_problems(connection: Connection, tables: LikeTables) -> list[str]:
         return [f"Its role could not be checked: {error.orig}"]
     if not problems:
         try:  # These are only warnings, so a table that cannot be read yet is no error.
-            controls.attempt(connection, partial(_examine_tables, connection, tables))
+            for examine in (_examine_tables, _examine_indexes):
+                controls.attempt(connection, partial(examine, connection, tables))
         except controls.TransactionLost as lost:
             raise lost.error from None
     return [f"{problem.text} {problem.fix}" for problem in problems]
@@ -87,6 +89,26 @@ def _examine_tables(connection: Connection, tables: LikeTables) -> None:
                 *(tables.count, counts[item], item, tables.likes.name, rows),
             )
             return
+
+
+def _examine_indexes(connection: Connection, tables: LikeTables) -> None:
+    """Warn if the database must scan the like table to find the likes of one item."""
+    inspector, likes, item = inspect(connection), tables.likes, tables.like_item.name
+    location = likes.name, connection.schema_for_object(likes)
+    fixed = {column.name for column in tables.where}  # Every query gives these one value.
+
+    def finds_item(columns: Sequence[str | None]) -> bool:
+        return next((name for name in columns if name not in fixed), None) == item
+
+    if finds_item(inspector.get_pk_constraint(*location)["constrained_columns"]):
+        return
+    indexes = inspector.get_indexes(*location, include_auto_indexes=True)
+    if not any(finds_item(index["column_names"]) for index in indexes):
+        log.warning(
+            "the table %s has no index that starts with %s, so loading an item scans the whole "
+            "table; create an index on (%s, %s)",
+            *(likes.name, item, item, tables.like_user.name),
+        )
 
 
 def check_mysql_tables(connection: Connection, tables: LikeTables) -> None:
