@@ -213,7 +213,10 @@ async def test_bad_input_is_refused_before_anything_is_sent(
 ) -> None:
     """No server is running, so any request would fail with another error."""
     api = LikesApi(kind, f"unix://{tmp_path}/nobody", namespace, tmp_path / "likes.db")
-    for item, user in (("1", "u"), (True, "u"), (1.0, "u"), (None, "u"), (2**64, "u")):
+    with pytest.raises(Refused):
+        await api.call("like", 2**64, "u")
+    assert await api.call("status_many", [2**64]) == {}
+    for item, user in (("1", "u"), (True, "u"), (1.0, "u"), (None, "u")):
         with pytest.raises(Refused):
             await api.call("like", item, user)
         with pytest.raises(Refused):

@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from fencepost import AsyncClient, Client, Refused, Unavailable
+from fencepost import AsyncClient, Client, Refused, Unavailable, UnknownItem
 from fencepost.jobs import outbox
 from fencepost.likes import AsyncSqlLikes, LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.store import Change, ItemBatch, ShardId
@@ -224,6 +224,48 @@ def test_table_without_a_unique_key_counts_a_user_once(site, attach, counted, ca
     exercise(attach(count=site.posts.c.total if counted else None))
     assert site.select("user_id") == [(2,), (4,)]
     assert caplog.text.count("no unique key") == 1
+
+
+@everywhere
+@pytest.mark.parametrize(
+    ("columns", "warns"),
+    [
+        (("user_id", "post_id"), True),
+        (("liked_at", "post_id", "user_id"), True),
+        (("post_id", "user_id"), False),
+        (("value", "post_id", "user_id"), False),
+    ],
+)
+@pytest.mark.parametrize("key", [sa.UniqueConstraint, lambda *names: sa.Index("found", *names)])
+def test_check_warns_unless_an_index_finds_the_likes_of_an_item(
+    site, attach, key, columns, warns, caplog
+):
+    site.create(value(), key(*columns), reference=sa.Integer)  # MySQL would index a foreign key.
+    attach(where={"value": 1})
+    assert caplog.text.count("create an index on (post_id, user_id)") == warns
+
+
+@everywhere
+def test_item_id_beyond_its_column_is_an_unknown_item(site, attach):
+    site.create(unique())
+    likes = attach()
+    beyond = 2**63 if site.engine.name == "sqlite" else 99_999_999_999
+    for call in (likes.status, likes.like):
+        with pytest.raises(UnknownItem) as raised:
+            call(beyond, 1)
+        assert isinstance(raised.value, Refused)
+    assert likes.status_many(iter([beyond, 2, -beyond - 1]), 1) == {2: LikeStatus(False, 0)}
+    assert likes.status_many([beyond]) == {}
+    for items, user in (([1], beyond), (["1"], 1)):  # These are mistakes, and no missing items.
+        with pytest.raises(Refused) as raised:
+            likes.status_many(items, user)
+        assert not isinstance(raised.value, UnknownItem)
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+def test_string_that_its_column_cannot_store_is_an_unknown_item(site, attach):
+    site.create(unique(), ids=("a",), id_type=sa.String(3))
+    assert [*attach().status_many(["long", "a", "a\0"])] == ["a"]
 
 
 @everywhere

@@ -24,7 +24,14 @@ from sqlalchemy import (
 
 from fencepost.errors import Refused
 from fencepost.likes.sql.counts import Counts, is_python_default
-from fencepost.likes.sql.ids import IdColumn, as_text, needs_text, on_postgresql, with_text_ids
+from fencepost.likes.sql.ids import (
+    IdColumn,
+    ImpossibleItem,
+    as_text,
+    needs_text,
+    on_postgresql,
+    with_text_ids,
+)
 from fencepost.likes.sql.unique_keys import UniqueKeys
 from fencepost.sql import dialects
 
@@ -131,7 +138,7 @@ class LikeTables:
         self.items: Table = owner
         self.item: Column[Any] = owner.c[item.key]
         self.count: Column[Any] | None = None if count is None else owner.c[count.key]
-        self.item_ids = IdColumn(self.item, self.dialect, "item id")
+        self.item_ids = IdColumn(self.item, self.dialect, "item id", ImpossibleItem)
 
     def _resolve_likes(self, likes: Any, like_item: Any, like_user: Any, liked_at: Any) -> None:
         self.likes: Table = getattr(likes, "__table__", likes)
