@@ -13,6 +13,7 @@ from fencepost.jobs.limits import stamp_of, task_limits
 from fencepost.jobs.protocol import WorkerIdentity
 from fencepost.jobs.worker import sorter
 from fencepost.testing import DueJobs
+from support.explore import mutate
 from support.releases import RELEASES, release_env
 from support.until import until_sync
 from support.worlds.jobs import CLOCKED, QueueDriver
@@ -115,6 +116,58 @@ def test_other_key_is_sorted_before_the_rest_of_a_burst(client, driver, monkeypa
     run_sync(worker.sort())
     ahead = next(n for n, entry in enumerate(writes) if entry.endswith(other.id.encode()))
     assert ahead == (20 if scouts else 2500)
+
+
+@pytest.mark.parametrize(
+    "mutation",
+    [
+        None,
+        ("unsorted", "key == due and barrier_ms()", "nil"),
+        ("turn", "redis.call('ZSCORE', q.waiting, unsorted_member(id, due_ms)) or"),
+    ],
+    ids=["guarded", "not listed", "list ignored"],
+)
+def test_job_with_limits_waits_for_an_earlier_job_that_was_sent_by_name(client, mutation):
+    driver = QueueDriver(client, mutate(CLOCKED, *mutation) if mutation else CLOCKED)
+    task = release(client, concurrency=1)
+    for now, sender in enumerate((client.jobs("x").task("fetch"), task), 1000):
+        driver.set_clock(now)
+        driver.add(sender.named(now).message("a", now).new)
+    worker = start_sorter(driver, task)
+    run_sync(worker._read(b"", only_due=True))  # This ends the scan, and sorts nothing.
+    claims = driver.take(WorkerIdentity("a"))
+    run_sync(worker.sort())
+    claims += driver.take(WorkerIdentity("b"))
+    assert [claim.id for claim in claims] == ["1001" if mutation else "1000"]
+
+
+def test_counter_opens_again_when_a_rollback_makes_its_first_job_current(client):
+    driver, task = QueueDriver(client, CLOCKED), release(client, concurrency=1)
+    driver.set_clock(1000)
+    start_sorter(driver, task)
+    driver.add(task.message("a", 0).new)
+    run_sync(start_sorter(driver, release(client, concurrency=2), "b")._read(b"", only_due=True))
+    assert driver.take(WorkerIdentity("b")) == []
+    driver.set_clock(1001)
+    run_sync(start_sorter(driver, task, "c").sort())
+    assert len(driver.take(WorkerIdentity("c"))) == 1
+
+
+def test_worker_does_not_poll_again_while_a_scan_moves_the_ready_jobs(client, driver):
+    sender = client.jobs("x").task("fetch")
+    sender.queue.add_many([sender.message("a", page) for page in range(30)])
+    start_sorter(driver, release(client, concurrency=1))
+    reply = driver.turn(WorkerIdentity("a"))
+    assert (reply.claims, reply.unsorted, reply.wait) == ((), True, None)
+
+
+@pytest.mark.parametrize(("sizes", "max_body"), [((600_000,) * 3, 1), ((1,) * 3, 32 << 20)])
+def test_page_of_unsorted_jobs_is_bounded_by_their_size(client, driver, sizes, max_body):
+    sender, task = client.jobs("x", max_body=10**6).task("fetch"), release(client, concurrency=1)
+    sender.queue.add_many([sender.message("a" * size, 0) for size in sizes])
+    worker = sorter.Sorter(driver.io, driver.queue, task.queue.tasks, "a", max_body)
+    run_sync(worker.declare())
+    assert len(run_sync(worker._read(b"", only_due=True))) == 2
 
 
 def test_running_worker_sorts_jobs_that_are_sent_by_name(client):

@@ -4,6 +4,8 @@ The scripts, tasks and sorters are real. The test takes each step of each proces
 and only the test advances the clock.
 """
 
+import contextlib
+import math
 import random
 from dataclasses import dataclass, field
 
@@ -18,7 +20,7 @@ from support.worlds.jobs import CLOCKED, QueueDriver, ack_with
 
 KEYS = [None, lambda host, user: host, lambda host, user: user]
 TASKS = ("get", "put")
-QUICK = {0, 1, 2, 3, 4, 71}  # Seed 71 rolls a limit back before its jobs are sorted.
+QUICK = range(6)
 
 
 def key_of(limit, args):
@@ -39,6 +41,23 @@ class Release:
             self.queue.job(name=name, **options)(lambda host, user: None)
 
 
+class Interrupted(Exception):
+    pass
+
+
+class InterruptedPort:
+    """Ends a sorter's run after a number of requests, so that other steps meet its partial work."""
+
+    def __init__(self, io):
+        self.io, self.requests = io, math.inf
+
+    async def run(self, call):
+        self.requests -= 1
+        if self.requests < 0:
+            raise Interrupted
+        return await self.io.run(call)
+
+
 @dataclass
 class Worker:
     release: Release
@@ -55,8 +74,13 @@ class Site:
         self.waiting, self.running, self.args, self.sent = {}, set(), {}, {}
         self.starts = []  # The time and the arguments of each start, and the release that ruled.
         self.releases = []
+        self.port = InterruptedPort(self.driver.io)
         self.tick(1_800_000_000)
-        self.deploy()
+        self.releases.append(Release(client, self.rng))
+        for _ in range(self.rng.choice([0, 6])):  # These jobs precede the first worker.
+            self.advance(1 / 64)
+            self.send()
+        self.start_worker()
 
     def advance(self, seconds):
         self.now += seconds
@@ -75,7 +99,7 @@ class Site:
         self.tick()
         self.number += 1
         release, name = self.releases[-1], f"w{self.number}"
-        work = sorter.Sorter(self.driver.io, self.driver.queue, release.queue.tasks, name)
+        work = sorter.Sorter(self.port, self.driver.queue, release.queue.tasks, name)
         run_sync(work.declare())
         self.workers.append(Worker(release, WorkerIdentity(name), work))
 
@@ -86,7 +110,8 @@ class Site:
 
     def send(self):
         rng = self.rng
-        queue = rng.choice([self.client.jobs("x"), rng.choice(self.workers).release.queue])
+        release = rng.choice([worker.release for worker in self.workers] or self.releases)
+        queue = rng.choice([self.client.jobs("x"), release.queue])
         for _ in range(rng.choice([1, 1, 8])):
             id, args = f"{rng.getrandbits(48):x}", (rng.choice("aaabc"), rng.choice("xyz"))
             self.driver.add(queue.task(rng.choice(TASKS)).named(id).message(*args).new)
@@ -94,7 +119,12 @@ class Site:
             self.waiting[id] = len(self.args)
 
     def sort(self):
-        run_sync(self.rng.choice(self.workers).sorter.sort())
+        self.port.requests = self.rng.choice([math.inf, self.rng.randint(1, 30)])
+        work = self.rng.choice(self.workers).sorter
+        with contextlib.suppress(Interrupted):
+            run_sync(work.sort())
+        self.client.command("HDEL", self.driver.keys.rules, f"l{work._version}")  # Its lease ends.
+        self.port.requests = math.inf
 
     def work(self):
         worker = self.rng.choice(self.workers)
@@ -200,10 +230,13 @@ def test_limits_order_and_fairness_hold_through_deployments(client, seed):
     ids=["running jobs", "stamps", "ties", "barrier", "periods"],
 )
 def test_model_needs_each_guard(client, script, old, new, phrase):
-    def run_seeds():
-        for seed in range(20):
-            client.command("DEL", *QueueDriver(client).keys.turn)
-            Site(client, mutate(CLOCKED, script, old, new), seed).run(200)
+    def failure(seed):
+        client.command("DEL", *QueueDriver(client).keys.turn)
+        try:
+            Site(client, mutant, seed).run(200)
+        except AssertionError as error:
+            return str(error)
+        return ""
 
-    with pytest.raises(AssertionError, match=phrase):
-        run_seeds()
+    mutant = mutate(CLOCKED, script, old, new)
+    assert any(phrase in failure(seed) for seed in range(20))

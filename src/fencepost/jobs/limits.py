@@ -137,6 +137,13 @@ def task_limits(
     return sorted(limits, key=lambda limit: limit.key is not None)
 
 
+def ordering_key(limits: Sequence[str]) -> str:
+    """Return the limit within which a job must keep its order. A limit with a key comes last."""
+    if len(limits) > 1 and limits[-2].endswith(":1:0"):
+        return limits[-2]
+    return limits[-1] if limits else ""
+
+
 def stamp_of(limits: Sequence[TaskLimit], debounced: bool) -> str:
     """Return the stamp of a task's limits, which changes whenever their effect may change."""
     if not (limits or debounced):

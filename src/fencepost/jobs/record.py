@@ -88,6 +88,11 @@ class Body(msgspec.Struct, array_like=True):
     metadata: Metadata | None = None
     limits: str = ""
 
+    @property
+    def limit_list(self) -> list[str]:
+        """The stored limits, without their stamp."""
+        return self.limits.rpartition("\n")[2].split()
+
 
 def _is_stored_as_string(cls: Any) -> bool:
     # Pydantic's URL classes have no common base, but all have this method.

@@ -313,7 +313,7 @@ class Scripts:
     maintain: Script[MaintenanceResult]
     stopping: Script[bool]
     declare: Script[list[bytes]]
-    unsorted: Script[list[bytes]]
+    unsorted: Script[list[Any]]
     sort: Script[int]
     purge: Script[list[Any]]
 

@@ -17,7 +17,7 @@ from fencepost.jobs.arguments import ArgumentConverter
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.ids import new_id
 from fencepost.jobs.job import Job
-from fencepost.jobs.limits import DEBOUNCED, stamp_of, task_limits
+from fencepost.jobs.limits import DEBOUNCED, TaskLimit, ordering_key, stamp_of, task_limits
 from fencepost.jobs.options import MAX_DELAY, TaskOptions, as_seconds, total_delay, unix_ms
 from fencepost.jobs.protocol import NewJob, ms
 from fencepost.jobs.record import Body, Metadata, Unreadable, head, pack, parse_header, with_limits
@@ -179,6 +179,20 @@ class Task(Generic[P, R]):
                 if old:
                     limits.append(limit.prefix + old.split(":")[2] + limit.suffix)
         return limits + [limit for kind, limit in stored.items() if kind not in replaced]
+
+    @functools.cached_property
+    def _ordering_limit(self) -> TaskLimit:
+        by_text = {limit.prefix + limit.suffix: limit for limit in self.limits}
+        return by_text[ordering_key(list(by_text))]
+
+    def ordering_key(self, record: bytes, body: Body) -> str:
+        """Return the current limit within which a stored job must keep its order."""
+        if self.limits and not body.limits:  # The fast path for a burst of jobs sent by name.
+            try:
+                return self._ordering_limit.encode(*self._convert(body, set()))
+            except Exception:  # noqa: S110 - current_limits() handles a key that fails.
+                pass
+        return ordering_key(self.current_limits(record, body))
 
     def with_limits(self, record: bytes, limits: list[str]) -> bytes:
         """Return a record with these limits and this task's stamp."""

@@ -45,7 +45,8 @@ local function claim_ready(q, worker, turn, slots, batch, now_us, now_ms)
     end
   end
   -- Unsorted jobs usually come in bursts, and a poll would otherwise find only one per slot. A scan finds all.
-  if q.sweep_ready and redis.call('HEXISTS', q.rules, 'scan') == 0 then sweep(q, q.ready, 0) end
+  q.awaits_scan = q.sweep_ready and redis.call('HEXISTS', q.rules, 'scan') == 1
+  if q.sweep_ready and not q.awaits_scan then sweep(q, q.ready, 0) end
   local rank = q.sweep_due and redis.call('ZRANK', q.due, q.sweep_due)
   if rank then sweep(q, q.due, rank) end
   if #claims > 0 then

@@ -24,7 +24,10 @@ local function next_us(q, now_us, poll_ms)
   return wait_us
 end
 
-local function has_candidates(q) return redis.call('EXISTS', q.ready, q.frozen and q.ready or q.open) > 0 end
+-- Returns whether another poll may start a job. Polls would only slow a scan down, and its end wakes a worker.
+local function has_candidates(q)
+  return not q.awaits_scan and redis.call('EXISTS', q.ready, q.frozen and q.ready or q.open) > 0
+end
 
 -- Returns 1 if the queue has unsorted jobs, and 0 otherwise.
 local function has_unsorted(q) return first_entry(q, 'u') and 1 or 0 end

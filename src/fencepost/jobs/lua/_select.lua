@@ -34,7 +34,7 @@ local function select_limited(q, counter, now_ms)
   local entry = listed and first_entry(q, group)
   local id, due_ms, record
   if entry then id, due_ms, record = read_entry(q, group, entry) end
-  local unsorted = id and is_unsorted(q, record)
+  local unsorted = id and (redis.call('ZSCORE', q.waiting, unsorted_member(id, due_ms)) or is_unsorted(q, record))
   local blocking = id and blocking_counter(q, group, entry, counter)
   if unsorted then
     park_unsorted(q, id, due_ms)

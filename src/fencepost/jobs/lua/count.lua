@@ -1,21 +1,15 @@
 -- count: return the number of jobs in each state, and the lateness of the oldest due job.
 -- KEYS   due {ns:jobs:queue}:d, ready :r, claimed :c, dead :x, head :q
 -- ARGV
--- needs: clock, record, waiting
+-- needs: clock, record, waiting, oldest
 -- resend: harmless, it is read-only
 -- ->     ready due overdue running dead paused late_ms limited    See QueueStats in scripts.py.
 local due, ready, claimed, dead, head = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 
 local _, now_ms = clock()
-local late_ms = 0
+local late_ms = math.max(now_ms - oldest_ready_ms(ready), 0)
 local first = redis.call('ZRANGE', due, 0, 0, 'WITHSCORES')[2]
 if first then late_ms = math.max(late_ms, now_ms - math.floor(tonumber(first))) end
--- The ready set sorts by priority first, so check the oldest job of each priority.
-for priority = 0, 9 do
-  local from, to = digits(priority * 4398046511104), digits((priority + 1) * 4398046511104)
-  first = redis.call('ZRANGEBYSCORE', ready, from, '(' .. to, 'WITHSCORES', 'LIMIT', 0, 1)[2]
-  if first then late_ms = math.max(late_ms, now_ms - tonumber(first) % 4398046511104) end
-end
 local overdue = redis.call('ZCOUNT', due, '-inf', string.format('(%.0f', now_ms + 1))
 -- Jobs with limits stay in the delayed set, but count as ready once they are due.
 local from, to = digits(PARKED), string.format('(%.0f', PARKED + now_ms + 1)

@@ -1,13 +1,13 @@
--- unsorted: return a page of unsorted jobs. After a limit has changed, first scan the queue for them.
+-- unsorted: find the next page of unsorted jobs. After a limit has changed, first scan the queue for them.
 -- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, waiting :g, open :n, sleeping :z, rules :p, usage :a,
 --        expiries :i, wake :t
 -- ARGV   worker, version, after, only_due, count, max_bytes
--- needs: clock, record, position, sweep, debounce, shares, full
+-- needs: clock, record, position, oldest, sweep, debounce, shares, full
 -- flags: allow-oom
 -- resend: harmless, the scan continues where it is
 -- ->     SCANNING           One step of the scan is done.
 -- ->     BUSY               Another worker with the same declarations is sorting.
--- ->     PAGE entry record…    The jobs behind the entry `after`. The record of a job that is gone is empty.
+-- ->     PAGE length end    Read up to `length` members of the list, between the entry `after` and `end`.
 local bodies, due, ready, waiting, open, sleeping = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
 local rules, usage, expiries, wake = KEYS[7], KEYS[8], KEYS[9], KEYS[10]
 local worker, version, after, only_due = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
@@ -42,10 +42,17 @@ end
 
 local function count_below(key, score) return redis.call('ZCOUNT', key, '-inf', '(' .. score) end
 
+-- Returns the due time from which a job must be sorted again, because an unsorted job of its key may be ahead of
+-- it. Any ready job may be unsorted, because the ready set is swept last.
+local function barrier_ms()
+  local first = redis.call('ZRANGEBYLEX', waiting, '[u\t1', '(u\n', 'LIMIT', 0, 1)[1]
+  return math.min(oldest_ready_ms(ready), first and select(2, parse_entry(first:sub(3))) or math.huge)
+end
+
 -- Sweeps a page of a set. Ranks change between calls, so the cursor is a score and a rank among its members.
 local function sweep_from(name, score, skip)
   local key = q[name]
-  local rank = sweep(q, key, count_below(key, score) + skip)
+  local rank = sweep(q, key, count_below(key, score) + skip, key == due and barrier_ms())
   score = redis.call('ZRANGE', key, rank, rank, 'WITHSCORES')[2]
   if score and (key == ready or score - PARKED < now_ms + 1000) then
     return table.concat({name, score, rank - count_below(key, score)}, ' ')
@@ -64,11 +71,6 @@ redis.call('HDEL', rules, 'scan')
 if redis.call('ZREM', waiting, unsorted_member('')) == 1 then wake_worker(q) end
 
 local last = only_due == '1' and unsorted_member('', now_ms + 1) or 'u\n'
-local reply, bytes = {'PAGE'}, 0
-for i, member in ipairs(redis.call('ZRANGEBYLEX', waiting, '(u\t' .. after, '(' .. last, 'LIMIT', 0, count)) do
-  local record = redis.call('HGET', bodies, member:sub(20)) or ''
-  reply[2 * i], reply[2 * i + 1], bytes = member:sub(3), record, bytes + #record
-  if bytes > max_bytes then break end
-end
-if #reply == 1 and only_due ~= '1' then redis.call('HDEL', rules, 'l' .. version) end
-return reply
+local first = redis.call('ZRANGEBYLEX', waiting, '(u\t' .. after, '(' .. last, 'LIMIT', 0, 1)[1]
+if not first and only_due ~= '1' then redis.call('HDEL', rules, 'l' .. version) end
+return {'PAGE', first and page_length(q, first:sub(20), count, max_bytes) or 0, last}

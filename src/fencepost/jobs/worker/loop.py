@@ -141,7 +141,8 @@ class WorkerLoop:
             self._port, self._queue.context, self._tasks.schedules, self.reporter.counts
         )
         self.maintenance = Maintenance(self._port, self._queue, self._tasks)
-        self._sorter = Sorter(self._port, self._queue.context, self._tasks, self._identity.name)
+        name, max_body = self._identity.name, self._queue.options.max_body
+        self._sorter = Sorter(self._port, self._queue.context, self._tasks, name, max_body)
         steps: dict[str, Callable[[], Awaitable[float | None]]] = {"wakeup": self._wait_for_token}
         steps |= {"limits": self._sorter.keep_declared}
         if not self.burst:

@@ -3,6 +3,9 @@
 Sorting a burst takes seconds, and a job of another key may be at its end. Two cursors therefore read
 the unsorted list. The *scout* reads ahead quickly, and sorts only the first jobs of each key. The
 other cursor sorts the rest from the front. Either way, the jobs of one key are sorted in order.
+
+The scout cannot skip ahead, because any job that it has not read may share a later job's key. Its time
+therefore grows with the burst, and it reads with plain commands, which cost far less than a script.
 """
 
 from __future__ import annotations
@@ -13,8 +16,10 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
+from fencepost._core import commands
 from fencepost._core.port import Port
-from fencepost.jobs.protocol import MAX_BATCH, MAX_BATCH_BYTES, QueueContext, ms
+from fencepost.jobs.limits import ordering_key
+from fencepost.jobs.protocol import MAX_BATCH, QueueContext, ms
 from fencepost.jobs.record import unpack_for_display
 from fencepost.jobs.task import Tasks
 
@@ -26,6 +31,8 @@ FORGET_TIME: Final = 600.0
 SCOUT_JOBS: Final = 20
 """Number of jobs per key that the scout sorts."""
 _PAGE: Final = 1000
+_PAGE_BYTES: Final = 1 << 20
+_MAX_PAGE_BYTES: Final = 64 << 20  # This bounds a page whose later jobs are larger than its first.
 _WRITE_BATCH: Final = 200  # This many jobs occupy the server for about 10 ms.
 
 _Page = list[tuple[bytes, bytes]]
@@ -35,7 +42,10 @@ _Page = list[tuple[bytes, bytes]]
 class Sorter:
     """Keeps the limits of a queue's jobs in line with the tasks of one worker."""
 
-    def __init__(self, port: Port, queue: QueueContext, tasks: Tasks, worker: str) -> None:
+    def __init__(
+        self, port: Port, queue: QueueContext, tasks: Tasks, worker: str, max_body: int = 1
+    ) -> None:
+        self._page_length = min(_PAGE, _MAX_PAGE_BYTES // max_body)
         self._port = port
         self._scripts = queue.scripts
         self._tasks = tasks
@@ -45,7 +55,7 @@ class Sorter:
         self._names += (keys.usage, keys.expiries, keys.wake)
         self._started_us = 0
         self._version = ""
-        self._changed = False
+        self._changed = self._page_was_full = False
         self._overruled: set[str] = set()
         self.wanted = asyncio.Event()
         """Set this when a poll reports unsorted jobs."""
@@ -88,7 +98,7 @@ class Sorter:
             if page:
                 scout = page[-1][0]
                 await self._write(list(self._sorted(page, seen)))
-                if len(page) == _PAGE or sum(len(row[1]) for row in page) > MAX_BATCH_BYTES:
+                if self._page_was_full:
                     continue
             if not (page := await self._read(front, only_due=False)):
                 break
@@ -102,12 +112,21 @@ class Sorter:
 
     async def _read(self, after: bytes, *, only_due: bool) -> _Page | None:
         """Return the next page of unsorted jobs, or None if another worker is sorting."""
-        args = (self._worker, self._version, after, int(only_due), _PAGE, MAX_BATCH_BYTES)
-        while True:
-            code, *rows = await self._port.run(self._scripts.unsorted(self._names, args))
-            if code != b"SCANNING":
-                return list(zip(rows[::2], rows[1::2], strict=True)) if code == b"PAGE" else None
+        io, keys = self._port, self._keys
+        args = (self._worker, self._version, after, int(only_due), self._page_length, _PAGE_BYTES)
+        call = self._scripts.unsorted(self._names, args)
+        while (reply := await io.run(call)) == [b"SCANNING"]:
             self._changed = True
+        if reply == [b"BUSY"]:
+            return None
+        _, length, end = reply
+        bounds = (b"(u\t" + after, b"(" + end, "LIMIT", 0, length)
+        members = length and await io.run(commands.read("ZRANGEBYLEX", keys.waiting, *bounds))
+        if not members:
+            return []
+        self._page_was_full = len(members) == length
+        records = await io.run(commands.read("HMGET", keys.bodies, *[row[19:] for row in members]))
+        return [(row[2:], record or b"") for row, record in zip(members, records, strict=True)]
 
     def _sorted(self, page: _Page, seen: Counter[str] | None) -> Iterator[Any]:
         """Yield the arguments of the sort script. With ``seen``, skip the later jobs of each key."""
@@ -116,15 +135,15 @@ class Sorter:
             task = self._tasks.by_name.get(body.task)
             if body.task in self._overruled:
                 continue
-            if task is not None and not task.has_stamped(body):
-                limits = task.current_limits(record, body)
-            else:
-                task, limits = None, body.limits.rpartition("\n")[2].split()
-            if seen is not None and limits and not entry.startswith(b"0"):  # 0 is a running job.
-                seen[key := _ordering_key(limits)] += 1
-                if seen[key] > SCOUT_JOBS:
+            if task is not None and body.limits and task.has_stamped(body):
+                task = None
+            if seen is not None and not entry.startswith(b"0"):  # 0 is a running job.
+                key = task.ordering_key(record, body) if task else ordering_key(body.limit_list)
+                seen[key] = count = seen[key] + 1
+                if key and count > SCOUT_JOBS:
                     continue
-            yield from (entry, _digest(record), task.with_limits(record, limits) if task else b"")
+            new = task.with_limits(record, task.current_limits(record, body)) if task else b""
+            yield from (entry, _digest(record), new)
 
     async def _write(self, args: list[Any]) -> int:
         names, count = (*self._names, self._keys.claims), 0
@@ -133,11 +152,6 @@ class Sorter:
             count += await self._port.run(self._scripts.sort(names, batch))
         self._changed |= count > 0
         return count
-
-
-def _ordering_key(limits: list[str]) -> str:
-    """Return the limit within which a job must keep its order. A limit with a key comes last."""
-    return limits[-2] if len(limits) > 1 and limits[-2].endswith(":1:0") else limits[-1]
 
 
 def _digest(data: bytes) -> str:
