@@ -19,6 +19,7 @@ from fencepost.campus.settings import Settings
 from fencepost.campus.startup import open_data
 from fencepost.likes import LikeOptions
 from fencepost.sql import migrations
+from support.browser import open_browser
 from support.require import require
 from support.servers.valkey import find_binary
 
@@ -28,27 +29,11 @@ if TYPE_CHECKING:
 
     import httpx
 
-FLAGS = [
-    "--no-sandbox",
-    "--disable-gpu",
-    "--disable-quic",
-    "--no-first-run",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-]
-
 
 @pytest.fixture(scope="module")  # Its event loop must end before other tests begin theirs.
 def browser():
-    chromium = shutil.which("chromium")
-    require("browser", chromium is not None)
-    from playwright.sync_api import sync_playwright
-
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium, args=FLAGS)
+    with open_browser() as browser:
         yield browser
-        browser.close()
 
 
 @pytest.fixture

@@ -1,15 +1,14 @@
 """``fencepost dashboard`` in Chromium."""
 
 import re
-import shutil
 import signal
 import subprocess
 import sys
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
-from support.require import require
+from support.browser import open_browser
 
 pytestmark = pytest.mark.browser
 expect.set_options(timeout=30_000)
@@ -20,12 +19,8 @@ MARKUP = "\"'></pre><marquee>{{7*7}}&amp;"
 
 @pytest.fixture(scope="module")
 def browser():
-    chromium = shutil.which("chromium")
-    require("browser", chromium is not None)
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"])
+    with open_browser() as browser:
         yield browser
-        browser.close()
 
 
 @pytest.fixture

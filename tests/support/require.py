@@ -22,7 +22,7 @@ CAPABILITIES = {
     "redis-7.0": "Redis 7.0 (.ci/install-servers)",
     "redis-8": "Redis 8 (.ci/install-servers)",
     "redis": "redis-server on PATH (Debian: redis-server)",
-    "browser": "a Chromium on PATH (Debian: chromium)",
+    "browser": "a Chromium on PATH (Debian: chromium-headless-shell or chromium)",
     "faketime": "libfaketime (Debian: faketime)",
     "mount": "the right to mount a tmpfs (root, outside a container that forbids it)",
     "uvloop": "the package uvloop",

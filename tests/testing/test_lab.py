@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -13,6 +12,7 @@ from fencepost.cli import main
 from fencepost.testing import PlayError, ScratchServer
 from fencepost.testing.lab import STORIES, Column, Performed, Story, peers, run
 from fencepost.testing.lab.page import as_data, render
+from support.browser import open_browser
 from support.require import require
 from support.servers.valkey import find_binary
 
@@ -239,20 +239,14 @@ def page_file(scratch: ScratchServer, tmp_path_factory: pytest.TempPathFactory) 
 @pytest.fixture
 def page(page_file: Path) -> Iterator[Page]:
     """Open the page in an offline browser. Any console message fails the test."""
-    from playwright.sync_api import sync_playwright
-
-    chromium = shutil.which("chromium")
-    require("browser", chromium is not None)
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
+    with open_browser() as browser:
         context = browser.new_context(offline=True)
         page, errors = context.new_page(), list[str]()
         page.on("console", lambda message: errors.append(message.text))
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.goto(page_file.as_uri())
         yield page
-        browser.close()
-        assert errors == []
+    assert errors == []
 
 
 @pytest.mark.extended
