@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import gc
+import os
 import secrets
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
@@ -61,8 +63,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # Each PyMySQL connection and each httpx client parses this file. The system's takes 40 ms.
+    os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "support" / "one_authority.pem")
     keep_connections_of_disposed_engines()
     required()  # Fail early if FENCEPOST_REQUIRE contains an unknown name.
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    gc.disable()  # It would take a third of the time to collect the tests.
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)  # The marks must be there before -m selects by them.
