@@ -5,7 +5,7 @@
 
 PORT ?= 8000
 DATA ?= .data
-WORKERS ?= logical
+WORKERS ?= auto
 # Some shells and conda export HOST, meaning this machine: only `make serve HOST=…` counts.
 ifneq ($(origin HOST),command line)
 HOST := 127.0.0.1

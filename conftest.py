@@ -19,6 +19,11 @@ from sybil.parsers.markdown import CodeBlockParser
 from fencepost.server import start
 
 
+def pytest_xdist_auto_num_workers():
+    """Start two workers per core, because tests spend much of their time waiting for servers."""
+    return 2 * (os.cpu_count() or 1)
+
+
 @pytest.fixture(scope="module")
 def page_environment(tmp_path_factory):
     with closing(start(tmp_path_factory.mktemp("server"))) as server:
