@@ -50,7 +50,7 @@ def application(data):
         store = SqlLikes(engine, item=posts.c.id, count=posts.c.total, likes=rows)
         store.create_tables()
         yield client.likes("posts", store=store)
-        engine.dispose()
+    engine.dispose()  # Until the client is closed, a background load can open a connection.
     assert_stopped(data / "server")
 
 
