@@ -17,7 +17,6 @@ import inspect
 import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, fields
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, dataclass_transform
 
 from fencepost._core import validate
@@ -89,7 +88,7 @@ class _Alias(property):
 
 def alias(target: str) -> Any:
     """Declare an earlier name of an option. It is a parameter and an attribute, but not a field."""
-    earlier = _Alias(attrgetter(target))
+    earlier = _Alias(lambda self: getattr(self, target))  # Python 3.14 needs a function here.
     earlier.target, earlier.__doc__ = target, f"The name of ``{target}`` in earlier releases."
     return earlier
 
