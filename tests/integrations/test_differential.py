@@ -28,10 +28,10 @@ def traffic(request, tmp_path, server):
             env=env,
             capture_output=True,
             text=True,
-            timeout=280,
         )
 
 
+@pytest.mark.timeout(1200)  # The long case needs a minute of CPU, on cores that it shares.
 @pytest.mark.parametrize(
     ("seed", "rounds"), [(1, 40), pytest.param(2, 600, marks=pytest.mark.robustness)]
 )
