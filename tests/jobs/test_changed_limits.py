@@ -122,7 +122,7 @@ def test_other_key_is_sorted_before_the_rest_of_a_burst(client, driver, monkeypa
     "mutation",
     [
         None,
-        ("unsorted", "key == due and barrier_ms()", "nil"),
+        ("unsorted", "key == q.due and barrier_ms()", "nil"),
         ("turn", "redis.call('ZSCORE', q.waiting, unsorted_member(id, due_ms)) or"),
     ],
     ids=["guarded", "not listed", "list ignored"],

@@ -221,7 +221,7 @@ def test_limits_order_and_fairness_hold_through_deployments(client, seed):
 @pytest.mark.parametrize(
     ("script", "old", "new", "phrase"),
     [
-        ("sort", "  elseif redis.call('HEXISTS', claims, id) == 1", "  elseif false", "exceeded"),
+        ("sort", "  elseif redis.call('HEXISTS', q.claims, id) == 1", "  elseif false", "exceeded"),
         ("turn", "q.stamps[task] ~= stamp", "false", "exceeded"),
         ("add", "then slot = slot + 1 end", "then end", "overtook"),
         ("add", "if unsorted and", "if false and", "overtook"),
@@ -231,7 +231,7 @@ def test_limits_order_and_fairness_hold_through_deployments(client, seed):
 )
 def test_model_needs_each_guard(client, script, old, new, phrase):
     def failure(seed):
-        client.command("DEL", *QueueDriver(client).keys.turn)
+        client.command("DEL", *QueueDriver(client).keys.all)
         try:
             Site(client, mutant, seed).run(200)
         except AssertionError as error:

@@ -346,7 +346,7 @@ def test_queue_matches_its_model_in_long_runs(server_url: str) -> None:
 
 
 KEEPS_NO_KEY = mutate(CLOCKED, "turn", "regain_key(q, id, window, key)\n  if verdict", "if verdict")
-KEEPS_FAILURE_COUNTS = mutate(CLOCKED, "replay", "redis.call('HDEL', counts, id)\n", "")
+KEEPS_FAILURE_COUNTS = mutate(CLOCKED, "replay", "redis.call('HDEL', q.counts, id)\n", "")
 
 
 def _failed_and_waits(model: QueueModel) -> None:

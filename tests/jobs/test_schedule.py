@@ -106,8 +106,7 @@ def enqueue_runs(
     args: list[Any] = [schedule.key, since, upto, 250, 86_400_000, 31 * 24 * HOUR, 0]
     for at in times:
         args += (schedule.id(datetime.fromtimestamp(at / 1000, UTC)), at, schedule.record)
-    names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
-    return driver.run(SCRIPT((*names, keys.wake, keys.schedules, keys.history, *keys.groups), args))
+    return driver.run(SCRIPT((*keys.enqueue, keys.schedules), args))
 
 
 def now_of(driver: QueueDriver) -> int:
@@ -136,14 +135,8 @@ def test_run_is_not_enqueued_early(driver: QueueDriver) -> None:
     )
     assert mutant.plain != SCRIPT.plain
     keys = driver.keys
-    names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
     args = [nightly().key, at - 1, at, 250, 86_400_000, HOUR, 0, "x", at, make_record()]
-    assert (
-        driver.run(
-            mutant((*names, keys.wake, keys.schedules, keys.history, *keys.groups), args)
-        ).codes
-        == "C"
-    )
+    assert driver.run(mutant((*keys.enqueue, keys.schedules), args)).codes == "C"
 
 
 def test_scheduler_restores_a_lost_watermark(driver: QueueDriver, hourly: str) -> None:
@@ -330,7 +323,7 @@ def test_rollback_does_not_repeat_the_runs_of_the_other_expression(driver: Queue
         (unguarded, replacement, 1),
         (SCRIPT, unrelated, 1),
     ):
-        driver.client.command("DEL", driver.keys.schedules, *driver.keys.turn)
+        driver.client.command("DEL", driver.keys.schedules, *driver.keys.all)
         driver.client.command(
             "ZADD", driver.keys.schedules, now - 72 * HOUR, old.key, now, other.key
         )

@@ -162,7 +162,7 @@ def test_reused_id_never_gets_an_old_epoch(driver: QueueDriver, client: Client) 
         seen.append(claim)
         assert driver.turn(identity, 0, done(claim)).applied == (True,)
         if loses:
-            client.command("DEL", *driver.keys.turn)
+            client.command("DEL", *driver.keys.all)
     assert [item.epoch for item in seen] == sorted({item.epoch for item in seen})
     driver.add(make_job("1"))
     driver.take(identity)

@@ -42,7 +42,7 @@ def script_faults(text: str) -> list[str]:
         if taken != listed:
             faults.append(f"takes {table} {sorted(taken)}, but its contract lists {names}")
         # The script may also pass the whole table on.
-        goes_over = re.compile(rf"#{table}|{table}\[(?!\d+\])|, {table},")
+        goes_over = re.compile(rf"#{table}|{table}\[(?!\d+\])|, {table},|\({table}\)")
         if repeats != any(goes_over.search(line) for line in code):
             faults.append(f"a name ending in … and a loop over {table} belong together")
     return faults + number_faults(text)

@@ -13,6 +13,7 @@ import hashlib
 import re
 import zlib
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
@@ -334,35 +335,35 @@ class JobKeys:
     bodies: str
     due: str
     ready: str
-    claimed: str
     claims: str
+    unique: str
+    remembered: str
+    wake: str
+    history: str
     counts: str
+    waiting: str
+    open: str
+    sleeping: str
+    rules: str
+    claimed: str
     head: str
     workers: str
     known: str
     alive: str
-    unique: str
-    remembered: str
     dead: str
-    wake: str
-    history: str
-    waiting: str
-    open: str
-    sleeping: str
     usage: str
     expiries: str
-    rules: str
     channel: str
 
     @property
-    def groups(self) -> tuple[str, str, str, str]:
-        """The keys that a script needs to enqueue a job with limits."""
-        return self.waiting, self.open, self.sleeping, self.rules
+    def enqueue(self) -> tuple[str, ...]:
+        """The keys that suffice to add a job, in the order of ``_keys.lua``."""
+        return _ENQUEUE_KEYS(self)
 
     @property
-    def turn(self) -> tuple[str, ...]:
-        """The keys in the order that the poll script expects. Result keys follow them."""
-        return tuple(getattr(self, name) for name in self.__slots__[:-1])
+    def all(self) -> tuple[str, ...]:
+        """The keys that the scripts share, in the order of ``_keys.lua``."""
+        return _ALL_JOB_KEYS(self)
 
     def result(self, job: str) -> str:
         return f"{self.bodies[:-1]}R:{job}"
@@ -378,10 +379,14 @@ class JobKeys:
         return f"{self.bodies[:-1]}f"
 
 
+_ENQUEUE_KEYS: Final = attrgetter(*JobKeys.__slots__[:13])
+_ALL_JOB_KEYS: Final = attrgetter(*JobKeys.__slots__[:-1])
+
+
 def job_keys(namespace: str, queue: str) -> JobKeys:
     """Return the keys of a job queue."""
     tag = f"{{{escape(namespace)}:jobs:{bounded(queue)}}}"
-    return JobKeys(*[f"{tag}:{letter}" for letter in (*"bdrcemqwkluoxthgnzaip", "ended")])
+    return JobKeys(*[f"{tag}:{letter}" for letter in (*"bdreuothmgnzpcqwklxai", "ended")])
 
 
 def shard_number(item: str, shards: int) -> int:

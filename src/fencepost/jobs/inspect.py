@@ -220,7 +220,7 @@ async def queues(io: Port, namespace: str) -> list[str]:
 
 async def exists(io: Port, queue: QueueContext) -> bool:
     """Return whether a queue has jobs, or has been used by a worker."""
-    return bool(await io.run(commands.read("EXISTS", *queue.keys.turn)))
+    return bool(await io.run(commands.read("EXISTS", *queue.keys.all)))
 
 
 async def workers(io: Port, queue: QueueContext) -> dict[str, float]:

@@ -214,11 +214,6 @@ async def add(io: Port, place: QueueContext, jobs: Sequence[NewJob]) -> list[Add
     raise unknown or AssertionError
 
 
-def enqueue_keys(keys: JobKeys) -> tuple[str, ...]:
-    """Return the leading keys of every script that adds jobs."""
-    return keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered, keys.wake
-
-
 def add_call(
     queue: QueueContext, jobs: Sequence[NewJob], again: bool = False
 ) -> Call[EnqueueResult]:
@@ -228,7 +223,7 @@ def add_call(
     adds in bulk.
     """
     keys = queue.keys
-    names = (*enqueue_keys(keys), keys.history, keys.counts, *keys.groups)
+    names = keys.enqueue
     args: list[Any] = [ms(POLL_INTERVAL), queue.history]
     options: tuple[Any, ...] = ()
     header, count_index, previous_id = b"", 0, ""
@@ -261,15 +256,11 @@ async def cancel(io: Port, place: QueueContext, job: str, running: bool) -> Canc
         OutcomeUnknown: The job may have been cancelled. It is safe to call again.
     """
     keys = place.keys
-    names = (
-        *(keys.bodies, keys.due, keys.ready, keys.claimed, keys.claims, keys.counts),
-        *(keys.unique, keys.remembered, keys.dead, keys.result(job), keys.head, keys.history),
-        *(*keys.groups, keys.usage, keys.expiries),
-    )
+    call = place.scripts.cancel((*keys.all, keys.result(job)), (job, int(running), keys.channel))
     unknown: OutcomeUnknown | None = None
     for attempt in range(RESENDS + 1):
         try:
-            result = await io.run(place.scripts.cancel(names, (job, int(running), keys.channel)))
+            result = await io.run(call)
             if unknown is None or result is not CancelResult.GONE:
                 return result
             # The request whose reply was lost may have removed the job. Only its result shows that.
@@ -288,9 +279,7 @@ async def cancel(io: Port, place: QueueContext, job: str, running: bool) -> Canc
 
 async def move(io: Port, queue: QueueContext, job: str, when: str) -> Moved | NotMoved:
     """Change the due time of a waiting job."""
-    keys = queue.keys
-    names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.wake, keys.history, *keys.groups)
-    return await io.run(queue.scripts.move(names, (job, when, ms(POLL_INTERVAL))))
+    return await io.run(queue.scripts.move(queue.keys.enqueue, (job, when, ms(POLL_INTERVAL))))
 
 
 async def status(io: Port, queue: QueueContext, job: str) -> JobStatus:
@@ -350,7 +339,7 @@ def poll_call(
     for ack in acks:
         args += ack
     result_prefix = keys.result("")
-    return queue.scripts.turn((*keys.turn, *[result_prefix + ack.id for ack in acks]), args)
+    return queue.scripts.turn((*keys.all, *[result_prefix + ack.id for ack in acks]), args)
 
 
 def is_transient(error: FencepostError) -> bool:
@@ -437,10 +426,8 @@ async def maintain(
     io: Port, queue: QueueContext, cursor: int, max_dead: int | None, dead_ttl: float | None
 ) -> MaintenanceResult:
     """Apply the retention limits for dead jobs, and recover one page of orphaned jobs."""
-    keys = queue.keys
-    names = (keys.bodies, keys.due, keys.ready, keys.claimed, keys.claims, keys.counts, keys.dead)
     limits = (-1 if max_dead is None else max_dead, -1 if dead_ttl is None else ms(dead_ttl))
-    return await io.run(queue.scripts.maintain((*names, *keys.groups), (cursor, *limits)))
+    return await io.run(queue.scripts.maintain(queue.keys.all, (cursor, *limits)))
 
 
 # -- Operators
@@ -454,11 +441,7 @@ async def dead_list(io: Port, queue: QueueContext, offset: int, limit: int) -> l
 
 async def replay(io: Port, queue: QueueContext, jobs: Sequence[str]) -> int:
     """Requeue dead-lettered jobs, and return how many were found."""
-    keys = queue.keys
-    names = (keys.bodies, keys.due, keys.ready, keys.counts, keys.unique, keys.dead)
-    return await _in_batches(
-        io, queue.scripts.replay, (*names, keys.wake, keys.history, *keys.groups), jobs
-    )
+    return await _in_batches(io, queue.scripts.replay, queue.keys.all, jobs)
 
 
 async def discard(io: Port, queue: QueueContext, jobs: Sequence[str]) -> int:
@@ -486,11 +469,10 @@ async def purge(
     """Delete waiting jobs page by page, and return their number. ``progress`` gets each subtotal."""
     if task is not None and not (isinstance(task, str) and task):
         raise Refused(f"task must be the name of a task, or None for all tasks, got {task!r}")
-    keys, cursor, total = queue.keys, b"0", 0
-    names = (keys.bodies, keys.due, keys.ready, keys.counts, keys.unique, keys.dead)
+    cursor, total = b"0", 0
     while True:
         args = (cursor, task or "", int(delayed))
-        cursor, count = await io.run(queue.scripts.purge((*names, *keys.groups, keys.usage), args))
+        cursor, count = await io.run(queue.scripts.purge(queue.keys.all, args))
         total += int(count)
         progress(total)
         if cursor == b"0":

@@ -26,11 +26,11 @@ def queued(scratch, world, jobs):
     def call(*args):
         return run_sync(scratch.port.run(commands.raw(*args)))
 
-    call("DEL", *keys.turn)
+    call("DEL", *keys.all)
     run_sync(protocol.add(scratch.port, world.queue, jobs))
     return [command for command in setup if command[0] == "HSET"] + [
         ("ZADD", key, call("ZSCORE", key, member), member)
-        for key in (keys.due, keys.ready, *keys.groups[:3])
+        for key in (keys.due, keys.ready, keys.waiting, keys.open, keys.sleeping)
         for member in call("ZRANGE", key, 0, -1)
     ]
 

@@ -204,7 +204,7 @@ CANCELS_ANY = mutate(
     SCRIPTS, "cancel", "if runs and running ~= '1' then return {'RUNNING'} end\n", ""
 )
 LEAVES_READY = mutate(SCRIPTS, "cancel", "redis.call('ZREM', q.ready, id)\n", "")
-LEAVES_CLAIM = mutate(SCRIPTS, "cancel", "redis.call('HDEL', claims, id)\n", "")
+LEAVES_CLAIM = mutate(SCRIPTS, "cancel", "redis.call('HDEL', q.claims, id)\n", "")
 
 
 @pytest.mark.parametrize(
@@ -267,7 +267,7 @@ def test_move_is_safe_to_resend(run: Run) -> None:
 
 MOVES_HALF = mutate(SCRIPTS, "move", "redis.call('ZREM', q.ready, id)\n", "")
 MOVES_CLAIMED = mutate(
-    SCRIPTS, "move", "if redis.call('HEXISTS', claims, id) == 1 then return {'RUNNING'} end\n", ""
+    SCRIPTS, "move", "if redis.call('HEXISTS', q.claims, id) == 1 then return {'RUNNING'} end\n", ""
 )
 MOVES_NOTHING = mutate(
     SCRIPTS, "move", "if not record or not (is_due or is_ready) then", "if not record then"

@@ -160,22 +160,10 @@ async def deletes_first(io: Any, store: Any, maximum: int, scripts: Any) -> int:
         return 0
     await io.call(store.delete, rows)
     keys = QUEUE.keys
-    names = (
-        keys.bodies,
-        keys.due,
-        keys.ready,
-        keys.claims,
-        keys.unique,
-        keys.remembered,
-        keys.wake,
-        keys.history,
-        keys.counts,
-        *keys.groups,
-    )
     args: list[Any] = [250, 10**15, 0]
     for row in rows:
         args += row.script_args
-    await io.run(scripts.relay(names, args))
+    await io.run(scripts.relay(keys.enqueue, args))
     return len(rows)
 
 

@@ -178,16 +178,13 @@ def test_watermark_must_move_together_with_the_jobs(scratch: ScratchServer) -> N
     async def notes_first(io: Any, queue: Any, states: list[ScheduleState], script: Any) -> None:
         [state] = states
         keys = queue.keys
-        names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
         head: list[Any] = [state.schedule.key, state.mark_ms, DUE, 250, 86_400_000, DAYS, 0]
         job = [state.schedule.id(NIGHT), DUE, state.schedule.record]
-        noted = await io.run(
-            script((*names, keys.wake, keys.schedules, keys.history, *keys.groups), head)
-        )
+        noted = await io.run(script((*keys.enqueue, keys.schedules), head))
         if getattr(noted, "seen_ms", DUE) < DUE:
             await io.run(
                 script(
-                    (*names, keys.wake, keys.schedules, keys.history, *keys.groups),
+                    (*keys.enqueue, keys.schedules),
                     [*head[:1], 1, 1, *head[3:], *job],
                 )
             )
@@ -205,9 +202,8 @@ def test_schedulers_without_shared_ids_run_the_job_twice(scratch: ScratchServer)
             return
         states[0].next_ms = DUE
         keys = queue.keys
-        names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
         args = [io.name, 1, 1, 250, 0, DAYS, 0, f"job of {io.name}", DUE, make_record(result_ttl=0)]
-        await io.run(script((*names, keys.wake, keys.schedules, keys.history, *keys.groups), args))
+        await io.run(script((*keys.enqueue, keys.schedules), args))
 
     report = run(scratch, work=beats, heal=False)
     assert report.finding is not None

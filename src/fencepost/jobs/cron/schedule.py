@@ -30,7 +30,7 @@ from fencepost.errors import Refused
 from fencepost.jobs.cron.expression import Cron
 from fencepost.jobs.cron.interval import Interval
 from fencepost.jobs.options import UNIX_EPOCH
-from fencepost.jobs.protocol import POLL_INTERVAL, QueueContext, enqueue_keys, ms, server_time_ms
+from fencepost.jobs.protocol import POLL_INTERVAL, QueueContext, ms, server_time_ms
 
 MISSED_AFTER: Final = 60.0
 """Seconds of lateness after which a run counts as missed."""
@@ -202,9 +202,7 @@ async def _advance(
     args += (ms(ID_TTL), ms(WATERMARK_TTL), queue.history)
     for at in times:
         args += (schedule.id(_to_datetime(at)), at, schedule.record)
-    reply = await io.run(
-        script((*enqueue_keys(keys), keys.schedules, keys.history, *keys.groups), args)
-    )
+    reply = await io.run(script((*keys.enqueue, keys.schedules), args))
     if isinstance(reply, TooEarly):
         return  # The server's clock was set back. A later check finds these runs again.
     if missed and reply.seen_ms < schedule.next_ms(state.mark_ms):  # No other scheduler ran them.

@@ -1,19 +1,14 @@
 -- add: enqueue jobs, skipping duplicates.
--- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claims :e, unique :u, remembered :o, wake :t,
---        history :h, counts :m, waiting :g, open :n, sleeping :z, rules :p, results {ns:jobs:queue}:R:id…
+-- KEYS   JobKeys.enqueue and then results {ns:jobs:queue}:R:id…
 -- ARGV   poll_ms, history_size, runs…
--- needs: clock, record, position, history, add, add_batch
+-- needs: keys, clock, record, position, history, add, add_batch
 -- ->     codes id…    One code per job: C created, K duplicate kept, M debounced job moved, R a job with
 --        the key is running, L a job with the key ended recently. Each code but C adds the existing id.
 --        A run in ARGV is count, when, mode, remember_ms, then id and record of jobs with one header.
-local bodies, due, ready, claims = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local unique, remembered, wake, history, counts = KEYS[5], KEYS[6], KEYS[7], KEYS[8], KEYS[9]
-local waiting, open, sleeping, rules = KEYS[10], KEYS[11], KEYS[12], KEYS[13]
 local poll_ms, history_size = tonumber(ARGV[1]), tonumber(ARGV[2])
 
-local q = {bodies = bodies, due = due, ready = ready, claims = claims, unique = unique, remembered = remembered,
-  wake = wake, history = history, counts = counts, history_size = history_size,
-  waiting = waiting, open = open, sleeping = sleeping, rules = rules}
+local q = enqueue_keys(KEYS)
+q.history_size = history_size
 local _, now_ms = clock()
 local codes, existing_ids, first_ms, results, at = {}, {}, nil, 13, 3
 while at < #ARGV do

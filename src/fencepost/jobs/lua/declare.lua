@@ -1,28 +1,27 @@
 -- declare: publish a worker's limits. For each task, the live worker that started last rules.
--- KEYS   bodies {ns:jobs:queue}:b, claimed :c, waiting :g, rules :p
+-- KEYS   JobKeys.all…
 -- ARGV   started_us, live_ms, keep_ms, tasks…
--- needs: clock, record, waiting, unsorted, full
+-- needs: keys, clock, record, waiting, unsorted, full
 -- flags: allow-oom
 -- resend: harmless, it sets values
 -- ->     started_us task…    The worker's start, which is now if it passed 0, and the tasks that another
 --        declaration rules. ARGV has three values per task: name, stamp, and its rate limit or ''.
-local bodies, claimed, waiting, rules = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local started_us, live_ms, keep_ms = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3])
 
-local q = {waiting = waiting, rules = rules}
+local q = all_keys(KEYS)
 local now_us, now_ms = clock()
 local seen = ' ' .. digits(now_ms)
-allow_writes_when_full(rules)
+allow_writes_when_full(q.rules)
 if started_us == 0 then started_us = now_us end
 local reply, changed = {digits(started_us)}, false
 for i = 4, #ARGV, 3 do
   local task, stamp, rate = ARGV[i], ARGV[i + 1], ARGV[i + 2]
-  local ruling, since_us, seen_ms = (redis.call('HGET', rules, 't' .. task) or '? 0 0'):match('^(%S+) (%d+) (%d+)$')
+  local ruling, since_us, seen_ms = (redis.call('HGET', q.rules, 't' .. task) or '? 0 0'):match('^(%S+) (%d+) (%d+)$')
   if ruling == stamp or started_us >= tonumber(since_us) or now_ms - seen_ms > live_ms then
     since_us = ruling == stamp and math.max(since_us, started_us) or started_us
-    redis.call('HSET', rules, 't' .. task, stamp .. ' ' .. digits(since_us) .. seen)
-    if stamp ~= '-' then redis.call('HSET', rules, 'limited', seen) end
-    if rate ~= '' then redis.call('HSET', rules, rate:match('^r:[^:]*:'), rate .. seen) end
+    redis.call('HSET', q.rules, 't' .. task, stamp .. ' ' .. digits(since_us) .. seen)
+    if stamp ~= '-' then redis.call('HSET', q.rules, 'limited', seen) end
+    if rate ~= '' then redis.call('HSET', q.rules, rate:match('^r:[^:]*:'), rate .. seen) end
     changed = changed or ruling ~= stamp
   else
     reply[#reply + 1] = task
@@ -30,17 +29,17 @@ for i = 4, #ARGV, 3 do
 end
 
 -- Forget the tasks that no worker has any more, so that their jobs can be claimed and dead-lettered.
-local stored = redis.call('HGETALL', rules)
+local stored = redis.call('HGETALL', q.rules)
 for i = 1, #stored, 2 do
-  if stored[i] ~= 'scan' and now_ms - stored[i + 1]:match('%d+$') > keep_ms then redis.call('HDEL', rules, stored[i]) end
+  if stored[i] ~= 'scan' and now_ms - stored[i + 1]:match('%d+$') > keep_ms then redis.call('HDEL', q.rules, stored[i]) end
 end
 
 -- No job with a limit starts until the scan has ended, and the running jobs count towards the new limits.
-if changed and (has_rules(q) or redis.call('EXISTS', waiting) == 1) then
-  redis.call('HSET', rules, 'scan', 'rates 0 0')
-  redis.call('ZADD', waiting, 0, unsorted_member(''))
-  for _, id in ipairs(redis.call('ZRANGE', claimed, 0, -1)) do
-    if is_unsorted(q, redis.call('HGET', bodies, id) or '') then redis.call('ZADD', waiting, 0, unsorted_member(id)) end
+if changed and (has_rules(q) or redis.call('EXISTS', q.waiting) == 1) then
+  redis.call('HSET', q.rules, 'scan', 'rates 0 0')
+  redis.call('ZADD', q.waiting, 0, unsorted_member(''))
+  for _, id in ipairs(redis.call('ZRANGE', q.claimed, 0, -1)) do
+    if is_unsorted(q, redis.call('HGET', q.bodies, id) or '') then redis.call('ZADD', q.waiting, 0, unsorted_member(id)) end
   end
 end
 return reply

@@ -1,57 +1,52 @@
 -- maintain: apply the retention limits for dead jobs, and recover one page of orphaned jobs.
--- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claimed :c, claims :e, counts :m, dead :x,
---        waiting :g, open :n, sleeping :z, rules :p
+-- KEYS   JobKeys.all…
 -- ARGV   cursor, max_dead, dead_ttl_ms
--- needs: clock, record, position, full
+-- needs: keys, clock, record, position, full
 -- flags: allow-oom
 -- resend: harmless, it only removes what exceeds the limits and restores what is missing
 -- ->     cursor unfinished dead deleted recovered    See MaintenanceResult in scripts.py.
-local bodies, due, ready, claimed = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local claims, counts, dead = KEYS[5], KEYS[6], KEYS[7]
-local waiting, open, sleeping, rules = KEYS[8], KEYS[9], KEYS[10], KEYS[11]
 local cursor, max_dead, dead_ttl_ms = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 
-local q = {due = due, ready = ready, waiting = waiting, open = open, sleeping = sleeping,
-  rules = rules}
+local q = all_keys(KEYS)
 local DELETE_BATCH, SCAN_BATCH = 500, 50
 local _, now_ms = clock()
-allow_writes_when_full(counts)
+allow_writes_when_full(q.counts)
 
 -- A negative limit is disabled. Both limits remove the oldest jobs first.
 local excess = 0
-if max_dead >= 0 then excess = math.max(redis.call('ZCARD', dead) - max_dead, 0) end
+if max_dead >= 0 then excess = math.max(redis.call('ZCARD', q.dead) - max_dead, 0) end
 if dead_ttl_ms >= 0 then
-  excess = math.max(excess, redis.call('ZCOUNT', dead, '-inf', digits(now_ms - dead_ttl_ms)))
+  excess = math.max(excess, redis.call('ZCOUNT', q.dead, '-inf', digits(now_ms - dead_ttl_ms)))
 end
 local deleted = math.min(excess, DELETE_BATCH)
 if deleted > 0 then
-  local ids = redis.call('ZRANGE', dead, 0, deleted - 1)
-  redis.call('HDEL', bodies, unpack(ids))
-  redis.call('HDEL', counts, unpack(ids))
-  redis.call('ZREM', dead, unpack(ids))
+  local ids = redis.call('ZRANGE', q.dead, 0, deleted - 1)
+  redis.call('HDEL', q.bodies, unpack(ids))
+  redis.call('HDEL', q.counts, unpack(ids))
+  redis.call('ZREM', q.dead, unpack(ids))
 end
 
 -- Every job belongs to exactly one of four sorted sets. An orphan is in none of them, because a key was
 -- evicted or deleted, or because a script failed halfway.
-local page, recovered = redis.call('HSCAN', bodies, cursor, 'COUNT', SCAN_BATCH), 0
+local page, recovered = redis.call('HSCAN', q.bodies, cursor, 'COUNT', SCAN_BATCH), 0
 for i = 1, #page[2], 2 do
   local id, record = page[2][i], page[2][i + 1]
   local lease_ms, priority = parse_header(record)
-  local score = redis.call('ZSCORE', due, id)
+  local score = redis.call('ZSCORE', q.due, id)
   if score and tonumber(score) >= PARKED then
     -- This restores the index of a limited job.
     local due_ms, group = score - PARKED, group_of(record, priority)
-    local unsorted = redis.call('ZSCORE', waiting, unsorted_member(id, due_ms))
+    local unsorted = redis.call('ZSCORE', q.waiting, unsorted_member(id, due_ms))
     if not unsorted then
-      if not group then redis.call('ZREM', due, id) end
+      if not group then redis.call('ZREM', q.due, id) end
       put(q, id, record, priority, due_ms, now_ms)
       if group then relist_group(q, group, first_entry(q, group), now_ms) end
     end
-  elseif not (score or redis.call('ZSCORE', ready, id)
-      or redis.call('ZSCORE', claimed, id) or redis.call('ZSCORE', dead, id)) then
-    if redis.call('HEXISTS', claims, id) == 1 then
+  elseif not (score or redis.call('ZSCORE', q.ready, id)
+      or redis.call('ZSCORE', q.claimed, id) or redis.call('ZSCORE', q.dead, id)) then
+    if redis.call('HEXISTS', q.claims, id) == 1 then
       -- Its worker may still be running it, so restore the lease instead of requeueing the job.
-      redis.call('ZADD', claimed, digits(now_ms + lease_ms), id)
+      redis.call('ZADD', q.claimed, digits(now_ms + lease_ms), id)
     else
       put(q, id, record, priority, now_ms, now_ms)
     end
@@ -60,13 +55,13 @@ for i = 1, #page[2], 2 do
 end
 
 local indexed = 0
-for _, key in ipairs({due, ready, claimed, dead}) do indexed = indexed + redis.call('ZCARD', key) end
-local stored = redis.call('HLEN', bodies)
-local parked = redis.call('ZCOUNT', due, digits(PARKED), '+inf')
+for _, key in ipairs({q.due, q.ready, q.claimed, q.dead}) do indexed = indexed + redis.call('ZCARD', key) end
+local stored = redis.call('HLEN', q.bodies)
+local parked = redis.call('ZCOUNT', q.due, digits(PARKED), '+inf')
 -- An older release leaves the turn of a group behind.
-if parked == 0 then redis.call('ZREMRANGEBYLEX', waiting, '[=', '(>') end
+if parked == 0 then redis.call('ZREMRANGEBYLEX', q.waiting, '[=', '(>') end
 -- The names of groups start with a digit.
-local ungrouped = parked - redis.call('ZLEXCOUNT', waiting, '[0', '(:')
-  - redis.call('ZLEXCOUNT', waiting, '[u', '(v')
+local ungrouped = parked - redis.call('ZLEXCOUNT', q.waiting, '[0', '(:')
+  - redis.call('ZLEXCOUNT', q.waiting, '[u', '(v')
 local unfinished = excess > deleted or stored > indexed or (stored == indexed and ungrouped > 0)
-return {page[1], unfinished and 1 or 0, redis.call('ZCARD', dead), deleted, recovered}
+return {page[1], unfinished and 1 or 0, redis.call('ZCARD', q.dead), deleted, recovered}

@@ -1,21 +1,16 @@
 -- schedule: enqueue the due runs of a schedule and advance its watermark, atomically.
--- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claims :e, unique :u, remembered :o, wake :t,
---        schedules :s, history :h, waiting :g, open :n, sleeping :z, rules :p
+-- KEYS   JobKeys.enqueue and then schedules {ns:jobs:queue}:s…
 -- ARGV   schedule, since_ms, upto_ms, poll_ms, remember_ms, keep_ms, history_size, times…
--- needs: clock, record, position, history, add
+-- needs: keys, clock, record, position, history, add
 -- resend: harmless, the watermark already covers the runs
 -- ->     EARLY now_ms               upto_ms is in the server's future. Nothing changed.
 -- ->     SEEN seen_ms now_ms codes  The previous watermark, and one code per run (id, at_ms, record):
 --        H if the watermark covers it, otherwise a code of add.lua.
-local bodies, due, ready, claims = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local unique, remembered, wake, schedules, history = KEYS[5], KEYS[6], KEYS[7], KEYS[8], KEYS[9]
-local waiting, open, sleeping, rules = KEYS[10], KEYS[11], KEYS[12], KEYS[13]
 local schedule, since_ms, upto_ms = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 local poll_ms, remember_ms, keep_ms, history_size = tonumber(ARGV[4]), ARGV[5], tonumber(ARGV[6]), tonumber(ARGV[7])
 
-local q = {bodies = bodies, due = due, ready = ready, claims = claims, unique = unique, remembered = remembered,
-  wake = wake, history = history, history_size = history_size, waiting = waiting, open = open, sleeping = sleeping,
-  rules = rules}
+local q, schedules = enqueue_keys(KEYS), KEYS[#KEYS]
+q.history_size = history_size
 local _, now_ms = clock()
 -- No run starts early, even if the clock was set back after the scheduler read it.
 if upto_ms > now_ms then return {'EARLY', now_ms} end

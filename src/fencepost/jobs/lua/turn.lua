@@ -1,35 +1,27 @@
 -- turn: one worker poll. Acknowledge finished jobs, promote due ones, reclaim lost ones, claim ready ones.
--- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claimed :c, claims :e, counts :m, head :q, workers :w,
---        known :k, alive :l, unique :u, remembered :o, dead :x, wake :t, history :h,
---        waiting :g, open :n, sleeping :z, usage :a, expiries :i, rules :p, results …:R:id…
+-- KEYS   JobKeys.all and then results {ns:jobs:queue}:R:id…
 -- ARGV   worker, turn, slots, limit, batch, poll_ms, keep_ms, channel, history_size, held, max_bytes,
 --        reclaims, dead_hooks, acks…
--- needs: clock, record, position, history, unique, debounce, shares, result, dead_letter, acknowledge,
+-- needs: keys, clock, record, position, history, unique, debounce, shares, result, dead_letter, acknowledge,
 --        promote, reclaim, sweep, select, claim, poll, full
 -- flags: allow-oom
 -- resend: harmless, a repeated poll gets the stored reply
 -- ->     TURN codes wait_us unsorted reclaimed claims…   See PollResult in scripts.py.
 -- ->     LATE    A later poll of this worker has already run. Nothing changed.
-local bodies, due, ready, claimed, claims = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
-local counts, head, workers, known, alive = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
-local unique, remembered, dead, wake, history = KEYS[11], KEYS[12], KEYS[13], KEYS[14], KEYS[15]
-local waiting, open, sleeping, usage, expiries, rules = KEYS[16], KEYS[17], KEYS[18], KEYS[19], KEYS[20], KEYS[21]
 local worker, turn, slots, limit = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 local batch, poll_ms, keep_ms, channel = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7]), ARGV[8]
 local history_size, held, max_bytes = tonumber(ARGV[9]), tonumber(ARGV[10]), tonumber(ARGV[11])
 local reclaims, dead_hooks = ARGV[12], tonumber(ARGV[13])
 
-local q = {bodies = bodies, due = due, ready = ready, claimed = claimed, claims = claims, counts = counts, head = head,
-  workers = workers, known = known, alive = alive, unique = unique, remembered = remembered, dead = dead, wake = wake,
-  channel = channel, history = history, history_size = history_size, max_bytes = max_bytes, reclaims = reclaims,
-  waiting = waiting, open = open, sleeping = sleeping, usage = usage, expiries = expiries, rules = rules,
-  dead_hooks = dead_hooks}
+local q = all_keys(KEYS)
+q.channel, q.history_size, q.max_bytes = channel, history_size, max_bytes
+q.reclaims, q.dead_hooks = reclaims, dead_hooks
 local now_us, now_ms = clock()
 q.now_ms, q.worker, q.turn = now_ms, worker, turn
-allow_writes_when_full(workers)
-q.limited = redis.call('EXISTS', open, sleeping, usage, expiries) > 0
+allow_writes_when_full(q.workers)
+q.limited = redis.call('EXISTS', q.open, q.sleeping, q.usage, q.expiries) > 0
 -- A worker's entry is its last poll number, '+' if its process runs several jobs, and that poll's reply.
-local number, codes, kept = (redis.call('HGET', workers, worker) or '0 - '):match('^(%d+)%+? (%S+) (.*)$')
+local number, codes, kept = (redis.call('HGET', q.workers, worker) or '0 - '):match('^(%d+)%+? (%S+) (.*)$')
 if tonumber(turn) < tonumber(number) then return {'LATE'} end
 -- Check this first: a repeated poll must not acknowledge, count or claim anything twice.
 if turn == number then
@@ -49,8 +41,8 @@ local taken
 taken, kept = claim_ready(q, worker, turn, math.min(slots, capacity(q, limit)), batch, now_us, now_ms)
 local count = #taken / 5
 local shared = (held >= 0 and held + count > 1) and '+' or ''
-redis.call('HSET', workers, worker, table.concat({turn .. shared, codes, kept}, ' '))
-redis.call('ZADD', alive, digits(now_ms), worker)
+redis.call('HSET', q.workers, worker, table.concat({turn .. shared, codes, kept}, ' '))
+redis.call('ZADD', q.alive, digits(now_ms), worker)
 local wait_us = -1
 -- A paused or saturated queue wakes no worker. The next worker to finish a job claims another.
 if capacity(q, limit) > 0 then

@@ -28,7 +28,7 @@ from fencepost._core import commands
 from fencepost._core.keys import job_keys
 from fencepost._core.port import Port
 from fencepost._core.script import Script, load_script
-from fencepost.jobs.protocol import POLL_INTERVAL, batch_length, enqueue_keys, ms, server_time_ms
+from fencepost.jobs.protocol import POLL_INTERVAL, batch_length, ms, server_time_ms
 from fencepost.jobs.record import unpack_for_display
 
 MAX_READ_AGE: Final = 600.0
@@ -151,12 +151,7 @@ async def deliver(
         args: list[Any] = [ms(POLL_INTERVAL), deadline_ms, ms(ROW_TTL)]
         for row in batch:
             args += row.script_args
-        if (
-            await io.run(
-                scripts.relay((*enqueue_keys(keys), keys.history, keys.counts, *keys.groups), args)
-            )
-            is None
-        ):
+        if await io.run(scripts.relay(keys.enqueue, args)) is None:
             break
         remaining = await _delete(io, store, batch, scripts)
         names = {row.name for row in batch}

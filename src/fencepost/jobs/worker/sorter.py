@@ -50,9 +50,7 @@ class Sorter:
         self._scripts = queue.scripts
         self._tasks = tasks
         self._worker = worker
-        keys = self._keys = queue.keys
-        self._names: tuple[str, ...] = (keys.bodies, keys.due, keys.ready, *keys.groups)
-        self._names += (keys.usage, keys.expiries, keys.wake)
+        self._keys = queue.keys
         self._started_us = 0
         self._version = ""
         self._changed = self._page_was_full = False
@@ -67,12 +65,13 @@ class Sorter:
             rates = [limit for limit in task.limits if limit.prefix[0] == "r"]
             rate = "".join(prefix + "*" * bool(key) + suffix for prefix, key, suffix in rates)
             rows.append((task.name, task.stamp, rate))
-        names = (self._keys.bodies, self._keys.claimed, self._keys.waiting, self._keys.rules)
         overruled: set[str] = set()
         for start in range(0, len(rows), MAX_BATCH):
             args = [part for row in rows[start : start + MAX_BATCH] for part in row]
             times = (self._started_us, ms(LIVE_TIME), ms(FORGET_TIME))
-            started_us, *tasks = await self._port.run(self._scripts.declare(names, (*times, *args)))
+            started_us, *tasks = await self._port.run(
+                self._scripts.declare(self._keys.all, (*times, *args))
+            )
             self._started_us = int(started_us)
             overruled.update(name.decode() for name in tasks)
         self._overruled, self._version = overruled, _digest(repr(rows).encode())
@@ -114,7 +113,7 @@ class Sorter:
         """Return the next page of unsorted jobs, or None if another worker is sorting."""
         io, keys = self._port, self._keys
         args = (self._worker, self._version, after, int(only_due), self._page_length, _PAGE_BYTES)
-        call = self._scripts.unsorted(self._names, args)
+        call = self._scripts.unsorted(keys.all, args)
         while (reply := await io.run(call)) == [b"SCANNING"]:
             self._changed = True
         if reply == [b"BUSY"]:
@@ -146,10 +145,10 @@ class Sorter:
             yield from (entry, _digest(record), new)
 
     async def _write(self, args: list[Any]) -> int:
-        names, count = (*self._names, self._keys.claims), 0
+        count = 0
         for start in range(0, len(args), 3 * _WRITE_BATCH):
             batch = args[start : start + 3 * _WRITE_BATCH]
-            count += await self._port.run(self._scripts.sort(names, batch))
+            count += await self._port.run(self._scripts.sort(self._keys.all, batch))
         self._changed |= count > 0
         return count
 
