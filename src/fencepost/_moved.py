@@ -25,6 +25,8 @@ MOVED_MODULES: Final = {
     "fencepost.cache.under_way": "fencepost.cache.protocol.lease",
     "fencepost.cache.write": "fencepost.cache.protocol.write",
     "fencepost.client.threads": "fencepost.client.sync",
+    "fencepost.election.lead": "fencepost.election.api",
+    "fencepost.jobs.recurring": "fencepost.jobs.task_api",
     "fencepost.jobs.workers": "fencepost.jobs.worker.api",
     "fencepost.likes.audit": "fencepost.likes.protocol.audit",
     "fencepost.likes.flush": "fencepost.likes.protocol.flush",

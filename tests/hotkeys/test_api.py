@@ -16,7 +16,7 @@ from fencepost import AsyncClient, Client
 from fencepost.cache import NearOptions
 from fencepost.errors import ClientClosed, Refused, Unavailable
 from fencepost.hotkeys import HotKeysOptions
-from fencepost.hotkeys.base import HotKeysBase
+from fencepost.hotkeys.api import HotKeysBase
 from fencepost.observe import KeyCooled, KeyHot
 from support.require import require
 from support.scripted import ScriptedServer, bulk

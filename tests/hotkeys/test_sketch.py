@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.hotkeys.sketch import SpaceSaving
+from fencepost.hotkeys.meter import SpaceSaving
 
 
 def faults(sketch: SpaceSaving, events: list[tuple[str, bool]]) -> list[str]:

@@ -25,8 +25,8 @@ from fencepost.jobs import (
     this_job,
 )
 from fencepost.jobs.base import _batches
-from fencepost.jobs.ids import IdGenerator, new_id
 from fencepost.jobs.scripts import Counts
+from fencepost.jobs.task import IdGenerator, new_id
 from fencepost.jobs.worker import attempts
 from support.until import until
 from support.worlds.jobs import renew_now

@@ -15,8 +15,7 @@ from hypothesis import strategies as st
 
 from fencepost.errors import Refused
 from fencepost.jobs.cron import expression as module
-from fencepost.jobs.cron.expression import Cron
-from fencepost.jobs.cron.fields import parse_fields
+from fencepost.jobs.cron.expression import Cron, parse_fields
 
 MINUTE = timedelta(minutes=1)
 DAY = timedelta(days=1)

@@ -14,7 +14,7 @@ import fencepost.cache.sessions.sqlalchemy  # noqa: F401  # Its listeners apply 
 from fencepost._core.port import run_sync
 from fencepost.errors import LockTimeout, Unavailable
 from fencepost.jobs import RateLimit, outbox
-from fencepost.jobs.outbox import AsyncRelay, Relay, deletion, protocol
+from fencepost.jobs.outbox import AsyncRelay, Relay, protocol, store
 from fencepost.jobs.protocol import ms, server_time_ms
 from fencepost.sql import dialects
 from fencepost.sql.transactions import transact
@@ -29,7 +29,7 @@ def url(request):
 
 @pytest.fixture
 def engine(url, monkeypatch):
-    monkeypatch.setattr(deletion, "_LOCK_WAIT_MS", 1)
+    monkeypatch.setattr(store, "_LOCK_WAIT_MS", 1)
     engine = create_engine(url)
     outbox.create_tables(engine)
     yield engine

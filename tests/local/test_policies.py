@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from fencepost.local import LocalCache, simulate
 from fencepost.local.cache import POLICIES, Cause
 from fencepost.local.entry import NOT_QUEUED, Fifo
-from fencepost.local.sketch import Sketch
+from fencepost.local.wtinylfu import Sketch
 from support.traces import ALL, PlainLfu, ratio, recent, scanned, shifting, zipf
 
 ADAPT_WITHIN = 16  # Requests until the new popular keys are cached, as a multiple of the size.

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 from fencepost.errors import LeaseLost, LockTimeout
-from fencepost.lock.lease.cancel import CancelOnLoss
+from fencepost.lock.lease.block import CancelOnLoss
 from fencepost.lock.mutex import AsyncLock
 from support.adapters.lock import LockAdapter, renewed
 from support.loops import on_both_loops

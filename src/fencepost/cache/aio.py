@@ -42,7 +42,7 @@ from fencepost.cache.protocol.write import WriteResult
 from fencepost.cache.write_behind import AsyncWriteBehind
 from fencepost.journal.protocol import Epochs
 from fencepost.lock import AsyncSemaphore
-from fencepost.lock.factories import SemaphoreFactory
+from fencepost.lock.context import SemaphoreFactory
 from fencepost.wire.push.waiter import AsyncWaiter
 
 T = TypeVar("T")

@@ -43,7 +43,7 @@ from fencepost.cache.protocol.write import WriteResult
 from fencepost.cache.write_behind import WriteBehind
 from fencepost.journal.protocol import Epochs
 from fencepost.lock import Semaphore
-from fencepost.lock.factories import SemaphoreFactory
+from fencepost.lock.context import SemaphoreFactory
 from fencepost.wire.push.waiter import SyncWaiter
 
 T = TypeVar("T")

@@ -20,8 +20,7 @@ from fencepost.errors import FencepostError
 from fencepost.jobs import AsyncJobs, AsyncWorker, Jobs
 from fencepost.jobs.hooks import call_sync_or_async
 from fencepost.jobs.options import MAX_CONCURRENCY
-from fencepost.jobs.pool.process import MetricsSink
-from fencepost.jobs.pool.supervisor import ProcessPool
+from fencepost.jobs.pool.supervisor import MetricsSink, ProcessPool
 from fencepost.jobs.worker.signals import run_event_loop, stop_on_signals
 
 if TYPE_CHECKING:

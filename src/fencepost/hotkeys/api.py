@@ -2,14 +2,132 @@
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Any, Final
+
 from fencepost._context import ClientContext
-from fencepost._core.background import BackgroundTask, BackgroundThread
+from fencepost._core import validate
+from fencepost._core.background import BackgroundTask, BackgroundThread, FailureLog
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration
-from fencepost.hotkeys.base import HotKeysBase
+from fencepost.errors import ClientClosed, FencepostError, Refused
+from fencepost.hotkeys.meter import Meter
 from fencepost.hotkeys.options import HotKeysOptions
-from fencepost.hotkeys.scripts import HotKey
-from fencepost.hotkeys.server import ServerKey
+from fencepost.hotkeys.protocol import changed, tick, tracker_context
+from fencepost.hotkeys.scripts import HotKey, Merged
+from fencepost.hotkeys.server import ServerKey, server_top
+from fencepost.observe import KeyCooled, KeyHot
+from fencepost.wire.endpoint import one_key_per_primary
+
+MAX_HOT_KEYS: Final = 128
+"""A merge returns at most this many keys, so no more can be hot in a process at once."""
+
+
+class HotKeysBase:
+    """Samples the caches and like caches of one client, and notifies them of their hot keys."""
+
+    def __init__(self, client: ClientContext) -> None:
+        self._client = client
+        self._io = client.port
+        self._context = tracker_context(client.namespace)
+        self._process_id = ""
+        self._failure_log = FailureLog("hot key merge")
+        self._meter: Meter | None = None
+        self._hot: dict[str, HotKey] = {}
+        self._origins: dict[str, tuple[str, str]] = {}  # Reported name -> cache label and key.
+        self._reactions: dict[str, str] = {}
+        self._counts = {"merges": 0, "failures": 0, "processes": 0}
+
+    def hot(self) -> list[HotKey]:
+        """Return the keys that were hot at the last merge, or none if stopped. Does no I/O."""
+        return list(self._hot.values())
+
+    def reactions(self) -> dict[str, str]:
+        """Return how this process treats each hot key that it has requested. Does no I/O.
+
+        The values are ``"held"`` (in the near cache), ``"copied"`` (read from copies on other
+        slots), ``"replica"`` (read from replicas) and ``"merged"`` (likes are batched).
+        """
+        return dict(self._reactions)
+
+    def stats(self) -> dict[str, Any]:
+        """Return this process's statistics. Does no I/O.
+
+        ``merges`` and ``failures`` count merges. ``processes`` and ``hot`` are the numbers of
+        reporting processes and hot keys at the last merge. ``counting`` is true while started.
+        """
+        return {**self._counts, "counting": self._meter is not None, "hot": len(self._hot)}
+
+    def _start_sampling(self, options: HotKeysOptions | None) -> float:
+        """Return the seconds until the first merge."""
+        if self._meter is not None:
+            raise Refused("hot key detection is already running; call stop() first")
+        if self._client.closed:
+            raise ClientClosed("the client is closed")
+        options = options or HotKeysOptions()
+        self._process_id = self._io.token()
+        self._meter = Meter(options, self._io.now())
+        self._client.samplers.open(self._meter.sampler)
+        return options.interval
+
+    def _stop_sampling(self) -> None:
+        self._meter = None
+        self._client.samplers.close()
+        self._apply(Merged(0.0, 0, ()))
+
+    async def _tick(self) -> float | None:
+        """Merge once. Return the seconds until the next merge, or None if sampling has stopped."""
+        meter = self._meter
+        if meter is None:
+            return None
+        try:
+            _, merged = await tick(self._io, self._context, self._process_id, meter, MAX_HOT_KEYS)
+        except FencepostError as error:
+            # An early retry would report a short interval, so keep the schedule.
+            self._counts["failures"] += 1
+            self._failure_log.failed(error)
+        else:
+            self._failure_log.succeeded()
+            if meter is self._meter:  # stop() may have run during the request.
+                self._counts["merges"] += 1
+                self._counts["processes"] = merged.processes
+                self._apply(merged)
+        return meter.options.interval
+
+    def _apply(self, merged: Merged) -> None:
+        self._hot, heated, cooled = changed(self._hot, merged)
+        self._notify_caches()
+        listener = self._client.hook.listener
+        if listener is None:
+            return
+        for key in heated:
+            listener(KeyHot(key.name, key.reads, key.writes, key.error, key.since or merged.at))
+        for key in cooled:
+            listener(KeyCooled(key.name, max(merged.at - (key.since or merged.at), 0.0)))
+
+    def _notify_caches(self) -> None:
+        """Pass each cache the hot keys that this process has requested from it."""
+        meter, origins = self._meter, {}
+        for name in self._hot:
+            if origin := self._origins.get(name) or (meter.origin(name) if meter else None):
+                origins[name] = origin
+        if origins or self._origins:
+            rates: dict[str, dict[str, tuple[int, int]]] = {}
+            for name, (label, key) in origins.items():
+                rates.setdefault(label, {})[key] = (self._hot[name].reads, self._hot[name].writes)
+            actions = self._client.samplers.set_hot_keys(rates)
+            self._reactions = {
+                name: actions[origin] for name, origin in origins.items() if origin in actions
+            }
+        self._origins = origins
+
+    async def _top(self, n: int) -> list[HotKey]:
+        merged = await self._context.read(self._io, validate.integer("n", n, 1, 1000))
+        return list(merged.keys)
+
+    async def _server_top(self, n: int, seconds: Duration, look_at: int) -> list[ServerKey]:
+        servers = partial(one_key_per_primary, self._client.endpoint)
+        return await server_top(self._io, servers, self._client.namespace, n, seconds, look_at)
 
 
 class AsyncHotKeys(HotKeysBase):

@@ -6,10 +6,16 @@ from fencepost.jobs.handles import AsyncJobHandle, JobHandle
 from fencepost.jobs.job import Cancel, Job, JobFailed, Retry, Snooze, this_job
 from fencepost.jobs.limits import ConcurrencyLimit, RateLimit
 from fencepost.jobs.options import Backoff, QueueOptions, TaskOptions
-from fencepost.jobs.recurring import AsyncCronTask, CronTask
 from fencepost.jobs.scripts import Cancelling, CancelResult, Figures, JobStatus, QueueStats
 from fencepost.jobs.task import Message
-from fencepost.jobs.task_api import AsyncTask, AsyncTiming, SyncTask, SyncTiming
+from fencepost.jobs.task_api import (
+    AsyncCronTask,
+    AsyncTask,
+    AsyncTiming,
+    CronTask,
+    SyncTask,
+    SyncTiming,
+)
 from fencepost.jobs.worker.api import AsyncWorker, Worker
 
 __all__ = [

@@ -11,17 +11,20 @@ from fencepost._core.validate import Duration, Key
 from fencepost.jobs import protocol
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.cron.expression import Cron
-from fencepost.jobs.cron.interval import Interval
+from fencepost.jobs.cron.schedule import Interval
 from fencepost.jobs.dead import AsyncDeadJobs, DeadJobs
 from fencepost.jobs.handles import AsyncJobHandle, JobHandle
 from fencepost.jobs.options import QueueOptions, ScheduleKwargs, SenderKwargs, TaskKwargs
-from fencepost.jobs.recurring import AsyncCronDecorator, AsyncCronTask, CronDecorator, CronTask
 from fencepost.jobs.scripts import QueueStats
 from fencepost.jobs.task import Message, stored_id
 from fencepost.jobs.task_api import (
+    AsyncCronDecorator,
+    AsyncCronTask,
     AsyncDecorator,
     AsyncTask,
     AsyncTiming,
+    CronDecorator,
+    CronTask,
     Decorator,
     SyncTask,
     SyncTiming,

@@ -11,7 +11,7 @@ from fencepost._core.validate import Key
 from fencepost.errors import Refused
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.cron.schedule import Schedule, Trigger, check_policies
-from fencepost.jobs.dead_hooks import DeadHook, DeadHookTask
+from fencepost.jobs.dead import DeadHook, DeadHookTask
 from fencepost.jobs.hooks import LifecycleHook, Middleware, SendHook
 from fencepost.jobs.log import log
 from fencepost.jobs.options import (
@@ -22,8 +22,8 @@ from fencepost.jobs.options import (
     TaskOptions,
 )
 from fencepost.jobs.protocol import MAX_BATCH, Added, NewJob, batch_length
-from fencepost.jobs.recurring import AsyncCronTask, CronTask
 from fencepost.jobs.task import Message, Task, Tasks, remote_function
+from fencepost.jobs.task_api import AsyncCronTask, CronTask
 
 M = TypeVar("M", bound=Middleware)
 S = TypeVar("S", bound=SendHook)

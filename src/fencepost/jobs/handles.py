@@ -13,12 +13,11 @@ from fencepost.errors import Refused, WaitTimeout
 from fencepost.jobs import protocol
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.dead import DeadJob
-from fencepost.jobs.ids import GENERATED_ID
 from fencepost.jobs.job import JobFailed
 from fencepost.jobs.options import unix_ms
 from fencepost.jobs.record import Unreadable, unpack_value
 from fencepost.jobs.scripts import CancelResult, JobStatus, Moved
-from fencepost.jobs.task import Task, relative_time
+from fencepost.jobs.task import GENERATED_ID, Task, relative_time
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
 __all__ = ["AsyncJobHandle", "DeadJob", "JobHandle"]

@@ -11,15 +11,22 @@ A leading zero in ``lease_ms`` announces them, because older releases accept no 
 
 Empty trailing elements are omitted, and readers ignore elements and metadata that they do not know.
 A result is the msgpack of the return value, or one of the two extension types below.
+
+msgpack stores a datetime as a UTC timestamp. The time zones are therefore stored in a separate
+list, in the order in which the datetimes occur. A worker of an earlier release ignores that list
+and still receives the correct instants.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from datetime import datetime
+from collections.abc import Callable, Sequence
+from datetime import datetime, timedelta, timezone
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 from msgspec.msgpack import Ext
@@ -27,7 +34,6 @@ from msgspec.msgpack import Ext
 from fencepost._core.codec import as_model, of_model
 from fencepost._core.values import minimum_size
 from fencepost.errors import Refused
-from fencepost.jobs.zones import Zone, collect_zones, restore_zones
 
 _ZONED_RESULT: Final = 126  # Extension type that contains [value, zones].
 _MISSING_RESULT: Final = 127  # Extension type that contains the reason why there is no result.
@@ -35,6 +41,8 @@ _TIMESTAMP_TYPE: Final = 0xFF  # Every msgpack timestamp contains this byte.
 _MAX_ERROR_LENGTH: Final = 500
 _STRING_TYPES: Final = (PurePath, IPv4Address, IPv6Address)
 _CODEC_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError)
+Zone = tuple[float, str | None]
+"""A UTC offset in seconds, and the zone's IANA name if it has one."""
 
 
 class Unreadable(Exception):
@@ -62,7 +70,7 @@ class Metadata(msgspec.Struct, omit_defaults=True):
         expires: ``+n`` for n milliseconds after the due time, or a Unix time in milliseconds.
         zones: Time zones of the datetimes in the arguments.
         exact: Type-preserving copies, by position, of the objects that plain msgpack would alter.
-        ignored: Fields of the arguments that a worker may drop; see ``unknown_fields``.
+        ignored: Fields of the arguments that a worker may drop; see ``arguments.py``.
         deferred_ms: Server time at which a worker first found other fields that it does not know.
         declared: Whether the sender's task declares the fields of its arguments.
         deadline: The number of failed attempts, and the Unix time in milliseconds at which the next
@@ -286,3 +294,44 @@ def _decode_result(packed: bytes, type: Any) -> Any:
         return msgspec.msgpack.decode(packed, type=type, dec_hook=from_plain)
     except (TypeError, msgspec.MsgspecError):
         return value
+
+
+def collect_zones(value: Any) -> list[Zone]:
+    """Return the zones of the aware datetimes in builtin containers, or [] if all are UTC."""
+    zones: list[Zone] = []
+
+    def collect(moment: datetime) -> datetime:
+        name = moment.tzinfo.key if isinstance(moment.tzinfo, ZoneInfo) else None
+        zones.append(((moment.utcoffset() or timedelta()).total_seconds(), name))
+        return moment
+
+    _map_datetimes(value, collect)
+    return zones if any(offset or name for offset, name in zones) else []
+
+
+def restore_zones(value: Any, zones: Sequence[Zone]) -> Any:
+    """Return a copy of a decoded value whose datetimes are in their original zones."""
+    remaining = iter(zones)
+
+    def restore(moment: datetime) -> datetime:
+        seconds, name = next(remaining, (0, None))
+        offset = timedelta(seconds=seconds)
+        if name:
+            # This machine's tz database may lack the zone, or have other rules for it.
+            with contextlib.suppress(ZoneInfoNotFoundError, ValueError, OSError):
+                local = moment.astimezone(ZoneInfo(name))
+                if local.utcoffset() == offset:
+                    return local
+        return moment.astimezone(timezone(offset))
+
+    return _map_datetimes(value, restore)
+
+
+def _map_datetimes(value: Any, function: Callable[[datetime], datetime]) -> Any:
+    if isinstance(value, datetime):
+        return value if value.tzinfo is None else function(value)
+    if isinstance(value, list | tuple):
+        return type(value)(_map_datetimes(item, function) for item in value)
+    if isinstance(value, dict):
+        return dict(_map_datetimes(pair, function) for pair in value.items())
+    return value

@@ -4,30 +4,49 @@ from __future__ import annotations
 
 import functools
 import inspect
+import itertools
+import re
+import secrets
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Self, TypeVar
 
 from fencepost._core import validate
+from fencepost._core.forks import PerProcess
 from fencepost._core.hints import lazy_signature
 from fencepost._core.keys import bounded, unescape
 from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
-from fencepost.jobs.arguments import ArgumentConverter
+from fencepost.jobs.arguments import ArgumentConverter, unknown_fields
 from fencepost.jobs.binding import QueueBinding
-from fencepost.jobs.ids import new_id
 from fencepost.jobs.job import Job
 from fencepost.jobs.limits import DEBOUNCED, TaskLimit, ordering_key, stamp_of, task_limits
 from fencepost.jobs.options import MAX_DELAY, TaskOptions, as_seconds, total_delay, unix_ms
 from fencepost.jobs.protocol import NewJob, ms
 from fencepost.jobs.record import Body, Metadata, Unreadable, head, pack, parse_header, with_limits
-from fencepost.jobs.unknown_fields import unknown_fields
 
 if TYPE_CHECKING:
     from fencepost.jobs.cron.schedule import Schedule
 
+GENERATED_ID: Final = re.compile(r"\w{12}[0-9a-f]{8}", re.ASCII)
 P = ParamSpec("P")
 R = TypeVar("R")
+
+
+class IdGenerator(PerProcess):
+    """Combines a random prefix for each process with a counter."""
+
+    def _init_process_state(self) -> None:
+        # An id that starts with a dash would be parsed as a command-line option.
+        self._prefix = secrets.token_urlsafe(9).replace("-", "_")
+        self._counter = itertools.count()
+
+    def new_id(self) -> str:
+        """Return a unique id. The ids of one process sort in creation order."""
+        return f"{self._prefix}{next(self._counter):08x}"
+
+
+new_id: Final = IdGenerator().new_id
 
 
 class Message:

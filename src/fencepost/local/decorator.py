@@ -1,14 +1,25 @@
-"""The implementation of ``LocalCache.cached``."""
+"""The implementation of ``LocalCache.cached``.
+
+Equal arguments can give different results: ``1 == True``, ``Decimal("1.0") == Decimal("1.00")``,
+and one instant is equal in all time zones. A key therefore has the form ``(function, arguments)``,
+followed by a ``Variant`` if the arguments have details that equality ignores. Invalidation removes
+all variants, so ``invalidate("red")`` also covers a call with the string enum ``Color.RED``.
+"""
 
 from __future__ import annotations
 
 import copy
+import dataclasses
 import functools
 import inspect
-from collections.abc import Callable, Hashable
+import math
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, overload
+from uuid import UUID
 
-from fencepost.local.keys import ANY_VARIANT, PLAIN_TYPES, CallKeys, signature_of
+from fencepost._core.hints import lazy_signature
 from fencepost.local.store import Store
 
 P = ParamSpec("P")
@@ -16,6 +27,8 @@ Q = ParamSpec("Q")
 R = TypeVar("R", covariant=True)
 T = TypeVar("T")
 _MISSING: Final = object()
+PLAIN_TYPES: Final = frozenset((int, str, bytes, type(None), UUID, date, timedelta))
+"""Equal values of these types are interchangeable."""
 
 
 class Cached(Protocol[P, R]):
@@ -149,3 +162,140 @@ def _is_async(fn: Callable[..., Any]) -> bool:
     while isinstance(fn, functools.partial):
         fn = fn.func
     return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(type(fn).__call__)
+
+
+class Variant:
+    """The details that distinguish calls with equal arguments."""
+
+    __slots__ = ("details",)
+
+    def __init__(self, details: object) -> None:
+        self.details = details
+
+    def __hash__(self) -> int:
+        return 0  # A dict lookup with ANY_VARIANT must find every variant.
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Variant) and (
+            self.details == other.details or self is ANY_VARIANT or other is ANY_VARIANT
+        )
+
+    def __repr__(self) -> str:
+        return f"Variant({self.details!r})"
+
+
+ANY_VARIANT: Final = Variant("any")
+"""A wildcard for deletion. It is never stored."""
+
+
+class CallKeys:
+    """Maps the calls of one function to keys. ``key`` replaces the arguments if given."""
+
+    def __init__(self, fn: Callable[..., Any], key: Callable[..., Hashable] | None) -> None:
+        self._fn, self._key = fn, key
+        self._signature = signature_of(fn)
+        # A wrapper reports the wrapped function's signature, but may supply arguments itself.
+        self._is_wrapper = hasattr(fn, "__wrapped__")
+        self._defaults: tuple[Any, ...] = ()
+        self.arity = -1
+        """The number of parameters if the positional arguments alone form the key, otherwise -1."""
+        if key is None and self._signature is not None:
+            parameters = self._signature.parameters.values()
+            if all(p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD) for p in parameters):
+                self.arity = len(parameters)
+                if not self._is_wrapper:
+                    self._defaults = tuple(
+                        p.default for p in parameters if p.default is not p.empty
+                    )
+
+    def build(self, /, *args: Any, **kwargs: Any) -> tuple[Hashable, ...]:
+        """Return the key of a call."""
+        arguments: Hashable
+        form: object = None
+        omitted = self.arity - len(args)
+        if self._key is not None:
+            arguments, form = self._key(*args, **kwargs), _identity(self._key)
+        elif not kwargs and 0 <= omitted <= len(self._defaults):  # Avoid the cost of bind().
+            arguments = args + self._defaults[len(self._defaults) - omitted :]
+        else:
+            arguments, form = self._bind(args, kwargs)
+        try:
+            hash(arguments)
+        except TypeError as error:
+            raise TypeError(
+                f"{error}; give cached() a key= function that returns a hashable key"
+            ) from None
+        details = _details(arguments)
+        if details is None and form is None:
+            return self._fn, arguments
+        return self._fn, arguments, Variant((details, form))
+
+    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Hashable, object]:
+        """Return the normalized arguments, and any part of the call's form that can matter."""
+        bound = None
+        try:
+            if self._signature is not None:
+                bound = self._signature.bind(*args, **kwargs)
+        except TypeError:
+            if not self._is_wrapper:
+                raise
+        if bound is None:
+            return (args, tuple(sorted(kwargs.items()))), ("unbound", *kwargs)
+        parameters = bound.signature.parameters
+        omitted = parameters.keys() - bound.arguments.keys() if self._is_wrapper else None
+        bound.apply_defaults()
+        if self.arity >= 0:
+            return bound.args, omitted or None
+        # A function with **kwargs can observe their order.
+        return (bound.args, tuple(sorted(bound.kwargs.items()))), (omitted, *bound.kwargs)
+
+
+def signature_of(fn: Callable[..., Any]) -> inspect.Signature | None:
+    """Return a callable's signature, or None for a builtin that has none."""
+    try:
+        return lazy_signature(fn)
+    except ValueError:
+        return None
+
+
+def _identity(key: Callable[..., Hashable]) -> object:
+    """Identify a key function, so that evaluating the same lambda twice gives one identity."""
+    if inspect.isfunction(key) and not (key.__closure__ or key.__defaults__ or key.__kwdefaults__):
+        return key.__code__
+    return key
+
+
+def _details(value: Any, parents: tuple[int, ...] = ()) -> Hashable:
+    """Return the properties of a value that equality ignores, or None if there are none."""
+    kind: Any = type(value)
+    if kind in PLAIN_TYPES or kind.__eq__ is object.__eq__ or id(value) in parents:
+        return None
+    if kind is bool:
+        return bool
+    parents = (*parents, id(value))
+    if isinstance(value, tuple):
+        items = tuple([_details(item, parents) for item in value])
+        return None if kind is tuple and not any(items) else (kind, items)
+    if isinstance(value, float | complex):
+        return kind, math.copysign(1, value.real), math.copysign(1, value.imag)
+    if isinstance(value, Decimal):
+        return kind, value.is_signed(), value.as_tuple().exponent
+    if isinstance(value, datetime | time):
+        zone = getattr(value.tzinfo, "key", None)
+        return kind, value.utcoffset(), value.tzname(), zone, value.fold
+    if isinstance(value, range):
+        return kind, value.start, value.stop, value.step
+    if isinstance(value, frozenset):
+        return kind, frozenset((item, _details(item, parents)) for item in value)
+    if isinstance(value, Mapping) and isinstance(value, Hashable):
+        return kind, tuple(value), _details(tuple(value.items()), parents)
+    return kind, *[_details(getattr(value, name, None), parents) for name in _field_names(kind)]
+
+
+def _field_names(kind: type) -> Iterable[str]:
+    """Return the declared fields of a dataclass, or of an attrs, msgspec or Pydantic class."""
+    if dataclasses.is_dataclass(kind):
+        return [field.name for field in dataclasses.fields(kind) if field.compare]
+    if attributes := getattr(kind, "__attrs_attrs__", None):
+        return [attribute.name for attribute in attributes if attribute.eq]
+    return (*getattr(kind, "__struct_fields__", ()), *getattr(kind, "model_fields", ()))

@@ -14,16 +14,20 @@ source that is merely slow still fills the cache.
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
+import io
+import itertools
 import math
 import threading
-from collections.abc import Callable, Hashable
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from time import monotonic
-from types import TracebackType
+from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
 from typing import Any, Protocol
 
+from fencepost.errors import Refused
 from fencepost.local.entry import Entry
-from fencepost.local.results import is_reusable
+from fencepost.observe import log
 
 Scope = asyncio.AbstractEventLoop | None
 """The event loop that runs a load, or None for threads."""
@@ -113,7 +117,7 @@ class Flights:
                 del self.by_key[flight.key]
 
     def detach(self, key: Hashable) -> None:
-        while key in self.by_key:  # A wildcard key can match several loads. See keys.py.
+        while key in self.by_key:  # A wildcard key can match several loads. See decorator.py.
             del self.by_key[key]
 
     def detach_all(self) -> None:
@@ -235,3 +239,38 @@ def _reject_recursion(flight: Flight) -> None:
         raise RuntimeError(
             f"the loader of {flight.key!r} requested its own key and would wait for itself"
         )
+
+
+def is_reusable(result: object) -> bool:
+    """Return whether several callers can use ``result``, which is false for most iterators.
+
+    Raises:
+        Refused: The result is a generator or a coroutine, so the loader's work has not run yet.
+    """
+    if isinstance(result, CoroutineType):
+        result.close()  # Avoid a "never awaited" warning.
+        raise Refused("cannot cache a coroutine; use aget_or_load() or decorate an async function")
+    if isinstance(result, GeneratorType | AsyncGeneratorType):
+        raise Refused("cannot cache a generator, because it can be read only once; return a list")
+    if not isinstance(result, Iterator | AsyncIterator) or _is_shared_resource(result):
+        return True
+    _warn_once(type(result).__qualname__)
+    return False
+
+
+def _is_shared_resource(iterator: object) -> bool:
+    """Recognize objects with ``__next__`` that programs cache in order to share them."""
+    if isinstance(iterator, io.IOBase):
+        in_memory = isinstance(iterator, io.BytesIO | io.StringIO)
+        return not in_memory and not iterator.closed and iterator.writable()
+    is_mock = type(iterator).__module__ == "unittest.mock"
+    return is_mock or isinstance(iterator, itertools.count | itertools.cycle)
+
+
+@functools.cache
+def _warn_once(type_name: str) -> None:
+    log.warning(
+        "LocalCache does not cache %s results, because an iterator can be read only once; "
+        "return a list, or store the iterator with set() to share it",
+        type_name,
+    )

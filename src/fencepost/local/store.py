@@ -11,22 +11,62 @@ from __future__ import annotations
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
+from heapq import heapify, heappop, heappush
+from itertools import count
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from fencepost._core import forks
 from fencepost.errors import Refused
 from fencepost.local.entry import Entry
-from fencepost.local.expiry import Expiry
 from fencepost.local.singleflight import Flight, Flights, Scope
 
 if TYPE_CHECKING:
     from fencepost.local.entry import Policy
 
+_SLACK: Final = 64
 Cause = Literal["evicted", "expired"]
 Removed = list[tuple[Entry, Cause]]
 _SWEEP_LIMIT: Final = 8  # Expired entries to remove per write.
 _log = logging.getLogger("fencepost")
+
+
+class Expiry:
+    """A heap of expiry times. Overwritten and removed entries leave stale records in it."""
+
+    __slots__ = ("_sequence", "heap")
+
+    def __init__(self) -> None:
+        self.heap: list[tuple[float, int, Entry]] = []
+        self._sequence = count()
+
+    def add(self, entry: Entry, expires_at: float, cache_size: int) -> None:
+        """Record an entry's expiry time.
+
+        Stale records are dropped when they are due, or when they outnumber the cache's entries.
+        """
+        heappush(self.heap, (expires_at, next(self._sequence), entry))
+        if len(self.heap) > 2 * cache_size + _SLACK:
+            live = {id(record[2]): record for record in self.heap if _is_current(record)}
+            self.heap = list(live.values())
+            heapify(self.heap)
+
+    def due(self, now: float, limit: int | None) -> Iterator[Entry]:
+        """Remove and yield expired entries, up to ``limit`` unless it is None."""
+        heap = self.heap
+        while heap and heap[0][0] <= now and (limit is None or limit > 0):
+            record = heappop(heap)
+            if _is_current(record):
+                limit = None if limit is None else limit - 1
+                yield record[2]
+
+    def clear(self) -> None:
+        self.heap.clear()
+
+
+def _is_current(record: tuple[float, int, Entry]) -> bool:
+    expires_at, _, entry = record
+    return bool(entry.queue_id) and entry.expires_at == expires_at
 
 
 class Store:
@@ -206,7 +246,7 @@ class Store:
 
     def _delete(self, key: Hashable, existed: list[bool]) -> Removed:
         self.flights.detach(key)
-        # A wildcard key can match several entries. See keys.py.
+        # A wildcard key can match several entries. See decorator.py.
         while (entry := self.table.get(key)) is not None:
             if self.is_live(entry):
                 existed.append(True)

@@ -1,10 +1,18 @@
-"""The interface that locks use to reach their client or quorum."""
+"""The interfaces between locks and their client or quorum.
+
+The factory protocols serve features that must not import the client. Each is generic over its
+result. For example, ``Client`` is a ``LockFactory[Lock]`` and ``AsyncClient`` is a
+``LockFactory[AsyncLock]``.
+"""
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
+from fencepost._core.validate import Duration, Key
 from fencepost.lock.services import Services
+
+T_co = TypeVar("T_co", covariant=True)
 
 
 class LockContext(Protocol):
@@ -18,3 +26,37 @@ class LockContext(Protocol):
 
     def lock_services(self) -> Services:
         """Return the lease renewer and the subscriber that all locks share."""
+
+
+class LockFactory(Protocol[T_co]):
+    """A client or quorum that creates locks."""
+
+    def lock(
+        self,
+        name: Key,
+        *,
+        ttl: Duration = ...,
+        wait: Duration = ...,
+        max_hold: Duration = ...,
+        fair: bool = ...,
+        reentrant: bool = ...,
+        owner: str | None = ...,
+    ) -> T_co:
+        """Create the lock called ``name``."""
+
+
+class SemaphoreFactory(Protocol[T_co]):
+    """A client that creates semaphores."""
+
+    def semaphore(
+        self,
+        name: Key,
+        *,
+        permits: int,
+        ttl: Duration = ...,
+        wait: Duration = ...,
+        max_hold: Duration = ...,
+        fair: bool = ...,
+        owner: str | None = ...,
+    ) -> T_co:
+        """Create the semaphore called ``name``."""

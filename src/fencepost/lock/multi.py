@@ -22,8 +22,7 @@ from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.lease.block import AsyncBlock, Releasable, SyncBlock
 from fencepost.lock.lease.scope import Scope
 from fencepost.lock.lease.state import LeaseState
-from fencepost.lock.manager import AsyncManager, Manager, SyncManager
-from fencepost.lock.ownership import L, OpenBlocks
+from fencepost.lock.manager import AsyncManager, L, Manager, OpenBlocks, SyncManager
 
 LeaseT = TypeVar("LeaseT", bound=LeaseState)
 

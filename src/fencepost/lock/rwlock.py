@@ -11,8 +11,8 @@ from fencepost.lock.base import AsyncLockBase, LockBase, SyncLockBase
 from fencepost.lock.context import LockContext
 from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.lease.state import LeaseState
+from fencepost.lock.manager import L, OpenBlocks
 from fencepost.lock.options import LeaseOptions, check_fence
-from fencepost.lock.ownership import L, OpenBlocks
 from fencepost.lock.scripts import Holder
 from fencepost.lock.shared import SharedTarget, read_target, write_target
 

@@ -12,8 +12,8 @@ from fencepost.lock.base import AsyncLockBase, LockBase, SyncLockBase
 from fencepost.lock.context import LockContext
 from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.lease.state import LeaseState
+from fencepost.lock.manager import L
 from fencepost.lock.options import SemaphoreOptions, check_fence
-from fencepost.lock.ownership import L
 from fencepost.lock.scripts import Holder
 from fencepost.lock.shared import SharedTarget, semaphore_target
 

@@ -20,7 +20,7 @@ from fencepost.cache.engine.limiter import AsyncLimiter, SyncLimiter, TooManyLoa
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import UNREACHABLE
 from fencepost.errors import FencepostError, LockTimeout, Overloaded, ServerError
-from fencepost.lock.factories import SemaphoreFactory
+from fencepost.lock.context import SemaphoreFactory
 
 if TYPE_CHECKING:
     from fencepost.lock import AsyncLease, AsyncSemaphore, Lease, Semaphore

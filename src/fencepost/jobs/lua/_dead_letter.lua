@@ -5,7 +5,7 @@ local function pack_bytes(text)
   return string.char(198, unpack(size)) .. text
 end
 
--- Enqueues one job per on_dead hook of this worker, with a copy of the dead job (see dead_hooks.py).
+-- Enqueues one job per on_dead hook of this worker, with a copy of the dead job (see dead.py).
 local function enqueue_dead_hooks(q, id, record, now_ms)
   local args = {id, digits(now_ms), redis.call('HGET', q.counts, id) or '', record}
   for i = 1, #args do args[i] = pack_bytes(args[i]) end

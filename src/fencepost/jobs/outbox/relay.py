@@ -28,7 +28,7 @@ from fencepost.jobs.protocol import cancel
 from fencepost.jobs.scripts import CancelResult
 from fencepost.jobs.task import stored_id
 from fencepost.lock import AsyncLock, Lock
-from fencepost.lock.factories import LockFactory
+from fencepost.lock.context import LockFactory
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine

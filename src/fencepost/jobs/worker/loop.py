@@ -31,8 +31,8 @@ from fencepost.jobs.worker.maintenance import Maintenance
 from fencepost.jobs.worker.renewer import Renewer
 from fencepost.jobs.worker.reporting import Reporter
 from fencepost.jobs.worker.scheduler import Scheduler
+from fencepost.jobs.worker.signals import contain_exits
 from fencepost.jobs.worker.sorter import Sorter
-from fencepost.jobs.worker.subtasks import contain_exits
 from fencepost.wire.factory import open_async
 
 FINAL_POLL_TIMEOUT: Final = 5.0
