@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar, Unpack, cast
 
 from fencepost._context import ClientContext
-from fencepost._core.validate import Key
+from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
 from fencepost.jobs.binding import QueueBinding
-from fencepost.jobs.cron.schedule import Schedule, Trigger, check_policies
+from fencepost.jobs.cron.expression import Cron
+from fencepost.jobs.cron.schedule import Interval, Schedule, Trigger, check_policies
 from fencepost.jobs.dead import DeadHook, DeadHookTask
 from fencepost.jobs.hooks import LifecycleHook, Middleware, SendHook
 from fencepost.jobs.log import log
@@ -22,18 +23,21 @@ from fencepost.jobs.options import (
     TaskOptions,
 )
 from fencepost.jobs.protocol import MAX_BATCH, Added, NewJob, batch_length
-from fencepost.jobs.task import Message, Task, Tasks, remote_function
+from fencepost.jobs.task import Message, Task, Tasks, remote_function, stored_id
 from fencepost.jobs.task_api import AsyncCronTask, CronTask
 
 M = TypeVar("M", bound=Middleware)
 S = TypeVar("S", bound=SendHook)
 L = TypeVar("L", bound=LifecycleHook)
 D = TypeVar("D", bound=DeadHook)
-T = TypeVar("T", bound=Task[..., Any])
+DecoratorT = TypeVar("DecoratorT")
+CronDecoratorT = TypeVar("CronDecoratorT")
+TaskT = TypeVar("TaskT", bound=Task[..., Any])
+HandleT = TypeVar("HandleT")
 
 
 class QueueBase:
-    """The methods of a queue that do no I/O."""
+    """The tasks and hooks of a queue, as its workers see them."""
 
     def __init__(self, client: ClientContext, name: str, options: QueueOptions) -> None:
         self.name = name
@@ -92,13 +96,33 @@ class QueueBase:
         hooks.dead_count += 1
         return function
 
-    def _task_decorator(
-        self, task_type: type[Task[..., Any]], key: Callable[..., Key] | None, options: TaskKwargs
-    ) -> Callable[[Any], Any]:
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r}, tasks={sorted(self.tasks.by_name)})"
+
+
+class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT]):
+    """The methods of a queue that differ between the two APIs only in the types of their results."""
+
+    _task_type: type[TaskT]
+    _cron_type: type[CronTask[..., Any] | AsyncCronTask[..., Any]]
+    _handle_type: Callable[[QueueBinding, str, str, Task[..., Any] | None], HandleT]
+
+    def job(
+        self, *, key: Callable[..., Key] | None = None, **options: Unpack[TaskKwargs]
+    ) -> DecoratorT:
+        """Return a decorator that registers a sync or async function as a task.
+
+        Args:
+            key: Computes a job's unique key from its arguments. All tasks of the queue share keys.
+            **options: Retries, time limit, priority and the other fields of ``TaskOptions``.
+
+        Raises:
+            Refused: An option is invalid, or the task's name is taken.
+        """
         validated = TaskOptions(**{**self.binding.client.defaults.of("task"), **options})
 
         def decorate(function: Callable[..., Any]) -> Task[..., Any]:
-            task = task_type(self, function, validated, key)
+            task = self._task_type(self, function, validated, key)
             if validated.unique is not None and key is None:
                 log.warning(
                     "task %r has unique= but no key=, so duplicates are not dropped", task.name
@@ -106,18 +130,90 @@ class QueueBase:
             self.tasks.add(task)
             return task
 
-        return decorate
+        return cast("DecoratorT", decorate)
+
+    def cron(
+        self,
+        expression: str,
+        *,
+        tz: str = "UTC",
+        missed: str = "one",
+        overlap: str = "skip",
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        **options: Unpack[ScheduleKwargs],
+    ) -> CronDecoratorT:
+        """Return a decorator that runs a function on a cron schedule, once across all workers.
+
+        Args:
+            expression: Minute, hour, day of month, month and weekday, or an alias like ``@daily``.
+            tz: IANA name of the expression's time zone.
+            missed: Runs to catch up on after an outage: ``"one"`` (the latest), ``"all"`` (the
+                latest 100) or ``"skip"`` (none).
+            overlap: Whether to ``"skip"`` or ``"allow"`` a run while the previous one is unfinished.
+            args: Positional arguments for each run.
+            kwargs: Keyword arguments for each run.
+            **options: The fields of ``TaskOptions``, except ``unique`` and ``debounce``.
+
+        Raises:
+            Refused: The expression, the time zone, an argument or an option is invalid.
+        """
+        return self._schedule_decorator(
+            Cron(expression, tz), missed, overlap, args, kwargs, options
+        )
+
+    def every(
+        self,
+        interval: Duration,
+        *,
+        missed: str = "one",
+        overlap: str = "skip",
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        **options: Unpack[ScheduleKwargs],
+    ) -> CronDecoratorT:
+        """Return a decorator that runs a function at a fixed interval, once across all workers.
+
+        Args:
+            interval: Time between runs, at least 1 s. Runs fall on its multiples in Unix time.
+            missed: Runs to catch up on after an outage: ``"one"``, ``"all"`` or ``"skip"``.
+            overlap: Whether to ``"skip"`` or ``"allow"`` a run while the previous one is unfinished.
+            args: Positional arguments for each run.
+            kwargs: Keyword arguments for each run.
+            **options: The fields of ``TaskOptions``, except ``unique`` and ``debounce``.
+        """
+        return self._schedule_decorator(Interval(interval), missed, overlap, args, kwargs, options)
+
+    def task(
+        self, name: str, *, key: Callable[..., Key] | None = None, **options: Unpack[SenderKwargs]
+    ) -> TaskT:
+        """Return a task by name, to send it without importing its code.
+
+        If only the workers define the task, its name and arguments cannot be checked here. Its
+        ``key`` and the ``options`` that are stored with each job then come from this call.
+        """
+        if not isinstance(name, str):
+            raise Refused(f"a task name must be a str, got {name!r}")
+        registered = self.tasks.by_name.get(name)
+        if not isinstance(registered, self._task_type):
+            return self._task_type(self, remote_function, TaskOptions(name=name, **options), key)
+        if key or options:
+            raise Refused(f"task {name!r} is defined in this program; set its options in job()")
+        return registered
+
+    def handle(self, id: Key) -> HandleT:
+        """Return a handle for a job id, without checking that the job exists."""
+        return self._handle_type(self.binding, stored_id(id), "", None)
 
     def _schedule_decorator(
         self,
-        task_type: type[CronTask[..., Any] | AsyncCronTask[..., Any]],
         trigger: Trigger,
         missed: str,
         overlap: str,
         args: Sequence[Any],
         kwargs: Mapping[str, Any] | None,
         options: ScheduleKwargs,
-    ) -> Callable[[Any], Any]:
+    ) -> CronDecoratorT:
         check_policies(missed, overlap)
         if rejected := {"unique", "debounce", "key"} & options.keys():
             raise Refused(f"a schedule does not take {', '.join(sorted(rejected))}; use overlap=")
@@ -131,7 +227,7 @@ class QueueBase:
                 # A unique key is held from the enqueue until the last retry has finished.
                 return f"cron:{task.name}"
 
-            task = task_type(self, function, validated, key if overlap == "skip" else None)
+            task = self._cron_type(self, function, validated, key if overlap == "skip" else None)
             record = task.encode(tuple(args), dict(kwargs or {}), headers={})
             task.schedule = Schedule(
                 name=task.name, cron=trigger, missed=missed, overlap=overlap, record=record
@@ -140,21 +236,9 @@ class QueueBase:
             self.tasks.schedules.append(task.schedule)
             return task
 
-        return decorate
+        return cast("CronDecoratorT", decorate)
 
-    def _task_by_name(
-        self, task_type: type[T], name: str, key: Callable[..., Key] | None, options: SenderKwargs
-    ) -> T:
-        if not isinstance(name, str):
-            raise Refused(f"a task name must be a str, got {name!r}")
-        registered = self.tasks.by_name.get(name)
-        if not isinstance(registered, task_type):
-            return task_type(self, remote_function, TaskOptions(name=name, **options), key)
-        if key or options:
-            raise Refused(f"task {name!r} is defined in this program; set its options in job()")
-        return registered
-
-    async def _add_many(self, messages: Iterable[Message]) -> Iterator[tuple[Message, Added]]:
+    async def _add_many(self, messages: Iterable[Message]) -> list[HandleT]:
         messages = list(messages)
         for message in messages:
             if not isinstance(message, Message):
@@ -164,10 +248,10 @@ class QueueBase:
         added: list[Added] = []
         for batch in _batches([message.new for message in messages]):
             added += await self.binding.enqueue(batch)
-        return zip(messages, added, strict=True)
-
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.name!r}, tasks={sorted(self.tasks.by_name)})"
+        return [
+            self._handle_type(self.binding, id, verdict, message.task)
+            for message, (verdict, id) in zip(messages, added, strict=True)
+        ]
 
 
 def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:

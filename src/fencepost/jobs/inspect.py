@@ -196,13 +196,12 @@ async def long_running(
     io: Port, queue: QueueContext, seconds: float
 ) -> dict[str, tuple[str, float]]:
     """Return the worker and the duration of each job that has run for more than ``seconds``."""
-    reply = await io.run(commands.read("HGETALL", queue.keys.claims))
-    claims = reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)
+    claims = await io.run(commands.hgetall(queue.keys.claims))
     now_ms, found = await server_time_ms(io), {}
-    for id, claim in claims:
-        _, _, since_ms, *_, worker = claim.decode().split(" ")
+    for id, claim in claims.items():
+        _, _, since_ms, *_, worker = claim.split(" ")
         if (duration := (now_ms - int(since_ms)) / 1000) > seconds:
-            found[unescape(id.decode())] = worker, duration
+            found[unescape(id)] = worker, duration
     return found
 
 

@@ -1,9 +1,12 @@
 """The Lua scripts of a job queue, and the values that their replies are parsed into."""
 
+# ruff: noqa: RUF009  # A script is immutable, so instances can share it as a default.
+
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from fencepost._core.script import Script, load_script
@@ -242,10 +245,6 @@ def _parse_add(reply: list[bytes]) -> EnqueueResult:
     return EnqueueResult(codes.decode(), tuple([id.decode() for id in existing_ids]))
 
 
-def _parse_renew(reply: bytes) -> str:
-    return reply.decode()
-
-
 def _parse_cancel(reply: list[bytes]) -> CancelResult:
     return CancelResult(reply[0].decode().lower())
 
@@ -295,51 +294,33 @@ def _parse_maintain(reply: list[Any]) -> MaintenanceResult:
     return MaintenanceResult(*map(int, reply))
 
 
+_load: Final = partial(load_script, __package__)
+
+
 @dataclass(frozen=True, slots=True)
 class Scripts:
     """The scripts of a queue. Tests substitute mutants as negative controls."""
 
-    add: Script[EnqueueResult]
-    turn: Script[PollResult | StalePoll]
-    renew: Script[str]
-    cancel: Script[CancelResult]
-    move: Script[Moved | NotMoved]
-    status: Script[JobStatus]
-    dead_list: Script[list[DeadRecord]]
-    replay: Script[int]
-    discard: Script[int]
-    pause: Script[bool]
-    count: Script[QueueStats]
-    maintain: Script[MaintenanceResult]
-    stopping: Script[bool]
-    declare: Script[list[bytes]]
-    unsorted: Script[list[Any]]
-    sort: Script[int]
-    purge: Script[list[Any]]
+    add: Script[EnqueueResult] = _load("add", _parse_add)
+    turn: Script[PollResult | StalePoll] = _load("turn", _parse_poll)
+    renew: Script[str] = _load("renew", bytes.decode)
+    cancel: Script[CancelResult] = _load("cancel", _parse_cancel)
+    move: Script[Moved | NotMoved] = _load("move", _parse_move)
+    status: Script[JobStatus] = _load("status", _parse_status)
+    dead_list: Script[list[DeadRecord]] = _load("dead_list", _parse_dead_list)
+    replay: Script[int] = _load("replay", int)
+    discard: Script[int] = _load("discard", int)
+    pause: Script[bool] = _load("pause", _parse_pause)
+    count: Script[QueueStats] = _load("count", _parse_count)
+    maintain: Script[MaintenanceResult] = _load("maintain", _parse_maintain)
+    stopping: Script[bool] = _load("stopping", bool)
+    declare: Script[list[bytes]] = _load("declare", list)
+    unsorted: Script[list[Any]] = _load("unsorted", list)
+    sort: Script[int] = _load("sort", int)
+    purge: Script[list[Any]] = _load("purge", list)
 
 
-_PARSERS: Final[dict[str, Any]] = {
-    "add": _parse_add,
-    "turn": _parse_poll,
-    "renew": _parse_renew,
-    "cancel": _parse_cancel,
-    "move": _parse_move,
-    "status": _parse_status,
-    "dead_list": _parse_dead_list,
-    "replay": int,
-    "discard": int,
-    "pause": _parse_pause,
-    "count": _parse_count,
-    "maintain": _parse_maintain,
-    "stopping": bool,
-    "declare": list,
-    "unsorted": list,
-    "sort": int,
-    "purge": list,
-}
-SCRIPTS: Final = Scripts(
-    **{name: load_script(__package__, name, parse) for name, parse in _PARSERS.items()}
-)
+SCRIPTS: Final = Scripts()
 
 # Names from release 0.1.0.
 Cancelling = CancelResult

@@ -23,9 +23,9 @@ from fencepost._core import validate
 from fencepost._core.aio import token
 from fencepost._core.call_keys import KeyTemplate, encode_argument, function_name
 from fencepost._core.keys import shorten
-from fencepost._core.port import Waiter
+from fencepost._core.port import Waiter, run_sync
 from fencepost._core.validate import Duration
-from fencepost.errors import Refused
+from fencepost.errors import LockTimeout, Refused
 from fencepost.lock.context import LockContext
 from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.lease.scope import Scope, is_statement, task_scope, thread_scope
@@ -120,6 +120,32 @@ class AsyncLockBase(LockBase[AsyncLease], AsyncManager[AsyncLease]):
     _waiter_class = AsyncWaiter
     _caller_scope = staticmethod(task_scope)
 
+    async def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> AsyncLease:
+        """Acquire the lock. Release the returned lease when you are done.
+
+        Args:
+            wait: Seconds to wait. None uses the lock's ``wait``, and 0 tries once.
+            floor: Minimum fencing token. After ``FenceRefused``, pass ``error.fence + 1``.
+
+        Raises:
+            LockTimeout: The lock stayed held, or reserved for a waiter. The error names any holder.
+            Unavailable: The server could not be reached in time.
+            Overloaded: The server or the connection pool stayed full for all of ``wait``.
+            OutcomeUnknown: Replies were lost. Any lease is released in the background.
+        """
+        return await self._acquire(wait=wait, floor=floor)
+
+    async def try_acquire(self, *, floor: int = 0) -> AsyncLease | None:
+        """Acquire the lock without waiting, or return None if it is not free.
+
+        Args:
+            floor: Minimum fencing token.
+        """
+        try:
+            return await self.acquire(wait=0, floor=floor)
+        except LockTimeout:
+            return None
+
     def __call__(self, function: F) -> F:
         """Decorate a coroutine function so that each call holds a lease.
 
@@ -169,6 +195,32 @@ class SyncLockBase(LockBase[Lease], SyncManager[Lease]):
     _lease_class = Lease
     _waiter_class = _LazySyncWaiter
     _caller_scope = staticmethod(thread_scope)
+
+    def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> Lease:
+        """Acquire the lock. Release the returned lease when you are done.
+
+        Args:
+            wait: Seconds to wait. None uses the lock's ``wait``, and 0 tries once.
+            floor: Minimum fencing token. After ``FenceRefused``, pass ``error.fence + 1``.
+
+        Raises:
+            LockTimeout: The lock stayed held, or reserved for a waiter. The error names any holder.
+            Unavailable: The server could not be reached in time.
+            Overloaded: The server or the connection pool stayed full for all of ``wait``.
+            OutcomeUnknown: Replies were lost. Any lease is released in the background.
+        """
+        return run_sync(self._acquire(wait=wait, floor=floor))
+
+    def try_acquire(self, *, floor: int = 0) -> Lease | None:
+        """Acquire the lock without waiting, or return None if it is not free.
+
+        Args:
+            floor: Minimum fencing token.
+        """
+        try:
+            return self.acquire(wait=0, floor=floor)
+        except LockTimeout:
+            return None
 
     def __call__(self, function: F) -> F:
         """Decorate a function so that each call holds a lease.

@@ -6,8 +6,7 @@ from typing import cast
 
 from fencepost._core.keys import lock_keys
 from fencepost._core.port import run_sync
-from fencepost._core.validate import Duration
-from fencepost.errors import LockTimeout, Refused
+from fencepost.errors import Refused
 from fencepost.lock.base import AsyncLockBase, LockBase, SyncLockBase
 from fencepost.lock.context import LockContext
 from fencepost.lock.lease.api import AsyncLease, Lease
@@ -50,32 +49,6 @@ class AsyncLock(_Lock[AsyncLease], AsyncLockBase):
     the lease is lost, the block is cancelled and raises ``LeaseLost``.
     """
 
-    async def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> AsyncLease:
-        """Acquire the lock. Release the returned lease when you are done.
-
-        Args:
-            wait: Seconds to wait. None uses the lock's ``wait``, and 0 tries once.
-            floor: Minimum fencing token. After ``FenceRefused``, pass ``error.fence + 1``.
-
-        Raises:
-            LockTimeout: The lock was not free in time. The error names the holder.
-            Unavailable: The server could not be reached in time.
-            Overloaded: The server or the connection pool stayed full for all of ``wait``.
-            OutcomeUnknown: Replies were lost. Any lease is released in the background.
-        """
-        return await self._acquire(wait=wait, floor=floor)
-
-    async def try_acquire(self, *, floor: int = 0) -> AsyncLease | None:
-        """Acquire the lock without waiting, or return None if it is not free.
-
-        Args:
-            floor: Minimum fencing token.
-        """
-        try:
-            return await self.acquire(wait=0, floor=floor)
-        except LockTimeout:
-            return None
-
     async def locked_by(self) -> Holder | None:
         """Return the current holder in any process, or None if the lock is free."""
         return await self._target.inspect(self._client.port)
@@ -98,32 +71,6 @@ class Lock(_Lock[Lease], SyncLockBase):
     ``with lock as lease:`` acquires the lock, renews it during the block and releases it. If the
     lease is lost, ``lease.check()`` and the end of the block raise ``LeaseLost``.
     """
-
-    def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> Lease:
-        """Acquire the lock. Release the returned lease when you are done.
-
-        Args:
-            wait: Seconds to wait. None uses the lock's ``wait``, and 0 tries once.
-            floor: Minimum fencing token. After ``FenceRefused``, pass ``error.fence + 1``.
-
-        Raises:
-            LockTimeout: The lock was not free in time. The error names the holder.
-            Unavailable: The server could not be reached in time.
-            Overloaded: The server or the connection pool stayed full for all of ``wait``.
-            OutcomeUnknown: Replies were lost. Any lease is released in the background.
-        """
-        return run_sync(self._acquire(wait=wait, floor=floor))
-
-    def try_acquire(self, *, floor: int = 0) -> Lease | None:
-        """Acquire the lock without waiting, or return None if it is not free.
-
-        Args:
-            floor: Minimum fencing token.
-        """
-        try:
-            return self.acquire(wait=0, floor=floor)
-        except LockTimeout:
-            return None
 
     def locked_by(self) -> Holder | None:
         """Return the current holder in any process, or None if the lock is free."""

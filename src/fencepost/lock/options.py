@@ -152,12 +152,6 @@ def check_within_max_ttl(ttl: float, max_ttl: float) -> None:
         )
 
 
-def check_fence(fence: object) -> None:
-    """Reject a value that is neither None nor a fencing token."""
-    if fence is not None:
-        validate.integer("fence", fence, 0, MAX_FENCE)
-
-
 def _boolean(name: str, value: object) -> bool:
     if not isinstance(value, bool):
         raise Refused(f"{name} must be True or False, got {value!r}")

@@ -5,14 +5,13 @@ from __future__ import annotations
 from typing import Any, Final, cast
 
 from fencepost._core.port import run_sync
-from fencepost._core.validate import Duration
-from fencepost.errors import LockTimeout, Refused
+from fencepost.errors import Refused
 from fencepost.lock.base import AsyncLockBase, LockBase, SyncLockBase
 from fencepost.lock.context import LockContext
 from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.lease.state import LeaseState
 from fencepost.lock.manager import L, OpenBlocks
-from fencepost.lock.options import LeaseOptions, check_fence
+from fencepost.lock.options import LeaseOptions
 from fencepost.lock.scripts import Holder
 from fencepost.lock.shared import SharedTarget, read_target, write_target
 
@@ -48,61 +47,9 @@ class _Side(LockBase[L]):
 class AsyncRWSide(_Side[AsyncLease], AsyncLockBase):
     """The read or write side of an ``AsyncRWLock``. Use it as a context manager or decorator."""
 
-    async def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> AsyncLease:
-        """Acquire this side. Release the returned lease when you are done.
-
-        Args:
-            wait: Seconds to wait. None uses the lock's ``wait``, and 0 tries once.
-            floor: Minimum fencing token.
-
-        Raises:
-            LockTimeout: The lock stayed held, or reserved for a waiting writer.
-            Unavailable: The server could not be reached in time.
-            Overloaded: The server or the connection pool stayed full for all of ``wait``.
-            OutcomeUnknown: Replies were lost. Any lease is released in the background.
-        """
-        return await self._acquire(wait=wait, floor=floor)
-
-    async def try_acquire(self, *, floor: int = 0) -> AsyncLease | None:
-        """Acquire this side without waiting, or return None if it is not available.
-
-        Args:
-            floor: Minimum fencing token.
-        """
-        try:
-            return await self.acquire(wait=0, floor=floor)
-        except LockTimeout:
-            return None
-
 
 class RWSide(_Side[Lease], SyncLockBase):
     """The read or write side of an ``RWLock``. Use it as a context manager or decorator."""
-
-    def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> Lease:
-        """Acquire this side. Release the returned lease when you are done.
-
-        Args:
-            wait: Seconds to wait. None uses the lock's ``wait``, and 0 tries once.
-            floor: Minimum fencing token.
-
-        Raises:
-            LockTimeout: The lock stayed held, or reserved for a waiting writer.
-            Unavailable: The server could not be reached in time.
-            Overloaded: The server or the connection pool stayed full for all of ``wait``.
-            OutcomeUnknown: Replies were lost. Any lease is released in the background.
-        """
-        return run_sync(self._acquire(wait=wait, floor=floor))
-
-    def try_acquire(self, *, floor: int = 0) -> Lease | None:
-        """Acquire this side without waiting, or return None if it is not available.
-
-        Args:
-            floor: Minimum fencing token.
-        """
-        try:
-            return self.acquire(wait=0, floor=floor)
-        except LockTimeout:
-            return None
 
 
 class _RWLock:
@@ -142,7 +89,6 @@ class AsyncRWLock(_RWLock):
         Args:
             fence: Fencing token of the holder to remove. None removes all holders.
         """
-        check_fence(fence)
         return await self._write_target.remove_holders(self._client.port, fence)
 
 
@@ -170,5 +116,4 @@ class RWLock(_RWLock):
         Args:
             fence: Fencing token of the holder to remove. None removes all holders.
         """
-        check_fence(fence)
         return run_sync(self._write_target.remove_holders(self._client.port, fence))

@@ -13,7 +13,7 @@ from fencepost.lock.context import LockContext
 from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.lease.state import LeaseState
 from fencepost.lock.manager import L
-from fencepost.lock.options import SemaphoreOptions, check_fence
+from fencepost.lock.options import SemaphoreOptions
 from fencepost.lock.scripts import Holder
 from fencepost.lock.shared import SharedTarget, semaphore_target
 
@@ -88,7 +88,6 @@ class AsyncSemaphore(_Semaphore[AsyncLease], AsyncLockBase):
         Args:
             fence: Fencing token of the holder to remove. None removes all holders.
         """
-        check_fence(fence)
         return await self._target.remove_holders(self._client.port, fence)
 
 
@@ -142,5 +141,4 @@ class Semaphore(_Semaphore[Lease], SyncLockBase):
         Args:
             fence: Fencing token of the holder to remove. None removes all holders.
         """
-        check_fence(fence)
         return run_sync(self._target.remove_holders(self._client.port, fence))

@@ -20,9 +20,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from fencepost._core import validate
 from fencepost._core.keys import lock_keys
 from fencepost._core.port import Port
 from fencepost._core.script import Call
+from fencepost.lock.options import MAX_FENCE
 from fencepost.lock.protocol import TOMBSTONE_TTL, AcquireRequest, LockTarget, ms
 from fencepost.lock.scripts import SHARED_SCRIPTS, Holder, Scripts
 
@@ -98,6 +100,8 @@ class SharedTarget(LockTarget):
 
     async def remove_holders(self, io: Port, fence: int | None) -> tuple[Holder, ...]:
         """Remove and return the holder with the token ``fence``, or all holders if it is None."""
+        if fence is not None:
+            validate.integer("fence", fence, 0, MAX_FENCE)
         keys = self.keys
         call = self.scripts.force_release(
             (keys.lock, keys.queue, keys.alive, keys.ends),
