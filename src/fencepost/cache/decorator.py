@@ -161,7 +161,7 @@ class _Cache(Protocol):
     _function_keys: KeyRegistry
     _function_codecs: FunctionCodecs
 
-    def invalidate(self, *keys: str, revision: int | None) -> Any: ...
+    async def _invalidate(self, keys: Iterable[str], hard: bool, revision: int | None) -> None: ...
     async def _invalidate_read_tags(self, tags: Iterable[str]) -> None: ...
     def _with_codec(self, codec: Codec[Any]) -> Any: ...
     async def _clear(self, match: Callable[[str], bool], prefix: str = "") -> Any: ...
@@ -217,9 +217,6 @@ class _CachedFunction:
                 error.add_note("Pass the instance first, as in Shop.price.invalidate(shop, 42).")
             raise
 
-    def pop_revision(self, kwargs: dict[str, Any]) -> Any:
-        return None if self.keys.declared.takes("revision") else kwargs.pop("revision", None)
-
     def view(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> SourceView | None:
         """Return the view of the sessions that a call uses."""
         view = None
@@ -239,7 +236,16 @@ class _CachedFunction:
         load = call.load_async if asynchronous else call.load
         return self.cache.refresh(self._registry.issue(call.key), load, **options)
 
-    async def invalidate_private(self, key: str) -> None:
+    def attach(self, wrapper: Any, invalidate: object, refresh: object, clear: object) -> Any:
+        """Give the wrapper the members of ``Cached``, and return it."""
+        wrapper.key, wrapper.uncached = self.key, self.function
+        wrapper.invalidate, wrapper.refresh, wrapper.clear = invalidate, refresh, clear
+        return wrapper
+
+    async def invalidate(self, /, *args: Any, **kwargs: Any) -> None:
+        revision = None if self.keys.declared.takes("revision") else kwargs.pop("revision", None)
+        key = self.key(*args, **kwargs)
+        await self._base._invalidate(self.keys.aliases(key), True, revision)  # noqa: SLF001
         await self._base._invalidate_read_tags(self.keys.private_tags(key))  # noqa: SLF001
 
     async def clear(self) -> None:
@@ -380,10 +386,7 @@ def decorate_sync(cache: _Cache, options: FunctionOptions) -> SyncDecorator:
                 call.returned = True
 
         def invalidate(*args: Any, **kwargs: Any) -> None:
-            revision = cached.pop_revision(kwargs)
-            name = cached.key(*args, **kwargs)
-            cache.invalidate(*cached.keys.aliases(name), revision=revision)
-            run_sync(cached.invalidate_private(name))
+            run_sync(cached.invalidate(*args, **kwargs))
 
         def refresh(*args: Any, **kwargs: Any) -> Any:
             return cached.refresh(args, kwargs, asynchronous=False)
@@ -391,10 +394,7 @@ def decorate_sync(cache: _Cache, options: FunctionOptions) -> SyncDecorator:
         def clear() -> None:
             run_sync(cached.clear())
 
-        vars(wrapper).update(
-            key=cached.key, invalidate=invalidate, refresh=refresh, clear=clear, uncached=function
-        )
-        return wrapper
+        return cached.attach(wrapper, invalidate, refresh, clear)
 
     return decorate
 
@@ -419,21 +419,9 @@ def decorate_async(cache: _Cache, options: FunctionOptions) -> AsyncDecorator:
             finally:
                 call.returned = True
 
-        async def invalidate(*args: Any, **kwargs: Any) -> None:
-            revision = cached.pop_revision(kwargs)
-            name = cached.key(*args, **kwargs)
-            await cache.invalidate(*cached.keys.aliases(name), revision=revision)
-            await cached.invalidate_private(name)
-
         async def refresh(*args: Any, **kwargs: Any) -> Any:
             return await cached.refresh(args, kwargs, asynchronous=True)
 
-        async def clear() -> None:
-            await cached.clear()
-
-        vars(wrapper).update(
-            key=cached.key, invalidate=invalidate, refresh=refresh, clear=clear, uncached=function
-        )
-        return wrapper
+        return cached.attach(wrapper, cached.invalidate, refresh, cached.clear)
 
     return decorate

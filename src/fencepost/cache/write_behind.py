@@ -6,7 +6,15 @@ import contextlib
 import math
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
@@ -35,6 +43,9 @@ from fencepost.sql.owner import owner_of
 from fencepost.wire.retry import with_fallback
 
 T = TypeVar("T")
+_GroupWork = Callable[[Sequence[Any]], Coroutine[Any, Any, list[Any]]]
+_Join = Callable[[Any, float], Awaitable[Any]]
+"""Adds an item to the next group, and waits up to a timeout for that item's result."""
 _FLUSH_TIMEOUT: Final = 10.0
 """Seconds that a writer waits for its own flush under backpressure."""
 _OPEN_TIMEOUT: Final = 3600.0
@@ -80,6 +91,10 @@ class WriteBehindBase(ABC, Generic[T]):
         self._io: Port = cache._io  # noqa: SLF001
         policy = FailurePolicy()
         self._watch(0)  # Adds the SQLAlchemy listeners before a flusher's thread would.
+        opens = [self._group(partial(self._open_group, n), sys.maxsize) for n in range(shards)]
+        self._flushes = [
+            self._group(partial(self._flush_group, n), options.batch_items) for n in range(shards)
+        ]
         self._shards = [
             JournalShard(
                 ctx,
@@ -89,7 +104,7 @@ class WriteBehindBase(ABC, Generic[T]):
                 save_many,
                 options,
                 ctx.recorder.hook,
-                shared_open=partial(self._open_shard, number),
+                shared_open=partial(opens[number], None, _OPEN_TIMEOUT),
                 policy=policy,
                 watch=self._watch,
             )
@@ -148,7 +163,7 @@ class WriteBehindBase(ABC, Generic[T]):
         self._writes += 1
         if self._backpressure.level >= Level.JOIN and io.now() >= self._backpressure.no_join_before:
             try:  # Slow this writer down to the pace of the source.
-                await self._wait_for_flush(shard, key)
+                await self._flushes[shard](key, _FLUSH_TIMEOUT)
             except Exception:
                 self._backpressure.no_join_before = io.now() + 1.0  # The flusher logs the failure.
         if io.now() >= self._backpressure.next_poll:
@@ -171,12 +186,8 @@ class WriteBehindBase(ABC, Generic[T]):
         return SaveWatch(values, is_async=isinstance(self, AsyncWriteBehind))
 
     @abstractmethod
-    async def _wait_for_flush(self, number: int, key: str) -> None:
-        """Wait for a flush that includes the key. Concurrent writers share it."""
-
-    @abstractmethod
-    async def _open_shard(self, number: int) -> ShardEpoch | None:
-        """Open a shard. Concurrent callers share the attempt."""
+    def _group(self, work: _GroupWork, limit: int) -> _Join:
+        """Let up to ``limit`` concurrent callers share each run of ``work``."""
 
     async def _open_group(self, number: int, callers: Sequence[None]) -> list[ShardEpoch | None]:
         opened = await open_now(
@@ -268,28 +279,8 @@ class WriteBehindBase(ABC, Generic[T]):
 class AsyncWriteBehind(WriteBehindBase[T]):
     """Caches values immediately and saves them in batches. Create it with ``AsyncCache.behind()``."""
 
-    def __init__(
-        self,
-        cache: CacheBase[T],
-        save_many: Callable[[Batch[T]], Any],
-        gate: Epochs | None,
-        options: BehindOptions,
-    ) -> None:
-        super().__init__(cache, save_many, gate, options)
-        numbers = range(len(self._shards))
-        self._flush_groups = [
-            AsyncGroupCommit(partial(self._flush_group, number), options.batch_items)
-            for number in numbers
-        ]
-        self._open_groups = [
-            AsyncGroupCommit(partial(self._open_group, number), sys.maxsize) for number in numbers
-        ]
-
-    async def _wait_for_flush(self, number: int, key: str) -> None:
-        await self._flush_groups[number].join(key, _FLUSH_TIMEOUT)
-
-    async def _open_shard(self, number: int) -> ShardEpoch | None:
-        return await self._open_groups[number].join(None, _OPEN_TIMEOUT)
+    def _group(self, work: _GroupWork, limit: int) -> _Join:
+        return AsyncGroupCommit(work, limit).join
 
     async def set(
         self, key: Key, value: Any, *, tags: Iterable[str] = (), ttl: Duration | None = None
@@ -383,34 +374,13 @@ class AsyncWriteBehind(WriteBehindBase[T]):
 class WriteBehind(WriteBehindBase[T]):
     """Caches values immediately and saves them in batches. Create it with ``Cache.behind()``."""
 
-    def __init__(
-        self,
-        cache: CacheBase[T],
-        save_many: Callable[[Batch[T]], Any],
-        gate: Epochs | None,
-        options: BehindOptions,
-    ) -> None:
-        super().__init__(cache, save_many, gate, options)
-        numbers = range(len(self._shards))
-        self._flush_groups = [
-            GroupCommit(partial(self._flush_group_sync, number), options.batch_items)
-            for number in numbers
-        ]
-        self._open_groups = [
-            GroupCommit(partial(self._open_group_sync, number), sys.maxsize) for number in numbers
-        ]
+    def _group(self, work: _GroupWork, limit: int) -> _Join:
+        group: GroupCommit[Any, Any] = GroupCommit(lambda items: run_sync(work(items)), limit)
 
-    def _flush_group_sync(self, number: int, names: Sequence[str]) -> list[None]:
-        return run_sync(self._flush_group(number, names))
+        async def join(item: Any, timeout: float) -> Any:
+            return group.join(item, timeout)
 
-    async def _wait_for_flush(self, number: int, key: str) -> None:
-        self._flush_groups[number].join(key, _FLUSH_TIMEOUT)
-
-    def _open_group_sync(self, number: int, callers: Sequence[None]) -> list[ShardEpoch | None]:
-        return run_sync(self._open_group(number, callers))
-
-    async def _open_shard(self, number: int) -> ShardEpoch | None:
-        return self._open_groups[number].join(None, _OPEN_TIMEOUT)
+        return join
 
     def set(
         self, key: Key, value: Any, *, tags: Iterable[str] = (), ttl: Duration | None = None

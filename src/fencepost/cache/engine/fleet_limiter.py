@@ -9,24 +9,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+from abc import abstractmethod
 from collections.abc import Callable
-from functools import partial
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from functools import cached_property, partial
+from typing import Final, Generic, TypeVar
 
 from fencepost._core.aio import clock, new_task
 from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import PerProcess
+from fencepost._core.port import run_sync
 from fencepost.cache.engine.limiter import AsyncLimiter, SyncLimiter, TooManyLoads
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import UNREACHABLE
 from fencepost.errors import FencepostError, LockTimeout, Overloaded, ServerError
+from fencepost.lock import AsyncLease, AsyncSemaphore, Lease, Semaphore
 from fencepost.lock.context import SemaphoreFactory
-
-if TYPE_CHECKING:
-    from fencepost.lock import AsyncLease, AsyncSemaphore, Lease, Semaphore
 
 S = TypeVar("S")
 P = TypeVar("P")
+L = TypeVar("L", AsyncLimiter, SyncLimiter)
 _MAX_HOLD: Final = 3600.0
 """Seconds after which a load that never returns loses its permit."""
 _RELEASE_WAIT: Final = 0.1
@@ -45,10 +46,14 @@ def load_semaphore(client: SemaphoreFactory[S], name: str, options: CacheOptions
     )
 
 
-class _Permits(PerProcess, Generic[P]):
+class _Permits(PerProcess, Generic[L, S, P]):
     """The permits of this process. They are interchangeable, so any load may release any permit."""
 
-    def __init__(self, options: CacheOptions, server_down: Callable[[], bool]) -> None:
+    def __init__(
+        self, local: L, semaphore: S, options: CacheOptions, server_down: Callable[[], bool]
+    ) -> None:
+        self._local: L = local
+        self._semaphore = semaphore
         self._total = options.max_loads_total
         self._timeout = options.load_timeout
         self._load_when_down = options.on_down == "load"
@@ -60,12 +65,26 @@ class _Permits(PerProcess, Generic[P]):
         self._loads_without_permit = 0
         self._lock = threading.Lock()
 
-    def _remaining(self, began: float, wait: bool) -> float:
-        """Return the seconds to wait for a permit. The slot and the permit share one timeout."""
-        return max(self._timeout - (clock() - began), 0.0) if wait else 0.0
+    @abstractmethod
+    async def _take(self, timeout: float) -> P:
+        """Wait for a permit of the semaphore."""
 
-    def _needs_permit(self) -> bool:
-        return not (self._load_when_down and self._server_down())
+    async def _add_permit(self, began: float, wait: bool) -> bool:
+        """Get a permit for a local slot, or release the slot. The two share one timeout."""
+        timeout = max(self._timeout - (clock() - began), 0.0) if wait else 0.0
+        permit, admitted = None, False
+        try:
+            if not (self._load_when_down and self._server_down()):
+                permit = await self._take(timeout)
+            admitted = True
+        except _NO_PERMIT as error:
+            admitted = self._may_load_after(error, wait)
+        finally:
+            if admitted:
+                self._push(permit)
+            else:
+                self._local.release()
+        return admitted
 
     def _may_load_after(self, error: Exception, wait: bool) -> bool:
         """Return whether to load without a permit after ``error``, or raise."""
@@ -96,36 +115,19 @@ class _Permits(PerProcess, Generic[P]):
             return self._permits.pop() if self._permits else None
 
 
-class AsyncFleetLimiter(_Permits["AsyncLease"]):
+class AsyncFleetLimiter(_Permits[AsyncLimiter, AsyncSemaphore, AsyncLease]):
     """An ``AsyncLimiter`` combined with a distributed semaphore."""
 
-    def __init__(
-        self,
-        local: AsyncLimiter,
-        semaphore: AsyncSemaphore,
-        options: CacheOptions,
-        server_down: Callable[[], bool],
-    ) -> None:
-        super().__init__(options, server_down)
-        self._local, self._semaphore = local, semaphore
-        self._releases: set[asyncio.Task[None]] = set()
+    @cached_property
+    def _releases(self) -> set[asyncio.Task[None]]:
+        return set()
+
+    async def _take(self, timeout: float) -> AsyncLease:
+        return await self._semaphore._admit(timeout)  # noqa: SLF001
 
     async def acquire(self, wait: bool = True) -> bool:
-        began, permit, admitted = clock(), None, False
-        if not await self._local.acquire(wait):
-            return False
-        try:
-            if self._needs_permit():
-                permit = await self._semaphore._admit(self._remaining(began, wait))  # noqa: SLF001
-            admitted = True
-        except _NO_PERMIT as error:
-            admitted = self._may_load_after(error, wait)
-        finally:
-            if admitted:
-                self._push(permit)
-            else:
-                self._local.release()
-        return admitted
+        began = clock()
+        return await self._local.acquire(wait) and await self._add_permit(began, wait)
 
     def release(self) -> None:
         if self._local.release() and (permit := self._pop()) is not None:
@@ -137,35 +139,15 @@ class AsyncFleetLimiter(_Permits["AsyncLease"]):
         self._local.retain()
 
 
-class SyncFleetLimiter(_Permits["Lease"]):
+class SyncFleetLimiter(_Permits[SyncLimiter, Semaphore, Lease]):
     """A ``SyncLimiter`` combined with a distributed semaphore."""
 
-    def __init__(
-        self,
-        local: SyncLimiter,
-        semaphore: Semaphore,
-        options: CacheOptions,
-        server_down: Callable[[], bool],
-    ) -> None:
-        super().__init__(options, server_down)
-        self._local, self._semaphore = local, semaphore
+    async def _take(self, timeout: float) -> Lease:
+        return self._semaphore._admit(timeout)  # noqa: SLF001
 
     def acquire(self, wait: bool = True) -> bool:
-        began, permit, admitted = clock(), None, False
-        if not self._local.acquire(wait):
-            return False
-        try:
-            if self._needs_permit():
-                permit = self._semaphore._admit(self._remaining(began, wait))  # noqa: SLF001
-            admitted = True
-        except _NO_PERMIT as error:
-            admitted = self._may_load_after(error, wait)
-        finally:
-            if admitted:
-                self._push(permit)
-            else:
-                self._local.release()
-        return admitted
+        began = clock()
+        return self._local.acquire(wait) and run_sync(self._add_permit(began, wait))
 
     def release(self) -> None:
         permit = self._pop()
