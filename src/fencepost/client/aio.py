@@ -14,12 +14,12 @@ from fencepost._core.aio import AsyncPort
 from fencepost._core.script import Call
 from fencepost.client.base import BaseClient, ClientKwargs, raw_call
 from fencepost.client.locks import AsyncLockMethods
-from fencepost.wire.endpoint import Endpoint, endpoint_for_key, replica_of
+from fencepost.wire.endpoint import endpoint_for_key
 from fencepost.wire.factory import open_async
 from fencepost.wire.replication import AsyncBarrier, ReplicationRequirement
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Coroutine, Sequence
+    from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 
     from fencepost._core.codec import Codec
     from fencepost._core.port import Port
@@ -46,10 +46,8 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         super().__init__(source, **options)
         self._servers: dict[asyncio.AbstractEventLoop, AsyncTransport] = {}
         self._last: tuple[object, Any] = _NO_LOOP
-        self._barriers: dict[
-            asyncio.AbstractEventLoop, dict[tuple[Endpoint, ReplicationRequirement], AsyncBarrier]
-        ] = {}
-        self._replicas: dict[asyncio.AbstractEventLoop, dict[tuple[str, int], AsyncTransport]] = {}
+        self._others: dict[asyncio.AbstractEventLoop, dict[object, Any]] = {}
+        """The replication barriers and the transports to replicas that each loop has opened."""
         self._caches: weakref.WeakSet[AsyncCache[Any]] = weakref.WeakSet()
         self._likes: weakref.WeakSet[AsyncLikes] = weakref.WeakSet()
         self.port = AsyncPort(self._run, self._all, lambda: self.transport().server_ms())
@@ -79,48 +77,44 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         )
         return server
 
+    def _detach(self, loop: asyncio.AbstractEventLoop) -> list[AsyncTransport | AsyncBarrier]:
+        """Remove and return everything that holds connections of one event loop."""
+        server = self._servers.pop(loop, None)
+        return [*self._others.pop(loop, {}).values(), *([] if server is None else [server])]
+
     def _drop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Close the connections of another event loop, on that loop if it is still open."""
-        server = self._servers.pop(loop, None)
-        transports: list[AsyncTransport | AsyncBarrier] = [
-            *([server] if server is not None else []),
-            *self._barriers.pop(loop, {}).values(),
-            *self._replicas.pop(loop, {}).values(),
-        ]
-        for transport in transports:
+        for transport in self._detach(loop):
             try:
                 loop.call_soon_threadsafe(transport.close_nowait)
             except RuntimeError:  # The loop is closed.
                 transport.forget()
+
+    def _other(self, identity: object, create: Callable[..., T], *args: Any) -> T:
+        """Return a barrier or a replica's transport on the running loop, and create it once."""
+        self.transport()  # This rejects a closed client and drops the state of closed loops.
+        current: dict[object, T] = self._others.setdefault(asyncio.get_running_loop(), {})
+        if identity not in current:
+            current[identity] = create(*args)
+        return current[identity]
 
     def barrier(self, copies: ReplicationRequirement, key: str) -> AsyncBarrier:
         """Return the replication barrier of the server that stores ``key``.
 
         The barrier waits until earlier writes meet the ``copies`` requirement.
         """
-        self.transport()  # This rejects a closed client and drops the state of closed loops.
-        current = self._barriers.setdefault(asyncio.get_running_loop(), {})
-        barrier_id = endpoint_for_key(self.endpoint, key), copies
-        if barrier_id not in current:
-            current[barrier_id] = AsyncBarrier(
-                barrier_id[0],
-                self.wire_options,
-                self.hook,
-                copies,
-                keep_fsync=self._keep_fsync if self._address is None else None,
-            )
-        return current[barrier_id]
+        server = endpoint_for_key(self.endpoint, key)
+        settings = (
+            self.wire_options,
+            self.hook,
+            copies,
+            self._keep_fsync if self._address is None else None,
+        )
+        return self._other((server, copies), AsyncBarrier, server, *settings)
 
     def replica(self, host: str, port: int) -> Port:
         """Return a port that reads from one replica with a short timeout."""
-        self.transport()  # This rejects a closed client and drops the state of closed loops.
-        current = self._replicas.setdefault(asyncio.get_running_loop(), {})
-        transport = current.get((host, port))
-        if transport is None:
-            address = replica_of(self.endpoint, host, port)
-            transport = current[host, port] = open_async(
-                address, self.wire_options.for_replica, self.hook
-            )
+        transport = self._other((host, port), self._open_replica, open_async, host, port)
         return AsyncPort(transport.run_shared, transport.all, transport.server_ms)
 
     def _run(self, call: Call[T]) -> Coroutine[Any, Any, T]:
@@ -245,14 +239,9 @@ class AsyncClient(BaseClient, AsyncLockMethods):
             await asyncio.to_thread(self._close_services)
         self._closed = True
         self._last = _NO_LOOP
-        current = self._servers.pop(asyncio.get_running_loop(), None)
-        barriers = self._barriers.pop(asyncio.get_running_loop(), {})
-        replicas = self._replicas.pop(asyncio.get_running_loop(), {})
+        transports = self._detach(asyncio.get_running_loop())
         for loop in list(self._servers):
             self._drop(loop)
-        transports: list[AsyncTransport | AsyncBarrier] = [*barriers.values(), *replicas.values()]
-        if current is not None:
-            transports.append(current)
         try:
             for transport in transports:
                 await transport.aclose()
@@ -283,15 +272,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         await self.aclose()
 
     def _forget_transports(self) -> None:
-        for server in self._servers.values():
-            server.forget()
-        for replicas in self._replicas.values():
-            for replica in replicas.values():
-                replica.forget()
-        for barriers in self._barriers.values():
-            for barrier in barriers.values():
-                barrier.forget()
-        self._servers.clear()
         self._last = _NO_LOOP
-        self._barriers.clear()
-        self._replicas.clear()
+        for loop in list(self._servers):
+            for transport in self._detach(loop):
+                transport.forget()

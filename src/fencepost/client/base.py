@@ -29,7 +29,7 @@ from fencepost.observe import Event, Hook, log
 from fencepost.observe.components import Components
 from fencepost.wire.address import Address
 from fencepost.wire.config import ServerUrl, WireKwargs, configure, url_text
-from fencepost.wire.endpoint import Endpoint
+from fencepost.wire.endpoint import Endpoint, replica_of
 from fencepost.wire.factory import open_sync, open_tracker
 from fencepost.wire.health import Health
 from fencepost.wire.push.subscriber import Subscriber
@@ -247,6 +247,10 @@ class BaseClient(ABC):
     def _check_open(self, *, for_services: bool = False) -> None:
         if self._closed or (for_services and self._closing):
             raise ClientClosed("the client is closed; nothing was sent")
+
+    def _open_replica(self, open_transport: Callable[..., Any], host: str, port: int) -> Any:
+        address = replica_of(self.endpoint, host, port)
+        return open_transport(address, self.wire_options.for_replica, self.hook)
 
     def _register(self, component: T) -> T:
         self.components.add(component)

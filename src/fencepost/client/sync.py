@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 from fencepost._core.sync import SyncPort
 from fencepost.client.base import BaseClient, ClientKwargs, raw_call
 from fencepost.client.locks import LockMethods
-from fencepost.wire.endpoint import Endpoint, endpoint_for_key, replica_of
+from fencepost.wire.endpoint import endpoint_for_key
 from fencepost.wire.factory import open_sync
 from fencepost.wire.replication import Barrier, ReplicationRequirement
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from fencepost._core.codec import Codec
     from fencepost._core.port import Port
@@ -41,8 +41,8 @@ class Client(BaseClient, LockMethods):
     def __init__(self, source: str | Path | None, **options: Unpack[ClientKwargs]) -> None:
         super().__init__(source, **options)
         self._server = open_sync(self.endpoint, self.wire_options, self.hook, self.health)
-        self._barriers: dict[tuple[Endpoint, ReplicationRequirement], Barrier] = {}
-        self._replicas: dict[tuple[str, int], Transport] = {}
+        self._others: dict[object, Any] = {}
+        """The replication barriers and the transports to replicas."""
         self._likes: weakref.WeakSet[Likes] = weakref.WeakSet()
         self._caches: weakref.WeakSet[Cache[Any]] = weakref.WeakSet()
         self.port = SyncPort(self._server.run, self._server.all, self._server.server_ms)
@@ -51,33 +51,28 @@ class Client(BaseClient, LockMethods):
         """Return the transport that all threads share. It is for internal use."""
         return self._server
 
+    def _other(self, identity: object, create: Callable[..., T], *args: Any) -> T:
+        """Return a barrier or a replica's transport, and create it once."""
+        current: dict[object, T] = self._others
+        if (found := current.get(identity)) is not None:
+            return found
+        with self._lock:
+            self._check_open()
+            return current.get(identity) or current.setdefault(identity, create(*args))
+
     def barrier(self, copies: ReplicationRequirement, key: str) -> Barrier:
         """Return the replication barrier of the server that stores ``key``.
 
         The barrier waits until earlier writes meet the ``copies`` requirement.
         """
-        with self._lock:
-            self._check_open()
-            barrier_id = endpoint_for_key(self.endpoint, key), copies
-            if barrier_id not in self._barriers:
-                self._barriers[barrier_id] = Barrier(
-                    barrier_id[0],
-                    self.wire_options,
-                    copies,
-                    keep_fsync=self._keep_fsync if self._address is None else None,
-                )
-            return self._barriers[barrier_id]
+        self._check_open()
+        server = endpoint_for_key(self.endpoint, key)
+        settings = self.wire_options, copies, self._keep_fsync if self._address is None else None
+        return self._other((server, copies), Barrier, server, *settings)
 
     def replica(self, host: str, port: int) -> Port:
         """Return a port that reads from one replica with a short timeout."""
-        transport = self._replicas.get((host, port))
-        if transport is None:
-            with self._lock:
-                self._check_open()
-                address = replica_of(self.endpoint, host, port)
-                transport = self._replicas.setdefault(
-                    (host, port), open_sync(address, self.wire_options.for_replica, self.hook)
-                )
+        transport = self._other((host, port), self._open_replica, open_sync, host, port)
         return SyncPort(transport.run_shared, transport.all, transport.server_ms)
 
     def command(self, *words: Argument) -> Any:
@@ -185,13 +180,9 @@ class Client(BaseClient, LockMethods):
         self._close_services()
         self._closed = True
         with self._lock:  # No further connection can be opened after this.
-            transports: list[Barrier | Transport] = [
-                *self._barriers.values(),
-                *self._replicas.values(),
-            ]
+            transports = [*self._others.values(), self._server]
         for transport in transports:
             transport.close()
-        self._server.close()
         for likes in list(self._likes):
             likes._close()  # noqa: SLF001
         self._close_embedded()
@@ -211,8 +202,7 @@ class Client(BaseClient, LockMethods):
     def _reopen(self) -> None:
         server = self._server = open_sync(self.endpoint, self.wire_options, self.hook, self.health)
         self.port._bind(server.run, server.all, server.server_ms)  # noqa: SLF001
-        self._barriers.clear()
-        self._replicas.clear()
+        self._others.clear()
         self._closed = self._closing = False
         for cache in list(self._caches):
             cache._reopen()  # noqa: SLF001
@@ -221,8 +211,5 @@ class Client(BaseClient, LockMethods):
         self.close()
 
     def _forget_transports(self) -> None:
-        self._server.forget()
-        for barrier in self._barriers.values():
-            barrier.forget()
-        for replica in self._replicas.values():
-            replica.forget()
+        for transport in (self._server, *self._others.values()):
+            transport.forget()

@@ -92,10 +92,6 @@ def _list(reply: Any) -> list[Any]:
     return reply if isinstance(reply, list) else []
 
 
-def _unresponsive(error: OutcomeUnknown) -> Unavailable:
-    return Unavailable(f"the server did not answer; nothing was changed: {error}")
-
-
 class _Barrier:
     """Logic shared by the sync and async barriers."""
 
@@ -109,13 +105,16 @@ class _Barrier:
 
     async def _verify(self, request: Request, info: ServerInfo, key: str) -> None:
         """Raise ``Refused`` if the server can never confirm the requirement."""
-        if self._requirement.where == "aof":
-            await self._verify_waitaof(request, key)
-        elif isinstance(reply := await request(pack(("WAIT", 0, 1))), ServerError | Denied):
-            raise Refused(
-                f"waiting for replicas cannot succeed, because the server rejects WAIT: {reply}. "
-                "Use another durability level. Nothing was changed"
-            )
+        try:
+            if self._requirement.where == "aof":
+                await self._verify_waitaof(request, key)
+            elif isinstance(reply := await request(pack(("WAIT", 0, 1))), ServerError | Denied):
+                raise Refused(
+                    "waiting for replicas cannot succeed, because the server rejects WAIT: "
+                    f"{reply}. Use another durability level. Nothing was changed"
+                )
+        except OutcomeUnknown as error:
+            raise Unavailable(f"the server did not answer; nothing was changed: {error}") from error
         self._verified.add(info.identity)
 
     async def _verify_waitaof(self, request: Request, key: str) -> None:
@@ -220,10 +219,7 @@ class AsyncBarrier(_Barrier):
                 except (ServerError, Denied) as error:
                     return error
 
-            try:
-                await self._verify(request, connection.info, key)
-            except OutcomeUnknown as error:
-                raise _unresponsive(error) from error
+            await self._verify(request, connection.info, key)
 
     async def confirm(self, server: str, key: str) -> None:
         """Wait until everything that ``server`` acknowledged before this call is replicated.
@@ -296,10 +292,7 @@ class Barrier(_Barrier):
                 async def request(packed: bytes) -> Any:
                     return connection.request(packed, monotonic() + self._options.timeout)
 
-                try:
-                    run_sync(self._verify(request, connection.info, key))
-                except OutcomeUnknown as error:
-                    raise _unresponsive(error) from error
+                run_sync(self._verify(request, connection.info, key))
 
     def confirm(self, server: str, key: str) -> None:
         """Wait until all that ``server`` acknowledged is replicated, or raise ``OutcomeUnknown``."""
