@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from sqlalchemy import (
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Work = Callable[[Connection], T]
+_AsyncWork = Callable[["AsyncConnection"], Awaitable[T]]
 _TRIES: Final = 4
 _CANCEL_GRACE: Final = 1.0  # Seconds in which a cancelled SQLite transaction may end by itself.
 _BACKOFF: Final = Backoff(0.01, 0.2)
@@ -49,30 +50,41 @@ def transact(engine: Engine, work: Work[T], *, write: bool) -> T:
         DBAPIError: Nothing was applied, because the database rejected a row.
         OutcomeUnknown: The reply to COMMIT was lost.
     """
-    tries = 0
-    while True:
-        engines.prepare(engine)
-        try:
-            with engine.connect() as connection:
-                return _run_transaction(connection, work, write)
-        except (DBAPIError, PoolTimeout) as error:
-            tries += 1
-            time.sleep(_retry_delay(error, tries))
+    return _repeat(engine, lambda db: _run_transaction(db, work, write))
 
 
 async def transact_async(engine: AsyncEngine, work: Work[T], *, write: bool) -> T:
     """Run ``work`` in one transaction on an async engine, with the errors of ``transact``."""
-    tries = 0
+    if engine.dialect.name == "sqlite":
+        return await _repeat_async(engine, lambda db: _run_on_sqlite(db, work, write))
+    return await _repeat_async(engine, lambda db: db.run_sync(_run_transaction, work, write))
+
+
+def _repeat(engine: Engine, attempt: Work[T], *, autocommits: bool = False) -> T:
+    """Call ``attempt`` with a connection, until it succeeds or its error is final."""
+    tries = _Attempts()
+    while True:
+        engines.prepare(engine)
+        try:
+            with engine.connect() as connection:
+                tries.sent = autocommits
+                return attempt(connection)
+        except (DBAPIError, PoolTimeout) as error:
+            time.sleep(tries.retry_delay(error))
+
+
+async def _repeat_async(
+    engine: AsyncEngine, attempt: _AsyncWork[T], *, autocommits: bool = False
+) -> T:
+    tries = _Attempts()
     while True:
         engines.prepare(engine)
         try:
             async with _connected(engine) as connection:
-                if engine.dialect.name == "sqlite":
-                    return await _run_on_sqlite(connection, work, write)
-                return await connection.run_sync(_run_transaction, work, write)
+                tries.sent = autocommits
+                return await attempt(connection)
         except (DBAPIError, PoolTimeout) as error:
-            tries += 1
-            await asyncio.sleep(_retry_delay(error, tries))
+            await asyncio.sleep(tries.retry_delay(error))
 
 
 async def _run_on_sqlite(connection: AsyncConnection, work: Work[T], write: bool) -> T:
@@ -127,28 +139,14 @@ def autocommit(engine: Engine, work: Work[T]) -> T:
         Unavailable: Nothing was applied.
         OutcomeUnknown: The statement was sent, but its reply was lost.
     """
-    tries = _Attempts()
-    while True:
-        engines.prepare(engine)
-        try:
-            with engine.connect() as connection:
-                tries.sent = True
-                return _run_autocommit(connection, work)
-        except (DBAPIError, PoolTimeout) as error:
-            time.sleep(tries.retry_delay(error))
+    return _repeat(engine, lambda db: _run_autocommit(db, work), autocommits=True)
 
 
 async def autocommit_async(engine: AsyncEngine, work: Work[T]) -> T:
     """Run one idempotent statement on an async engine, with the errors of ``autocommit``."""
-    tries = _Attempts()
-    while True:
-        engines.prepare(engine)
-        try:
-            async with _connected(engine) as connection:
-                tries.sent = True
-                return await connection.run_sync(_run_autocommit, work)
-        except (DBAPIError, PoolTimeout) as error:
-            await asyncio.sleep(tries.retry_delay(error))
+    return await _repeat_async(
+        engine, lambda db: db.run_sync(_run_autocommit, work), autocommits=True
+    )
 
 
 @contextlib.contextmanager
@@ -178,7 +176,11 @@ def _run_autocommit(connection: Connection, work: Work[T]) -> T:
 
 
 class _Attempts:
-    """Counts the attempts of one statement, and remembers whether any may have been applied."""
+    """Counts attempts, and remembers whether any may have been applied.
+
+    Attributes:
+        sent: Whether the current attempt has begun to send a statement that commits by itself.
+    """
 
     def __init__(self) -> None:
         self.sent = False
