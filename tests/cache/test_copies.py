@@ -14,7 +14,7 @@ from fencepost._core import commands
 from fencepost._core.port import Port, run_sync
 from fencepost._core.script import Call
 from fencepost.cache import HotOptions
-from fencepost.cache.hot.copies import write_copies
+from fencepost.cache.hot.router import write_copies
 from fencepost.errors import Refused
 from fencepost.observe import HotRead
 from fencepost.testing import Cell, Scenario, ScratchServer, explore

@@ -3,7 +3,7 @@
 import pytest
 
 from fencepost.cache.engine import local_state
-from fencepost.cache.hot.copies import CopyReader
+from fencepost.cache.hot.router import CopyReader
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 
 from fencepost import Client
 from fencepost.cache import HotOptions, NearOptions
-from fencepost.cache.hot.near import HotNearCache
+from fencepost.cache.near import HotNearCache
 from fencepost.errors import Refused
 from fencepost.observe import HotHeld
 from support.until import until_sync

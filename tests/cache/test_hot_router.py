@@ -8,9 +8,7 @@ import pytest
 
 from fencepost._core import commands
 from fencepost.cache import HotOptions
-from fencepost.cache.hot.copies import CopyReader
-from fencepost.cache.hot.replicas import ReplicaReader, Replicas
-from fencepost.cache.hot.router import HotRouter
+from fencepost.cache.hot.router import CopyReader, HotRouter, ReplicaReader, Replicas
 from fencepost.cache.protocol.lookup import CachedHeader, Snapshot
 
 HOT = {"k": (100, 0)}

@@ -477,7 +477,7 @@ async def test_lone_value_is_dead_lettered_whatever_the_exception(make_writer, k
 
 @both_apis
 async def test_connection_error_counts_only_while_others_are_saved(make_writer, kind, monkeypatch):
-    monkeypatch.setattr("fencepost.cache.protocol.save.OUTAGE_GRACE", 0.0)
+    monkeypatch.setattr("fencepost.cache.protocol.flush.OUTAGE_GRACE", 0.0)
     writer = make_writer(cache={"shards": 1}, tries=1)
     writer.source.refuses = {"huge": ConnectionResetError()}
     await writer.set("k", "huge")

@@ -12,7 +12,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from fencepost import AsyncClient, Client
 from fencepost._core.port import run_sync
-from fencepost.cache.protocol import save
+from fencepost.cache.protocol import flush
 from fencepost.sql.gate import AsyncSqlGate, SqlGate
 
 DRIVERS = {
@@ -155,7 +155,7 @@ class Application:
 
 @pytest.fixture
 async def app(request, url, server_url, namespace, monkeypatch):
-    monkeypatch.setattr(save, "OUTAGE_GRACE", 0.0)
+    monkeypatch.setattr(flush, "OUTAGE_GRACE", 0.0)
     database, driver, gate = request.param
     app = Application(url, driver, gate == "gate")
     app.sql(

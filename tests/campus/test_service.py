@@ -23,7 +23,7 @@ from sqlalchemy import create_engine, event
 
 from campus.running import Forms, Serve, eventually, in_sql, like_state
 from fencepost import AsyncClient, Unavailable
-from fencepost.campus.auth.secret import load_secret
+from fencepost.campus.auth.sessions import load_secret
 from fencepost.campus.connections import open_likes, open_store
 from fencepost.campus.domain.tables import create_tables, open_engine
 from fencepost.campus.settings import Settings

@@ -3,13 +3,13 @@
 from fencepost import Client
 from fencepost._core.keys import job_keys, like_shard
 from fencepost._core.port import run_sync
-from fencepost.dashboard import snapshot
+from fencepost.dashboard import monitor
 from fencepost.dashboard.monitor import WINDOW, Chart, History
 from fencepost.dashboard.queries.discovery import Discovery, discover
 
 
 def take(client, discovery=None):
-    return run_sync(snapshot.take_snapshot(client, discovery or run_sync(discover(client))))
+    return run_sync(monitor.take_snapshot(client, discovery or run_sync(discover(client))))
 
 
 def test_snapshot_finds_every_kind_of_object(client, server_url, populate):
@@ -23,7 +23,7 @@ def test_snapshot_finds_every_kind_of_object(client, server_url, populate):
     assert [(key.reads, key.writes) for key in found.hot_keys] == [(4000, 1000)]
     assert found.warnings == []
     with Client.from_url(server_url, namespace="?" * len(client.namespace)) as other:
-        assert take(other) == snapshot.Snapshot()
+        assert take(other) == monitor.Snapshot()
 
 
 def test_flush_lag_is_the_age_of_the_oldest_change_in_any_shard(client):
@@ -37,7 +37,7 @@ def test_flush_lag_is_the_age_of_the_oldest_change_in_any_shard(client):
 
 
 def test_damaged_and_surplus_queues_become_warnings(client, monkeypatch):
-    monkeypatch.setattr(snapshot, "MAX_ROWS", 2)
+    monkeypatch.setattr(monitor, "MAX_ROWS", 2)
     for name in "abc":
         client.jobs(name).task("send").send()
     client.command("SET", job_keys(client.namespace, "a").ready, "not a sorted set")
@@ -47,7 +47,7 @@ def test_damaged_and_surplus_queues_become_warnings(client, monkeypatch):
 
 
 def test_large_keyspace_is_scanned_over_several_snapshots(scratch, monkeypatch):
-    monkeypatch.setattr(snapshot, "SCAN_PAGES", 1)
+    monkeypatch.setattr(monitor, "SCAN_PAGES", 1)
     with Client.from_url(scratch.url) as client:
         client.command("MSET", *range(10_000))
         client.jobs("mail").task("send").send()

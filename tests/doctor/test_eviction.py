@@ -14,9 +14,8 @@ from fencepost import Client
 from fencepost._core import keys
 from fencepost._core.port import run_sync
 from fencepost.cli.main import main
-from fencepost.doctor.eviction import assess, hits_to
+from fencepost.doctor.eviction import MemoryReport, SampledKey, assess, collect, group_of, hits_to
 from fencepost.doctor.findings import Finding
-from fencepost.doctor.sample import MemoryReport, SampledKey, collect, group_of
 from support.servers.valkey import ServerProcess
 
 MEGA = 1 << 20

@@ -3,8 +3,7 @@
 import pytest
 import redis
 
-from fencepost.doctor import sentinel as sentinel_check
-from fencepost.doctor.deployment import check_servers
+from fencepost.doctor.deployment import _assess, _View, check_servers
 from support.servers.sentinels import SERVICE, SentinelDeployment
 from support.until import until_sync
 
@@ -53,8 +52,8 @@ def test_replica_that_has_been_disconnected_for_too_long_cannot_be_promoted(
     primary["s-down-time"] = str(primary_down_ms)
     replica = {"flags": "slave", "master-link-status": "err"}
     replica["master-link-down-time"] = str(link_down_ms)
-    view = sentinel_check._View(primary, [replica], [{"flags": "sentinel"}] * 2, has_quorum=True)
-    assert [finding.level for finding in sentinel_check._assess([view])] == [level]
+    view = _View(primary, [replica], [{"flags": "sentinel"}] * 2, has_quorum=True)
+    assert [finding.level for finding in _assess([view])] == [level]
 
 
 @pytest.mark.extended

@@ -4,7 +4,7 @@ import pytest
 import sqlalchemy
 
 from fencepost.likes import SqlLikes
-from fencepost.likes.sql import grouped
+from fencepost.likes.sql import flush as sql_flush
 from fencepost.likes.store import Change, CommitRequest, Committed, ItemBatch, ShardId
 from support.worlds.likes import TABLES, add_item, drifted, metadata, must_fail, rows_of
 
@@ -59,6 +59,6 @@ def test_shared_transaction_checks_each_shard(store):
 @pytest.mark.parametrize("store", ["sqlite"], indirect=True)
 @pytest.mark.parametrize(("check", "passes"), [("outdated", ""), ("is_new", True)])
 def test_control_unchecked_shard_undoes_a_newer_like(store, monkeypatch, check, passes):
-    monkeypatch.setattr(grouped, check, lambda *_: passes)
+    monkeypatch.setattr(sql_flush, check, lambda *_: passes)
     with must_fail():
         each_shard_is_checked(store)

@@ -20,8 +20,7 @@ from fencepost.observe import Hook
 from fencepost.wire.address import Address, parse_url
 from fencepost.wire.options import WireOptions
 from fencepost.wire.sync import pool
-from fencepost.wire.sync.connect import open_connection
-from fencepost.wire.sync.connection import Connection
+from fencepost.wire.sync.connection import Connection, open_connection
 from fencepost.wire.sync.server import SyncServer
 from support.scripted import ScriptedServer
 from support.until import until_sync

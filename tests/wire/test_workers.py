@@ -6,7 +6,7 @@ import itertools
 import sys
 import threading
 
-from fencepost.wire.sync.workers import Workers
+from fencepost.wire.fanout import Workers
 from support.until import until_sync
 
 

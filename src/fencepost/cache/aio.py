@@ -25,8 +25,7 @@ from fencepost.cache.decorator import (
 )
 from fencepost.cache.engine.base import SERVER_FAILURES
 from fencepost.cache.engine.bulk import BulkReads
-from fencepost.cache.engine.fleet_limiter import AsyncFleetLimiter, load_semaphore
-from fencepost.cache.engine.limiter import AsyncLimiter
+from fencepost.cache.engine.limiter import AsyncFleetLimiter, AsyncLimiter, load_semaphore
 from fencepost.cache.engine.singleflight import AsyncFlights
 from fencepost.cache.engine.timeout import AsyncLoadRunner, call_later_on_loop
 from fencepost.cache.engine.writes import Writes

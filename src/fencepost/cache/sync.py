@@ -26,8 +26,7 @@ from fencepost.cache.decorator import (
 )
 from fencepost.cache.engine.base import SERVER_FAILURES
 from fencepost.cache.engine.bulk import BulkReads
-from fencepost.cache.engine.fleet_limiter import SyncFleetLimiter, load_semaphore
-from fencepost.cache.engine.limiter import SyncLimiter
+from fencepost.cache.engine.limiter import SyncFleetLimiter, SyncLimiter, load_semaphore
 from fencepost.cache.engine.singleflight import SyncFlights
 from fencepost.cache.engine.timeout import ThreadTimers, with_sync_timeout
 from fencepost.cache.engine.writes import Writes

@@ -11,7 +11,7 @@ from starlette.staticfiles import StaticFiles
 
 from fencepost.campus.api.openapi import OPERATIONS
 from fencepost.campus.api.operations import routes
-from fencepost.campus.pages import board, edit, hot, seats, sign_in
+from fencepost.campus.pages import board, hot, seats, sign_in
 from fencepost.campus.pages.sign_in import shareable
 from fencepost.campus.startup import open_campus
 from fencepost.campus.web.middleware import RequestMiddleware
@@ -32,8 +32,8 @@ PAGES = [
     Route("/pulse", board.pulse),
     Route("/activities", board.create, methods=["POST"]),
     Route("/activities/{id}/like", board.like, methods=["POST"]),
-    Route("/activities/{id}/edit", shareable(edit.edit), methods=["GET", "POST"]),
-    Route("/activities/{id}/delete", shareable(edit.delete), methods=["GET", "POST"]),
+    Route("/activities/{id}/edit", shareable(board.edit), methods=["GET", "POST"]),
+    Route("/activities/{id}/delete", shareable(board.delete), methods=["GET", "POST"]),
     Route("/hot", shareable(hot.hot)),
     Route("/activities/{id}/seat", shareable(seats.seat), methods=["GET", "POST"]),
     Route("/seats", shareable(seats.seats)),

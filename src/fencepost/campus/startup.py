@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
 
-from fencepost.campus.auth.secret import load_secret
-from fencepost.campus.auth.sessions import Sessions
+from fencepost.campus.auth.sessions import Sessions, load_secret
 from fencepost.campus.connections import open_client, open_likes, open_store, stored_shards
 from fencepost.campus.domain.activities import Activities
 from fencepost.campus.domain.catalogue import Catalogue

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from fencepost._core.background import BackgroundTask
 from fencepost.campus import serve
 from fencepost.campus.logs import log, rate_limited_logging
-from fencepost.campus.metrics.workers import WorkerMetrics
+from fencepost.campus.metrics.registry import WorkerMetrics
 from fencepost.campus.serve import CannotServe
 
 if TYPE_CHECKING:

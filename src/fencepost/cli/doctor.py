@@ -22,9 +22,8 @@ from fencepost.cli.server import (
     with_client,
 )
 from fencepost.doctor.deployment import check_servers
-from fencepost.doctor.eviction import assess
+from fencepost.doctor.eviction import MemoryReport, assess, collect
 from fencepost.doctor.findings import FEATURES, Finding, worst_first
-from fencepost.doctor.sample import MemoryReport, collect
 from fencepost.errors import FencepostError, Refused
 from fencepost.server import installation, start
 from fencepost.server.directory import server_folder

@@ -1,9 +1,11 @@
-"""``fencepost locks``: list the holders of locks, and force-release them."""
+"""``fencepost locks`` and ``fencepost leaders``: list the holders of leases, and release locks."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
 
 import click
 
@@ -16,15 +18,21 @@ from fencepost.dashboard.queries.discovery import discover
 from fencepost.dashboard.queries.locks import (
     KINDS,
     HolderRow,
+    LeaderRow,
     display_name,
     holder_row,
+    is_election,
     read_holders,
+    read_leader,
     shared_target,
 )
 from fencepost.lock import Holder
 from fencepost.lock.options import MAX_FENCE
 from fencepost.lock.protocol import LockTarget
 from fencepost.lock.sweep import sweep_all
+
+if TYPE_CHECKING:
+    from fencepost import Client
 
 
 @click.group(cls=ServerGroup, invoke_without_command=True)
@@ -123,3 +131,36 @@ def _all_rows(client: Client) -> Iterator[HolderRow]:
                 display_name(stored), run_sync, read_holders(client, kind, stored)
             ):
                 yield from rows
+
+
+@click.command()
+@server_options
+def leaders(url: str | None, namespace: str, as_json: bool) -> None:
+    """List the leader of each election, with its fencing token and metadata."""
+    rows = with_client(url, namespace, _rows)
+    if as_json:
+        echo_json(rows)
+        return
+    if not rows:
+        echo(f"no election has a leader in namespace {namespace!r}")
+    for row in rows:
+        metadata = "".join(f", {name}={value}" for name, value in sorted(row.metadata.items()))
+        echo(
+            f"{row.name}: {row.identity}, fence {row.fence}, "
+            f"since {_format_time(row.since)}, held for {row.held:.1f} s, "
+            f"expires in {row.remaining:.1f} s{metadata}"
+        )
+
+
+def _rows(client: Client) -> list[LeaderRow]:
+    return [
+        row
+        for stored in run_sync(discover(client)).names("lock")
+        if is_election("lock", stored)
+        for row in read_or_skip(display_name(stored), run_sync, read_leader(client, stored))
+        if row is not None
+    ]
+
+
+def _format_time(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, UTC).isoformat(sep=" ", timespec="seconds")

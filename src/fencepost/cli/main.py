@@ -18,9 +18,8 @@ from fencepost.cli.explore import explore
 from fencepost.cli.growth import copy, reshard
 from fencepost.cli.jobs import jobs
 from fencepost.cli.lab import lab
-from fencepost.cli.leaders import leaders
 from fencepost.cli.likes import likes
-from fencepost.cli.locks import locks
+from fencepost.cli.locks import leaders, locks
 from fencepost.cli.output import printable
 from fencepost.cli.params import PREFIX, VARIABLES
 from fencepost.cli.quorum import quorum

@@ -12,12 +12,11 @@ from starlette.responses import RedirectResponse, Response
 from fencepost._core.keys import like_shard
 from fencepost._core.text import printable
 from fencepost.dashboard.monitor import Monitor
-from fencepost.dashboard.pages import requested_journal, requested_page, requested_queue
+from fencepost.dashboard.pages import requested_journal, requested_page, requested_queue, url
 from fencepost.dashboard.queries.cache import invalidate
 from fencepost.dashboard.queries.dead_letters import change_writes, read_likes
 from fencepost.dashboard.queries.journals import JournalRow
 from fencepost.dashboard.queries.queues import queue_context
-from fencepost.dashboard.render import url
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.jobs import protocol
 from fencepost.jobs.task import stored_id

@@ -1,25 +1,69 @@
-"""The read-only pages."""
+"""The read-only pages. Their templates escape all stored text."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
+from urllib.parse import quote, unquote, urlencode
 
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import HTMLResponse, Response
 
 from fencepost._core import validate
+from fencepost._core.text import printable
+from fencepost.dashboard import text
 from fencepost.dashboard.monitor import Monitor
 from fencepost.dashboard.queries.cache import explain
 from fencepost.dashboard.queries.dead_letters import read_likes, read_writes
 from fencepost.dashboard.queries.journals import JournalRow
-from fencepost.dashboard.queries.queues import QueueReport, queue_context, read_queue
-from fencepost.dashboard.render import render
+from fencepost.dashboard.queries.queues import QueueReport, format_call, queue_context, read_queue
 from fencepost.errors import Refused
 from fencepost.jobs import inspect
 
 PAGE_SIZE: Final = 20
+# A redirect carries only the code of its notice, so a link cannot supply a message of its own.
+_NOTICES: Final = {
+    "pause": "The queue was paused. Running jobs continue.",
+    "resume": "The queue was resumed.",
+    "retry": "The job was requeued.",
+    "discard": "The job was discarded.",
+    "unchanged": "Nothing was changed. The job may already have been retried or discarded.",
+    "saved": "The selected dead letters were saved to the database.",
+    "partly-saved": "Some dead letters were saved to the database. The others are listed below.",
+    "none-saved": "Nothing was saved. The database still rejects the selected changes, or newer "
+    "ones have replaced them.",
+    "requeued": "The selected dead letters are back in the journal. A flusher will save them.",
+    "discarded": "The selected dead letters were discarded.",
+    "gone": "Nothing was changed. The selected dead letters no longer exist.",
+    "invalidated": "The entry was invalidated.",
+    "missing": "There was no entry. Any load in progress was revoked.",
+    "unsaved": "The entry was kept, because its value has not reached the database.",
+}
+
+_templates: Final = Environment(
+    loader=PackageLoader("fencepost.dashboard"),
+    autoescape=True,
+    # HTML escaping alone would let control characters hide or reorder the text around them.
+    finalize=lambda value: value if isinstance(value, Markup) else printable(value),
+    undefined=StrictUndefined,
+    trim_blocks=True,
+    lstrip_blocks=True,
+)
+_templates.filters.update(
+    duration=text.duration,
+    utc=text.utc,
+    number="{:,.0f}".format,
+    unquote=unquote,
+    without_sql=text.without_sql,
+)
+_templates.globals.update(
+    format_call=format_call, key_summary=text.key_summary, key_facts=text.key_facts
+)
 
 
 async def overview(request: Request) -> Response:
@@ -124,3 +168,25 @@ def requested_page(request: Request) -> int:
         return validate.integer("page", int(request.query_params.get("page", "1")), 1)
     except ValueError:
         raise Refused("page must be a positive integer") from None
+
+
+def url(request: Request, path: str, **query: object) -> str:
+    """Return a link below the mount point. Names go in the query, where any character is safe."""
+    prefix = quote(request.scope.get("root_path", "").rstrip("/"))
+    return f"{prefix}{path}?{urlencode(query)}" if query else f"{prefix}{path}"
+
+
+def render(request: Request, template: str, status: int = 200, **values: object) -> HTMLResponse:
+    """Return a page. Every template also receives the values that the layout needs."""
+    state = request.app.state
+    page = _templates.get_template(template).render(
+        url=partial(url, request),
+        namespace=state.monitor.client.namespace,
+        location=state.monitor.client.location,
+        chart=state.monitor.history.chart,
+        actions=state.actions,
+        now=time.time(),
+        notice=_NOTICES.get(request.query_params.get("done", "")),
+        **values,
+    )
+    return HTMLResponse(page, status)

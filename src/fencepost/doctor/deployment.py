@@ -1,19 +1,27 @@
-"""Run the server checks on every primary that a URL leads to."""
+"""Run the server checks on every primary that a URL leads to, and check its sentinels."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from time import monotonic
+from typing import Final
 
 from fencepost._core.port import run_sync
 from fencepost.client import Client
 from fencepost.doctor.findings import Finding
 from fencepost.doctor.node import Node
 from fencepost.doctor.permissions import check_permissions
-from fencepost.doctor.sentinel import check_sentinels
 from fencepost.doctor.server import check_server
-from fencepost.errors import FencepostError
+from fencepost.errors import FencepostError, ServerError
+from fencepost.wire.address import Address
 from fencepost.wire.cluster.slots import Slots
+from fencepost.wire.resp import as_dict, pack
 from fencepost.wire.sentinel import Sentinels
+from fencepost.wire.sync.connection import open_connection
+
+_TIMEOUT: Final = 5.0
+_QUERIES: Final = ("MASTER", "REPLICAS", "SENTINELS", "CKQUORUM")
 
 
 def check_servers(url: str, namespace: str, *, embedded: bool = False) -> list[Finding]:
@@ -45,3 +53,97 @@ def check_servers(url: str, namespace: str, *, embedded: bool = False) -> list[F
 def _connection_failure(error: FencepostError) -> Finding:
     fix = "Check that the URL names a running primary and has the right credentials."
     return Finding("danger", "connection", str(error), fix)
+
+
+@dataclass(frozen=True, slots=True)
+class _View:
+    """What one sentinel reports about the service."""
+
+    primary: dict[str, str]
+    replicas: list[dict[str, str]]
+    peers: list[dict[str, str]]
+    has_quorum: bool
+
+    @property
+    def usable(self) -> int:
+        return 1 + sum(map(_is_up, self.peers))
+
+    @property
+    def needed(self) -> int:
+        """A failover needs both the configured quorum and a majority of the known sentinels."""
+        return max(int(self.primary["quorum"]), (len(self.peers) + 1) // 2 + 1)
+
+
+def check_sentinels(sentinels: Sentinels) -> list[Finding]:
+    """Query every sentinel in the URL. An unreachable sentinel is a finding too."""
+    findings, views = [], []
+    for address in sentinels.watchers:
+        try:
+            views.append(_query(address, sentinels.service))
+        except FencepostError as error:
+            text = f"The sentinel {address.host_port} could not be checked: {error}"
+            fix = f"Restore it, and allow the SENTINEL subcommands {', '.join(_QUERIES)}."
+            findings.append(Finding("warning", "sentinel", text, fix))
+    if views:
+        findings += _assess(views)
+    text = "The sentinels have a quorum and a replica to promote."
+    return findings or [Finding("ok", "sentinel", text)]
+
+
+def _query(address: Address, service: str) -> _View:
+    connection = open_connection(address, _TIMEOUT, _TIMEOUT)
+    try:
+        *records, quorum = [
+            connection.request(pack(("SENTINEL", query, service)), monotonic() + _TIMEOUT)
+            for query in _QUERIES
+        ]
+    finally:
+        connection.close("the query finished")
+    for reply in (*records, quorum):
+        if isinstance(reply, ServerError) and reply.code != "NOQUORUM":
+            raise reply
+    primary, replicas, peers = records
+    has_quorum = not isinstance(quorum, ServerError)
+    return _View(as_dict(primary), [*map(as_dict, replicas)], [*map(as_dict, peers)], has_quorum)
+
+
+def _is_up(record: dict[str, str]) -> bool:
+    return not {"s_down", "o_down", "disconnected"} & set(record["flags"].split(","))
+
+
+def _can_be_promoted(replica: dict[str, str], primary: dict[str, str]) -> bool:
+    priority = replica.get("slave-priority", replica.get("replica-priority"))
+    # Sentinel passes over a replica that lost its link long before the primary failed.
+    limit_ms = 10 * int(primary["down-after-milliseconds"]) + int(primary.get("s-down-time", 0))
+    is_recent = int(replica.get("master-link-down-time", 0)) <= limit_ms
+    return _is_up(replica) and priority != "0" and is_recent
+
+
+def _assess(views: list[_View]) -> Iterator[Finding]:
+    best = max(views, key=lambda view: (view.has_quorum, view.usable - view.needed))
+    count = f"Usable sentinels: {best.usable}. A failover needs {best.needed}"
+    fix = (
+        "Run at least three sentinels, with a quorum below their number. "
+        "SENTINEL RESET forgets sentinels that were removed."
+    )
+    if not best.has_quorum or best.usable < best.needed:
+        yield Finding("danger", "sentinel", f"{count}, so there is no quorum for one.", fix)
+    elif best.usable == best.needed:
+        yield Finding("warning", "sentinel", f"{count}, so losing one sentinel prevents it.", fix)
+    replicas = [
+        replica
+        for view in views
+        for replica in view.replicas
+        if _can_be_promoted(replica, view.primary)
+    ]
+    fix = "Run a replica that follows the primary and whose replica-priority is not 0."
+    if not replicas:
+        yield Finding("danger", "sentinel", "The sentinels have no replica to promote.", fix)
+    elif all(replica.get("master-link-status") != "ok" for replica in replicas):
+        text = "No replica that could be promoted is connected to the primary."
+        yield Finding("warning", "sentinel", text, fix)
+    primaries = sorted({f"{view.primary['ip']}:{view.primary['port']}" for view in views})
+    if len(primaries) > 1:
+        text = f"The sentinels report different primaries: {', '.join(primaries)}."
+        fix = "Unless a failover is in progress, correct their `sentinel monitor` settings."
+        yield Finding("warning", "sentinel", text, fix)

@@ -2,25 +2,61 @@
 
 The listeners apply to every engine, because the application chooses its own. They do nothing outside
 a ``SaveWatch`` block.
+
+They also detect a write that a trigger or row-level security has skipped without an error.
+Correct code often affects no row: it deletes before it inserts, compares versions, or updates a row
+that is gone. A statement without effect therefore fails only in these cases:
+
+1. It is an unconditional INSERT.
+2. It is an UPDATE or DELETE, and a SELECT with the same condition finds the row.
+3. Row-level security may hide the row, and the transaction has written nothing else for the value.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import Callable
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Any, Final
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
+from fencepost.errors import FencepostError
 from fencepost.sql import controls, dialects, failures
-from fencepost.sql.skipped_rows import RowCheck, RowSkipped, Write, parse_write
 from fencepost.sql.transactions import transact, transact_async
 
 _current: Final[ContextVar[SaveWatch | None]] = ContextVar("fencepost_save", default=None)
+_NAME: Final = r'(?:"[^"%]+"|\w+)'
+_WRITE: Final = re.compile(
+    r"(?i)\s*(insert|update|delete)\s+(?:or\s+\w+\s+)?(?:into\s+|from\s+)?(?:only\s+)?"
+    rf"({_NAME}(?:\.{_NAME})?)(\s+(?:as\s+)?(?!set\b|where\b){_NAME})?"
+)
+_CONDITIONAL: Final = re.compile(r"(?i)\b(nothing|ignore|where|select)\b")
+_CONDITION: Final = re.compile(r"(?is)\bwhere\b(.*?)(?:\breturning\b|;|$)")
+_SQLITE_TRIGGERS: Final = text(
+    "SELECT count(*) FROM sqlite_master WHERE type = 'trigger' AND lower(tbl_name) = lower(:name)"
+)
+# The counters include the rows that a trigger has soft-deleted or sent to a child table.
+_POSTGRES_TABLE: Final = text("""
+    WITH RECURSIVE family(id) AS (
+        SELECT oid FROM pg_class WHERE oid = to_regclass(:name) AND relkind IN ('r', 'p')
+        UNION SELECT inhrelid FROM pg_inherits JOIN family ON inhparent = id
+    )
+    SELECT bool_or(row_security_active(id)) AS secured,
+        bool_or(EXISTS (
+            SELECT FROM pg_trigger WHERE tgrelid = id AND tgtype & 3 = 3 /* BEFORE, FOR EACH ROW */
+            AND tgfoid <> CAST('suppress_redundant_updates_trigger' AS regproc)
+        )) AS triggered,
+        sum(pg_stat_get_xact_tuples_inserted(id) + pg_stat_get_xact_tuples_updated(id)
+            + pg_stat_get_xact_tuples_deleted(id)) AS changes
+    FROM family WHERE current_setting('track_counts') = 'on'
+""")
 
 
 class SaveWatch:
@@ -119,3 +155,150 @@ def _on_error(context: ExceptionContext) -> None:
         watch.record_error(context.engine)
         if failures.is_read_only(error):
             context.is_disconnect = True  # SQLAlchemy then replaces the pool's connections.
+
+
+class RowSkipped(FencepostError):
+    """A statement of ``save_many`` succeeded without writing its row."""
+
+
+class Write(NamedTuple):
+    """An INSERT, UPDATE or DELETE statement, with the table and its alias as they are written."""
+
+    statement: str
+    verb: str
+    table: str
+    alias: str
+
+
+def parse_write(statement: str) -> Write | None:
+    """Return a write to one of the application's tables, or None for any other statement."""
+    match = _WRITE.match(statement)
+    if match is None or _bare_name(match[2]).startswith("fencepost_"):
+        return None
+    return Write(statement, match[1].lower(), match[2], match[3] or "")
+
+
+@dataclass(slots=True)
+class _Table:
+    """What a transaction has found out about a table.
+
+    Attributes:
+        can_skip: Whether the table has triggers or row-level security.
+        secured: Whether row-level security applies.
+        changes: The database's count of changed rows before the current statement.
+        missed: The number of rows that were neither found nor inserted afterwards.
+    """
+
+    can_skip: bool = False
+    secured: bool = False
+    changes: int = 0
+    missed: int = 0
+
+
+class RowCheck:
+    """Checks the writes of a transaction on SQLite or PostgreSQL that saves ``values`` values."""
+
+    def __init__(self, connection: Connection, values: int) -> None:
+        self._connection, self._values = connection, values
+        self._is_sqlite = connection.dialect.name == "sqlite"
+        self._tables: dict[str, _Table] = {}
+        self._written: Counter[tuple[str, str]] = Counter()
+
+    def before(self, write: Write) -> None:
+        """Prepare to measure the effect of a statement."""
+        if (table := self._tables.get(write.table)) is None:
+            table = self._tables[write.table] = self._inspect(write.table)
+        if self._is_sqlite and table.can_skip:  # SQLite has one counter for all tables.
+            table.changes = self._changes(write.table)
+
+    def after(self, write: Write, cursor: Any, parameter_sets: Sequence[Any]) -> None:
+        """Raise ``RowSkipped`` if the statement has skipped a row."""
+        table, expected = self._tables[write.table], len(parameter_sets)
+        affected = cursor.rowcount
+        if self._is_sqlite and cursor.description:
+            affected = expected  # SQLite counts only after the RETURNING rows have been fetched.
+        elif affected < expected and table.can_skip:  # Some drivers report -1 for executemany.
+            affected = max(affected, self._changes(write.table) - table.changes)
+        table.changes += affected
+        self._written[write.table, write.verb] += affected if affected >= 0 else expected
+        if write.verb == "insert":
+            table.missed = max(table.missed - affected, 0)
+        if affected >= expected or not table.can_skip:
+            return
+        if write.verb == "insert":
+            skipped = not _CONDITIONAL.search(write.statement)
+        else:
+            table.missed += expected - affected
+            # Rows that were updated or soft-deleted may still meet the condition.
+            kept = affected if write.verb == "update" or affected > cursor.rowcount >= 0 else 0
+            skipped = self._count_matches(write, parameter_sets) > kept
+        if skipped:
+            raise _skipped(write.table)
+
+    def before_commit(self) -> None:
+        """Raise ``RowSkipped`` if a value may have been meant for a hidden row.
+
+        Statements cannot be attributed to values. The flusher splits the batch until they can.
+        """
+        if max(self._written.values(), default=0) < self._values:
+            for name, table in self._tables.items():
+                if table.missed and table.secured and self._filters_rows(name):
+                    raise _skipped(name)
+
+    def _inspect(self, name: str) -> _Table:
+        connection = self._connection
+        if self._is_sqlite:
+            return _Table(bool(connection.scalar(_SQLITE_TRIGGERS, {"name": _bare_name(name)})))
+        if getattr(connection.connection.dbapi_connection, "autocommit", False):
+            return _Table()  # The counters and savepoints need a transaction.
+        secured, triggered, changes = connection.execute(_POSTGRES_TABLE, {"name": name}).one()
+        return _Table(bool(secured or triggered), bool(secured), int(changes or 0))
+
+    def _changes(self, name: str) -> int:
+        if self._is_sqlite:
+            return int(self._connection.exec_driver_sql("SELECT total_changes()").scalar_one())
+        return self._inspect(name).changes
+
+    def _filters_rows(self, name: str) -> bool:
+        """Return false if the policies show every row to this role."""
+        plan = self._connection.exec_driver_sql(f"EXPLAIN SELECT FROM {name}").scalars().all()
+        return any("Filter: " in line or "Cond: " in line for line in plan)
+
+    def _count_matches(self, write: Write, parameter_sets: Sequence[Any]) -> int:
+        """Count the rows that meet a statement's condition. Return 0 if it cannot run alone."""
+        if (condition := _CONDITION.search(write.statement)) is None:
+            return 0
+        connection, counts = self._connection, []
+        select = f"SELECT count(*) FROM {write.table}{write.alias} WHERE "  # noqa: S608
+
+        def count() -> None:
+            for parameters in parameter_sets:
+                where, bound = _bind(condition, parameters, connection.dialect.paramstyle)
+                counts.append(connection.exec_driver_sql(select + where, bound).scalar_one())
+
+        return 0 if controls.attempt(connection, count) else sum(counts)
+
+
+def _bind(condition: re.Match[str], parameters: Any, style: str) -> tuple[str, Any]:
+    """Return a statement's condition with the parameters that belong to it."""
+    where = condition[1]
+    if isinstance(parameters, Mapping):
+        return where, parameters
+    if style == "numeric_dollar":
+        numbers = list(dict.fromkeys(re.findall(r"\$(\d+)", where)))
+        where = re.sub(r"\$(\d+)", lambda match: f"${numbers.index(match[1]) + 1}", where)
+        return where, tuple(parameters[int(number) - 1] for number in numbers)
+    placeholder = "?" if style == "qmark" else "%s"
+    first = condition.string.count(placeholder, 0, condition.start())
+    return where, tuple(parameters[first : first + where.count(placeholder)])
+
+
+def _bare_name(table: str) -> str:
+    return table.rpartition(".")[2].strip('"')
+
+
+def _skipped(table: str) -> RowSkipped:
+    return RowSkipped(
+        f"a statement on {table} affected no row; check row-level security policies and triggers. "
+        "If that is intended, set the execution option fencepost_check_rows=False"
+    )

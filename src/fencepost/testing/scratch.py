@@ -16,8 +16,7 @@ from fencepost._core.port import Port, run_sync
 from fencepost.client import Client
 from fencepost.errors import Refused, Unavailable
 from fencepost.wire.address import parse_url
-from fencepost.wire.sync.connect import open_connection
-from fencepost.wire.sync.connection import Connection
+from fencepost.wire.sync.connection import Connection, open_connection
 
 # Seconds. The timeouts are generous so that a busy machine does not cause false findings.
 _STARTUP_TIMEOUT: Final = 15.0

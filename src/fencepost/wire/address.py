@@ -2,22 +2,73 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+import ssl
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 from urllib.parse import unquote
 
-from fencepost.errors import Refused
-from fencepost.wire.credentials import CredentialProvider, fetch_credentials
+from fencepost.errors import Refused, Unavailable
 from fencepost.wire.options import MAX_SECONDS
-from fencepost.wire.tls import pop_tls_context
 from fencepost.wire.url import Url, split_url
 
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable
 
+
 DEFAULT_PORT: Final = 6379
+_VERIFY_MODES: Final = {
+    "none": ssl.CERT_NONE,
+    "optional": ssl.CERT_OPTIONAL,
+    "required": ssl.CERT_REQUIRED,
+}
+
+
+class CredentialProvider(Protocol):
+    """Supplies credentials for each new connection. redis-py's providers satisfy this protocol."""
+
+    def get_credentials(self) -> tuple[str] | tuple[str, str]:
+        """Return ``(password,)`` or ``(username, password)``. Several threads may call this."""
+
+
+def fetch_credentials(provider: CredentialProvider) -> tuple[str, str]:
+    """Return a provider's user name, which may be empty, and password. This can block.
+
+    Raises:
+        Unavailable: The provider raised an exception.
+        Refused: The provider returned something other than credentials.
+    """
+    try:
+        credentials = _call(provider)
+    except Exception as error:
+        failure = type(error).__name__
+    else:
+        if not isinstance(credentials, tuple | list) or len(credentials) not in (1, 2):
+            raise Refused("credential_provider must return (password,) or (username, password)")
+        username, password = ("", *credentials)[-2:]
+        return secret_text("username", username or ""), secret_text("password", password)
+    # Raised outside the except block: the provider's exception may contain a token.
+    raise Unavailable(f"credential_provider raised {failure}. Nothing was sent")
+
+
+def _call(provider: Any) -> object:
+    try:
+        return provider.get_credentials()
+    except NotImplementedError:  # A redis-py provider may implement only the async method.
+        return asyncio.run(provider.get_credentials_async())
+
+
+def secret_text(name: str, value: object) -> str:
+    """Return the text of a str, bytes or pydantic secret. Errors never show the value."""
+    if hasattr(value, "get_secret_value"):
+        value = value.get_secret_value()
+    if isinstance(value, bytes):
+        return value.decode(errors="surrogateescape")
+    if not isinstance(value, str):
+        raise Refused(f"{name} must be a str, got {type(value).__name__}")
+    return value
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,3 +194,88 @@ def single_address(url: Url, settings: Address) -> Address:
         port=default_port if port is None else port,
         db=pop_database(url, url.path),
     )
+
+
+def pop_tls_context(url: Url, custom: ssl.SSLContext | None = None) -> ssl.SSLContext | None:
+    """Remove the TLS options from ``url`` and return the context to use, if any.
+
+    Args:
+        url: The parsed URL.
+        custom: The caller's own context. It enables TLS with any TCP scheme.
+
+    Raises:
+        Refused: An option is invalid, or could only be honoured by ignoring another.
+    """
+    implied = url.tls or custom is not None
+    enabled = url.pop_bool("ssl", implied)
+    has_options = any(name.startswith("ssl_") for name in url.options)
+    if implied and not enabled:
+        raise Refused("ssl=false contradicts rediss:// or ssl_context")
+    if enabled and url.topology == "unix":
+        raise Refused("TLS is not supported on a unix:// socket")
+    if has_options and not enabled:
+        raise Refused("ssl_* options need a rediss:// URL")
+    if has_options and custom is not None:
+        raise Refused("pass either ssl_context or ssl_* options in the URL, not both")
+    if custom is not None or not enabled:
+        return custom
+    for name in ("ssl_validate_ocsp", "ssl_validate_ocsp_stapled"):
+        if url.pop_bool(name, False):
+            raise Refused(f"{name} is not supported; use an ssl_context with a revocation list")
+    return _build_context(url)
+
+
+def _build_context(url: Url) -> ssl.SSLContext:
+    context = ssl.create_default_context()
+    context.check_hostname = url.pop_bool("ssl_check_hostname", True)
+    for name in list(url.options):
+        try:
+            if _apply(context, name, url.options):
+                del url.options[name]
+            continue
+        except OSError as error:
+            reason = error.strerror or "invalid value"
+        except (KeyError, OverflowError, TypeError, ValueError):
+            reason = "invalid value"
+        raise Refused(f"{name} in the server URL cannot be used: {reason}")
+    url.options.pop("ssl_password", None)
+    if "ssl_keyfile" in url.options:
+        raise Refused("ssl_keyfile in the server URL needs ssl_certfile")
+    return context
+
+
+def _apply(context: ssl.SSLContext, name: str, options: dict[str, str]) -> bool:
+    """Apply one option to ``context`` and return whether it was recognized."""
+    value = options.get(name, "")
+    match name:
+        case "ssl_cert_reqs":
+            mode = _VERIFY_MODES[value.lower().removeprefix("ssl.").removeprefix("cert_")]
+            context.check_hostname &= mode != ssl.CERT_NONE
+            context.verify_mode = mode
+        case "ssl_ca_certs":
+            context.load_verify_locations(cafile=value)
+        case "ssl_ca_path":
+            context.load_verify_locations(capath=value)
+        case "ssl_ca_data":
+            context.load_verify_locations(cadata=value)
+        case "ssl_certfile":
+            keyfile = options.pop("ssl_keyfile", None)
+            context.load_cert_chain(value, keyfile, options.get("ssl_password"))
+        case "ssl_ciphers":
+            context.set_ciphers(value)
+        case "ssl_min_version":
+            context.minimum_version = ssl.TLSVersion(int(value))
+        case "ssl_include_verify_flags":
+            context.verify_flags |= _verify_flags(value)
+        case "ssl_exclude_verify_flags":
+            context.verify_flags &= ~_verify_flags(value)
+        case _:
+            return False
+    return True
+
+
+def _verify_flags(names: str) -> ssl.VerifyFlags:
+    flags = ssl.VERIFY_DEFAULT
+    for name in names.strip("[]").split(","):
+        flags |= ssl.VerifyFlags[name.strip()]
+    return flags

@@ -8,9 +8,15 @@ from typing import Any, Protocol, TypeAlias, TypedDict, Unpack
 
 from fencepost._core.validate import Duration
 from fencepost.errors import Refused
-from fencepost.wire.address import Address, pop_limits, pop_settings, single_address
+from fencepost.wire.address import (
+    Address,
+    CredentialProvider,
+    pop_limits,
+    pop_settings,
+    secret_text,
+    single_address,
+)
 from fencepost.wire.cluster.slots import Slots
-from fencepost.wire.credentials import CredentialProvider, secret_text
 from fencepost.wire.endpoint import Endpoint
 from fencepost.wire.eviction import EvictionCheck
 from fencepost.wire.options import WireOptions

@@ -32,8 +32,7 @@ from fencepost.errors import (
 from fencepost.wire.aio.pool import AsyncPool
 from fencepost.wire.failures import closed
 from fencepost.wire.resp import NotPrimary, pack
-from fencepost.wire.sync.connect import open_connection
-from fencepost.wire.sync.connection import Connection
+from fencepost.wire.sync.connection import Connection, open_connection
 
 if TYPE_CHECKING:
     from fencepost.observe import Hook

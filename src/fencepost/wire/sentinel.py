@@ -26,8 +26,7 @@ from fencepost.wire.notices import warn_once
 from fencepost.wire.options import WireOptions
 from fencepost.wire.push.base import PushConnection, message_kind
 from fencepost.wire.resp import REPLACED, as_dict, pack
-from fencepost.wire.sync.connect import open_connection
-from fencepost.wire.sync.connection import Connection
+from fencepost.wire.sync.connection import Connection, open_connection
 from fencepost.wire.url import Url
 
 _DEFAULT_PORT: Final = 26379

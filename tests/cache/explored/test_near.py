@@ -18,8 +18,7 @@ from hiredis import pack_command
 from fencepost import Client
 from fencepost.cache.near import NearCache, NearOptions
 from fencepost.wire.address import parse_url
-from fencepost.wire.sync.connect import open_connection
-from fencepost.wire.sync.connection import Connection
+from fencepost.wire.sync.connection import Connection, open_connection
 
 OPTIONS = NearOptions(ttl=3600.0)
 

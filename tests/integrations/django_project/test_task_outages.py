@@ -5,9 +5,9 @@ from django.conf import settings
 from django.db import connections
 
 from fencepost import OutcomeUnknown, Unavailable
-from fencepost.integrations.django.tasks import outages
 from fencepost.integrations.django.tasks.framework import task_backends
 from fencepost.integrations.django.tasks.records import Attempt
+from fencepost.integrations.django.tasks.runner import is_outage, outage_delay
 from fencepost.jobs import Backoff
 from integrations.django_project.forum import tasks
 from integrations.django_project.like_site import liked_post
@@ -105,8 +105,8 @@ def test_error_of_a_healthy_database_is_an_ordinary_failure(database, one_retry,
 
 
 def test_lost_reply_of_a_healthy_server_is_not_an_outage(one_retry):
-    assert not outages.is_outage(OutcomeUnknown("the task's own request timed out"))
-    assert outages.is_outage(Unavailable("the connection was refused"))
+    assert not is_outage(OutcomeUnknown("the task's own request timed out"))
+    assert is_outage(Unavailable("the connection was refused"))
 
 
 def test_task_waits_for_a_cache_server(make_cache, one_retry):
@@ -127,7 +127,7 @@ def test_wait_is_counted_from_the_start_of_the_current_outage():
         Attempt(3, "", 1000, postponed=True),
         Attempt(4, "", 1001, postponed=True),
     ]
-    delays = [outages.delay(earlier, now, 600) for now in (1002, 1040, 1599, 1600)]
+    delays = [outage_delay(earlier, now, 600) for now in (1002, 1040, 1599, 1600)]
     assert delays == [1, 10, 30, None]
 
 

@@ -23,7 +23,7 @@ from fencepost.cache.engine.local_state import LocalState, RecentFailures
 from fencepost.cache.engine.singleflight import AsyncFlights, Release, SyncFlights
 from fencepost.cache.functions.codecs import function_codecs
 from fencepost.cache.functions.keys import KeyRegistry
-from fencepost.cache.hot.near import Rates
+from fencepost.cache.near import Rates
 from fencepost.cache.options import DEFAULT_REMEMBER, CacheOptions
 from fencepost.cache.protocol.context import (
     UNREACHABLE,

@@ -1,14 +1,40 @@
-"""Limits on the concurrent loads of one process: ``max_loads`` and ``max_queue``."""
+"""Limits on concurrent loads: ``max_loads``, ``max_queue`` and ``max_loads_total``.
+
+A load needs a local slot. With ``max_loads_total``, it then needs a permit of a distributed semaphore.
+Permits are leases, so those of a crashed process expire. While the server is down, ``on_down`` decides
+whether loads run without one.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
+from abc import abstractmethod
 from collections import deque
+from collections.abc import Callable
+from functools import cached_property, partial
+from typing import Final, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
+from fencepost._core.aio import clock, new_task
+from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import PerProcess
-from fencepost.errors import Overloaded
+from fencepost._core.port import run_sync
+from fencepost.cache.options import CacheOptions
+from fencepost.cache.protocol.context import UNREACHABLE
+from fencepost.errors import FencepostError, LockTimeout, Overloaded, ServerError
+from fencepost.lock import AsyncLease, AsyncSemaphore, Lease, Semaphore
+from fencepost.lock.context import SemaphoreFactory
+
+S = TypeVar("S")
+P = TypeVar("P")
+L = TypeVar("L", "AsyncLimiter", "SyncLimiter")
+_MAX_HOLD: Final = 3600.0
+"""Seconds after which a load that never returns loses its permit."""
+_RELEASE_WAIT: Final = 0.1
+"""Seconds that a thread waits for the release of its permit."""
+_NO_PERMIT: Final = (LockTimeout, *UNREACHABLE, Overloaded, ServerError)
 
 
 class TooManyLoads(Overloaded):
@@ -130,3 +156,142 @@ class SyncLimiter(PerProcess):
     def release(self) -> None:
         """Release a slot."""
         self._slots.release()
+
+
+def load_semaphore(client: SemaphoreFactory[S], name: str, options: CacheOptions) -> S | None:
+    """Return the semaphore of a cache, or None if it has no ``max_loads_total``."""
+    if options.max_loads_total is None:
+        return None
+    ttl = max(options.lease, 0.1)
+    max_hold = max(_MAX_HOLD, options.load_timeout, ttl)
+    return client.semaphore(
+        f"cache:{name}", permits=options.max_loads_total, ttl=ttl, max_hold=max_hold
+    )
+
+
+class _Permits(PerProcess, Generic[L, S, P]):
+    """The permits of this process. They are interchangeable, so any load may release any permit."""
+
+    def __init__(
+        self, local: L, semaphore: S, options: CacheOptions, server_down: Callable[[], bool]
+    ) -> None:
+        self._local: L = local
+        self._semaphore = semaphore
+        self._total = options.max_loads_total
+        self._timeout = options.load_timeout
+        self._load_when_down = options.on_down == "load"
+        self._server_down = server_down
+        super().__init__()
+
+    def _init_process_state(self) -> None:
+        self._permits: list[P] = []
+        self._loads_without_permit = 0
+        self._lock = threading.Lock()
+
+    @abstractmethod
+    async def _take(self, timeout: float) -> P:
+        """Wait for a permit of the semaphore."""
+
+    async def _add_permit(self, began: float, wait: bool) -> bool:
+        """Get a permit for a local slot, or release the slot. The two share one timeout."""
+        timeout = max(self._timeout - (clock() - began), 0.0) if wait else 0.0
+        permit, admitted = None, False
+        try:
+            if not (self._load_when_down and self._server_down()):
+                permit = await self._take(timeout)
+            admitted = True
+        except _NO_PERMIT as error:
+            admitted = self._may_load_after(error, wait)
+        finally:
+            if admitted:
+                self._push(permit)
+            else:
+                self._local.release()
+        return admitted
+
+    def _may_load_after(self, error: Exception, wait: bool) -> bool:
+        """Return whether to load without a permit after ``error``, or raise."""
+        if isinstance(error, LockTimeout):
+            if not wait:
+                return False
+            raise TooManyLoads(
+                f"too many concurrent loads ({self._total} running in all processes); "
+                "increase max_loads_total if the data source can handle more"
+            ) from error
+        if not self._load_when_down:
+            raise error
+        return True
+
+    def _push(self, permit: P | None) -> None:
+        with self._lock:
+            if permit is None:
+                self._loads_without_permit += 1
+            else:
+                self._permits.append(permit)
+
+    def _pop(self) -> P | None:
+        """Return a permit to release. Loads without a permit are counted as finishing first."""
+        with self._lock:
+            if self._loads_without_permit:
+                self._loads_without_permit -= 1
+                return None
+            return self._permits.pop() if self._permits else None
+
+
+class AsyncFleetLimiter(_Permits[AsyncLimiter, AsyncSemaphore, AsyncLease]):
+    """An ``AsyncLimiter`` combined with a distributed semaphore."""
+
+    @cached_property
+    def _releases(self) -> set[asyncio.Task[None]]:
+        return set()
+
+    async def _take(self, timeout: float) -> AsyncLease:
+        return await self._semaphore._admit(timeout)  # noqa: SLF001
+
+    async def acquire(self, wait: bool = True) -> bool:
+        began = clock()
+        return await self._local.acquire(wait) and await self._add_permit(began, wait)
+
+    def release(self) -> None:
+        if self._local.release() and (permit := self._pop()) is not None:
+            task = new_task(_release_async(permit))
+            self._releases.add(task)
+            task.add_done_callback(self._releases.discard)
+
+    def retain(self) -> None:
+        self._local.retain()
+
+
+class SyncFleetLimiter(_Permits[SyncLimiter, Semaphore, Lease]):
+    """A ``SyncLimiter`` combined with a distributed semaphore."""
+
+    async def _take(self, timeout: float) -> Lease:
+        return self._semaphore._admit(timeout)  # noqa: SLF001
+
+    def acquire(self, wait: bool = True) -> bool:
+        began = clock()
+        return self._local.acquire(wait) and run_sync(self._add_permit(began, wait))
+
+    def release(self) -> None:
+        permit = self._pop()
+        self._local.release()
+        if permit is None:
+            return
+        # Use another thread, so that an unresponsive server does not delay the caller.
+        thread = BackgroundThread("fencepost-permit-release", partial(_release_sync, permit))
+        try:
+            thread.start()
+        except RuntimeError:  # The system cannot create more threads.
+            _release_sync(permit)
+        else:
+            thread.join(_RELEASE_WAIT)
+
+
+async def _release_async(permit: AsyncLease) -> None:
+    with contextlib.suppress(FencepostError):  # The lease renewer retries a failed release.
+        await permit.release()
+
+
+def _release_sync(permit: Lease) -> None:
+    with contextlib.suppress(FencepostError):  # The lease renewer retries a failed release.
+        permit.release()

@@ -15,9 +15,8 @@ from fencepost._core.background import BackgroundThread
 from fencepost._core.codec import Codec, Undecodable
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.format import StoredEntry
-from fencepost.cache.hot.near import HotNearCache, Rates
 from fencepost.cache.hot.router import HotRouter
-from fencepost.cache.near import NearCache
+from fencepost.cache.near import HotNearCache, NearCache, Rates
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import CacheContext
 from fencepost.cache.protocol.lookup import CachedHeader, Result, early_refresh_start

@@ -23,8 +23,7 @@ from msgspec import Struct
 from fencepost._core.aio import call_function, clock, is_async, run_to_completion
 from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import PerProcess
-from fencepost.cache.engine.fleet_limiter import AsyncFleetLimiter
-from fencepost.cache.engine.limiter import AsyncLimiter
+from fencepost.cache.engine.limiter import AsyncFleetLimiter, AsyncLimiter
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import Loader
 from fencepost.cache.protocol.lease import LoadContext

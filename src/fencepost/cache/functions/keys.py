@@ -23,8 +23,7 @@ from typing import Any, Final, TypeVar
 from fencepost._core import validate
 from fencepost._core.call_keys import CallSignature, KeyTemplate, encode_argument
 from fencepost._core.hints import lazy_signature
-from fencepost.cache.functions.bytecode import used_variables
-from fencepost.cache.functions.identity import FunctionIdentity
+from fencepost.cache.functions.identity import FunctionIdentity, used_variables
 from fencepost.cache.functions.parameters import Parameters
 from fencepost.cache.functions.templates import KeyShape
 from fencepost.cache.sessions import is_session

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fencepost import __version__
-from fencepost.campus.api import activities, likes, monitoring, schemas, seats
+from fencepost.campus.api import activities, monitoring, schemas, seats
 from fencepost.campus.api.operations import JsonResponse, Operation, Success
 from fencepost.campus.problems import KINDS
 from fencepost.campus.web.forms import LIMIT_DEFAULT, LIMIT_MAX
@@ -61,7 +61,7 @@ async def openapi_document(request: Request) -> Response:
 
 # Routes are matched in order, so the busiest ones come first.
 OPERATIONS: Final = [
-    *likes.OPERATIONS,
+    *activities.LIKE_OPERATIONS,
     *activities.OPERATIONS,
     *seats.OPERATIONS,
     *monitoring.OPERATIONS,

@@ -6,17 +6,25 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client.core import Metric
+from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.registry import Collector
 
 from fencepost.integrations.prometheus import BacklogCollector, ProcessCollector
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
     from prometheus_client.registry import Collector
 
     from fencepost import AsyncClient
 
+
 _OMITTED_LABELS: Final = ("likes", "queue")  # Campus has one like cache and one queue.
 _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 _BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+_PUBLISH_INTERVAL: Final = 2.0
 
 
 class Metrics:
@@ -85,3 +93,44 @@ class Metrics:
     def text(self) -> bytes:
         """Return all metrics in the Prometheus text format."""
         return generate_latest(self.exposed) + generate_latest(self.backlog)
+
+
+class WorkerMetrics(Collector):
+    """Shares snapshots through a directory, and labels each sample with its ``worker``.
+
+    A scrape reaches only one worker, so this combines the metrics of all. The multiprocess mode of
+    prometheus_client is not an option: it ignores custom collectors.
+
+    Args:
+        local: The metrics of this process.
+        directory: A directory that all workers share.
+        worker: The index of this worker.
+    """
+
+    def __init__(self, local: Collector, directory: Path, worker: int) -> None:
+        self._local = local
+        self._path = directory / f"{worker}.prom"
+
+    async def publish(self) -> float:
+        """Write this worker's snapshot and return the seconds until the next one."""
+        self._write()
+        return _PUBLISH_INTERVAL
+
+    def _write(self) -> None:
+        partial = self._path.with_suffix(".tmp")
+        partial.write_bytes(generate_latest(self._local))
+        partial.replace(self._path)
+
+    def collect(self) -> Iterable[Metric]:
+        # Only published values are served. Otherwise a counter could appear to decrease when the
+        # next scrape reaches another worker.
+        self._write()
+        families: dict[str, Metric] = {}
+        for path in sorted(self._path.parent.glob("*.prom")):
+            for family in text_string_to_metric_families(path.read_text("utf-8")):
+                empty = Metric(family.name, family.documentation, family.type)
+                merged = families.setdefault(family.name, empty)
+                for sample in family.samples:
+                    labels = {**sample.labels, "worker": path.stem}
+                    merged.add_sample(sample.name, labels, sample.value)
+        return families.values()

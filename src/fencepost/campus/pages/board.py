@@ -1,4 +1,6 @@
-"""The board. It works with plain forms and links, and htmx submits the same forms in place.
+"""The board and the pages that change its activities.
+
+They work with plain forms and links, and htmx submits the same forms in place.
 
 A like form sends the desired state (``liked=1`` or ``0``) and never a toggle, so a double click, a
 retry or a stale page does no harm.
@@ -7,6 +9,7 @@ retry or a stale page does no harm.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import secrets
 from contextlib import suppress
@@ -28,19 +31,23 @@ from fencepost.campus.web.request import (
     BOARD,
     ListPosition,
     Visit,
+    ask_for_name,
     by_field,
     load_visit,
     read_activity_form,
     redirect_to_list,
     require_access,
 )
-from fencepost.errors import FencepostError
+from fencepost.errors import FencepostError, UnknownItem
 from fencepost.likes import LikeStatus
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from starlette.requests import Request
+    from starlette.responses import Response
+
+    from fencepost.campus.domain.activities import Activity
 
 
 PAGE_SIZE: Final = 10
@@ -253,3 +260,82 @@ async def explain(request: Request) -> Response:
         raise Problem("not-found", "There is no such problem.")
     kind = KINDS[slug]
     return render.page(request, "explain.html", slug=slug, kind=kind)
+
+
+async def edit(request: Request) -> Response:
+    """Show the edit form (GET) or save it (POST)."""
+    visit = require_access(request)
+    activity_id = path_id(request)
+    form = await visit.form() if request.method == "POST" else request.query_params
+    position = ListPosition.read(form)
+    if visit.name is None:
+        return ask_for_name(request, "name-to-edit", position)
+    activity = await _editable(visit, activity_id)
+    if request.method != "POST":
+        return visit.reply(
+            "edit.html",
+            activity=activity,
+            position=position,
+            draft=_form_values(activity),
+            errors={},
+        )
+    draft, body = read_activity_form(form)
+    if draft["starts_at"] == _form_values(activity)["starts_at"]:
+        # Keep the seconds, which the form omits.
+        body["starts_at"] = activity.starts_at.isoformat()
+    try:
+        activity = await visit.campus.change(activity_id, vars(new_activity(body)))
+    except Problem as problem:
+        errors = by_field(problem)
+        if not errors:
+            raise
+        return visit.reply(
+            "edit.html",
+            status=problem.status,
+            activity=activity,
+            position=position,
+            draft=draft,
+            errors=errors,
+        )
+    return await redirect_to_activity(visit, activity, "changed", position)
+
+
+def _form_values(activity: Activity) -> dict[str, str]:
+    """Return an activity's fields as form values."""
+    return {
+        "title": activity.title,
+        "place": activity.place,
+        "starts_at": render.without_zone(activity.starts_at),
+        "capacity": str(activity.capacity),
+    }
+
+
+async def delete(request: Request) -> Response:
+    """Ask for confirmation (GET) or delete the activity (POST)."""
+    visit = require_access(request)
+    activity_id = path_id(request)
+    form = await visit.form() if request.method == "POST" else request.query_params
+    position = ListPosition.read(form)
+    if visit.name is None:
+        return ask_for_name(request, "name-to-delete", position)
+    if request.method != "POST":
+        status = (await visit.campus.statuses([activity_id], visit.name)).get(activity_id)
+        activity = await _editable(visit, activity_id)
+        return visit.reply("delete.html", card=Card(activity, status), position=position)
+    with contextlib.suppress(UnknownItem):  # The form was submitted twice.
+        if not visit.is_admin:
+            await _editable(visit, activity_id)
+        await visit.campus.delete(activity_id)
+    return redirect_to_list(request, "deleted", position=position)
+
+
+async def _editable(visit: Visit, activity_id: int) -> Activity:
+    """Return an activity that the visitor may edit. It is read from SQL, never from the cache."""
+    activity = (await visit.campus.activities.get_uncached([activity_id])).get(activity_id)
+    if activity is None:
+        raise UnknownItem(f"there is no activity {activity_id}")
+    if not visit.may_edit(activity):
+        raise Problem(
+            "forbidden", "Only the organiser or an administrator can change this activity."
+        )
+    return activity

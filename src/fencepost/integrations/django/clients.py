@@ -6,29 +6,33 @@ connections, so they are kept here and shared by the whole process.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import threading
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from asgiref.local import Local
+from asgiref.sync import AsyncToSync
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import request_started
 from django.db import connections
 
-from fencepost import AsyncClient, Client, Refused
+from fencepost import AsyncClient, Client, FencepostError, Refused
 from fencepost._core import forks
 from fencepost._core.defaults import Defaults
 from fencepost.client.base import ClientKwargs
 from fencepost.integrations.django.outages import Guard
-from fencepost.integrations.django.wsgi_loops import DjangoAsyncClient
+from fencepost.port import Call
+from fencepost.wire.transport import AsyncTransport
 
 CLIENT_OPTIONS: Final = ClientKwargs.__optional_keys__
 _STALL_TIMEOUT: Final = 8.0  # A request waits out a stall, as it does with other backends.
 _RECONNECT_TIMEOUT: Final = 0.25
 _thread_local = threading.local
+T = TypeVar("T")
 
 
 class Clients(NamedTuple):
@@ -134,3 +138,49 @@ def _adopt_patch(**_: object) -> None:
 
 
 request_started.connect(_adopt_patch)
+
+
+class DjangoAsyncClient(AsyncClient):
+    """Borrows the connections of ``sync_client`` on the short-lived loops of ``async_to_sync``."""
+
+    sync_client: Client
+
+    def _open(self, loop: asyncio.AbstractEventLoop) -> AsyncTransport:
+        transport = super()._open(loop)  # It has not connected yet.
+        if loop in getattr(AsyncToSync, "loop_thread_executors", ()):
+            transport = self._servers[loop] = _ThreadedTransport(self.sync_client)
+        return transport
+
+
+class _ThreadedTransport(AsyncTransport):
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    async def run(self, call: Call[T]) -> T:
+        return await asyncio.to_thread(self._client.transport().run, call)
+
+    async def all(self, calls: Sequence[Call[T]], return_exceptions: bool = False) -> list[T]:
+        return await asyncio.to_thread(self._client.transport().all, calls, return_exceptions)
+
+    async def retry(
+        self, call: Call[T], error: FencepostError | None, start: float | None = None
+    ) -> T:
+        return await self.run(call)  # try_send() never sends, so this is the first attempt.
+
+    def try_send(self, call: Call[T], shared: bool = False) -> None:
+        return None
+
+    def _try_send_all(self, calls: Sequence[Call[Any]]) -> Sequence[None]:
+        return [None] * len(calls)
+
+    def server_ms(self) -> float:
+        return self._client.transport().server_ms()
+
+    async def aclose(self) -> None:
+        """Do nothing, because the sync client owns the connections."""
+
+    def close_nowait(self) -> None:
+        """Do nothing, because the sync client owns the connections."""
+
+    def forget(self) -> None:
+        """Do nothing, because the sync client owns the connections."""

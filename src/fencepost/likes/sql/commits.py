@@ -6,34 +6,46 @@ fail. If that transaction fails as well, the database accepts nothing and all ch
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+import time
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Connection
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy import Connection, and_, column, exists, inspect, or_, select, table
+from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
+from fencepost._core.port import run_sync
 from fencepost.errors import FencepostError, OutcomeUnknown
-from fencepost.journal.policy import Decision, FailurePolicy, one_line
+from fencepost.journal.policy import (
+    Control,
+    Decision,
+    Failure,
+    FailurePolicy,
+    Isolated,
+    isolate,
+    one_line,
+)
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import dead_letters
 from fencepost.likes.sql.epochs import scope_of
-from fencepost.likes.sql.flush import BatchWriter
-from fencepost.likes.sql.grouped import GroupWriter
-from fencepost.likes.sql.isolation import FatalSteps, Isolation, ItemChange, by_item
+from fencepost.likes.sql.flush import BatchWriter, GroupWriter
 from fencepost.likes.sql.row_locks import LockedItems
-from fencepost.likes.sql.rows import Changes
+from fencepost.likes.sql.rows import AFTER_COMMIT, Changes, HookFailed
 from fencepost.likes.sql.tables import LikeTables
-from fencepost.likes.store import CommitRequest, Committed, DeadLetter, Ids, ItemBatch
+from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, Id, Ids, ItemBatch
 from fencepost.sql import dialects, failures
 from fencepost.sql import fence as fencing
-from fencepost.sql.controls import TransactionLost
+from fencepost.sql.controls import TransactionLost, attempt, fails_without_values
 from fencepost.sql.transactions import Work, not_applied
 
 Run = Callable[[Work[Any]], Awaitable[Any]]
 _MAX_RESTARTS: Final = 256
+ItemChange = tuple[Id, Change]
+FatalSteps = dict[Hashable, Exception]
+"""The errors of steps that ended a transaction. The next transaction does not repeat those steps."""
+Apply = Callable[[Connection, Changes], int]
 
 
 class Commits:
@@ -179,3 +191,195 @@ def _may_concern_a_change(error: Exception) -> bool:
 def _rejection(rejected: ItemChange, error: Exception) -> DeadLetter:
     item, change = rejected
     return DeadLetter(item, *change, one_line(failures.message(error), 300), kept=False)
+
+
+def by_item(changes: Sequence[ItemChange]) -> Changes:
+    """Group changes by their item."""
+    grouped: Changes = {}
+    for item, change in changes:
+        grouped.setdefault(item, []).append(change)
+    return grouped
+
+
+class Isolation:
+    """One transaction's search for the changes that the database rejects.
+
+    A control shows whether the database or the change is at fault. It deletes an existing like and
+    inserts it again, under a savepoint that is rolled back. The database accepted that row before.
+    If it rejects the row now, the whole table is at fault. The ``on_flush`` hook takes part, so the
+    same holds for a hook that fails for every like.
+
+    Attributes:
+        result: The changes that were saved, that failed alone, and that were not tried.
+        changed: The number of like rows inserted or deleted.
+    """
+
+    def __init__(
+        self, connection: Connection, tables: LikeTables, apply: Apply, fatal: FatalSteps
+    ) -> None:
+        self.result = Isolated[ItemChange]()
+        self.changed = 0
+        self._connection, self._tables, self._fatal = connection, tables, fatal
+        self._apply = _checking_foreign_keys(connection, tables, apply)
+        self._inserted = False
+        self._controls: dict[bool, Control] = {}
+        dialects.check_deferred_constraints(connection)
+
+    def try_all(self, changes: Sequence[ItemChange]) -> None:
+        """Apply what can be applied, however many changes fail."""
+        run_sync(isolate([changes], self._save, self.result, lambda: True))
+
+    def run(
+        self, policy: FailurePolicy, fresh: Changes, grace: Mapping[Id, float]
+    ) -> list[Decision]:
+        """Apply what can be applied, and return a decision for each change in ``result.failed``.
+
+        Raises:
+            TransactionLost: A step ended the transaction. Start another with the same ``fatal``.
+        """
+        changes = [(item, change) for item, batch in fresh.items() for change in batch]
+
+        def works() -> bool:
+            if not self.result.failed:
+                return True
+            (_, change), error = self.result.failed[0]
+            return self._control(change.liked, error) is Control.PASSED
+
+        run_sync(isolate(policy.groups(changes, tuple), self._save, self.result, works))
+        failed = [
+            Failure(
+                (item, change),
+                change.user,
+                self._control(change.liked, error),
+                tries=2 if grace[item] else 1,
+                grace=grace[item],
+            )
+            for (item, change), error in self.result.failed
+        ]
+        if self._inserted:
+            policy.record_success()
+        return policy.decide(failed, time.monotonic())
+
+    async def _save(self, changes: Sequence[ItemChange]) -> Exception | None:
+        def save() -> None:
+            changed = self._apply(self._connection, by_item(changes))
+            self.changed += changed
+            self._inserted |= changed > sum(not change.liked for _, change in changes)
+
+        error = self._attempt(frozenset(changes), save)
+        if error is not None and _met_other_transaction(error):
+            raise error  # The database has not rejected anything.
+        return error
+
+    def _attempt(
+        self, step: Hashable, work: Callable[[], object], keep: bool = True
+    ) -> Exception | None:
+        callbacks = self._connection.info.get(AFTER_COMMIT, [])
+        earlier = len(callbacks)
+        try:
+            error = self._fatal.get(step) or attempt(self._connection, work, keep=keep)
+        except TransactionLost as lost:
+            if _met_other_transaction(lost.error):  # MySQL rolls back after a deadlock.
+                raise lost.error from None
+            self._fatal[step] = lost.error
+            raise
+        if error is not None or not keep:
+            del callbacks[earlier:]
+        return error
+
+    def _control(self, liked: bool, error: Exception) -> Control:
+        """Return whether the database accepts other likes, or other unlikes."""
+        # A deletion does not show that inserts work. They also need sequences and partitions.
+        if self._inserted or (self.changed and not liked):
+            return Control.PASSED
+        if liked not in self._controls:
+            self._controls[liked] = self._run_control(liked, error)
+        return self._controls[liked]
+
+    def _run_control(self, liked: bool, error: Exception) -> Control:
+        if fails_without_values(self._connection, error):
+            return Control.FAILED
+        items = {item for (item, _), _ in self.result.failed}
+        # Without evidence, a bug in the hook is more likely than a bad change.
+        control = Control.FAILED if isinstance(error, HookFailed) else Control.INCONCLUSIVE
+        for item, user in self._control_rows(items):
+            rewrite = partial(self._rewrite, item, user, liked)
+            other = self._attempt((item, user, liked), rewrite, keep=False)
+            if other is None:
+                return Control.PASSED
+            # The item itself may be the cause, as when a trigger protects an archived post.
+            if item not in items and failures.kind(other) == failures.kind(error):
+                control = Control.FAILED
+        return control
+
+    def _control_rows(self, failing_items: set[Id]) -> list[Any]:
+        """Return up to two existing likes by other users, preferably of other items."""
+        item, user = self._tables.like_item, self._tables.like_user
+        failing_users = {change.user for (_, change), _ in self.result.failed}
+        some = (
+            select(item, user)
+            .where(item.is_not(None), user.is_not(None), self._tables.is_like)
+            .limit(20)
+        )
+        others = some.where(item.not_in(failing_items))
+
+        def first(query: Any) -> list[Any]:
+            rows = self._connection.execute(query).all()
+            return [tuple(row) for row in rows if row[1] not in failing_users][:1]
+
+        rows = first(others.order_by(item.desc())) + first(others.order_by(item))
+        return list(dict.fromkeys(rows)) or first(some)
+
+    def _rewrite(self, item: Id, user: Id, liked: bool) -> None:
+        # This item is locked out of order, so waiting for it could cause a deadlock.
+        lock = select(self._tables.item).where(self._tables.item == item)
+        self._connection.execute(lock.with_for_update(nowait=True, key_share=True)).all()
+        self._apply(self._connection, {item: [Change(user, False, (0, 0))]})
+        if liked:
+            self._apply(self._connection, {item: [Change(user, True, (0, 0))]})
+
+
+def _met_other_transaction(error: Exception) -> bool:
+    """Return whether an error is a lock timeout or a deadlock, as between two flushers' hooks."""
+    if not isinstance(error, DBAPIError) or error.connection_invalidated:
+        return False
+    return failures.is_locked(error) or failures.is_retryable(error)
+
+
+def _checking_foreign_keys(connection: Connection, tables: LikeTables, apply: Apply) -> Apply:
+    """Wrap ``apply`` so that it raises ``IntegrityError`` if a like refers to a missing row.
+
+    SQLite cannot make a deferred key immediate, so one bad row would fail the whole commit. Its own
+    ``PRAGMA foreign_key_check`` reads the entire table, so only the batch's rows are checked here.
+    """
+    if connection.dialect.name != "sqlite":
+        return apply
+    if not connection.exec_driver_sql("PRAGMA foreign_keys").scalar():
+        return apply
+    # The application's Table may omit keys and columns, so they are read from the database.
+    schema = connection.schema_for_object(tables.likes)
+    inspector, name = inspect(connection), tables.likes.name
+    keys = inspector.get_foreign_keys(name, schema) if inspector.has_table(name, schema) else []
+    if not keys:
+        return apply
+    item, user = (column(c.name, c.type) for c in (tables.like_item, tables.like_user))
+    others = {name for key in keys for name in key["constrained_columns"]} - {item.name, user.name}
+    likes = table(tables.likes.name, item, user, *map(column, others), schema=schema)
+    violations = []
+    for key in keys:
+        parent = table(key["referred_table"], *map(column, key["referred_columns"]), schema=schema)
+        sources = [likes.c[name] for name in key["constrained_columns"]]
+        pairs = zip(parent.alias().c, sources, strict=True)
+        has_parent = exists().where(*(target == source for target, source in pairs))
+        violations.append(and_(~has_parent, *(source.is_not(None) for source in sources)))
+    invalid = select(user).where(or_(*violations)).limit(1)
+
+    def checked(connection: Connection, by_item: Changes) -> int:
+        changed = apply(connection, by_item)
+        for item_id, changes in by_item.items():
+            users = [change.user for change in changes]
+            if connection.execute(invalid.where(item == item_id, user.in_(users))).first():
+                raise IntegrityError(None, None, ValueError("FOREIGN KEY constraint failed"))
+        return changed
+
+    return checked

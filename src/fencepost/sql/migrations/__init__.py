@@ -17,8 +17,7 @@ revision is partly applied. Tables may also predate version tables, or come from
 own migrations. The methods of ``Migration`` therefore skip work that is already done.
 """
 
-from fencepost.sql.migrations.operations import Migration
-from fencepost.sql.migrations.runner import upgrade, upgrade_async, upgrade_sql
+from fencepost.sql.migrations.runner import Migration, upgrade, upgrade_async, upgrade_sql
 from fencepost.sql.migrations.schema import Schema, SchemaStatus
 
 __all__ = ["Migration", "Schema", "SchemaStatus", "upgrade", "upgrade_async", "upgrade_sql"]

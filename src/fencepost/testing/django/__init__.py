@@ -15,7 +15,7 @@ from django.test import override_settings
 
 from fencepost import AsyncClient, Client
 from fencepost.integrations.django import clients, like_deletions
-from fencepost.integrations.django.cache.old_cache import OldCache
+from fencepost.integrations.django.cache.transition import OldCache
 from fencepost.testing.attach import attach, close, reopen
 from fencepost.testing.scratch import ScratchServer
 

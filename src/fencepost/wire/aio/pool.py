@@ -16,7 +16,7 @@ from fencepost.errors import Overloaded, Unavailable
 from fencepost.observe import Connected, Disconnected, Hook
 from fencepost.wire import resp
 from fencepost.wire.address import Address
-from fencepost.wire.aio.connect import open_connection
+from fencepost.wire.aio.connection import open_connection
 from fencepost.wire.failures import closed, handshake_failed, no_connection
 from fencepost.wire.retry import ConnectBackoff
 

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from fencepost.errors import FencepostError, ServerError
 from fencepost.wire.aio.server import AsyncServer
-from fencepost.wire.cluster.commands import (
+from fencepost.wire.cluster.nodes import (
+    Nodes,
     Special,
     cluster_scan,
     get_keys,
@@ -15,7 +16,6 @@ from fencepost.wire.cluster.commands import (
     routing_key,
     with_key,
 )
-from fencepost.wire.cluster.nodes import Nodes
 from fencepost.wire.transport import AsyncTransport
 
 if TYPE_CHECKING:

@@ -1,14 +1,22 @@
-"""Routing table from slots to per-node transports, shared by the sync and async clusters."""
+"""Routes calls to the transports of their nodes, for both the sync and the async cluster.
+
+Calls whose keys span several slots are not detected here. The server rejects them before it applies
+anything, which spares all other calls the cost of the check.
+"""
 
 from __future__ import annotations
 
 import random
 import threading
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from enum import Enum, auto
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from fencepost._core import commands
+from fencepost._core.script import Call, Script
+from fencepost.errors import Refused
 from fencepost.wire.base import BaseServer
-from fencepost.wire.cluster.commands import routing_key
-from fencepost.wire.cluster.slots import SLOTS, Slots, slot_of
+from fencepost.wire.cluster.slots import SLOTS, Slots, slot_of, tag_of
 from fencepost.wire.resp import AskRedirect, Moved
 
 if TYPE_CHECKING:
@@ -19,7 +27,23 @@ if TYPE_CHECKING:
     from fencepost.wire.address import Address
     from fencepost.wire.endpoint import Endpoint
 
+
 N = TypeVar("N", bound=BaseServer)
+T = TypeVar("T")
+_MAX_PRIMARIES: Final = 1024
+_KEY_FIRST: Final = frozenset(
+    """GET SET DEL UNLINK EXISTS MGET MSET INCR INCRBY DECR DECRBY EXPIRE PEXPIRE EXPIREAT PEXPIREAT
+    TTL PTTL PERSIST TYPE DUMP APPEND STRLEN GETRANGE SETRANGE GETDEL GETEX SETNX SETEX PSETEX
+    HGET HSET HDEL HMGET HGETALL HLEN HEXISTS HSCAN HKEYS HINCRBY HRANDFIELD HVALS HSETNX
+    SADD SREM SISMEMBER SMEMBERS SCARD SSCAN ZADD ZREM ZSCORE ZRANGE ZCARD ZCOUNT ZINCRBY ZSCAN
+    ZRANK LPUSH RPUSH LPOP RPOP LRANGE LLEN LINDEX LTRIM LREM BLPOP BRPOP
+    XADD XLEN XRANGE XREVRANGE XTRIM XDEL XACK""".split()  # noqa: SIM905
+)
+_KEY_SECOND: Final = frozenset(("OBJECT", "MEMORY"))
+_KEYLESS: Final = frozenset(
+    ("PING", "TIME", "INFO", "CONFIG", "PUBLISH", "RANDOMKEY", "COMMAND", "ROLE", "ECHO", "CLUSTER")
+)
+_WHOLE_KEYSPACE: Final = frozenset(("KEYS", "DBSIZE", "FLUSHALL", "FLUSHDB"))
 
 
 class Nodes(Generic[N]):
@@ -108,3 +132,86 @@ class Nodes(Generic[N]):
         for address in self.by_address.keys() - {span.primary for span in ranges}:
             if self.by_address[address].disconnect_if_idle():
                 del self.by_address[address]
+
+
+class Special(Enum):
+    """Commands that cannot be routed by one of their arguments."""
+
+    UNKNOWN = auto()  # Needs COMMAND GETKEYS, which costs a round trip.
+    SCAN = auto()  # Visits every primary.
+
+
+def routing_key(call: Call[Any]) -> Any:
+    """Return the key that selects a call's node, None if any node will do, or a ``Special``.
+
+    Raises:
+        Refused: The command would silently cover only one node's keys.
+    """
+    if call.keys:
+        return call.keys[0]
+    if call.script is not None:
+        return None
+    args = call.args
+    name = (
+        args[0] if isinstance(args[0], str) else bytes(args[0]).decode(errors="replace")
+    ).upper()
+    if name in _KEY_FIRST and len(args) > 1:
+        return args[1]
+    if name in _KEY_SECOND and len(args) > 2:
+        return args[2]
+    if name in _WHOLE_KEYSPACE:
+        raise Refused(f"{name} would cover only one cluster node; use SCAN. Nothing was sent")
+    if name == "SCAN" and len(args) > 1:
+        return Special.SCAN
+    return None if name in _KEYLESS else Special.UNKNOWN
+
+
+def migration_safe(call: Call[T]) -> Call[T]:
+    """Make a script call atomic even while its slot migrates key by key.
+
+    A migrating node rejects a call if one of its keys is missing, but it aborts a running script
+    that deletes a key and then uses it again. Declaring an extra key that never exists makes the
+    node reject the call up front, until the migration has finished.
+    """
+    if call.script is None or not call.keys:
+        return call
+    tag = tag_of(call.keys[0]).decode(errors="surrogateescape")
+    if "}" in tag:  # No hash tag can select the slot of such a user-supplied key.
+        return call
+    keys, script = (*call.keys, f"{{{tag}}}:never"), _ignoring_last_key(call.script)
+    safe = Call(
+        call.verb, call.args, call.parse, keys, script, call.resend, call.stamped, call.only
+    )
+    safe.fallback = call.fallback
+    return safe
+
+
+@lru_cache(1024)
+def _ignoring_last_key(script: Script[Any]) -> Script[Any]:
+    return script.with_text(f"KEYS[#KEYS] = nil\n{script.plain}")
+
+
+def cluster_scan(slots: Slots, call: Call[T]) -> Call[T]:
+    """Make SCAN visit each primary in turn, by encoding the primary's index in the cursor."""
+    node_cursor, index = divmod(int(call.args[1]), _MAX_PRIMARIES)
+    tags = list(slots.primaries().values())
+    index = min(index, len(tags) - 1)
+
+    def parse(reply: Any) -> T:
+        cursor, keys = int(reply[0]), reply[1]
+        next_cursor = cursor * _MAX_PRIMARIES + index if cursor else (index + 1) % len(tags)
+        return call.parse([b"%d" % next_cursor, keys])
+
+    args = ("SCAN", node_cursor, *call.args[2:])
+    return Call(call.verb, args, parse, (tags[index],), None, call.resend)
+
+
+def get_keys(call: Call[Any]) -> Call[Any]:
+    """Return a call that asks a node for the keys of a command."""
+    return commands.read("COMMAND", "GETKEYS", *call.args)
+
+
+def with_key(call: Call[T], keys: Any) -> Call[T]:
+    """Return the command routed by the first of ``keys``, or at random if there is none."""
+    key = keys[0] if keys else str(random.randrange(SLOTS))
+    return Call(call.verb, call.args, call.parse, (key,), None, call.resend, False, call.only)

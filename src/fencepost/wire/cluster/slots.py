@@ -21,7 +21,7 @@ from fencepost._core.background import BackgroundThread
 from fencepost.errors import Denied, FencepostError, Refused, Unavailable
 from fencepost.wire.address import DEFAULT_PORT, Address, pop_database
 from fencepost.wire.resp import Moved, pack
-from fencepost.wire.sync.connect import open_connection
+from fencepost.wire.sync.connection import open_connection
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

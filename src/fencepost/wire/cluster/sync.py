@@ -7,7 +7,8 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from fencepost.errors import FencepostError, ServerError
-from fencepost.wire.cluster.commands import (
+from fencepost.wire.cluster.nodes import (
+    Nodes,
     Special,
     cluster_scan,
     get_keys,
@@ -15,7 +16,6 @@ from fencepost.wire.cluster.commands import (
     routing_key,
     with_key,
 )
-from fencepost.wire.cluster.nodes import Nodes
 from fencepost.wire.failures import no_connection
 from fencepost.wire.resp import Moved
 from fencepost.wire.sync.server import Chunk, SyncServer

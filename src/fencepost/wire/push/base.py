@@ -20,7 +20,7 @@ from fencepost.wire.handshake import reports_replica
 from fencepost.wire.notices import log, warn_once
 from fencepost.wire.resp import DEMOTED, PING
 from fencepost.wire.retry import RECONNECT
-from fencepost.wire.sync.connect import open_connection
+from fencepost.wire.sync.connection import open_connection
 from fencepost.wire.tcp import readable
 
 if TYPE_CHECKING:

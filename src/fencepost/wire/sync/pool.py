@@ -20,7 +20,7 @@ from fencepost.wire import resp
 from fencepost.wire.endpoint import Endpoint, resolve
 from fencepost.wire.failures import closed, no_connection
 from fencepost.wire.retry import ConnectBackoff
-from fencepost.wire.sync.connect import open_connection
+from fencepost.wire.sync.connection import open_connection
 
 if TYPE_CHECKING:
     from fencepost.wire.options import WireOptions

@@ -20,8 +20,7 @@ from fencepost.integrations.django.cache.base import (
     SERVER_FAILURES,
     Timeout,
 )
-from fencepost.integrations.django.cache.containers import ContainerMethods
-from fencepost.integrations.django.cache.extras import ExtraMethods
+from fencepost.integrations.django.cache.extras import ContainerMethods, ExtraMethods
 from fencepost.integrations.django.cache.protocol import MISSING
 from fencepost.port import Cancelled, run_sync
 

@@ -13,7 +13,7 @@ from fencepost.integrations.django.errors import translating
 from fencepost.integrations.django.outages import Guard
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.endpoint import Endpoint, replica_of
-from fencepost.wire.sync.connect import open_socket
+from fencepost.wire.sync.connection import open_socket
 
 
 def get_redis_connection(alias: str = "default", write: bool = True) -> Any:

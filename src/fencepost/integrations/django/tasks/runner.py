@@ -1,4 +1,4 @@
-"""Run one attempt of a Django task in a worker's thread."""
+"""Run one attempt of a Django task in a worker's thread, and postpone it during an outage."""
 
 from __future__ import annotations
 
@@ -9,17 +9,22 @@ import os
 import socket
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any, Final
 
+from django import db
+from django.core.exceptions import ImproperlyConfigured
 from django.db import reset_queries
 
 from fencepost import FencepostError
 from fencepost._core.hints import lazy_signature
 from fencepost._core.text import printable
+from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Unavailable
+from fencepost.integrations.django.clients import get_client
 from fencepost.integrations.django.outages import Guard
-from fencepost.integrations.django.tasks import outages, records
+from fencepost.integrations.django.tasks import records
 from fencepost.integrations.django.tasks.framework import base, normalize_json, signals
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Attempt, Record, TaskCall
 from fencepost.jobs import Cancel, Job, Snooze, this_job
@@ -28,6 +33,8 @@ from fencepost.observe import OnceAMinute
 
 log = logging.getLogger("fencepost.django")
 _outage_warning: Final = OnceAMinute()
+_MIN_DELAY: Final = 1.0
+_MAX_DELAY: Final = 30.0
 
 
 def clear_query_log(_job: Job) -> Iterator[None]:
@@ -61,7 +68,7 @@ class Runner:
             )
             raise Snooze(1) from error
         if self.outage_wait:
-            outages.close_broken_connections()
+            close_broken_connections()
         result = record.result("RUNNING")
         signals.task_started.send_robust(self.sender, task_result=result)
         try:
@@ -69,7 +76,7 @@ class Runner:
         except Snooze:
             raise
         except BaseException as error:
-            if self.outage_wait and not isinstance(error, Cancel) and outages.is_outage(error):
+            if self.outage_wait and not isinstance(error, Cancel) and is_outage(error):
                 self._postpone(record, attempt, error)
             attempt.error = _describe(error)
             final = job.tries >= self.retries or isinstance(error, Cancel)
@@ -85,7 +92,7 @@ class Runner:
     def _postpone(self, record: Record, attempt: Attempt, error: BaseException) -> None:
         """Raise ``Snooze``, unless the task has already waited for ``outage_wait``."""
         earlier = [old for old in record.attempts if old.fence < attempt.fence]
-        if (delay := outages.delay(earlier, time.time(), self.outage_wait)) is None:
+        if (delay := outage_delay(earlier, time.time(), self.outage_wait)) is None:
             return
         if _outage_warning.due(time.monotonic()):
             log.warning(
@@ -132,3 +139,66 @@ def _call(result: Any) -> str:
 def _describe(error: BaseException) -> tuple[str, str]:
     text = "".join(traceback.format_exception(error)).encode(errors="backslashreplace").decode()
     return f"{type(error).__module__}.{type(error).__qualname__}", text
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether an error comes from a server that is down. Call this in the task's thread.
+
+    A task can break its own connection, for example by leaving it idle or by a slow request. A lost
+    connection is therefore an outage only if a new one fails too.
+    """
+    causes = list(_causes(error))
+    if any(isinstance(cause, db.OperationalError | db.InterfaceError) for cause in causes):
+        used = db.connections.all(initialized_only=True)
+        aliases = [connection.alias for connection in used if connection.errors_occurred]
+        return not all(map(_database_is_up, aliases or db.connections))
+    for cause in causes:
+        if isinstance(cause, OutcomeUnknown):
+            return not _server_is_up()
+        if isinstance(cause, Unavailable):
+            return not isinstance(cause, Denied | ClientClosed)
+    return False
+
+
+def close_broken_connections() -> None:
+    """Close the persistent connections that a restart of the database has broken."""
+    for connection in db.connections.all(initialized_only=True):
+        if connection.connection is not None and not connection.is_usable():
+            connection.close()
+
+
+def outage_delay(earlier: Sequence[Attempt], now: float, limit: float) -> float | None:
+    """Return the seconds until the next attempt, or None if the outage has lasted for ``limit``."""
+    postponed = takewhile(lambda attempt: attempt.postponed, reversed(earlier))
+    waited = max((now - attempt.started_at for attempt in postponed), default=0.0)
+    return min(max(waited / 4, _MIN_DELAY), _MAX_DELAY) if waited < limit else None
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__
+
+
+def _database_is_up(alias: str) -> bool:
+    connection = db.connections.create_connection(alias)
+    try:
+        with connection.cursor() as cursor:  # A pooler accepts connections without a database.
+            cursor.execute("SELECT 1" + connection.features.bare_select_suffix)
+    except db.Error:
+        return False
+    except ImproperlyConfigured:  # A project may leave an alias empty.
+        pass
+    finally:
+        connection.close()
+    return True
+
+
+def _server_is_up() -> bool:
+    try:
+        get_client().command("PING")
+    except (Unavailable, OutcomeUnknown):
+        return False
+    return True
