@@ -28,13 +28,7 @@ from fencepost.cache.write_behind import (
     WriteBacklog,
     WriteBehind,
 )
-from fencepost.observe import (
-    CacheBypassed,
-    EntryDiscarded,
-    Refresh,
-    WriteSetAside,
-    WritesSaved,
-)
+from fencepost.observe import CacheBypassed, EntryDiscarded, Refresh, WriteSetAside, WritesSaved
 
 __all__ = [
     "AsyncBehind",

@@ -10,19 +10,8 @@ from fencepost._context import AsyncContext
 from fencepost._core.codec import Codec
 from fencepost._core.script import Call
 from fencepost._core.validate import Duration, Key
-from fencepost.cache.arguments import (
-    DEFAULT_READ,
-    Consistency,
-    ReadKwargs,
-    cache_key,
-    read_options,
-)
-from fencepost.cache.decorator import (
-    AsyncDecorator,
-    FunctionOptions,
-    KeyOf,
-    decorate_async,
-)
+from fencepost.cache.arguments import DEFAULT_READ, Consistency, ReadKwargs, cache_key, read_options
+from fencepost.cache.decorator import AsyncDecorator, FunctionOptions, KeyOf, decorate_async
 from fencepost.cache.engine.base import SERVER_FAILURES
 from fencepost.cache.engine.bulk import BulkReads
 from fencepost.cache.engine.limiter import AsyncFleetLimiter, AsyncLimiter, load_semaphore

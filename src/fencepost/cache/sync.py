@@ -11,19 +11,8 @@ from fencepost._core.codec import Codec
 from fencepost._core.port import run_sync
 from fencepost._core.script import Call
 from fencepost._core.validate import Duration, Key
-from fencepost.cache.arguments import (
-    DEFAULT_READ,
-    Consistency,
-    ReadKwargs,
-    cache_key,
-    read_options,
-)
-from fencepost.cache.decorator import (
-    FunctionOptions,
-    KeyOf,
-    SyncDecorator,
-    decorate_sync,
-)
+from fencepost.cache.arguments import DEFAULT_READ, Consistency, ReadKwargs, cache_key, read_options
+from fencepost.cache.decorator import FunctionOptions, KeyOf, SyncDecorator, decorate_sync
 from fencepost.cache.engine.base import SERVER_FAILURES
 from fencepost.cache.engine.bulk import BulkReads
 from fencepost.cache.engine.limiter import SyncFleetLimiter, SyncLimiter, load_semaphore

@@ -2,27 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
 
 from starlette.applications import Starlette
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
+from starlette.types import ASGIApp
 
 from fencepost.campus.api.openapi import OPERATIONS
 from fencepost.campus.api.operations import routes
 from fencepost.campus.pages import board, hot, seats, sign_in
 from fencepost.campus.pages.sign_in import shareable
+from fencepost.campus.settings import Settings
 from fencepost.campus.startup import open_campus
 from fencepost.campus.web.middleware import RequestMiddleware
 from fencepost.campus.web.render import STATIC
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from starlette.types import ASGIApp
-
-    from fencepost.campus.settings import Settings
 
 PAGES = [
     Route("/", board.home),

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
 from contextlib import contextmanager
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from fencepost.observe import LogLimit
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 log: Final = logging.getLogger("fencepost.campus")
 RECORDS_PER_MINUTE: Final = 10

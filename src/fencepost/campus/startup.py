@@ -23,12 +23,7 @@ from fencepost.campus.installation import remember
 from fencepost.campus.logs import log
 from fencepost.campus.service import Campus
 from fencepost.campus.web.render import zone
-from fencepost.errors import (
-    ConfigMismatch,
-    FencepostError,
-    Refused,
-    Unavailable,
-)
+from fencepost.errors import ConfigMismatch, FencepostError, Refused, Unavailable
 from fencepost.hotkeys import HotKeysOptions
 from fencepost.server import installation, start
 from fencepost.server.directory import server_folder

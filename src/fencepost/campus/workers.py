@@ -11,25 +11,22 @@ import asyncio
 import contextlib
 import multiprocessing
 import signal
+import socket
 import tempfile
 import time
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from fencepost._core.background import BackgroundTask
 from fencepost.campus import serve
 from fencepost.campus.logs import log, rate_limited_logging
 from fencepost.campus.metrics.registry import WorkerMetrics
 from fencepost.campus.serve import CannotServe
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import AsyncIterator, Callable
-
-    from fencepost.campus.service import Campus
-    from fencepost.campus.settings import Settings
+from fencepost.campus.service import Campus
+from fencepost.campus.settings import Settings
 
 _READY: Final = "ready"
 _POLL_INTERVAL: Final = 0.1

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 import click
 
@@ -30,9 +29,6 @@ from fencepost.lock import Holder
 from fencepost.lock.options import MAX_FENCE
 from fencepost.lock.protocol import LockTarget
 from fencepost.lock.sweep import sweep_all
-
-if TYPE_CHECKING:
-    from fencepost import Client
 
 
 @click.group(cls=ServerGroup, invoke_without_command=True)

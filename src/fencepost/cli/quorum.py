@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -12,10 +12,8 @@ from fencepost.cli.output import echo, echo_json, printable
 from fencepost.cli.params import DURATION
 from fencepost.cli.server import json_option, namespace_option
 from fencepost.errors import FencepostError
+from fencepost.lock.quorum.admission import ServerStatus
 from fencepost.quorum import MAX_TTL, Quorum
-
-if TYPE_CHECKING:
-    from fencepost.lock.quorum.admission import ServerStatus
 
 
 def _options(command: Any) -> Any:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
+from typing import Any, Generic, Literal, TypeVar, cast
 
 from fencepost._core import validate
+from fencepost._core.defaults import Defaults
 from fencepost._core.port import run_sync
+from fencepost._core.script import Argument
 from fencepost._core.validate import Duration, Key
 from fencepost.election import AsyncElection, Election, ElectionOptions
 from fencepost.lock import (
@@ -26,14 +28,10 @@ from fencepost.lock import (
     Semaphore,
     SemaphoreOptions,
 )
+from fencepost.lock.context import LockContext
 from fencepost.lock.fenced import fenced_set
 from fencepost.lock.multi import ordered
 from fencepost.lock.options import COUNTER_TTL
-
-if TYPE_CHECKING:
-    from fencepost._core.defaults import Defaults
-    from fencepost._core.script import Argument
-    from fencepost.lock.context import LockContext
 
 LockT = TypeVar("LockT")
 LocksT = TypeVar("LocksT")

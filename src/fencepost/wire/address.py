@@ -5,18 +5,14 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
+from typing import Any, ClassVar, Final, Protocol
 from urllib.parse import unquote
 
 from fencepost.errors import Refused, Unavailable
 from fencepost.wire.options import MAX_SECONDS
 from fencepost.wire.url import Url, split_url
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable
-
 
 DEFAULT_PORT: Final = 6379
 _VERIFY_MODES: Final = {

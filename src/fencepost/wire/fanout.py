@@ -15,18 +15,15 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from fencepost._core.aio import AsyncPort, new_task
 from fencepost._core.background import BackgroundThread, FailureLog
+from fencepost._core.script import Call
 from fencepost._core.sync import SyncPort
 from fencepost.errors import ClientClosed, FencepostError, Unavailable
-
-if TYPE_CHECKING:
-    from fencepost._core.script import Call
-    from fencepost.wire.sync.server import SyncServer
-    from fencepost.wire.transport import AsyncTransport
-
+from fencepost.wire.sync.server import SyncServer
+from fencepost.wire.transport import AsyncTransport
 
 _MAX_PROBES: Final = 4
 """Maximum concurrent calls to a server whose last call failed."""

@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from fencepost._core import commands
 from fencepost._core.background import BackgroundThread, FailureLog
@@ -27,12 +27,10 @@ from fencepost._core.sync import SyncPort
 from fencepost.errors import Denied, FencepostError, OutcomeUnknown, Unavailable
 from fencepost.observe import Hook
 from fencepost.wire.endpoint import Endpoint, endpoint_for_key, one_key_per_primary
+from fencepost.wire.options import WireOptions
+from fencepost.wire.owed import Entries, Owed
 from fencepost.wire.retry import blame_server
-
-if TYPE_CHECKING:
-    from fencepost.wire.options import WireOptions
-    from fencepost.wire.owed import Entries, Owed
-    from fencepost.wire.transport import Transport
+from fencepost.wire.transport import Transport
 
 RECOVERED: Final = "the server has recovered"
 _PROBES: Final = Backoff(0.05, 0.25)

@@ -17,7 +17,7 @@ import threading
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.port import run_sync
@@ -29,16 +29,14 @@ from fencepost.errors import (
     ServerError,
     Unavailable,
 )
+from fencepost.observe import Hook
 from fencepost.wire.aio.pool import AsyncPool
+from fencepost.wire.endpoint import Endpoint
 from fencepost.wire.failures import closed
+from fencepost.wire.handshake import ServerInfo
+from fencepost.wire.options import WireOptions
 from fencepost.wire.resp import NotPrimary, pack
 from fencepost.wire.sync.connection import Connection, open_connection
-
-if TYPE_CHECKING:
-    from fencepost.observe import Hook
-    from fencepost.wire.endpoint import Endpoint
-    from fencepost.wire.handshake import ServerInfo
-    from fencepost.wire.options import WireOptions
 
 _MAX_BATCH = 10_000
 _SCRATCH_TTL_MS = 60_000

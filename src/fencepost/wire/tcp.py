@@ -9,11 +9,9 @@ from __future__ import annotations
 import asyncio
 import select
 import socket
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from time import monotonic
-from typing import TYPE_CHECKING, Any, TypeVar
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections.abc import Coroutine, Sequence
 from time import monotonic
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
+from fencepost._core.script import Call
 from fencepost.errors import FencepostError
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine, Sequence
-
-    from fencepost._core.script import Call
 
 T = TypeVar("T")
 

@@ -26,12 +26,7 @@ from fencepost._core.script import Call
 from fencepost.cache.arguments import DEFAULT_READ, ReadOptions, check_header_size
 from fencepost.cache.entry import Loaded
 from fencepost.cache.format import NO_REVISION, UNSAVED, revision_text
-from fencepost.cache.protocol.context import (
-    TAG_EPOCH,
-    UNREACHABLE,
-    CacheContext,
-    new_token,
-)
+from fencepost.cache.protocol.context import TAG_EPOCH, UNREACHABLE, CacheContext, new_token
 from fencepost.cache.protocol.lookup import GONE, Result, lookup
 from fencepost.cache.protocol.publish import Candidate, tag_versions
 from fencepost.cache.scripts import Invalidated, Older, Published, Touched

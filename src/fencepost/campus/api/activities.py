@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from starlette.requests import Request
 from starlette.responses import Response
 
 from fencepost.campus.api import schemas
@@ -15,10 +16,6 @@ from fencepost.campus.web.paths import root
 from fencepost.campus.web.request import campus_of
 from fencepost.errors import FencepostError
 from fencepost.likes import LikeStatus
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-    from starlette.responses import Response
 
 
 def to_schema(card: Card, user: str | None = None) -> schemas.Activity:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
 
 from fencepost import __version__
 from fencepost.campus.api import activities, monitoring, schemas, seats
@@ -15,10 +17,6 @@ from fencepost.campus.problems import KINDS
 from fencepost.campus.web.forms import LIMIT_DEFAULT, LIMIT_MAX
 from fencepost.campus.web.paths import root
 from fencepost.likes import DURABILITIES
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-    from starlette.responses import Response
 
 _REF: Final = "#/components/schemas/{name}"
 _LIMIT: Final = {"type": "integer", "minimum": 1, "maximum": LIMIT_MAX, "default": LIMIT_DEFAULT}

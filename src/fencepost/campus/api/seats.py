@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from starlette.requests import Request
 from starlette.responses import Response
 
 from fencepost.campus.api import schemas
 from fencepost.campus.api.operations import BAD_BODY, JsonResponse, Operation, Success
 from fencepost.campus.web.forms import page_limit, path_id, path_user, read_json, reminder_rule
 from fencepost.campus.web.request import campus_of
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
 
 
 async def list_seats(request: Request) -> Response:

@@ -11,28 +11,24 @@ import contextlib
 import hashlib
 import re
 import secrets
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import httpx2
 from authlib.common.errors import AuthlibBaseError
 from authlib.integrations.starlette_client import OAuth, StarletteOAuth2App
 from itsdangerous import BadData, URLSafeTimedSerializer
 from joserfc.errors import JoseError
+from starlette.requests import Request
+from starlette.responses import Response
 
 from fencepost.campus.auth.sessions import OIDC_SESSION_TTL, Identity, set_cookie
 from fencepost.campus.auth.throttle import Throttle
 from fencepost.campus.logs import log
 from fencepost.campus.problems import Problem, retry_later
+from fencepost.campus.settings import Settings
 from fencepost.campus.web.paths import root
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from starlette.requests import Request
-    from starlette.responses import Response
-
-    from fencepost.campus.settings import Settings
 
 _FLOW_COOKIE: Final = "campus_sign_in"
 _FLOW_TTL: Final = 600

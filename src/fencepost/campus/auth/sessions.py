@@ -8,10 +8,11 @@ import hmac
 import os
 import secrets
 from dataclasses import astuple, dataclass, replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from itsdangerous import BadData, URLSafeTimedSerializer
-from starlette.requests import cookie_parser
+from starlette.requests import HTTPConnection, cookie_parser
+from starlette.responses import Response
 
 from fencepost.campus.auth.throttle import Throttle
 from fencepost.campus.logs import log
@@ -19,13 +20,6 @@ from fencepost.campus.problems import Problem
 from fencepost.campus.settings import Settings
 from fencepost.campus.web.paths import root
 from fencepost.errors import Refused
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from starlette.requests import HTTPConnection
-    from starlette.responses import Response
-
 
 COOKIE = "campus"
 NAME_SESSION_TTL = 30 * 86_400

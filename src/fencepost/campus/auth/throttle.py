@@ -6,13 +6,12 @@ import ipaddress
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+from starlette.requests import HTTPConnection
 
 from fencepost.campus.logs import log
 from fencepost.campus.problems import retry_later
-
-if TYPE_CHECKING:
-    from starlette.requests import HTTPConnection
 
 MAX_FAILURES: Final = 10
 WINDOW: Final = 60.0

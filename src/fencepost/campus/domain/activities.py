@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from sqlalchemy import delete, insert, select, update
+from sqlalchemy import Connection, Engine, delete, insert, select, update
 
 from fencepost.campus.domain import seats
 from fencepost.campus.domain.schedule import ScheduleCursor
@@ -14,11 +15,6 @@ from fencepost.campus.domain.tables import activities, once
 from fencepost.sql import guards
 from fencepost.sql.dialects import insert_if_absent
 from fencepost.sql.transactions import transact
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from sqlalchemy import Connection, Engine
 
 Cursor = ScheduleCursor | int | None
 """A position on the board, or in the newest-first list: below an id, or None for the top."""

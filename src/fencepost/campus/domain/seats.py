@@ -13,18 +13,15 @@ from __future__ import annotations
 import secrets
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from sqlalchemy import and_, delete, func, select, union, update
+from sqlalchemy import Connection, and_, delete, func, select, union, update
 
 from fencepost.campus.domain.tables import activities, notices, reminders, seats
 from fencepost.campus.problems import Problem, invalid
 from fencepost.errors import UnknownItem
 from fencepost.jobs.cron.expression import zone_of
 from fencepost.sql.dialects import insert_ignoring, upsert
-
-if TYPE_CHECKING:
-    from sqlalchemy import Connection
 
 HELD, TAKEN = "held", "taken"
 _LISTED_AFTER_START: Final = timedelta(hours=12)

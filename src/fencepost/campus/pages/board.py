@@ -12,12 +12,14 @@ import asyncio
 import contextlib
 import hashlib
 import secrets
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
+from starlette.requests import Request
 from starlette.responses import Response
 
 from fencepost.campus.domain.activities import Activity
@@ -40,15 +42,6 @@ from fencepost.campus.web.request import (
 )
 from fencepost.errors import FencepostError, UnknownItem
 from fencepost.likes import LikeStatus
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from starlette.requests import Request
-    from starlette.responses import Response
-
-    from fencepost.campus.domain.activities import Activity
-
 
 PAGE_SIZE: Final = 10
 PULSE_MAX: Final = 200

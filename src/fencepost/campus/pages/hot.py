@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from starlette.requests import Request
+from starlette.responses import Response
 
 from fencepost.campus.api.monitoring import hot_report
 from fencepost.campus.problems import Problem
 from fencepost.campus.web.request import require_access
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-    from starlette.responses import Response
 
 
 async def hot(request: Request) -> Response:

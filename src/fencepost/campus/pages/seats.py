@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+from starlette.requests import Request
+from starlette.responses import Response
 
 from fencepost.campus.domain.activities import Activity
 from fencepost.campus.domain.seats import ReminderRule
@@ -19,12 +23,6 @@ from fencepost.campus.web.request import (
     redirect_to_list,
     require_access,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from starlette.requests import Request
-    from starlette.responses import Response
 
 NOTICES: Final = {
     "held": "The seat is held for you. Confirm it before the hold expires.",

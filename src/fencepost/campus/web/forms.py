@@ -5,13 +5,15 @@ from __future__ import annotations
 import contextlib
 import re
 import unicodedata
+from collections.abc import Awaitable, Mapping
 from datetime import UTC, datetime
 from functools import cache
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import parse_qsl
 from zoneinfo import ZoneInfo, available_timezones
 
 import msgspec
+from starlette.requests import Request
 
 from fencepost._core.keys import bounded
 from fencepost.campus.domain.activities import ID_MAX, NewActivity
@@ -21,11 +23,6 @@ from fencepost.campus.problems import Problem, from_database, invalid
 from fencepost.errors import Refused
 from fencepost.jobs.cron.expression import zone_of
 from fencepost.likes import DURABILITIES, Durability
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Mapping
-
-    from starlette.requests import Request
 
 T = TypeVar("T")
 CAPACITY_MAX = 100_000

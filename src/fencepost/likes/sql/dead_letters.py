@@ -11,14 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from sqlalchemy import (
-    Connection,
-    Select,
-    bindparam,
-    delete,
-    func,
-    select,
-)
+from sqlalchemy import Connection, Select, bindparam, delete, func, select
 
 from fencepost.likes.sql.schema import poisoned
 from fencepost.likes.store import MAX_DEAD_LETTERS, Change, DeadLetter, Id, Ids, ItemBatch

@@ -42,15 +42,7 @@ from fencepost.likes.sql.rows import BeforeDelete, Changes, RowWriter
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.sqlite import NotEncodable
 from fencepost.likes.sql.tables import LikeTables
-from fencepost.likes.store import (
-    Change,
-    CommitRequest,
-    Committed,
-    DeadLetter,
-    Id,
-    Ids,
-    ItemBatch,
-)
+from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, Id, Ids, ItemBatch
 from fencepost.sql import dialects
 from fencepost.sql import fence as fencing
 from fencepost.sql.fence import fences

@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from sqlalchemy import (
-    Connection,
-    delete,
-    null,
-    select,
-)
+from sqlalchemy import Connection, delete, null, select
 
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql.epochs import scope_of
@@ -17,10 +12,7 @@ from fencepost.likes.sql.lookup import equals, rows_in
 from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.rows import call_hook
 from fencepost.likes.sql.tables import LikeTables
-from fencepost.likes.store import (
-    Id,
-    Inspected,
-)
+from fencepost.likes.store import Id, Inspected
 from fencepost.sql import fence as fencing
 
 

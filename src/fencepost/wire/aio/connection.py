@@ -19,19 +19,16 @@ from collections.abc import Callable
 from copy import copy
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from fencepost._core.aio import clock
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.wire import resp, tcp
+from fencepost.wire.address import Address
 from fencepost.wire.failures import handshake_failed, lost, unreachable, unsent
 from fencepost.wire.handshake import TIME, ServerInfo, handshake, read_time, reports_replica
+from fencepost.wire.options import WireOptions
 from fencepost.wire.tcp import readable
-
-if TYPE_CHECKING:
-    from fencepost.wire.address import Address
-    from fencepost.wire.options import WireOptions
-
 
 OnLost = Callable[["AsyncConnection", str, int], None]
 """Receives the connection, the reason it ended, and the number of unanswered requests."""

@@ -9,21 +9,18 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fencepost._core.aio import new_task
 from fencepost.errors import Overloaded, Unavailable
 from fencepost.observe import Connected, Disconnected, Hook
 from fencepost.wire import resp
 from fencepost.wire.address import Address
-from fencepost.wire.aio.connection import open_connection
+from fencepost.wire.aio.connection import AsyncConnection, open_connection
+from fencepost.wire.endpoint import Endpoint
 from fencepost.wire.failures import closed, handshake_failed, no_connection
+from fencepost.wire.options import WireOptions
 from fencepost.wire.retry import ConnectBackoff
-
-if TYPE_CHECKING:
-    from fencepost.wire.aio.connection import AsyncConnection
-    from fencepost.wire.endpoint import Endpoint
-    from fencepost.wire.options import WireOptions
 
 
 class AsyncPool:

@@ -10,27 +10,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import warnings
+from collections.abc import Sequence
 from time import monotonic, time
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from fencepost._core.aio import clock, new_task
+from fencepost._core.script import Call
 from fencepost.errors import FencepostError
+from fencepost.observe import Hook
+from fencepost.wire.address import Address
 from fencepost.wire.aio.pool import AsyncPool, ignore_result
 from fencepost.wire.base import BaseServer
 from fencepost.wire.endpoint import Endpoint, discovered_primary, is_ready
 from fencepost.wire.failures import closed, lost
+from fencepost.wire.health import Health
+from fencepost.wire.options import WireOptions
 from fencepost.wire.resp import ASKING, BULK_BYTES
+from fencepost.wire.retry import ConnectBackoff
 from fencepost.wire.transport import AsyncTransport
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from fencepost._core.script import Call
-    from fencepost.observe import Hook
-    from fencepost.wire.address import Address
-    from fencepost.wire.health import Health
-    from fencepost.wire.options import WireOptions
-    from fencepost.wire.retry import ConnectBackoff
 
 T = TypeVar("T")
 _MAX_LARGE_KEYS: Final = 1024

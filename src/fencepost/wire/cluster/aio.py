@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Coroutine, Sequence
+from typing import Any, TypeVar
 
+from fencepost._core.script import Call
 from fencepost.errors import FencepostError, ServerError
+from fencepost.observe import Hook
 from fencepost.wire.aio.server import AsyncServer
 from fencepost.wire.cluster.nodes import (
     Nodes,
@@ -16,16 +19,10 @@ from fencepost.wire.cluster.nodes import (
     routing_key,
     with_key,
 )
+from fencepost.wire.cluster.slots import Slots
+from fencepost.wire.health import Health
+from fencepost.wire.options import WireOptions
 from fencepost.wire.transport import AsyncTransport
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine, Sequence
-
-    from fencepost._core.script import Call
-    from fencepost.observe import Hook
-    from fencepost.wire.cluster.slots import Slots
-    from fencepost.wire.health import Health
-    from fencepost.wire.options import WireOptions
 
 T = TypeVar("T")
 

@@ -8,25 +8,19 @@ from __future__ import annotations
 
 import random
 import threading
+from collections.abc import Callable
 from enum import Enum, auto
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.script import Call, Script
-from fencepost.errors import Refused
+from fencepost.errors import FencepostError, Refused
+from fencepost.wire.address import Address
 from fencepost.wire.base import BaseServer
 from fencepost.wire.cluster.slots import SLOTS, Slots, slot_of, tag_of
+from fencepost.wire.endpoint import Endpoint
 from fencepost.wire.resp import AskRedirect, Moved
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from fencepost._core.script import Call
-    from fencepost.errors import FencepostError
-    from fencepost.wire.address import Address
-    from fencepost.wire.endpoint import Endpoint
-
 
 N = TypeVar("N", bound=BaseServer)
 T = TypeVar("T")

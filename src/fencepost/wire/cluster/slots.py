@@ -11,23 +11,20 @@ import contextlib
 import random
 from binascii import crc_hqx
 from bisect import bisect_right
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import count
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from fencepost._core.background import BackgroundThread
 from fencepost.errors import Denied, FencepostError, Refused, Unavailable
 from fencepost.wire.address import DEFAULT_PORT, Address, pop_database
+from fencepost.wire.endpoint import Endpoint
 from fencepost.wire.resp import Moved, pack
 from fencepost.wire.sync.connection import open_connection
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from fencepost.wire.endpoint import Endpoint
-    from fencepost.wire.url import Url
+from fencepost.wire.url import Url
 
 SLOTS: Final = 16384
 _NODE_TIMEOUT: Final = 1.0

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Sequence
 from time import monotonic
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from fencepost._core.script import Call
 from fencepost.errors import FencepostError, ServerError
+from fencepost.observe import Hook
 from fencepost.wire.cluster.nodes import (
     Nodes,
     Special,
@@ -16,19 +19,13 @@ from fencepost.wire.cluster.nodes import (
     routing_key,
     with_key,
 )
+from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.failures import no_connection
+from fencepost.wire.health import Health
+from fencepost.wire.options import WireOptions
 from fencepost.wire.resp import Moved
 from fencepost.wire.sync.server import Chunk, SyncServer
 from fencepost.wire.transport import Transport
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from fencepost._core.script import Call
-    from fencepost.observe import Hook
-    from fencepost.wire.cluster.slots import Slots
-    from fencepost.wire.health import Health
-    from fencepost.wire.options import WireOptions
 
 T = TypeVar("T")
 

@@ -8,18 +8,15 @@ next reload of the map. The near cache's TTL bounds the staleness in that case.
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterable
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from fencepost._core.background import BackgroundThread
+from fencepost.wire.address import Address
+from fencepost.wire.cluster.slots import Slots
+from fencepost.wire.options import WireOptions
 from fencepost.wire.push.tracking import HEARTBEAT, InvalidationListener, Tracker
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from fencepost.wire.address import Address
-    from fencepost.wire.cluster.slots import Slots
-    from fencepost.wire.options import WireOptions
 
 _REFRESH_INTERVAL: Final = 5.0
 """Seconds between reloads of the slot map, even if no call is redirected."""

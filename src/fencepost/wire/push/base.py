@@ -11,22 +11,19 @@ import socket
 import threading
 from abc import ABC, abstractmethod
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.forks import after_fork
 from fencepost.errors import Unavailable
+from fencepost.wire.endpoint import Endpoint
 from fencepost.wire.handshake import reports_replica
 from fencepost.wire.notices import log, warn_once
+from fencepost.wire.options import WireOptions
 from fencepost.wire.resp import DEMOTED, PING
 from fencepost.wire.retry import RECONNECT
-from fencepost.wire.sync.connection import open_connection
+from fencepost.wire.sync.connection import Connection, open_connection
 from fencepost.wire.tcp import readable
-
-if TYPE_CHECKING:
-    from fencepost.wire.endpoint import Endpoint
-    from fencepost.wire.options import WireOptions
-    from fencepost.wire.sync.connection import Connection
 
 _UNSUPPORTED_RETRY: Final = 60.0
 """Seconds before asking again for something that the server has rejected."""

@@ -9,18 +9,16 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from fencepost.errors import ServerError
 from fencepost.observe import log
+from fencepost.wire.endpoint import Endpoint
 from fencepost.wire.notices import warn_once
+from fencepost.wire.options import WireOptions
 from fencepost.wire.push.base import PushConnection, message_kind
 from fencepost.wire.resp import pack
-
-if TYPE_CHECKING:
-    from fencepost.wire.endpoint import Endpoint
-    from fencepost.wire.options import WireOptions
-    from fencepost.wire.sync.connection import Connection
+from fencepost.wire.sync.connection import Connection
 
 BROADCAST: Final = "*"
 """The message that notifies every waiter on a channel."""

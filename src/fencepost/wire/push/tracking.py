@@ -9,16 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from fencepost.errors import Unavailable
+from fencepost.wire.endpoint import Endpoint
+from fencepost.wire.options import WireOptions
 from fencepost.wire.push.base import PushConnection, Unsupported, message_kind
 from fencepost.wire.resp import NotReady, pack
-
-if TYPE_CHECKING:
-    from fencepost.wire.endpoint import Endpoint
-    from fencepost.wire.options import WireOptions
-    from fencepost.wire.sync.connection import Connection
+from fencepost.wire.sync.connection import Connection
 
 HEARTBEAT: Final = 1.0
 """Seconds between pings of a tracking connection."""

@@ -13,8 +13,9 @@ import contextlib
 import select
 import socket
 import ssl
+from collections.abc import Sequence
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from fencepost._core import forks
 from fencepost._core.port import run_sync
@@ -24,10 +25,6 @@ from fencepost.wire.address import Address
 from fencepost.wire.failures import handshake_failed, lost, unreachable, unsent
 from fencepost.wire.handshake import ServerInfo, handshake, reports_replica
 from fencepost.wire.tcp import readable
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
 
 _CHUNK_BYTES: Final = 64 * 1024
 _RECENTLY_USED: Final = 0.005  # Seconds after a reply in which the socket is assumed to be open.

@@ -11,7 +11,6 @@ import threading
 import time
 from collections import deque
 from time import monotonic
-from typing import TYPE_CHECKING
 
 from fencepost._core.aio import clock
 from fencepost.errors import OutcomeUnknown, Overloaded, Unavailable
@@ -19,12 +18,9 @@ from fencepost.observe import Connected, Disconnected, Hook
 from fencepost.wire import resp
 from fencepost.wire.endpoint import Endpoint, resolve
 from fencepost.wire.failures import closed, no_connection
+from fencepost.wire.options import WireOptions
 from fencepost.wire.retry import ConnectBackoff
-from fencepost.wire.sync.connection import open_connection
-
-if TYPE_CHECKING:
-    from fencepost.wire.options import WireOptions
-    from fencepost.wire.sync.connection import Connection
+from fencepost.wire.sync.connection import Connection, open_connection
 
 
 class _Waiter:

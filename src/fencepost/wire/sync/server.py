@@ -16,31 +16,25 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from os import close, pipe, read, write
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.aio import clock
 from fencepost._core.port import run_sync
+from fencepost._core.script import Call
 from fencepost.errors import FencepostError, ScriptMissing
+from fencepost.observe import Hook
 from fencepost.wire import resp
 from fencepost.wire.base import BaseServer
 from fencepost.wire.endpoint import Endpoint, discovered_primary, is_ready
 from fencepost.wire.failures import lost, no_connection
 from fencepost.wire.handshake import read_time
-from fencepost.wire.retry import MIN_ATTEMPT_SECONDS
+from fencepost.wire.health import Health
+from fencepost.wire.options import WireOptions
+from fencepost.wire.retry import MIN_ATTEMPT_SECONDS, ConnectBackoff
+from fencepost.wire.sync.connection import Connection
 from fencepost.wire.sync.pool import Pool
 from fencepost.wire.transport import Transport
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from fencepost._core.script import Call
-    from fencepost.observe import Hook
-    from fencepost.wire.health import Health
-    from fencepost.wire.options import WireOptions
-    from fencepost.wire.retry import ConnectBackoff
-    from fencepost.wire.sync.connection import Connection
-
 
 T = TypeVar("T")
 _CLOCK_SYNC_INTERVAL: Final = 120.0

@@ -16,10 +16,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 from fencepost.errors import Refused
 from fencepost.integrations.django import errors, transactions
 from fencepost.integrations.django.cache import missed, protocol, serializer, sessions
-from fencepost.integrations.django.cache.base import (
-    SERVER_FAILURES,
-    Timeout,
-)
+from fencepost.integrations.django.cache.base import SERVER_FAILURES, Timeout
 from fencepost.integrations.django.cache.extras import ContainerMethods, ExtraMethods
 from fencepost.integrations.django.cache.protocol import MISSING
 from fencepost.port import Cancelled, run_sync

@@ -14,11 +14,7 @@ from django.utils.module_loading import import_string
 
 from fencepost.errors import Refused
 from fencepost.integrations.django.cache import protocol, serializer
-from fencepost.integrations.django.cache.base import (
-    CacheBase,
-    Timeout,
-    seconds,
-)
+from fencepost.integrations.django.cache.base import CacheBase, Timeout, seconds
 from fencepost.integrations.django.cache.lock import CacheLock
 from fencepost.integrations.django.cache.protocol import MISSING
 from fencepost.integrations.django.cache.raw import RawAccess
