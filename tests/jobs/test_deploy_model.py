@@ -221,7 +221,7 @@ def test_limits_order_and_fairness_hold_through_deployments(client, seed):
 @pytest.mark.parametrize(
     ("script", "old", "new", "phrase"),
     [
-        ("sort", "  elseif redis.call('HEXISTS', q.claims, id) == 1", "  elseif false", "exceeded"),
+        ("sort", "    move_share(q, id, counters_of(", "    -- (", "exceeded"),
         ("turn", "q.stamps[task] ~= stamp", "false", "exceeded"),
         ("add", "then slot = slot + 1 end", "then end", "overtook"),
         ("add", "if unsorted and", "if false and", "overtook"),
