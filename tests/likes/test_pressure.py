@@ -323,7 +323,7 @@ def test_item_with_a_stuck_change_stays_usable(
     assert len(lab.journal(1)) == 1
     assert lab.read(1, "u1").liked
     assert lab.like(1, "u2").changed
-    lab.lose_header(1)
+    lab.lose_head(1)
     with pytest.raises(Overloaded, match="discard dead letters"):
         lab.read(1, "u1")
 

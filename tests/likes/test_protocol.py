@@ -47,7 +47,7 @@ def dirty_set(lab: Lab) -> tuple[int, Actor]:
     """The shard is closed, the header is lost and the journal is not empty."""
     item = lab.item("u1", "u2")
     lab.unlike(item, "u2")
-    lab.lose_header(item)
+    lab.lose_head(item)
     lab.delete(lab.keys.epoch_record)
     return item, lab.set(item, "u2", True)
 
@@ -69,7 +69,7 @@ def dirty_status(lab: Lab) -> tuple[int, Actor]:
     item = lab.item("u2")
     lab.like(item, "u1")
     lab.unlike(item, "u2")
-    lab.lose_header(item)
+    lab.lose_head(item)
     return item, lab.status(item, "u1")
 
 

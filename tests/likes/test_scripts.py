@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import redis
+from fencepost.likes.protocol.acks import ItemAck, ack_call
 
 from fencepost._core.port import run_sync
 from fencepost._core.script import Call, Script
 from fencepost.errors import Overloaded, ServerError, UnknownItem
 from fencepost.journal.scripts import Journal
 from fencepost.likes import scripts as s
-from fencepost.likes.protocol.acks import ItemAck, ack_call
 from fencepost.likes.scripts import SCRIPTS
 from fencepost.wire import resp
 from support.require import require
@@ -152,7 +152,7 @@ def dirty(lab: Lab) -> Calls:
 
 def headless(lab: Lab) -> Calls:
     calls = dirty(lab)
-    lab.lose_header(int(calls.item))
+    lab.lose_head(int(calls.item))
     return calls
 
 
@@ -192,7 +192,7 @@ def begun(lab: Lab) -> Calls:
 def begun_and_headless(lab: Lab) -> Calls:
     calls = begun(lab)
     lab.like(int(calls.item), "u2")
-    lab.lose_header(int(calls.item))
+    lab.lose_head(int(calls.item))
     return calls
 
 

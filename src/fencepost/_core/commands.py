@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from fencepost._core.script import Argument, Call
@@ -33,6 +34,11 @@ def hmget(key: str, *fields: str, only: str = "") -> Call[list[str | None]]:
 def get(key: str) -> Call[bytes | None]:
     """Read a key as bytes."""
     return Call("get", ("GET", key), unchanged, (key,), None, True)
+
+
+def mget(keys: Sequence[str], only: str = "") -> Call[list[bytes | None]]:
+    """Read keys at one instant. A key that is missing or is not a string gives None."""
+    return Call("mget", ("MGET", *keys), unchanged, (keys[0],), None, True, False, only)
 
 
 def get_text(key: str) -> Call[str | None]:

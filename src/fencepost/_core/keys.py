@@ -98,7 +98,7 @@ def bounded(part: str) -> str:
 
 
 def field_of(user: str) -> str:
-    """Return the hash field of an escaped user id. Header fields start with ``#`` instead."""
+    """Return the hash field of an escaped user id. Other fields start with ``#`` instead."""
     return "u" + user
 
 
@@ -112,9 +112,10 @@ class LikeShard:
     """The keys of one shard of a like cache, by suffix.
 
     - ``E`` is the epoch record.
-    - ``H:item`` holds an item's header and cached user states.
+    - ``N:item`` is an item's head, and ``L:n:item`` is a bucket of its likers.
+    - ``H:item`` takes their place in journal format 1.
     - ``P:item`` is an item's journal.
-    - ``G:item`` holds the tokens of loads in flight.
+    - ``G:item`` holds the tokens of loads in flight, and ``W:item`` the log of a load of all likers.
     - ``Q`` orders the unflushed items by due time, and ``D`` by the time of their first change.
     - ``B`` is written by the replication barrier, so that WAIT has a write to wait for.
     """
@@ -128,8 +129,17 @@ class LikeShard:
     def barrier(self) -> str:
         return f"{self.tag}:B"
 
-    def header(self, item: str) -> str:
+    def head(self, item: str) -> str:
+        return f"{self.tag}:N:{item}"
+
+    def bucket(self, item: str, number: int) -> str:
+        return f"{self.tag}:L:{number}:{item}"
+
+    def old_head(self, item: str) -> str:
         return f"{self.tag}:H:{item}"
+
+    def log(self, item: str) -> str:
+        return f"{self.tag}:W:{item}"
 
     def journal(self, item: str) -> str:
         return f"{self.tag}:P:{item}"

@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
@@ -39,11 +39,13 @@ from fencepost.observe import Hook, ShardOpened
 R = TypeVar("R")
 TRANSIENT_ERRORS: Final = (Unavailable, OutcomeUnknown, Overloaded)
 FORMAT: Final = "1"
-"""The journal format, stored in field ``v`` of the epoch record. A missing field means 1.
+"""The first journal format. Field ``v`` of the epoch record holds the format, and defaults to this.
 
-A release that changes the format must also start a new epoch. Running processes of older releases
-then read the record again and stop.
+A change of format starts a new epoch. Running processes that do not know the format then read the
+record again and stop.
 """
+ERA: Final = 1_000_000
+"""The number of consecutive epochs that have the same format. See ``format_at``."""
 _ITEMS_PER_QUERY: Final = 500
 MAX_BATCH: Final = 1900
 """The limit on items or changes per request.
@@ -54,10 +56,11 @@ Each takes two arguments, and some managed servers reject requests with more tha
 
 @dataclass(frozen=True, slots=True)
 class ShardEpoch:
-    """The epoch at which a shard is open, and the identity of the server that it is open on."""
+    """The epoch at which a shard is open, the identity of its server, and the epoch's format."""
 
     epoch: str
     server: str
+    format: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +156,10 @@ class Shard(Protocol):
         """The feature's name in messages and in its logger, such as ``"likes"``."""
 
     @property
+    def formats(self) -> Sequence[str]:
+        """The journal formats that the feature supports, from the oldest to the newest."""
+
+    @property
     def keys(self) -> Keys: ...
     @property
     def shard_id(self) -> ShardId: ...
@@ -187,6 +194,25 @@ def max_items(shard: Shard) -> int:
 def max_changes(shard: Shard) -> int:
     """Return the maximum number of changes per flush."""
     return min(shard.options.batch_changes, MAX_BATCH)
+
+
+def format_at(shard: Shard, epoch: int) -> str:
+    """Return the format in which an epoch is opened.
+
+    The formats take turns, for an ``ERA`` each. Every data source stores epochs, so a journal keeps
+    its format even if the server loses all data.
+    """
+    return shard.formats[epoch // ERA % len(shard.formats)]
+
+
+async def _first_era(io: Port, shard: Shard) -> int:
+    """Return where a shard's epochs start: in the era of the others, or else in the newest format."""
+    own = shard.shard_id
+    for distance in range(1, own.shards if len(shard.formats) > 1 else 0):
+        other = replace(own, shard=(own.shard - distance) % own.shards)
+        if epoch := await io.call(shard.store.epoch, other):
+            return int(epoch - epoch % ERA)
+    return ERA * (len(shard.formats) - 1)
 
 
 def retries_exhausted(shard: Shard, operation: str) -> Overloaded:
@@ -226,6 +252,7 @@ async def open_now(
     least: int = 0,
     on_incident: Callable[[Port, Shard, Incident, str], Awaitable[None]] | None = None,
     bind: Callable[[Port, Shard], Awaitable[bool]] | None = None,
+    wanted_format: str = "",
 ) -> ShardEpoch | None:
     """Return the shard's current epoch, or start a new one. Return None after a conflict.
 
@@ -235,6 +262,7 @@ async def open_now(
         least: A new epoch will be greater than this.
         on_incident: Called with the cause and the server identity if data may have been lost.
         bind: Assigns the shard to the caller's database. See ``fencepost.journal.owner``.
+        wanted_format: Starts a new epoch unless the current one has this format.
 
     Raises:
         Refused: The server may evict the journal.
@@ -249,19 +277,24 @@ async def open_now(
         return None
     incident = await _find_incident(io, shard, epoch, record)
     matches = epoch is None or record.epoch == str(epoch)
+    matches &= wanted_format in ("", record.format)
     if incident is None and matches and record.identity == record.server:
-        return ShardEpoch(record.epoch, record.server)
+        return ShardEpoch(record.epoch, record.server, record.format)
     if epoch == 0 and record.epoch:
         await _check_same_source(io, shard)
+    elif epoch == 0:
+        least = max(least, await _first_era(io, shard))
     # The server's epoch counts too, because the database may have been restored from a backup.
     new_epoch = max(epoch or 0, int(record.epoch or 0), least) + 1
+    while wanted_format not in ("", new_format := format_at(shard, new_epoch)):
+        new_epoch += ERA - new_epoch % ERA + 1
     # The source is written first. From here on it rejects the flushers of earlier epochs.
     if not await io.call(shard.store.raise_epoch, shard.shard_id, epoch or 0, new_epoch):
         await io.sleep(0.02 + io.chance() * 0.08)  # Another process is opening the shard.
         return None
     if record.identity and epoch and epoch > int(record.epoch):
         await _keep_overtaken(io, shard, record)
-    arguments = (record.epoch, new_epoch, record.server)
+    arguments = (record.epoch, new_epoch, record.server, new_format)
     try:
         reply = await io.run(
             shard.scripts.open((shard.keys.epoch_record,), arguments, record.server)
@@ -279,7 +312,7 @@ async def open_now(
         return None
     if shard.hook.listener is not None:
         shard.hook.listener(ShardOpened(shard.name, shard.shard_id.shard, new_epoch, record.epoch))
-    return ShardEpoch(str(new_epoch), record.server)
+    return ShardEpoch(str(new_epoch), record.server, new_format)
 
 
 async def read_record(io: Port, shard: Shard) -> EpochRecord:
@@ -299,10 +332,11 @@ async def read_record(io: Port, shard: Shard) -> EpochRecord:
             f"{shard.feature} {shard.name!r} now has fewer than {shard.shard_id.shards} shards; use "
             "the number that was given to `fencepost reshard`. Nothing was changed"
         )
-    if record.format != FORMAT:
+    if record.format not in shard.formats:
         raise ConfigMismatch(
             f"{shard.feature} {shard.name!r}: the journal has format {record.format!r}, but this "
-            f"version supports only format {FORMAT}; upgrade fencepost. Nothing was changed"
+            f"version supports only format {' or '.join(shard.formats)}; upgrade fencepost. "
+            "Nothing was changed"
         )
     return record
 

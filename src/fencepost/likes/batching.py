@@ -11,7 +11,7 @@ from typing import Final
 from fencepost._core.port import Port
 from fencepost._core.tick_batch import TickBatcher
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes.protocol.pages import Answers, PageReader, PageRequest
+from fencepost.likes.protocol.pages import Answers, Page, PageReader
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import send_change, send_changes
 from fencepost.likes.scripts import SetReply
@@ -25,38 +25,38 @@ class LikeBatcher(TickBatcher[_Key, _Arguments, SetReply]):
     """Batches the changes that have the same item, epoch and server."""
 
     def put(
-        self, io: Port, shard: Shard, known: ShardEpoch, item: str, user_field: str, want: str
+        self, io: Port, shard: Shard, known: ShardEpoch, item: str, user: str, want: str
     ) -> Awaitable[SetReply]:
         """Send a change as ``send_change`` does, but in a batch if possible."""
         key = (item, known.epoch, known.server)
-        return self.submit(key, (io, shard, known, item, user_field, want))
+        return self.submit(key, (io, shard, known, item, user, want))
 
     def send_one(self, key: _Key, request: _Arguments) -> Awaitable[SetReply]:
         return send_change(*request)
 
     def send_batch(self, key: _Key, batch: Sequence[_Arguments]) -> Awaitable[Sequence[SetReply]]:
         io, shard, known, item, _, _ = batch[0]
-        changes = [(user_field, want) for *_, user_field, want in batch]
+        changes = [(user, want) for *_, user, want in batch]
         return send_changes(io, shard, known, item, changes)
 
 
-class PageBatcher(TickBatcher[None, tuple[Port, PageRequest], Answers]):
-    """Lets concurrent pages share their requests."""
+class PageBatcher(TickBatcher[None, tuple[Port, Page], Answers]):
+    """Lets concurrent pages share their requests, where each needs one per shard."""
 
     def __init__(self, reader: PageReader) -> None:
         super().__init__(max_batch=32)  # The server reads one batch while the next is prepared.
         self._reader = reader
 
-    def put(self, io: Port, page: PageRequest) -> Awaitable[Answers]:
-        """Read a page as ``PageReader.read_one`` does, but in a batch if possible."""
+    def put(self, io: Port, page: Page) -> Awaitable[Answers]:
+        """Read a page as ``PageReader.read_split`` does, but in a batch if possible."""
         if len(page[0]) > _MAX_MERGED_PAGE:
-            return self._reader.read_one(io, page)
+            return self._reader.read_split(io, page)
         return self.submit(None, (io, page))
 
-    def send_one(self, key: None, request: tuple[Port, PageRequest]) -> Awaitable[Answers]:
-        return self._reader.read_one(*request)
+    def send_one(self, key: None, request: tuple[Port, Page]) -> Awaitable[Answers]:
+        return self._reader.read_split(*request)
 
     def send_batch(
-        self, key: None, batch: Sequence[tuple[Port, PageRequest]]
+        self, key: None, batch: Sequence[tuple[Port, Page]]
     ) -> Awaitable[Sequence[Answers]]:
         return self._reader.read_merged(batch[0][0], [page for _, page in batch])

@@ -11,21 +11,23 @@ import contextlib
 import logging
 import threading
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
-from fencepost._core import commands
 from fencepost._core.forks import PerProcess
 from fencepost._core.keys import shard_number
 from fencepost._core.port import Port
-from fencepost._core.script import OtherServer
 from fencepost.errors import ClientClosed, UnknownItem
 from fencepost.journal.protocol import ensure_open
+from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.budget import MemoryBudget
-from fencepost.likes.protocol import packing
-from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ReadRows, load_many
-from fencepost.likes.protocol.rows import RowQuery, Rows, read_rows, read_rows_and_likers
-from fencepost.likes.protocol.shard import KnownEpochs, LoadRequest, Shard
+from fencepost.likes.protocol.layout import read_buckets, read_heads
+from fencepost.likes.protocol.likers import load_likers
+from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
+from fencepost.likes.protocol.rows import RowQuery, read_rows
+from fencepost.likes.protocol.shard import OLD_FORMAT, KnownEpochs, LoadRequest, Shard
+from fencepost.likes.store import batch_method
 
 log = logging.getLogger("fencepost.likes")
 
@@ -40,12 +42,7 @@ _COUNT_AT_ONCE: Final = 500  # If the store counts rows, a larger count is cache
 _MAX_CHARGED: Final = 100_000
 _MAX_QUEUED: Final = 10_000  # A later miss asks again.
 _LIKERS_PER_BATCH: Final = 20_000
-_ITEM_BYTES: Final = 400
-_STATE_BYTES: Final = 56  # What a hash field takes beside its name.
-_MIN_ID_BYTES: Final = 4
-_REST: Final = 4  # An item is not packed again for this many times the duration of its load.
 BATCH_DELAY = 0.05
-FAILURE_DELAY = 10.0
 
 
 class Loader(PerProcess):
@@ -53,13 +50,13 @@ class Loader(PerProcess):
 
     Attributes:
         misses: The number of items that reads and likes have looked up in SQL.
-        packed: The number of items above ``full_max`` that this process has loaded.
+        large: The number of items above ``full_max`` that this process has loaded.
     """
 
     def __init__(self, shards: Sequence[Shard], epochs: KnownEpochs) -> None:
         self._shards, self._epochs, self._options = shards, epochs, shards[0].options
         self.budget = MemoryBudget(shards, epochs)
-        self.misses = self.packed = 0
+        self.misses = self.large = 0
         self._explained = False
         self._counts_rows: bool = getattr(shards[0].store, "counts_rows", False)
         super().__init__()
@@ -107,13 +104,13 @@ class Loader(PerProcess):
             return 0.0
         return None
 
-    async def load_next(self, io: Port, *, pack: bool = True) -> None:
-        """Load the next batch of the queue. Without ``pack``, a large item gets only its count."""
+    async def load_next(self, io: Port, *, scan: bool = True) -> None:
+        """Load the next batch of the queue. Without ``scan``, a large item gets only its count."""
         with self._lock:
             uncounted, batch = _first_batch(self._uncounted), _first_batch(self._queue)
         try:
-            await self._load(io, uncounted, read_rows)
-            await self.load_likers(io, batch, pack=pack)
+            await self._load_counts(io, uncounted)
+            await self._load_likers(io, await self._incomplete(io, batch), scan=scan)
         finally:
             with self._lock:
                 for item in uncounted:
@@ -131,42 +128,48 @@ class Loader(PerProcess):
             rows = await read_rows(io, RowQuery(shards, set(shards)))
             left = {item: count for item in shards if (count := rows.counts[item]) is not None}
             while batch := _first_batch(left):
-                missing = batch
-                for _ in range(
-                    3
-                ):  # An item may need a flush first, and a flush can reject its load.
-                    refusals = self.budget.refusals
-                    await self.load_likers(io, missing)
-                    missing = await self._incomplete(io, missing)
-                    if len(missing) <= self.budget.refusals - refusals:
-                        break
+                missing = await self._incomplete(io, batch)
                 loaded += len(batch) - len(missing)
+                for _ in range(3):  # An item may need a flush first, or be invalidated meanwhile.
+                    done, missing = await self._load_likers(io, missing, take_over=True)
+                    loaded += done
                 for item in batch:
                     del left[item]
         return loaded
 
-    async def load_likers(self, io: Port, items: Sequence[str], *, pack: bool = True) -> None:
-        """Try once to cache all likers of the items, as far as the budget allows."""
-        large: dict[str, int] = {}
-
-        async def read(io: Port, query: RowQuery) -> Rows:
-            rows = await read_rows_and_likers(io, query)
-            large.update((i, n) for i, n in rows.counts.items() if n and i not in rows.likers)
-            sizes = {item: _size_of(likers) for item, likers in rows.likers.items()}
-            for item, reply in (await self.budget.reserve(io, sizes, io.token())).items():
-                if reply is not s.Reservation.GRANTED:
-                    del rows.counts[item], rows.likers[item]
-            return rows
-
-        await self._load(io, await self._incomplete(io, items), read)
-        for item, count in large.items():
-            self._charged[item] = _LOOKUP, count
-            if pack:
-                await self._pack(io, item, count)
-
-    async def _load(self, io: Port, items: Sequence[str], read: ReadRows) -> None:
+    async def _load_likers(
+        self, io: Port, items: Sequence[str], *, scan: bool = True, take_over: bool = False
+    ) -> tuple[int, list[str]]:
+        """Try once to cache the likers. Return how many items have them, and those worth a retry."""
         requests = [await self._request(io, item) for item in items]
-        results = await load_many(io, requests, read, wait=False) if requests else []
+        usable = [request for request in requests if request.known.format != OLD_FORMAT]
+        await self._load_counts(io, [r.item for r in requests if r.known.format == OLD_FORMAT])
+        if not usable or not self._options.memory_budget:
+            return 0, []
+        reserve, can_scan = partial(self.budget.reserve, io), self._can_scan()
+        loads = await load_likers(io, usable, reserve, scan=scan and can_scan, take_over=take_over)
+        done, again, dirty = 0, [], []
+        for load in loads:
+            shard, _, item, _ = load.request
+            if (load.count or 0) > self._options.full_max:
+                self._charged[item] = _LOOKUP, load.count or 0
+                self._explain()
+            if isinstance(load.reply, s.Filled):
+                done, self.large = done + 1, self.large + load.scanned
+            elif isinstance(load.reply, Closed):
+                self._epochs[shard.shard_id.shard] = None
+            elif isinstance(load.reply, s.Dirty):
+                dirty.append(item)
+            elif isinstance(load.reply, Exception):
+                raise load.reply
+            if not isinstance(load.reply, s.Filled | s.Watching):
+                again.append(item)
+        await self._load_counts(io, dirty)  # This flushes them.
+        return done, again
+
+    async def _load_counts(self, io: Port, items: Sequence[str]) -> None:
+        requests = [await self._request(io, item) for item in items]
+        results = await load_many(io, requests, wait=False) if requests else []
         for request, result in zip(requests, results, strict=True):
             if result is None:
                 self._epochs[request.shard.shard_id.shard] = None
@@ -176,57 +179,29 @@ class Loader(PerProcess):
 
     async def _incomplete(self, io: Port, items: Sequence[str]) -> list[str]:
         """Return the items whose likers are not all cached. Another process may have loaded some."""
-        requests = [await self._request(io, item) for item in items]
-        calls = [commands.hmget(r.shard.keys.header(r.item), s.EPOCH, s.FULL) for r in requests]
+        places = [(await self._request(io, item))[:3] for item in items]
         return [
-            request.item
-            for request, (epoch, full) in zip(requests, await io.all(calls), strict=True)
-            if (epoch, full) != (request.known.epoch, "1")
-            and not (epoch == request.known.epoch + s.PACKED_SUFFIX and packing.is_complete(full))
+            item
+            for (shard, _, item), head in zip(places, await read_heads(io, places), strict=True)
+            if head is None or len(await read_buckets(io, shard, item, head)) <= head.mask
         ]
 
-    async def _pack(self, io: Port, item: str, count: int) -> None:
-        """Pack an item's likers if there is room, and keep other loaders away for a while."""
-        shard, known, *_ = await self._request(io, item)
-        if not self._can_pack(shard):
-            return
-        token, started, hold = io.token(), io.now(), shard.options.load_timeout + count / 1e5
-        reserved, granted = 0, True
-
-        async def reserve(size: int) -> bool:
-            nonlocal reserved, granted
-            replies = await self.budget.reserve(io, {item: size}, token, hold)
-            if granted := replies[item] is s.Reservation.GRANTED:
-                reserved = size
-            return granted
-
-        if not await reserve(packing.memory_for(count * _MIN_ID_BYTES)):
-            return
-        try:
-            complete = await packing.pack(io, shard, known, item, count, reserve)
-            if (
-                not complete and granted
-            ):  # An eviction that was in flight can stop the first attempt.
-                complete = await packing.pack(io, shard, known, item, count, reserve)
-        except OtherServer:
-            return
-        self.packed += complete
-        rest = _REST * (io.now() - started) + (0.0 if complete else FAILURE_DELAY)
-        await self.budget.set(io, {item: reserved}, token, rest)
-
-    def _can_pack(self, shard: Shard) -> bool:
-        options = self._options
-        implicitly_off = (
-            not options.packing_budget and options.memory is options.popular_memory is None
+    def _can_scan(self) -> bool:
+        store = self._shards[0].store
+        return self._options.loads_large_items and bool(
+            batch_method(store, "snapshot", "scan_likers")
         )
-        if implicitly_off and not self._explained:
-            self._explained = True
-            log.warning(
-                "likes %r: the likers of items above full_max are not cached, because full_max or "
-                "pairs_max is set without a budget; pass memory= to cache them",
-                shard.name,
-            )
-        return options.packing_budget > 0 and packing.scanner(shard.store) is not None
+
+    def _explain(self) -> None:
+        options = self._options
+        if options.loads_large_items or options.popular_memory == 0 or self._explained:
+            return
+        self._explained = True
+        log.warning(
+            "likes %r: the likers of items above full_max are not cached, because full_max or "
+            "pairs_max is set without a budget; pass memory= to cache them",
+            self._shards[0].name,
+        )
 
     async def _request(self, io: Port, item: str) -> LoadRequest:
         shard = self._shard_of(item)
@@ -250,10 +225,3 @@ def _first_batch(counts: Mapping[str, int]) -> list[str]:
             break
         batch.append(item)
     return batch
-
-
-def _size_of(likers: Sequence[object]) -> int:
-    """Estimate the bytes of a header with a field per liker, from the length of one id."""
-    return (
-        _ITEM_BYTES + len(likers) * (_STATE_BYTES + len(str(likers[-1]))) if likers else _ITEM_BYTES
-    )

@@ -3,30 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import replace
 from functools import lru_cache
-from typing import Any, Final, Literal, cast
+from typing import Any, Final, Literal
 
-from fencepost._core import validate
-from fencepost._core.validate import Duration
+from fencepost._core import option
+from fencepost._core.option import Seconds
 from fencepost.errors import Refused
 
 MAX_CHANGES_PER_CALL: Final = 256
 """The limit on likes in one script call, during which the server does nothing else."""
 
 _YEAR: Final = 366 * 86_400
-_POSITIVE_DURATIONS: Final = (
-    "ttl",
-    "max_age",
-    "claim_time",
-    "load_timeout",
-    "missing_ttl",
-    "forget_ttl",
-    "replicated_wait",
-    "commit_wait",
-    "max_age_dirty",
-    "throttle_after",
-)
 
 
 class _Default(int):
@@ -41,28 +29,29 @@ class _DefaultChoice(str):
     __slots__ = ()
 
 
-_RAISE: Final = cast('Literal["raise"]', _DefaultChoice("raise"))
+_RAISE: Final = _DefaultChoice("raise")
 _FULL_MAX: Final = _Default(5_000)
 _PAIRS_MAX: Final = _Default(20_000)
 _MEMORY: Final = 256_000_000
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, init=False)
+@option.group
 class LikeOptions:
     """Options of a like cache. Durations are seconds or ``timedelta``, and are stored as seconds.
 
     Args:
         shards: The number of hash slots that items are spread over. It is fixed at first use.
-        ttl: How long an item without pending changes stays cached after its last load or flush.
-        max_age: The age at which a flush makes an item reload, however often it changes.
+        ttl: How long an item stays cached after its last load or like.
+        max_age: The age at which an item is loaded again, however often it changes.
         memory: The bytes of server memory for the cached likers of all items. The default is 256 MB.
             With 0, nothing is loaded in the background.
-        full_max: The likers of an item with up to this many are cached as separate states. Those of
-            a larger item are packed.
-        pairs_max: The maximum number of separately cached user states per item. Pending ones are not
-            evicted.
-        popular_memory: The earlier name of ``memory``. With 0, items above ``full_max`` are not
-            packed. That is also the default if ``full_max`` or ``pairs_max`` is given without a budget.
+        full_max: The most likers of an item that are read in one statement. Those of a larger item are
+            read in pages. They are not cached at all if ``full_max`` or ``pairs_max`` is given without
+            ``memory``.
+        pairs_max: The most user states per item that are kept for processes of release 0.5 or earlier,
+            until ``finish_upgrade``.
+        popular_memory: The earlier name of ``memory``. With 0, the likers of items above ``full_max``
+            are not cached.
         trust_count: Whether an uncached item shows its count column. Otherwise the rows of an item up
             to ``full_max`` are counted, which hides a column that has drifted but costs the database
             more. The default is False, or True with ``defaults="0.5"``.
@@ -80,10 +69,9 @@ class LikeOptions:
             when it returns. The default is False, or True with ``defaults="0.5"``.
         max_loads: The maximum number of concurrent reads of SQL for cache misses, per process. Callers
             that arrive during a read share the next one.
-        missing_ttl: How long a like of a nonexistent item leaves a tombstone. It never hides a new item.
-        unknown_rate: Likes of nonexistent items per second and process. Above this rate, items are
-            checked for existence first, so that made-up ids do not fill Redis with tombstones.
-        forget_ttl: How long the tombstone from ``forget_item`` lasts.
+        missing_ttl: Has no effect. A like of a nonexistent item leaves nothing in Redis.
+        unknown_rate: Has no effect, for the same reason.
+        forget_ttl: Has no effect, for the same reason.
         hints: Record each user's likes for a minute, so that ``liked_by`` lists them before their
             flush. This adds a round trip per like. ``liked_by(pending=True)`` avoids that cost.
         replicas: The number of replicas that ``durability="replicated"`` waits for.
@@ -105,82 +93,37 @@ class LikeOptions:
         Refused: An option is invalid.
     """
 
-    shards: int = 16
-    ttl: float = 3600.0
-    max_age: float = 86_400.0
-    full_max: int = _FULL_MAX
-    pairs_max: int = _PAIRS_MAX
-    popular_memory: int | None = None
-    flush_delay: float = 0.25
-    claim_time: float = 2.0
-    dead_letter_after: float = 3.0
-    batch_items: int = 256
-    batch_changes: int = 1000
-    load_timeout: float = 10.0
-    on_down: Literal["raise", "load"] = _RAISE
-    max_loads: int = 4
-    missing_ttl: float = 5.0
-    unknown_rate: float = 500.0
-    forget_ttl: float = 60.0
+    shards: int = option.integer(16, 1, 10_000)
+    ttl: Seconds = option.seconds(3600.0, 0.001, _YEAR)
+    max_age: Seconds = option.seconds(86_400.0, 0.001, _YEAR)
+    full_max: int = option.integer(_FULL_MAX, 0, 1_000_000)
+    pairs_max: int = option.integer(_PAIRS_MAX)
+    popular_memory: int | None = option.integer(None, 0, 10**15)
+    flush_delay: Seconds = option.seconds(0.25, 0, 3600)
+    claim_time: Seconds = option.seconds(2.0, 0.001, _YEAR)
+    dead_letter_after: Seconds = option.seconds(3.0, 0, 3600)
+    batch_items: int = option.integer(256, 1, 10_000)
+    batch_changes: int = option.integer(1000, 1, 10_000)
+    load_timeout: Seconds = option.seconds(10.0, 0.001, _YEAR)
+    on_down: Literal["raise", "load"] = option.choice(_RAISE, ("raise", "load"))
+    max_loads: int = option.integer(4, 1, 10_000)
+    missing_ttl: Seconds = option.seconds(5.0, 0.001, _YEAR)
+    unknown_rate: float = option.number(500.0)
+    forget_ttl: Seconds = option.seconds(60.0, 0.001, _YEAR)
     hints: bool = False
-    replicas: int = 1
-    replicated: Literal["memory", "aof"] = "memory"
-    replicated_wait: float = 1.0
-    throttle_after: float = 1.0
-    max_age_dirty: float = 300.0
-    max_dirty: int = 500_000
-    commit_wait: float = 10.0
-    rounds: int = 16
-    memory: int | None = None
-    trust_count: bool | None = None
-    retry_invalidations: bool | None = None
-
-    def __init__(
-        self,
-        *,
-        shards: int = 16,
-        ttl: Duration = 3600.0,
-        max_age: Duration = 86_400.0,
-        full_max: int = _FULL_MAX,
-        pairs_max: int = _PAIRS_MAX,
-        popular_memory: int | None = None,
-        flush_delay: Duration = 0.25,
-        claim_time: Duration = 2.0,
-        dead_letter_after: Duration = 3.0,
-        batch_items: int = 256,
-        batch_changes: int = 1000,
-        load_timeout: Duration = 10.0,
-        on_down: Literal["raise", "load"] = _RAISE,
-        max_loads: int = 4,
-        missing_ttl: Duration = 5.0,
-        unknown_rate: float = 500.0,
-        forget_ttl: Duration = 60.0,
-        hints: bool = False,
-        replicas: int = 1,
-        replicated: Literal["memory", "aof"] = "memory",
-        replicated_wait: Duration = 1.0,
-        throttle_after: Duration = 1.0,
-        max_age_dirty: Duration = 300.0,
-        max_dirty: int = 500_000,
-        commit_wait: Duration = 10.0,
-        rounds: int = 16,
-        memory: int | None = None,
-        trust_count: bool | None = None,
-        retry_invalidations: bool | None = None,
-        load_limit: Duration | None = None,
-    ) -> None:
-        # The old name takes precedence, because replace(options, load_limit=1) passes both names.
-        if load_limit is not None:
-            load_timeout = validate.seconds("load_limit", load_limit, 0.001, _YEAR)
-        arguments = locals()
-        for field in fields(LikeOptions):
-            object.__setattr__(self, field.name, arguments[field.name])
-        self.__post_init__()
-
-    @property
-    def load_limit(self) -> float:
-        """The name of ``load_timeout`` in earlier releases."""
-        return self.load_timeout
+    replicas: int = option.integer(1, 0, 100)
+    replicated: Literal["memory", "aof"] = option.choice("memory", ("memory", "aof"))
+    replicated_wait: Seconds = option.seconds(1.0, 0.001, _YEAR)
+    throttle_after: Seconds = option.seconds(1.0, 0.001, _YEAR)
+    max_age_dirty: Seconds = option.seconds(300.0, 0.001, _YEAR)
+    max_dirty: int = option.integer(500_000, 1)
+    commit_wait: Seconds = option.seconds(10.0, 0.001, _YEAR)
+    # A call may have to open the shard, flush the item and load it before it can succeed.
+    rounds: int = option.integer(16, 4, 10_000)
+    memory: int | None = option.integer(None, 0, 10**15)
+    trust_count: bool | None = option.choice(None)
+    retry_invalidations: bool | None = option.choice(None)
+    load_limit: Seconds = option.alias("load_timeout")
 
     @property
     def memory_budget(self) -> int:
@@ -188,12 +131,16 @@ class LikeOptions:
         return (self.popular_memory or _MEMORY) if self.memory is None else self.memory
 
     @property
-    def packing_budget(self) -> int:
-        """The budget that items above ``full_max`` may use. It is 0 if they are not packed."""
+    def loads_large_items(self) -> bool:
+        """Whether the likers of items above ``full_max`` may be cached."""
         if self.memory is not None or self.popular_memory is not None:
-            return 0 if self.popular_memory == 0 else self.memory_budget
-        untouched = isinstance(self.full_max, _Default) and isinstance(self.pairs_max, _Default)
-        return _MEMORY if untouched else 0
+            return self.popular_memory != 0
+        return isinstance(self.full_max, _Default) and isinstance(self.pairs_max, _Default)
+
+    @property
+    def packing_budget(self) -> int:
+        """The part of ``memory_budget`` that items above ``full_max`` may use."""
+        return self.memory_budget if self.loads_large_items else 0
 
     def with_defaults(self, defaults: Mapping[str, Any]) -> LikeOptions:
         """Return these options, with values from ``defaults`` for those that were not given."""
@@ -205,32 +152,14 @@ class LikeOptions:
         return replace(self, **unset) if unset else self
 
     def __post_init__(self) -> None:
-        for name in ("shards", "batch_items", "batch_changes", "max_loads"):
-            validate.integer(name, getattr(self, name), 1, 10_000)
-        # A call may have to open the shard, flush the item and load it before it can succeed.
-        validate.integer("rounds", self.rounds, 4, 10_000)
-        validate.choice("on_down", self.on_down, ("raise", "load"))
-        validate.choice("replicated", self.replicated, ("memory", "aof"))
-        validate.integer("replicas", self.replicas, 1 if self.replicated == "memory" else 0, 100)
-        validate.integer("full_max", self.full_max, 0, 1_000_000)
-        for name in ("memory", "popular_memory"):
-            if getattr(self, name) is not None:
-                validate.integer(name, getattr(self, name), 0, 10**15)
-        for name in ("trust_count", "retry_invalidations"):
-            validate.choice(name, getattr(self, name), (None, False, True))
-        validate.integer("max_dirty", self.max_dirty, 1)
-        for name in _POSITIVE_DURATIONS:
-            object.__setattr__(
-                self, name, validate.seconds(name, getattr(self, name), 0.001, _YEAR)
-            )
-        for name in ("flush_delay", "dead_letter_after"):
-            object.__setattr__(self, name, validate.seconds(name, getattr(self, name), 0, 3600))
-        if validate.integer("pairs_max", self.pairs_max) < self.full_max + 100:
+        if self.replicated == "memory" and not self.replicas:
+            raise Refused("replicas must be at least 1 unless replicated is 'aof', got 0")
+        if self.pairs_max < self.full_max + 100:
             raise Refused(
                 f"pairs_max must exceed full_max ({self.full_max}) by at least 100, got "
-                f"{self.pairs_max}; otherwise an item is evicted as soon as it is loaded"
+                f"{self.pairs_max}"
             )
-        if not validate.number("unknown_rate", self.unknown_rate):
+        if not self.unknown_rate:
             raise Refused("unknown_rate must be positive, got 0")
         if self.max_age < self.ttl:
             raise Refused(f"max_age must be at least ttl ({self.ttl} s), got {self.max_age}")

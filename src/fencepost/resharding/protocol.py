@@ -21,7 +21,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import SERVER, load_script
 from fencepost.errors import ConfigMismatch, Refused
 from fencepost.journal.owner import Owner
-from fencepost.journal.protocol import FORMAT, ensure_open
+from fencepost.journal.protocol import FORMAT, ensure_open, format_at
 from fencepost.resharding.journals import Journal
 
 MAX_SHARDS: Final = 999
@@ -38,7 +38,7 @@ async def change(io: Port, journal: Journal, owner: Owner, count: int) -> None:
     ]
     replies = await io.all([commands.read("HMGET", key.epoch_record, "e", "v") for key in keys])
     states = {n: v.decode() if v else FORMAT for n, (e, v) in enumerate(replies) if e}
-    if unknown := set(states.values()) - {FORMAT, "retired", seal}:
+    if unknown := set(states.values()) - {*first.formats, "retired", seal}:
         raise ConfigMismatch(
             f"{first.name!r} has the state or format {min(unknown)!r}; finish that change first, or "
             "upgrade fencepost. Nothing was changed"
@@ -51,9 +51,11 @@ async def change(io: Port, journal: Journal, owner: Owner, count: int) -> None:
     span = range(max(current, count, max(states, default=0) + 1))
 
     async def unseal(number: int, action: str, epoch: int = 0) -> None:
-        await io.run(UNSEAL((keys[number].epoch_record,), (seal, action, epoch, SERVER)))
+        before = states.get(number)  # An undo restores this, unless an earlier run has sealed it.
+        format_ = before if before in first.formats else format_at(first, epoch or highest)
+        await io.run(UNSEAL((keys[number].epoch_record,), (seal, action, epoch, SERVER, format_)))
 
-    epoch = max(abs(int(e or 0)) for e, _ in replies)
+    epoch = highest = max(abs(int(e or 0)) for e, _ in replies)
     if not resumed or states.get(0) == seal:
         # Checking first means that a busy journal is not disturbed.
         if any(await io.all([commands.read("ZCARD", keys[n].due) for n in span])) and not resumed:

@@ -7,12 +7,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from fencepost.likes.protocol.acks import ItemAck
+
 from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError, ServerError
 from fencepost.journal.scripts import Opened
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.acks import ItemAck
 from fencepost.likes.protocol.state import SendChange, Shard, ShardEpoch, send_change
 from fencepost.likes.scripts import Dirty, Done, Filled, Gone, SetReply, Token
 from fencepost.likes.store import Snapshot

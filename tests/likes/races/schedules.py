@@ -32,7 +32,7 @@ def r4(lab: Lab) -> None:
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
     lab.like(item, "u2")
     lab.flush_now(item)
-    lab.lose_header(item)
+    lab.lose_head(item)
     play.run("a.fill")
     lab.assert_visible(item, {"u1", "u2"})
 
@@ -51,7 +51,7 @@ def r8(lab: Lab) -> None:
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u2"))
     lab.like(item, "u1")  # The load's snapshot lacks this pending like.
     lab.flush_now(item)  # Now the journal lacks it too.
-    lab.lose_header(item)
+    lab.lose_head(item)
     play.run("a.fill")
     lab.assert_visible(item, {"u1", "u2"})
 
@@ -101,10 +101,10 @@ def r36(lab: Lab) -> None:
     lab.read(item)  # The header has the count and no user states.
     play = lab.run("a.set a.begin a.snapshot", a=lab.set(item, "u1", True))
     assert lab.tokens(item).keys() == {"#", field("u1")}
-    lab.lose_header(item)  # The other device loads the header, and so leaves the user's token.
+    lab.lose_head(item)  # The other device loads the header, and so leaves the user's token.
     assert lab.like(item, "u1").count == 3  # the other device
     lab.flush_now(item)
-    lab.lose_header(item)
+    lab.lose_head(item)
     lab.read(item)  # Reload the header without u1.
     play.run("a.fill a.*")
     assert play.result("a").changed is False
@@ -138,7 +138,7 @@ def dirty(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     lab.like(item, "u2")
-    lab.lose_header(item)
+    lab.lose_head(item)
     lab.assert_visible(item, {"u2"}, {"u1"})
     lab.assert_likers(item, {"u2"}, {"u1"})
 

@@ -40,7 +40,7 @@ def stale_fallback(lab: Lab) -> None:
     for user in ("x", "y", "z"):
         lab.like(item, user)
     lab.flush_now(item)
-    lab.lose_header(item)
+    lab.lose_head(item)
     play.run("a.fill a.*")
     assert play.result("a").count == 14
     lab.assert_likers(item, {*TEN, "w", "x", "y", "z"})
@@ -126,7 +126,7 @@ def test_count_never_becomes_negative(lab: Lab) -> None:
     """A pending like is removed after the header was lost. The count must be 0."""
     item = warmed(lab)
     lab.like(item, "u1")
-    lab.lose_header(item)
+    lab.lose_head(item)
     result = lab.unlike(item, "u1")
     assert (result.changed, result.count) == (True, 0)
     lab.assert_likers(item, set(), {"u1"})

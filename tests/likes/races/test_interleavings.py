@@ -59,7 +59,7 @@ def test_last_unlike_is_not_a_miss_when_the_header_is_lost(lab: Lab) -> None:
     """The reader must flush the unlike before it loads the item."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
-    lab.lose_header(item)
+    lab.lose_head(item)
     play = lab.run(
         "page.hmget page.begin page.claim page.commit page.ack page.hmget",
         page=lab.status(item, "u1"),
@@ -98,7 +98,7 @@ def test_header_lost_while_dirty_is_flushed_by_the_reader(lab: Lab) -> None:
     """The reader of a dirty item without a header flushes the journal before it loads."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
-    lab.lose_header(item)
+    lab.lose_head(item)
     schedule = "r.hmget r.begin r.claim r.commit r.ack r.hmget r.begin r.snapshot r.fill r.hmget"
     play = lab.run(schedule, r=lab.status(item, "u1"))
     assert play.result("r") == LikeStatus(False, 0)
@@ -125,7 +125,7 @@ def test_header_lost_between_begin_and_fill(lab: Lab) -> None:
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
     lab.unlike(item, "u1")
-    lab.lose_header(item)
+    lab.lose_head(item)
     play.run("a.fill a.claim a.commit a.ack a.hmget a.*")
     assert play.result("a") == LikeStatus(False, 0)
     lab.assert_likers(item, set(), {"u1"})
@@ -135,7 +135,7 @@ def test_setter_of_a_dirty_item_without_header_flushes_it(lab: Lab) -> None:
     """The like flushes the item, loads it and then applies its change."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
-    lab.lose_header(item)
+    lab.lose_head(item)
     result = lab.like(item, "u1")
     assert (result.changed, result.count) == (True, 1)
     lab.assert_likers(item, {"u1"})
@@ -145,7 +145,7 @@ def test_two_readers_of_a_dirty_item_without_header(lab: Lab) -> None:
     """Both flush the item. SQL rejects one token, and that reader retries."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
-    lab.lose_header(item)
+    lab.lose_head(item)
     play = lab.run(
         "a.hmget b.hmget a.begin b.begin a.claim b.claim b.commit a.commit b.ack",
         a=lab.status(item, "u1"),
@@ -205,7 +205,7 @@ def test_journal_lost_alone(lab: Lab) -> None:
     lab.delete(lab.keys.journal(str(item)))
     assert lab.drain() == 0
     lab.assert_clean(item)
-    lab.lose_header(item)
+    lab.lose_head(item)
     lab.assert_visible(item, {"u1"}, {"u2"})
     assert drifted(lab.engine) == []
 
@@ -458,7 +458,7 @@ def test_item_created_later_is_found_once_its_tombstone_expires(lab: Lab) -> Non
         lab.read(1, "u1")
     item = lab.item("u1")
     assert item == 1
-    lab.lose_header(item)
+    lab.lose_head(item)
     lab.assert_visible(item, {"u1"})
 
 
@@ -605,7 +605,7 @@ def test_single_user_load_cannot_create_a_header(make_lab: LabMaker) -> None:
     lab = make_lab(full_max=0)
     item = warmed(lab, "u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
-    lab.lose_header(item)
+    lab.lose_head(item)
     play.run("a.fill")
     assert lab.header(item) == {}
     play.run("a.*")

@@ -62,7 +62,7 @@ def deleted_under_a_reader(lab: Lab, rest: str) -> None:
     """A reader loads the item just before SQL deletes it."""
     item = warmed(lab, "u1")
     play = lab.run("k.claim", k=forget(lab, item))
-    lab.lose_header(item)
+    lab.lose_head(item)
     assert lab.read(item, "u1") == LikeStatus(True, 1), "it is there until SQL has deleted it"
     play.run(f"k.remove_item {rest}")
     with pytest.raises(UnknownItem):

@@ -42,7 +42,7 @@ def lost_between_begin_and_fill(lab: Lab) -> None:
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
     lab.unlike(item, "u1")
-    lab.lose_header(item)
+    lab.lose_head(item)
     play.run("a.fill")
     lab.assert_visible(item, set(), {"u1"})
 
@@ -52,7 +52,7 @@ def pair_without_header(lab: Lab) -> None:
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
     lab.like(item, "u3")
     lab.flush_now(item)
-    lab.lose_header(item)
+    lab.lose_head(item)
     play.run("a.fill")
     lab.assert_visible(item, {"u1", "u3"})
 

@@ -69,7 +69,7 @@ def test_expiry_between_two_reads(lab: Lab, lost_before: str) -> None:
     lab.unlike(item, "u2")
     play = lab.play(a=lab.status(item, "u1"))
     if lost_before != "hmget":
-        lab.lose_header(item)  # so that the status has to load
+        lab.lose_head(item)  # so that the status has to load
         steps = [
             "a.hmget",
             "a.begin",

@@ -30,7 +30,7 @@ def test_expiry_with_a_queued_unlike(lab: Lab) -> None:
     """u1 unlikes, the cache is lost, u2's page loads it: u1 stays unliked at every instant."""
     item = warmed(lab, "u1", "u2")
     lab.unlike(item, "u1")
-    lab.lose_header(item)
+    lab.lose_head(item)
     assert lab.read(item, "u2") == LikeStatus(True, 1)
     assert lab.read(item, "u1") == LikeStatus(False, 1)
     lab.assert_likers(item, {"u2"}, {"u1"})
@@ -52,7 +52,7 @@ def test_expiry_with_a_queued_like(lab: Lab) -> None:
     """u3 likes, the cache is lost: u3 sees the like, and a second click changes nothing."""
     item = warmed(lab, "u1")
     lab.like(item, "u3")
-    lab.lose_header(item)
+    lab.lose_head(item)
     assert lab.read(item, "u3") == LikeStatus(True, 2)
     again = lab.like(item, "u3")
     assert (again.changed, again.count) == (False, 2)
@@ -103,7 +103,7 @@ def test_newer_load_wins_over_an_older_one(lab: Lab) -> None:
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
     lab.like(item, "u2")
     lab.flush_now(item)
-    lab.lose_header(item)
+    lab.lose_head(item)
     play.add(b=lab.status(item, "u2"))
     play.run(f"{COLD_STATUS.format('b')} a.fill a.hmget")
     assert play.result("a") == play.result("b") == LikeStatus(True, 2)
@@ -221,7 +221,7 @@ class LaggingReads(SqlLikes):
 def flushed_and_reloaded(lab: Lab, item: int) -> None:
     lab.like(item, "u2")
     lab.flush_now(item)
-    lab.lose_header(item)
+    lab.lose_head(item)
     lab.assert_visible(item, {"u1", "u2"})
 
 

@@ -37,12 +37,13 @@ from fencepost._core.script import Script
 from fencepost.journal.flusher import FlushStats, drain_all
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.layout import Head, parse_head, read_buckets
 from fencepost.likes.protocol.state import FlushReport, LikeStatus, Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.likes.store import LikeStore, ShardId
 from fencepost.sql.types import TIMESTAMP, exact_string
 from fencepost.testing import Play, PlayError, SimPort
-from fencepost.testing.models.loads import load_with_likers, read_through
+from fencepost.testing.models.loads import read_through
 
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
 Keys = set[str]
@@ -170,7 +171,7 @@ def must_fail() -> Iterator[None]:
 
 
 class Lab:
-    """One open shard of a like cache. Each of its misses runs the load that caches the likers.
+    """One open shard of a like cache. Each miss of a read runs the load that caches the likers.
 
     Args:
         url: The server URL.
@@ -207,7 +208,6 @@ class Lab:
             self.store,
             self.options,
             scripts=scripts,
-            shared_load=load_with_likers,
         )
         self.keys = self.shard.keys
         self.port = self.client.port
@@ -320,13 +320,24 @@ class Lab:
         """Delete keys, and return how many existed."""
         return int(self.command("DEL", *keys))
 
-    def lose_header(self, item: int) -> None:
-        """Delete a header, as an expiry would. Raise PlayError if there is none."""
-        if self.delete(self.keys.header(str(item))) != 1:
-            raise PlayError(f"item {item} has no header to lose")
+    def lose_head(self, item: int) -> None:
+        """Delete a head, as an expiry would. Raise PlayError if there is none."""
+        if self.delete(self.keys.head(str(item))) != 1:
+            raise PlayError(f"item {item} has no head to lose")
 
-    def header(self, item: int) -> dict[str, str]:
-        return self.hash(self.keys.header(str(item)))
+    def head(self, item: int) -> Head | None:
+        stored = self.command("GET", self.keys.head(str(item)))
+        return stored and parse_head(stored)
+
+    def cached_likers(self, item: int) -> Keys | None:
+        """Return the ids in the item's buckets, or None unless all of them are in use."""
+        head = self.head(item)
+        if head is None or not head.prefix:
+            return None
+        buckets = run_sync(read_buckets(self.port, self.shard, str(item), head))
+        return (
+            set(b"".join(buckets.values()).decode().split()) if len(buckets) > head.mask else None
+        )
 
     def journal(self, item: int) -> dict[str, str]:
         return self.hash(self.keys.journal(str(item)))
@@ -389,16 +400,16 @@ class Lab:
         assert self.rows(item) == set(likers)
         assert count_of(self.engine, item) == len(likers)
         self.assert_visible(item, likers, others)
-        self.lose_header(item)
+        self.lose_head(item)
         self.assert_visible(item, likers, others)
         self.assert_clean(item)
 
     def assert_clean(self, item: int) -> None:
-        """Assert that nothing is pending and that the header will expire."""
+        """Assert that nothing is pending and that the head will expire."""
         assert self.journal(item) == {}
         for waiting in (self.keys.due, self.keys.since):
             assert self.command("ZSCORE", waiting, str(item)) is None
-        assert self.pttl(self.keys.header(str(item))) != -1, "a clean header that never expires"
+        assert self.pttl(self.keys.head(str(item))) != -1, "a head that never expires"
 
     # Cleanup
 
@@ -430,5 +441,5 @@ def lab_maker(url: str, namespace: str, home: Path) -> Iterator[LabMaker]:
 
 
 def field(user: str) -> str:
-    """A user's field in a header or a journal."""
+    """A user's field in a journal."""
     return field_of(user)

@@ -41,7 +41,14 @@ from fencepost.cache.protocol.publish import Candidate, tag_versions
 from fencepost.cache.scripts import BEHIND, BehindScripts, Put
 from fencepost.errors import FencepostError, Refused
 from fencepost.journal.policy import FailurePolicy
-from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_shard, retries_exhausted
+from fencepost.journal.protocol import (
+    FORMAT,
+    Epochs,
+    ShardEpoch,
+    ShardId,
+    open_shard,
+    retries_exhausted,
+)
 from fencepost.observe import Hook, OnceAMinute
 
 T = TypeVar("T")
@@ -136,6 +143,7 @@ class JournalShard:
     )
     rejection_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     feature: str = field(default="writes", init=False)
+    formats: tuple[str, ...] = field(default=(FORMAT,), init=False)
 
     @property
     def name(self) -> str:

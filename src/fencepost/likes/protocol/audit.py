@@ -1,19 +1,20 @@
 """Audit and repair: checks that the cache equals the SQL rows plus the pending changes.
 
 Under traffic, the two systems must be compared as of one instant. The audit takes a fencing token
-in the script that reads an item's header and journal, and stores it in the transaction that reads
+in the script that reads an item's head and journal, and stores it in the transaction that reads
 SQL. A flusher that claimed earlier can then no longer commit. If a flusher that claimed later has
 committed, SQL rejects the audit's token and the audit retries. The rows with the journal applied
-are therefore the true state at the time when the header was read.
+are therefore the true state at the time when the head was read.
 
 A batch uses the lowest token of its items, which makes that argument hold for each of them.
 
-A packed header is too large to read at one instant. It is compared with the rows in pieces first. The
-users who seem to differ are then compared as above.
+An item's buckets can be too large to read at one instant. They are compared with the rows in pieces.
+The users who seem to differ are then compared as above.
 """
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -31,15 +32,17 @@ from fencepost.journal.protocol import (
     retries_exhausted,
 )
 from fencepost.likes import scripts as s
-from fencepost.likes.protocol import packing
+from fencepost.likes.protocol import layout
 from fencepost.likes.protocol.compare import Difference, ItemState, compare, outdated_entries
+from fencepost.likes.protocol.likers import join_ids, scan_likers
+from fencepost.likes.protocol.rows import RowQuery, read_rows_and_likers
 from fencepost.likes.protocol.shard import KnownEpochs, Shard
 from fencepost.likes.store import MAX_DEAD_LETTERS, Inspected, batch_method
 
 __all__ = ["AuditReport", "Difference", "audit_all", "audit_item"]
 
 _PAGE_SIZE: Final = 1_000
-_SUSPECTS_PER_READ: Final = 1_000
+_SUSPECTS_PER_READ: Final = 500
 _FIELDS_PER_BATCH: Final = 5_000  # Bounds the time for which a batch blocks the shard's flushes.
 
 
@@ -72,7 +75,7 @@ async def audit_all(
         results: dict[str, list[Difference]] = {}
         for number, members in by_shard.items():
             shard = shards[number]
-            sizes = await io.all([commands.read("HLEN", shard.keys.header(i)) for i in members])
+            sizes = await io.all([commands.read("HLEN", shard.keys.journal(i)) for i in members])
             for batch in _batches(shard, members, sizes):
                 result, epochs[number] = await audit_items(io, shard, epochs[number], batch, repair)
                 results |= result
@@ -129,7 +132,7 @@ async def audit_items(
     """Audit items of one shard. Return the differences by item, and the shard's epoch.
 
     ``repair`` sets each count to the number of rows, in the transaction that read it, and drops
-    wrong headers. In either mode, pending changes are kept and scheduled for a flush.
+    wrong cached state. In either mode, pending changes are kept and scheduled for a flush.
 
     Raises:
         Overloaded: Every attempt lost to a flusher.
@@ -137,23 +140,53 @@ async def audit_items(
     results: dict[str, list[Difference]] = {}
     while len(results) < len(items):
         states, known = await _read_states(io, shard, known, items[len(results) :], repair)
+        suspects = await _suspects(io, shard, known, states)
         for item, state in states.items():
             current = state
-            if state.sql.count is None:  # It may have been deleted after its header was read.
+            if state.sql.count is None:  # It may have been deleted after its head was read.
                 again, known = await _read_states(io, shard, known, [item], repair)
                 current = again[item]
             results[item] = await _compare(io, shard, item, current)
-            if "#packed" in current.header and current.sql.count is not None:
-                users = await packing.suspects(io, shard, item, current.sql.rows)
-                for start in range(0, len(users), _SUSPECTS_PER_READ):
-                    part = users[start : start + _SUSPECTS_PER_READ]
-                    again, known = await _read_states(io, shard, known, [item], False, part)
-                    found = await _compare(io, shard, item, again[item])
-                    results[item] += [wrong for wrong in found if wrong.kind == "heart"]
+            mask, users = suspects.get(item, (0, []))
+            for start in range(0, len(users), _SUSPECTS_PER_READ):
+                part = users[start : start + _SUSPECTS_PER_READ]
+                again, known = await _read_states(io, shard, known, [item], False, mask, part)
+                found = await _compare(io, shard, item, again[item])
+                results[item] += [wrong for wrong in found if wrong.kind == "heart"]
             # "rows" is included because a load in progress may have read the wrong count.
             if repair and any(found.kind in ("rows", "count", "heart") for found in results[item]):
-                await io.run(shard.invalidate_call(item))
+                await layout.drop(io, [(shard, item)])
     return results, known
+
+
+async def _suspects(
+    io: Port, shard: Shard, known: ShardEpoch, states: dict[str, ItemState]
+) -> dict[str, tuple[int, list[str]]]:
+    """Return each loaded item's mask, and the users for whom its buckets and rows seem to disagree.
+
+    The two are read at different times, so the result includes users who changed meanwhile.
+    """
+    items = [item for item, state in states.items() if None not in (state.count, state.sql.count)]
+    heads = await layout.read_heads(io, [(shard, known, item) for item in items])
+    loaded = {item: head for item, head in zip(items, heads, strict=True) if head}
+    if not loaded:
+        return {}
+    rows = await read_rows_and_likers(io, RowQuery(dict.fromkeys(loaded, shard), set(loaded)))
+    suspects = {}
+    for item, head in loaded.items():
+        buckets = await layout.read_buckets(io, shard, item, head)
+        differing = {user for ids in buckets.values() for user in ids.split(b" ")[:-1]}
+        slices = None  # If the store cannot list the rows, every cached liker is a suspect.
+        if item in rows.likers:
+            slices = [join_ids(shard.store, rows.likers[item])]
+        elif batch_method(shard.store, "snapshot", "scan_likers"):
+            slices = await scan_likers(io, shard.store, item, states[item].sql.rows)
+        for ids in slices or ():
+            users = ids.split(b" ")[:-1]
+            differing ^= {user for user in users if zlib.crc32(user) & head.mask in buckets}
+        keys = {user.replace(b"\1", b" ").decode() for user in differing}
+        suspects[item] = head.mask, sorted(keys.union(map(user_of, states[item].journal)))
+    return suspects
 
 
 async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[Difference]:
@@ -169,6 +202,7 @@ async def _read_states(
     known: ShardEpoch | None,
     items: Sequence[str],
     repair: bool,
+    mask: int = 0,
     users: Sequence[str] = (),
 ) -> tuple[dict[str, ItemState], ShardEpoch]:
     """Read both systems for a prefix of ``items``. The prefix shrinks after each conflict."""
@@ -179,8 +213,11 @@ async def _read_states(
             continue
         calls = [
             shard.scripts.inspect(
-                (keys.epoch_record, keys.header(item), keys.journal(item), keys.due),
-                (known.epoch, item, *users),
+                (
+                    *(keys.epoch_record, shard.head(known, item), keys.journal(item), keys.due),
+                    *(keys.bucket(item, layout.viewer_of(user).hash & mask) for user in users),
+                ),
+                (known.epoch, item, mask, *map(field_of, users)),
                 known.server,
             )
             for item in items
@@ -196,7 +233,7 @@ async def _read_states(
         if not rows[0].refused:
             return {
                 item: ItemState(
-                    known.epoch, dict(reply.header), dict(reply.journal), reply.listed, sql
+                    reply.count, dict(reply.states), dict(reply.journal), reply.listed, sql
                 )
                 for item, reply, sql in zip(items, cached, rows, strict=True)
             }, known
@@ -217,9 +254,7 @@ async def _inspect_sql(
     store, fence = shard.store, min(reply.fence for reply in cached)
     users = {
         store.item_id(item): [
-            store.user_id(user_of(field))
-            for field in dict(reply.header + reply.journal)
-            if not field.startswith(s.HEADER_FIELD)
+            store.user_id(user_of(field)) for field in dict(reply.states + reply.journal)
         ]
         for item, reply in zip(items, cached, strict=True)
     }

@@ -25,13 +25,12 @@ from fencepost.journal.protocol import ShardEpoch, ensure_open, max_changes, max
 from fencepost.journal.scripts import Claimed
 from fencepost.likes import scripts as s
 from fencepost.likes.protocol import durable
-from fencepost.likes.protocol.acks import acknowledge
 from fencepost.likes.protocol.flush import (
     FlushedBatch,
     FlushReport,
+    ack_calls,
     claim_call,
     read_batch,
-    shard_ack,
 )
 from fencepost.likes.protocol.rows import read_pairs
 from fencepost.likes.protocol.shard import KnownEpochs, Shard
@@ -302,4 +301,6 @@ async def _rows_match(
 
 async def acknowledge_all(io: Port, commits: Sequence[ShardCommit]) -> None:
     """Remove the committed versions from the journals, in one round trip."""
-    await acknowledge(io, [shard_ack(io, c.shard, c.known, c.claimed, c.flush) for c in commits])
+    await io.all(
+        [call for c in commits for call in ack_calls(c.shard, c.known, c.claimed, c.flush)]
+    )

@@ -33,10 +33,16 @@ class Difference:
 
 @dataclass(frozen=True, slots=True)
 class ItemState:
-    """One item in Redis and in SQL at one instant. ``scheduled`` means that a flush was due."""
+    """One item in Redis and in SQL at one instant.
 
-    epoch: str
-    header: dict[str, str]
+    Attributes:
+        count: The cached count, or None.
+        states: The cached states of the users that were asked for.
+        scheduled: Whether a flush was due.
+    """
+
+    count: int | None
+    states: dict[str, str]
     journal: dict[str, str]
     scheduled: bool
     sql: Inspected
@@ -58,8 +64,7 @@ def outdated_entries(ids: Ids, state: ItemState) -> set[str]:
 
 def compare(ids: Ids, item: str, state: ItemState, superseded: set[str]) -> list[Difference]:
     """Return an item's differences. ``superseded`` names the outdated journal fields."""
-    header, journal, sql = state.header, state.journal, state.sql
-    is_cached = s.COUNT in header and header.get(s.EPOCH) == state.epoch
+    journal, sql, is_cached = state.journal, state.sql, state.count is not None
     differences: list[Difference] = []
 
     def report(kind: str, expected: object, found: object, cause: str) -> None:
@@ -73,7 +78,7 @@ def compare(ids: Ids, item: str, state: ItemState, superseded: set[str]) -> list
         if journal:
             report("orphan", "no changes", f"{len(journal)} changes", cause)
         if is_cached:
-            report("count", "no such item", header[s.COUNT], cause)
+            report("count", "no such item", state.count, cause)
         return differences
     if sql.count != sql.rows:
         report("rows", sql.rows, sql.count, "rows or the count column were changed directly in SQL")
@@ -93,17 +98,10 @@ def compare(ids: Ids, item: str, state: ItemState, superseded: set[str]) -> list
     cause = "rows were changed directly in SQL; call invalidate() after such writes"
     if state.scheduled and not journal:
         cause = "the server lost the item's journal, so these changes never reached SQL"
-    if int(header[s.COUNT]) != true_count:
-        report("count", true_count, header[s.COUNT], cause)
-    cached = {
-        field: value == "1"
-        for field, value in header.items()
-        if not field.startswith(s.HEADER_FIELD)
-    }
-    for field, shown in sorted(cached.items()):
-        liked = pending.get(field, field in has_row)
+    if state.count != true_count:
+        report("count", true_count, state.count, cause)
+    for field, value in sorted(state.states.items()):
+        shown, liked = value == "1", pending.get(field, field in has_row)
         if shown != liked:
             report("heart", f"{ids.user_id(user_of(field))}: {liked}", shown, cause)
-    if not differences and s.FULL in header and sum(cached.values()) != true_count:
-        report("heart", f"{true_count} likers", f"{sum(cached.values())} cached likers", cause)
     return differences

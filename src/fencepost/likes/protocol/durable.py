@@ -37,13 +37,13 @@ from fencepost.journal.scripts import Claimed, Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.options import MAX_CHANGES_PER_CALL
 from fencepost.likes.protocol.flush import FlushedBatch, FlushReport, claim_call, flush_batch
+from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.load import load
 from fencepost.likes.protocol.rows import read_pairs
 from fencepost.likes.protocol.shard import LoadRequest, Shard, unknown_item
 from fencepost.likes.protocol.state import (
     LikeResult,
     set_call,
-    set_many_call,
     wanted_state,
 )
 from fencepost.likes.scripts import read_version
@@ -179,7 +179,7 @@ async def set_committed(
                 )
             case Outcome.MISMATCH if result is not None and not result.version:
                 # The cache saw nothing to change, but the row was modified directly in SQL.
-                await io.run(shard.invalidate_call(item))
+                await drop(io, [(shard, item)])
                 request.applied = None
             case _:
                 break
@@ -251,6 +251,7 @@ async def set_all(
     )
     claimed: Claimed | None = None
     open_error: FencepostError | None = None
+    masks: dict[str, int] = {}
     for _ in range(shard.options.rounds):
         if known is None:
             try:
@@ -259,17 +260,25 @@ async def set_all(
                 open_error = error
                 break
             continue
-        calls: list[Call[Any]] = [_change_call(shard, known, requests, *part) for part in parts]
+        calls: list[Call[Any]] = [
+            set_call(shard, known, item, [_wanted(requests[n]) for n in indexes], masks.get(item))
+            for item, indexes in parts
+        ]
         if needs_claim:  # The claim goes last, so that it reads the changes.
             calls.append(claim_call(shard, known, items))
         replies: list[Any] = await io.all(calls, return_exceptions=True)
         claim_reply = replies.pop() if needs_claim else None
         claimed = claim_reply if isinstance(claim_reply, Claimed) else None
-        closed = []
+        again, closed = [], False
         for part, response in zip(parts, replies, strict=True):
             item_replies = response if isinstance(response, list) else [response]
-            if isinstance(item_replies[0], Closed | OtherServer):
-                closed.append(part)
+            if isinstance(first := item_replies[0], Closed | OtherServer | s.Moved):
+                again.append(part)
+                if isinstance(first, s.Moved):
+                    masks[part[0]] = first.mask
+                    shard.masks.remember(part[0], first.mask)
+                else:
+                    closed = True
                 continue
             if isinstance(response, Exception):
                 _fail(results, part[1], response)
@@ -284,9 +293,9 @@ async def set_all(
                     result = LikeResult(requests[n].liked, reply.count, changed, reply.version)
                     results[n] = ChangeResult(_APPLIED, result=result)
                     requests[n].cache_result = result
-        if not closed:
+        if not again:
             return results, claimed, known
-        parts, known = closed, None
+        parts, known = again, None if closed else known
     for _, indexes in parts:
         _fail(results, indexes, open_error or retries_exhausted(shard, "a like"))
     return results, claimed, known
@@ -302,20 +311,8 @@ def _fail(results: list[ChangeResult], indexes: Sequence[int], error: Exception)
         results[n] = ChangeResult(Outcome.UNKNOWN, str(error), error=error)
 
 
-def _change_call(
-    shard: Shard,
-    known: ShardEpoch,
-    requests: Sequence[ChangeRequest],
-    item: str,
-    indexes: Sequence[int],
-) -> Call[Any]:
-    changes = [
-        (field_of(request.user), wanted_state(request.liked, reads_row=request.must_commit))
-        for request in map(requests.__getitem__, indexes)
-    ]
-    if len(changes) == 1:
-        return set_call(shard, known, item, *changes[0])
-    return set_many_call(shard, known, item, changes)
+def _wanted(request: ChangeRequest) -> tuple[str, str]:
+    return request.user, wanted_state(request.liked, reads_row=request.must_commit)
 
 
 async def commit_group(

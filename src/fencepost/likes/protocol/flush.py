@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
+
+from msgspec.json import encode
 
 from fencepost._core.keys import field_of, user_of
 from fencepost._core.port import Port
@@ -18,7 +20,7 @@ from fencepost.journal.scripts import Claimed, Closed, Journal
 from fencepost.journal.stalls import record_stall
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
-from fencepost.likes.protocol.acks import ItemAck, ShardAck, acknowledge
+from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.marks import add_marks
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, ItemBatch, LikeStore
@@ -26,6 +28,7 @@ from fencepost.observe import Flushed, FlushRefused, SetAside
 
 log = logging.getLogger("fencepost.likes")
 _RETRY_MS: Final = 250
+_ITEMS_PER_ACK: Final = 128  # This keeps the script within a few milliseconds.
 _ADVICE: Final = {
     "dead": "They were dead-lettered; `fencepost likes dead-letters` lists them",
     "outage": "It accepts no such changes, so they stay in the journal until it is repaired",
@@ -74,6 +77,21 @@ class FlushedBatch:
     def versions(self) -> dict[str, dict[str, str]]:
         """The claimed entries by item and user field."""
         return {item: dict(journal.entries) for item, journal in self.journals.items()}
+
+
+class ItemAck(NamedTuple):
+    """What a flush has done with one item. The fields are strings, as ack.lua takes them.
+
+    Attributes:
+        claimed_ms: The new age of any remaining changes, as a server time. "" keeps their age.
+        delay_ms: The delay until the remaining changes are due.
+        entries: The fields and versions that may leave the journal.
+    """
+
+    item: str
+    claimed_ms: str
+    delay_ms: str
+    entries: Sequence[tuple[str, str]]
 
 
 async def flush_items(
@@ -171,8 +189,10 @@ async def flush_batch(
         if done.poison:
             # Do this before acknowledging. After a crash in between, the next flush repeats it.
             await handle_rejections(io, shard, done)
+        if done.orphans:  # The same holds here, because their entries are dropped too.
+            await _drop_orphans(io, shard, flush)
         try:
-            await acknowledge(io, [shard_ack(io, shard, known, claimed, flush)])
+            await io.all(ack_calls(shard, known, claimed, flush))
         except OtherServer:
             known = None  # The batch is committed. Flushing it again will change nothing.
         if listener is not None:
@@ -204,13 +224,11 @@ def read_batch(store: LikeStore, item: str, journal: Journal, grace: float = 0.0
     return ItemBatch(store.item_id(item), journal.whole, tuple(changes), grace)
 
 
-def shard_ack(
-    io: Port, shard: Shard, known: ShardEpoch, claimed: Claimed, flush: FlushedBatch
-) -> ShardAck:
-    """Return the acknowledgement that removes exactly the committed versions from the journals."""
+def ack_calls(
+    shard: Shard, known: ShardEpoch, claimed: Claimed, flush: FlushedBatch
+) -> list[Call[Closed | s.Acknowledged]]:
+    """Return the calls that remove exactly the committed versions from the journals."""
     store, options = shard.store, shard.options
-    orphans = {store.item_key(item) for item in flush.done.orphans}
-    _log_orphans(io, shard, [item for item in orphans if flush.journals[item].entries])
     # An empty claim was not sent to SQL, so its fencing token must not be recorded as committed.
     fence = claimed.fence if flush.report.entries and hasattr(store, "committed_fence") else 0
     # An item with a rejected change keeps its age, and its retries are spaced out.
@@ -219,7 +237,6 @@ def shard_ack(
     acks = [
         ItemAck(
             item,
-            "1" if item in orphans else "0",
             str(claimed.at_ms) if journal.whole and item not in retried else "",
             # The unclaimed rest of a journal is overdue.
             str(max(delay_ms, _RETRY_MS) if item in retried else delay_ms * journal.whole),
@@ -228,7 +245,22 @@ def shard_ack(
         for item, journal in flush.journals.items()
         if journal.whole or journal.entries
     ]
-    return ShardAck(shard, known, fence, acks)
+    starts = range(0, len(acks), _ITEMS_PER_ACK)
+    return [ack_call(shard, known, fence, acks[n : n + _ITEMS_PER_ACK]) for n in starts]
+
+
+def ack_call(
+    shard: Shard, known: ShardEpoch, fence: int, acks: Sequence[ItemAck]
+) -> Call[Closed | s.Acknowledged]:
+    """Return the call of ack.lua. ``fence`` is 0 unless SQL has stored it."""
+    keys, options = shard.keys, shard.options
+    names = [keys.epoch_record, keys.due, keys.since]
+    for ack in acks:
+        names += keys.journal(ack.item), keys.tokens(ack.item), keys.old_head(ack.item)
+    limits = milliseconds(options.ttl), milliseconds(options.max_age), int(options.pairs_max)
+    return shard.scripts.ack(
+        names, (known.epoch, *limits, fence, encode(acks).decode()), known.server
+    )
 
 
 def _settled_entries(
@@ -245,7 +277,10 @@ def _settled_entries(
     )
 
 
-def _log_orphans(io: Port, shard: Shard, items: Collection[str]) -> None:
+async def _drop_orphans(io: Port, shard: Shard, flush: FlushedBatch) -> None:
+    orphans = sorted(map(shard.store.item_key, flush.done.orphans))
+    await drop(io, [(shard, item) for item in orphans])
+    items = [item for item in orphans if flush.journals[item].entries]
     if items and shard.orphan_log.due(io.now()):
         log.warning(
             "likes %r: dropped the pending changes of %d items that are no longer in the database, "
@@ -281,6 +316,6 @@ async def handle_rejections(io: Port, shard: Shard, done: Committed) -> None:
     if stuck:
         await record_stall(io, shard.keys, stuck[0].reason, rejected=True)
     await add_marks(io, shard, dead)
-    # Without room for its dead letters, an item could not be loaded again, so it keeps its header.
+    # Without room for its dead letters, an item could not be loaded again, so it keeps its head.
     items = {change.item for change in dead} - {change.item for change in overflow}
-    await io.all([shard.invalidate_call(item) for item in sorted(map(shard.store.item_key, items))])
+    await drop(io, [(shard, item) for item in sorted(map(shard.store.item_key, items))])

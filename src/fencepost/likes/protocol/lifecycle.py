@@ -21,29 +21,32 @@ from fencepost._core.script import Call, OtherServer
 from fencepost.errors import FencepostError, OutcomeUnknown
 from fencepost.journal.protocol import ShardEpoch, open_shard, retries_exhausted
 from fencepost.journal.scripts import Closed
-from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.flush import claim_call
+from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.shard import Shard
 
 
 async def invalidate(io: Port, shard: Shard, item: str) -> None:
     """Drop an item's cached state. Its pending changes are kept."""
-    await io.run(shard.invalidate_call(item))
+    await drop(io, [(shard, item)])
 
 
 async def invalidate_all(io: Port, shards: Sequence[Shard]) -> None:
     """Drop the cached state of every item. Pending changes are kept."""
-    by_tag = {shard.keys.tag: shard for shard in shards}
+    tags = {shard.keys.tag for shard in shards}
     prefix = re.sub(r"[\\*?\[\]]", r"\\\g<0>", shards[0].keys.tag.rpartition(":")[0])
-    # Load tokens go first. Otherwise an earlier load could fill a header behind the scan's cursor.
-    for kind in (":G:", ":H:"):
+    # Tokens and logs go first. Otherwise an earlier load could fill a head behind the scan's cursor.
+    for kinds in ("GW", "NLH"):
         cursor = b"0"
         while True:
-            scan = commands.read("SCAN", cursor, "MATCH", f"{prefix}:*{kind}*", "COUNT", 1000)
+            scan = commands.read(
+                "SCAN", cursor, "MATCH", f"{prefix}:*}}:[{kinds}]:*", "COUNT", 1000
+            )
             cursor, names = await io.run(scan)
-            parsed = (name.decode().rpartition(kind) for name in names)
-            calls = [by_tag[tag].invalidate_call(item) for tag, _, item in parsed if tag in by_tag]
-            if calls:
+            by_tag: dict[str, list[bytes]] = {}
+            for name in names:
+                by_tag.setdefault(name[: name.index(b"}") + 1].decode(), []).append(name)
+            if calls := [commands.read("UNLINK", *by_tag[tag]) for tag in tags & by_tag.keys()]:
                 await io.all(calls)
             if int(cursor) == 0:
                 break
@@ -74,7 +77,7 @@ async def forget_item(
             await _recover_from_failed_delete(io, shard, known, item)
         raise
     try:
-        return await write_tombstone(io, shard, known, item)
+        return await discard(io, shard, known, item)
     except FencepostError as error:
         raise OutcomeUnknown(
             f"item {item!r} is deleted, but it may still be cached. It is safe to call "
@@ -89,17 +92,17 @@ async def _recover_from_failed_delete(io: Port, shard: Shard, known: ShardEpoch,
         shard.store.snapshot, shard.shard_id, shard.store.item_id(item), None, 0
     )
     if snapshot.count is None:
-        await write_tombstone(io, shard, known, item)
+        await discard(io, shard, known, item)
 
 
-async def write_tombstone(
-    io: Port, shard: Shard, known: ShardEpoch | None, item: str
-) -> ShardEpoch:
-    """Replace an item's header with a tombstone, and drop its journal and its load tokens."""
-    keys, ttl_ms = shard.item_keys(item), milliseconds(shard.options.forget_ttl)
+async def discard(io: Port, shard: Shard, known: ShardEpoch | None, item: str) -> ShardEpoch:
+    """Drop an item's cached state and its pending changes."""
+    await drop(io, [(shard, item)])
+    keys = shard.keys
+    names = (keys.epoch_record, keys.journal(item), keys.due, keys.since, *shard.cached_keys(item))
 
     def forget(current: ShardEpoch) -> Call[Any]:
-        return shard.scripts.forget(keys, (current.epoch, item, ttl_ms), current.server)
+        return shard.scripts.forget(names, (current.epoch, item), current.server)
 
     return await _run_when_open(io, shard, known, forget)
 

@@ -1,9 +1,8 @@
-"""Loads items from SQL into the cache: get a token, read the rows, fill.
+"""Loads what a like needs from SQL: get a token, read the count and the user's row, fill.
 
 A fill is accepted only while its token is still stored. A flush or an invalidation removes the
-token, so a snapshot taken before either is never cached after it. A like loads only the count and its
-user's row. A background load adds all likers of an item that has at most ``full_max``, and
-``packing.py`` adds those of a larger one.
+token, so a snapshot taken before either is never cached after it. The count becomes the item's head.
+The user's state stays with the token until the user's next flush. ``likers.py`` loads the buckets.
 
 A batch runs each step for all its requests before the next step. That is one possible interleaving
 of separate loads, so it needs no safety argument of its own.
@@ -13,10 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
-from itertools import compress
 from typing import Any, Final, NamedTuple
-
-import msgspec
 
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port
@@ -26,7 +22,6 @@ from fencepost.journal.protocol import ShardEpoch, max_items
 from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
-from fencepost.likes.protocol.acks import evict_excess
 from fencepost.likes.protocol.flush import flush_batch
 from fencepost.likes.protocol.rows import RowQuery, Rows, read_rows
 from fencepost.likes.protocol.shard import (
@@ -40,11 +35,11 @@ from fencepost.observe import ColdLoad, DirtyDrain
 
 MAX_LOAD_BATCH: Final = 400
 """The number of requests that callers should pass to ``load_many`` at most."""
-_LIKERS_PER_PIPELINE: Final = 20_000  # Keeps a pipeline of fills well within the call timeout.
-_VERDICTS: Final = {s.Revoked: "refused"}  # Other replies appear in events by their class name.
+_VERDICTS: Final[dict[type, str]] = {
+    s.Revoked: "refused"
+}  # Other replies appear in events by their class name.
 
 ReadRows = Callable[[Port, RowQuery], Awaitable[Rows]]
-"""Reads SQL for a load. An item is not cached if the result lacks the count that it asked for."""
 
 
 class ItemLocked(Overloaded):
@@ -101,15 +96,10 @@ async def load_many(
 
     If ``wait`` is False, an item whose flush needs a locked row gets ``ItemLocked``.
     """
-    shard, loads = requests[0].shard, group_by_item(requests)
-    # Only likes can name items that do not exist. The other loads follow a read from SQL.
-    permitted, missing = await _screen_items(io, shard, [g.item for g in loads if g.users])
+    loads = group_by_item(requests)
     # The latest reply for each item. An item goes on to the next step only with a token.
-    replies: list[Any] = [s.Gone()] * len(loads)
-    wanted = [index for index, group in enumerate(loads) if group.item not in missing]
-    for index, reply in zip(wanted, await _begin(io, [loads[i] for i in wanted]), strict=True):
-        replies[index] = reply
-    if holders := [index for index in wanted if isinstance(replies[index], s.Token)]:
+    replies = await _begin(io, loads)
+    if holders := [index for index, reply in enumerate(replies) if isinstance(reply, s.Token)]:
         begun = [(loads[index], replies[index]) for index in holders]
         try:
             rows = await read(io, _query(begun))
@@ -121,9 +111,6 @@ async def load_many(
             return [(await load_many(io, [request], read, wait=wait))[0] for request in requests]
         for index, reply in zip(holders, await _fill(io, begun, rows), strict=True):
             replies[index] = reply
-    gone = {g.item for g, reply in zip(loads, replies, strict=True) if isinstance(reply, s.Gone)}
-    if shard.unknown_limiter is not None:
-        shard.unknown_limiter.refund(len(permitted - gone))
     finished = zip(loads, await _finish(io, loads, replies, wait), strict=True)
     results = {(group.known, group.item): result for group, result in finished}
     return [results[request.known, request.item] for request in requests]
@@ -140,18 +127,6 @@ async def load_for_callers(
         loaded = await load_many(io, batch, read, wait=False)
         results.update(zip([request[1:] for request in batch], loaded, strict=True))
     return [[results[request[1:]] for request in batch] for batch in callers]
-
-
-async def _screen_items(io: Port, shard: Shard, items: Iterable[str]) -> tuple[set[str], set[str]]:
-    """Return the items within the rate limit, and the items beyond it that do not exist.
-
-    This runs before tokens are stored, so a flood of made-up ids cannot create a key for each.
-    """
-    store, limiter, unique = shard.store, shard.unknown_limiter, dict.fromkeys(items)
-    permitted = {item for item in unique if limiter is None or limiter.acquire(io.now())}
-    ids = {item: store.item_id(item) for item in unique if item not in permitted}
-    existing = set(await io.call(store.existing, [*ids.values()])) if ids else set()
-    return permitted, {item for item, item_id in ids.items() if item_id not in existing}
 
 
 async def _begin(io: Port, loads: Sequence[ItemLoad]) -> list[Any]:
@@ -176,9 +151,15 @@ async def _begin(io: Port, loads: Sequence[ItemLoad]) -> list[Any]:
 def _begin_call(io: Port, group: ItemLoad, check_server: bool) -> Call[Any]:
     shard, known, item, users = group
     keys, options = shard.keys, shard.options
-    first, *others = map(field_of, users) if users else (s.HEADER_FIELD,)
+    first, *others = map(field_of, users) if users else (s.COUNT_FIELD,)
     return shard.scripts.begin(
-        (keys.epoch_record, keys.header(item), keys.journal(item), keys.due, keys.tokens(item)),
+        (
+            keys.epoch_record,
+            shard.head(known, item),
+            keys.journal(item),
+            keys.due,
+            keys.tokens(item),
+        ),
         (
             known.epoch,
             known.server if check_server else "?",
@@ -197,82 +178,56 @@ def _query(loads: Sequence[tuple[ItemLoad, s.Token]]) -> RowQuery:
     """Return what the tokens allow to be cached. A user's token does not protect the count."""
     return RowQuery(
         {group.item: group.shard for group, _ in loads},
-        {group.item for group, token in loads if token.field == s.HEADER_FIELD},
+        {group.item for group, token in loads if token.field == s.COUNT_FIELD},
         {(group.item, user) for group, _ in loads for user in group.users},
     )
 
 
 async def _fill(io: Port, loads: Sequence[tuple[ItemLoad, s.Token]], rows: Rows) -> list[Any]:
     """Cache the rows. Return the script's reply or an error for each item."""
-    kept = [t.field != s.HEADER_FIELD or group.item in rows.counts for group, t in loads]
-    calls: list[Call[Any]] = []
-    sent: list[Any] = []
-    queued_likers = 0
-    for group, token in compress(loads, kept):
-        calls.append(_fill_call(group, token, rows))
-        queued_likers += len(rows.likers.get(group.item, ()))
-        if queued_likers >= _LIKERS_PER_PIPELINE:
-            sent += await io.all(calls, return_exceptions=True)
-            calls, queued_likers = [], 0
-    if calls:
-        sent += await io.all(calls, return_exceptions=True)
-    sent.reverse()
-    replies = [sent.pop() if was_sent else s.Revoked() for was_sent in kept]
-    for ((shard, _, item, _), _), reply in zip(loads, replies, strict=True):
-        if shard.hook.listener is not None and not isinstance(reply, Exception):
-            verdict = _VERDICTS.get(type(reply)) or type(reply).__name__.lower()
-            shard.hook.listener(ColdLoad(shard.name, item, verdict))
+    calls = [_fill_call(group, token, rows) for group, token in loads]
+    replies: list[Any] = await io.all(calls, return_exceptions=True)
+    for (group, _), reply in zip(loads, replies, strict=True):
+        report_load(group.shard, group.item, reply)
     return replies
 
 
+def report_load(shard: Shard, item: str, reply: object) -> None:
+    """Emit the event for the last reply to a load."""
+    if shard.hook.listener is not None and not isinstance(reply, Exception):
+        verdict = _VERDICTS.get(type(reply)) or type(reply).__name__.lower()
+        shard.hook.listener(ColdLoad(shard.name, item, verdict))
+
+
 def _fill_call(group: ItemLoad, token: s.Token, rows: Rows) -> Call[Any]:
-    shard, known, item, _ = group
+    shard, known, item, users = group
     keys, options = shard.keys, shard.options
-    count, full, states = fill_arguments(group, rows)
+    count = rows.counts.get(item, 0)  # A cached count is never replaced.
+    states = [part for user in users for part in (field_of(user), int((item, user) in rows.liked))]
     return shard.scripts.fill(
-        (keys.epoch_record, keys.header(item), keys.journal(item), keys.tokens(item)),
+        (keys.epoch_record, shard.head(known, item), keys.journal(item), keys.tokens(item)),
         (
-            # This is not the caller's epoch, because a snapshot of another epoch must be rejected.
-            str(rows.epochs[shard.shard_id.shard]),
+            # A snapshot of another epoch must be rejected, even if the shard has that epoch now.
+            known.epoch if rows.epochs[shard.shard_id.shard] == int(known.epoch) else "other",
             token.token,
             token.field,
-            count,
-            full,
+            "" if count is None else count,
             milliseconds(options.ttl),
-            milliseconds(options.missing_ttl),
-            # One argument, because some managed servers limit a request to 3,999.
-            msgspec.json.encode(states).decode(),
+            milliseconds(options.max_age),
+            *states,
         ),
         known.server,
     )
 
 
-def fill_arguments(group: ItemLoad, rows: Rows) -> tuple[str, str, list[str]]:
-    """Return the ``count``, ``full`` and ``states`` arguments of fill.lua."""
-    item, count = group.item, rows.counts.get(group.item, 0)  # A cached count is never replaced.
-    if count is None:
-        return "", "0", []
-    if (likers := rows.likers.get(item)) is not None:
-        states = ["1"] * (2 * len(likers))
-        states[::2] = map(field_of, map(group.shard.store.user_key, likers))
-        return str(count), "1", states
-    states = []
-    for user in group.users:
-        states += field_of(user), "1" if (item, user) in rows.liked else "0"
-    return str(count), "0", states
-
-
 async def _finish(
     io: Port, requests: Sequence[ItemLoad], replies: Sequence[Any], wait: bool
 ) -> list[LoadResult]:
-    """Flush dirty items and trim oversized ones. Convert each last reply to a result."""
+    """Flush the dirty items, and convert each last reply to a result."""
     dirty: dict[int, dict[str, ItemLoad]] = {}
-    filled: dict[str, tuple[Shard, int]] = {}
     for request, reply in zip(requests, replies, strict=True):
         if isinstance(reply, s.Dirty):
             dirty.setdefault(request.shard.shard_id.shard, {})[request.item] = request
-        elif isinstance(reply, s.Filled):
-            filled[request.item] = request.shard, reply.fields
     flushed: dict[str, LoadResult] = {}
     for group in dirty.values():
         shard, known, *_ = next(iter(group.values()))
@@ -281,8 +236,6 @@ async def _finish(
         items, size = list(group), max_items(shard)
         for start in range(0, len(items), size):
             flushed |= await _flush_dirty(io, shard, known, items[start : start + size])
-    for item, (shard, fields) in filled.items():
-        await evict_excess(io, shard, item, fields)
     results: list[LoadResult] = []
     for request, reply in zip(requests, replies, strict=True):
         match reply:

@@ -17,6 +17,7 @@ from fencepost._core.keys import LikeShard, field_of, shard_number, user_of
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.journal.protocol import ensure_open
+from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.scripts import MARK
 from fencepost.likes.store import MAX_DEAD_LETTERS, DeadLetter, LikeStore
@@ -95,7 +96,7 @@ async def sync_marks(io: Port, shards: Sequence[Shard]) -> None:
         new = _encode(store, letters.get(shard.shard_id.shard, ()))
         # A replay may have saved these changes, so their cached items can be out of date.
         for item in sorted({field.split(":")[1] for field in old.keys() - new.keys()}):
-            await io.run(shard.invalidate_call(item))
+            await drop(io, [(shard, item)])
         updates = [(field, old.get(field, ""), new.get(field, "")) for field in old | new]
         await _write(io, shard, [update for update in updates if update[1] != update[2]])
 

@@ -4,8 +4,8 @@ An answer includes every change that was acknowledged before the read began:
 
 * A change leaves the journal only after its commit. A *probe* finds the item's journal empty after the
   read began, so a later snapshot has all such changes. Otherwise the item is flushed first.
-* A user with a pending change has a field in the item's header. If the header has a count but not the
-  user, only that user's row is needed.
+* If the count is cached, only the user's state is needed. The probe returns the user's journal entry,
+  and without one the row is current.
 * The probe compares the caller's epoch with the epoch record, and the snapshot compares it with SQL.
 
 Concurrent callers share one probe and one statement, which also serves the likes of uncached items.
@@ -13,18 +13,19 @@ Concurrent callers share one probe and one statement, which also serves the like
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from msgspec.json import encode
 
+from fencepost._core.keys import field_of
 from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
 from fencepost.errors import Unavailable
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes.protocol.rows import RowQuery, Rows, read_rows
+from fencepost.likes.protocol.rows import Pair, RowQuery, Rows, read_rows
 from fencepost.likes.protocol.shard import KnownEpochs, Shard
 
 _MAX_ITEMS: Final = 1_000  # Bounds the probe and the statement.
@@ -44,12 +45,14 @@ class Found:
     Attributes:
         rows: What SQL returned.
         dirty: Items with pending changes, whose rows are out of date.
+        pending: The states that the journal holds for the pairs of items with a cached count.
         closed: Items whose shard must be opened again.
         errors: The probe's failure for each item that it could not check.
     """
 
     rows: Rows = field(default_factory=Rows)
     dirty: set[str] = field(default_factory=set)
+    pending: dict[Pair, bool] = field(default_factory=dict)
     closed: set[str] = field(default_factory=set)
     errors: dict[str, Exception] = field(default_factory=dict)
 
@@ -62,64 +65,92 @@ async def look_up(
     ``per_shard`` means that the keys of a request must share a hash slot.
     """
     query, found, probed = RowQuery(), Found(), dict[str, Shard]()
+    viewers: dict[str, list[str]] = {}
     for own, probe in lookups:
         query.shards |= own.shards
         query.counted |= own.counted
         query.pairs |= own.pairs
         if probe:
             probed |= own.shards
+            if len(own.counted) < len(own.shards):
+                for item, user in own.pairs:
+                    if item not in own.counted:
+                        viewers.setdefault(item, []).append(user)
     again = partial(look_up, io, epochs, per_shard)
     if len(query.shards) > _MAX_ITEMS and (half := len(lookups) // 2):
         return await again(lookups[:half]) + await again(lookups[half:])
-    by_shard: dict[int, list[str]] = {}
-    for item, shard in probed.items():
-        by_shard.setdefault(shard.shard_id.shard, []).append(item)
-    known = {number: epoch for number in by_shard if (epoch := epochs[number])}
-    groups: dict[object, list[_Part]] = {}
-    for number, epoch in known.items():
-        if uncached := [item for item in by_shard[number] if item in query.counted]:
-            part = _Part(probed[uncached[0]], epoch, uncached)
-            groups.setdefault(number if per_shard else epoch.server, []).append(part)
-    closed = await _probe(io, [*groups.values()], found) if groups else set()
-    try:
-        found.rows = await read_rows(io, query)
-    except Unavailable:
-        raise  # Each caller's own statement would wait for the same timeout.
-    except Exception as error:  # One caller's ids must not fail the others.
-        return [(await again([one]))[0] for one in lookups] if len(lookups) > 1 else [error]
-    for number, items in by_shard.items():
-        epoch = known.get(number)
-        if epoch is None or number in closed or found.rows.epochs[number] != int(epoch.epoch):
-            found.closed.update(items)
-            if epochs[number] is epoch:
-                epochs[number] = None
+    known = [*epochs]
+    closed = await _probe(io, known, per_shard, probed, viewers, found) if probed else set()
+    if query.counted or len(found.pending) < len(query.pairs) or not all(p for _, p in lookups):
+        try:
+            found.rows = await read_rows(io, query)
+        except Unavailable:
+            raise  # Each caller's own statement would wait for the same timeout.
+        except Exception as error:  # One caller's ids must not fail the others.
+            return [(await again([one]))[0] for one in lookups] if len(lookups) > 1 else [error]
+    for number, stored in found.rows.epochs.items() if probed else ():
+        if (epoch := known[number]) is not None and stored != int(epoch.epoch):
+            closed.add(number)
+    for number in closed:
+        if epochs[number] is known[number]:
+            epochs[number] = None
+    if closed:
+        found.closed = {item for item, shard in probed.items() if shard.shard_id.shard in closed}
     return [found] * len(lookups)
 
 
-class _Part(NamedTuple):
-    shard: Shard
-    known: ShardEpoch
-    items: list[str]
-
-
-async def _probe(io: Port, groups: Sequence[Sequence[_Part]], found: Found) -> set[int]:
-    """Send a request per group, and record its dirty items. Return the shards that are closed."""
-    calls = []
-    for group in groups:
-        keys = [shard.keys.epoch_record for shard, _, _ in group]
-        keys += [shard.keys.journal(item) for shard, _, items in group for item in items]
-        epochs = encode([known.epoch for _, known, _ in group]).decode()
-        calls.append(group[0].shard.scripts.probe(keys, (epochs,), group[0].known.server))
-    replies: list[Any] = await io.all(calls, return_exceptions=True)
+async def _probe(
+    io: Port,
+    known: Sequence[ShardEpoch | None],
+    per_shard: bool,
+    items: Mapping[str, Shard],
+    viewers: Mapping[str, Sequence[str]],
+    found: Found,
+) -> set[int]:
+    """Record what the items' journals hold. Return the numbers of the shards that are closed."""
     closed: set[int] = set()
-    for group, reply in zip(groups, replies, strict=True):
-        numbers = [part.shard.shard_id.shard for part in group]
-        items = [item for part in group for item in part.items]
+    groups: dict[object, _Group] = {}
+    by_shard: dict[int, _Group] = {}
+    for item in dict.fromkeys([*viewers, *items]):
+        shard = items[item]
+        number = shard.shard_id.shard
+        if (group := by_shard.get(number)) is None:
+            if (epoch := known[number]) is None:
+                closed.add(number)
+                continue
+            group = groups.setdefault(number if per_shard else epoch.server, _Group([], []))
+            group.shards.append((shard, epoch))
+            by_shard[number] = group
+        group.items.append(item)
+    calls = []
+    for shards, members in groups.values():
+        keys = [shard.keys.epoch_record for shard, _ in shards]
+        keys += [items[item].keys.journal(item) for item in members]
+        epochs = encode([epoch.epoch for _, epoch in shards]).decode()
+        users = encode([[*map(field_of, viewers[item])] for item in members if item in viewers])
+        calls.append(
+            shards[0][0].scripts.probe(keys, (epochs, users.decode()), shards[0][1].server)
+        )
+    replies: list[Any] = await io.all(calls, return_exceptions=True)
+    for (shards, members), reply in zip(groups.values(), replies, strict=True):
         if isinstance(reply, OtherServer):
-            closed.update(numbers)
+            closed.update(shard.shard_id.shard for shard, _ in shards)
         elif isinstance(reply, Exception):
-            found.errors |= dict.fromkeys(items, reply)
-        else:
-            closed.update(numbers[at] for at in reply if at < len(group))
-            found.dirty.update(items[at - len(group)] for at in reply if at >= len(group))
+            found.errors |= dict.fromkeys(members, reply)
+        for at, *entries in () if isinstance(reply, Exception) else reply:
+            if at < len(shards):
+                closed.add(shards[at][0].shard_id.shard)
+                continue
+            item = members[at - len(shards)]
+            found.dirty.add(item)
+            for user, entry in zip(viewers.get(item, ()), entries, strict=True):
+                if entry is not None:
+                    found.pending[item, user] = entry.startswith(b"1")
     return closed
+
+
+class _Group(NamedTuple):
+    """What one probe checks. The items with viewers come first, as the script expects."""
+
+    shards: list[tuple[Shard, ShardEpoch]]
+    items: list[str]

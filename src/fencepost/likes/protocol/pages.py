@@ -5,36 +5,47 @@ from __future__ import annotations
 import zlib
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import lru_cache
 from itertools import islice, repeat
-from operator import add
 from typing import Any, Final, NamedTuple, cast
 
 from fencepost._core.group_commit import copy_error
-from fencepost._core.keys import field_of
 from fencepost._core.port import Port
-from fencepost._core.script import OtherServer
+from fencepost._core.script import Call, OtherServer
 from fencepost.errors import Refused, ServerError, UnknownItem
 from fencepost.journal.protocol import ShardEpoch, ensure_open, retries_exhausted
+from fencepost.likes.protocol.layout import (
+    Cached,
+    LikeStatus,
+    Viewer,
+    interpret,
+    status_of,
+    viewer_of,
+)
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH
 from fencepost.likes.protocol.misses import Found, Lookup, look_up
 from fencepost.likes.protocol.rows import RowQuery
-from fencepost.likes.protocol.shard import KnownEpochs, LoadRequest, LoadResult, Shard
-from fencepost.likes.protocol.state import (
-    Cached,
-    LikeStatus,
-    peek,
-    read_answer,
-    read_call,
-    read_header,
-)
-from fencepost.likes.scripts import DELETED, HEADER_FIELD, PACKED_SUFFIX
+from fencepost.likes.protocol.shard import OLD_FORMAT, KnownEpochs, LoadRequest, LoadResult, Shard
+from fencepost.likes.protocol.upgrade import old_count
+from fencepost.likes.scripts import Moved
 
-PageRequest = tuple[Sequence[str], str]
-"""The items of a page, and the field of its user."""
 Answers = list[Cached | Exception]
-_ITEMS_PER_SCRIPT: Final = 1_000
-_MAX_PACKED_ITEMS: Final = 10_000
+_ITEMS_PER_READ: Final = 1_000
+
+
+class Page(NamedTuple):
+    """What to read from the cache: for each item, its assumed mask and its viewer."""
+
+    items: Sequence[str]
+    masks: Sequence[int]
+    viewers: Sequence[Viewer | None]
+
+
+class _Route(NamedTuple):
+    """What follows from the shards' ``known`` epochs. ``server`` is None unless one read serves all."""
+
+    known: list[ShardEpoch | None]
+    epochs: list[str]
+    server: str | None
 
 
 class Misses(NamedTuple):
@@ -65,10 +76,11 @@ class PageReader:
         self, shards: Sequence[Shard], epochs: KnownEpochs, misses: Misses, per_shard: bool
     ) -> None:
         self._shards, self._epochs, self._misses = shards, epochs, misses
-        self._per_shard = per_shard
-        self.send: Callable[[Port, PageRequest], Awaitable[Answers]] = self.read_one
-        self._prefixes = [shard.keys.header("") for shard in shards]
-        self._packed: set[str] = set()  # These were packed at their last read.
+        self.per_shard = per_shard
+        self.send_split: Callable[[Port, Page], Awaitable[Answers]] = self.read_split
+        self._masks = shards[0].masks
+        self._tags = [shard.keys.tag for shard in shards]
+        self._route = _Route([], [], None)
 
     async def read(
         self, io: Port, items: Sequence[str], user: str | None, *, charge: bool = True
@@ -77,31 +89,34 @@ class PageReader:
 
         Misses count towards a background load of their items if ``charge`` is true.
         """
-        field = HEADER_FIELD if user is None else field_of(user)
+        viewer = None if user is None else viewer_of(user)
         statuses: dict[str, LikeStatus] = {}
-        pending = items
-        for attempt in range(self._shards[0].options.rounds):
+        pending, masks, dirty_before = items, self._masks.by_item, False
+        for _ in range(self._shards[0].options.rounds):
             if not all(self._epochs):
                 for number in set(self._numbers(pending)):
                     await self._open(io, number)
-            if len(pending) == 1:
-                answers = await self._read_single(io, pending[0], user, field)
-            else:
-                answers = await self.send(io, (pending, field))
+            page = Page(pending, [*map(masks.get, pending, repeat(0))], [viewer] * len(pending))
+            answers = await self._read_cached(io, page) if pending else []
             if pending is items and {LikeStatus}.issuperset(map(type, answers)):
                 return cast("list[LikeStatus | None]", answers)
             missed: dict[str, int | None] = {}
+            masks = {}
             for item, cached in zip(pending, answers, strict=True):
                 if type(cached) is LikeStatus:
                     statuses[item] = cached
+                elif cached is None or type(cached) is int:
+                    missed[item] = cached
+                elif isinstance(cached, Moved):
+                    masks[item] = cached.mask
+                    self._masks.remember(item, cached.mask)
                 elif isinstance(cached, Exception):
                     raise copy_error(cached)
-                elif cached != DELETED:
-                    missed[item] = cached if type(cached) is int else None
-            pending, rest = [], iter(missed.items())
+            again, rest = [], iter(missed.items())
             while batch := dict(islice(rest, MAX_LOAD_BATCH)):
                 # At first, an item is likely to be dirty because a like has just cached it.
-                pending += await self._answer_misses(io, batch, user, statuses, attempt > 0, charge)
+                again += await self._answer_misses(io, batch, user, statuses, dirty_before, charge)
+            pending, dirty_before = [*masks, *again], dirty_before or bool(again)
             if not pending:
                 return [*map(statuses.get, items)]
         raise retries_exhausted(self._shards[0], "a status read")
@@ -134,56 +149,98 @@ class PageReader:
             elif cached is None and item in found.dirty:
                 dirty.append(item)
             elif (count := rows.counts[item] if cached is None else cached) is not None:
-                statuses[item], answered[item] = _status((item, user) in rows.liked, count), count
+                liked = (item, user) in rows.liked
+                if cached is not None and user is not None:
+                    liked = found.pending.get((item, user), liked)
+                statuses[item], answered[item] = status_of(liked, count), count
         if charge:
             self._misses.charge(answered, rows.items)
         return again + (await self._flush(io, dirty) if flush and dirty else dirty)
 
     def look_up(self, io: Port, lookups: Sequence[Lookup]) -> Awaitable[list[Found | Exception]]:
         """Serve the misses of several callers with one probe and one statement."""
-        return look_up(io, self._epochs, self._per_shard, lookups)
+        return look_up(io, self._epochs, self.per_shard, lookups)
 
-    async def _read_single(self, io: Port, item: str, user: str | None, field: str) -> Answers:
-        """Read one header with HMGET, or with the slower script if its buckets are needed."""
-        number = zlib.crc32(item.encode()) % len(self._shards)
-        known = self._epochs[number]
-        if known is not None and (user is None or item not in self._packed):
+    async def _read_cached(self, io: Port, page: Page) -> Answers:
+        """Return what is cached, with one MGET if the keys allow that."""
+        route = self._route
+        if route.known != self._epochs:
+            known = [*self._epochs]
+            servers = {None if k.format == OLD_FORMAT else k.server for k in known if k}
+            server = servers.pop() if len(servers) == 1 else None
+            route = self._route = _Route(known, [k.epoch if k else "" for k in known], server)
+        if route.server is not None and not self.per_shard and len(page.items) <= _ITEMS_PER_READ:
+            numbers = self._numbers(page.items)
             try:
-                fields = await io.run(peek(self._shards[number], known, item, user))
-            except OtherServer:
-                self._epochs[number] = None
-                return [None]
-            cached = read_header(fields, known)
-            if type(cached) is not int or fields[0] != known.epoch + PACKED_SUFFIX:
-                return [cached]
-            if len(self._packed) >= _MAX_PACKED_ITEMS:
-                self._packed.clear()
-            self._packed.add(item)
-        return await self.read_one(io, ((item,), field))
+                return await io.run(self._read_call(page, numbers, route.epochs, route.server))
+            except (OtherServer, Refused, ServerError):
+                pass  # The general path handles these.
+        return await self.send_split(io, page)
 
-    async def read_one(self, io: Port, page: PageRequest) -> Answers:
-        """Return what is cached for one page."""
-        items, user = page
-        return _parse(await self._words(io, items, [[user]], self._per_shard))
+    def _read_call(
+        self, page: Page, numbers: Sequence[int], epochs: Sequence[str], server: str
+    ) -> Call[Any]:
+        """Return the MGET of a page's heads and buckets. Its result has an answer per item."""
+        items, masks, viewers = page
+        tags = [*map(self._tags.__getitem__, numbers)]
+        # These are LikeShard.head and LikeShard.bucket, without a Python call per key.
+        keys = [f"{tag}:N:{item}" for tag, item in zip(tags, items, strict=True)]
+        if any(viewers):
+            keys += [
+                f"{tag}:L:{viewer[0] & mask if viewer else 0}:{item}"
+                for tag, item, mask, viewer in zip(tags, items, masks, viewers, strict=True)
+            ]
 
-    async def read_merged(self, io: Port, pages: Sequence[PageRequest]) -> list[Answers]:
-        """Return what is cached for several pages. An item that they share is read once."""
-        readers: defaultdict[str, list[str]] = defaultdict(list)
-        for items, user in pages:
-            for item in set(items):
-                readers[item].append(user)
-        words = await self._words(io, [*readers], [*readers.values()], self._per_shard)
-        common = dict(zip(readers, _parse(words), strict=True))
-        personal: defaultdict[str, dict[str, Cached]] = defaultdict(dict)
-        for (item, answer), word in zip(common.items(), words, strict=True):
-            if answer is None and b"," in word:
-                for user, own in zip(readers[item], word.split(b","), strict=True):
-                    personal[user][item] = read_answer(own)
-        results: list[Answers] = []
-        for items, user in pages:
-            common.update(personal[user])
-            results.append([*map(common.__getitem__, items)])
-        return results
+        def parse(reply: list[bytes | None]) -> list[Cached]:
+            current, buckets = map(epochs.__getitem__, numbers), reply[len(items) :] or reply
+            return interpret(reply, buckets, current, masks, viewers)
+
+        return Call("mget", ("MGET", *keys), parse, (keys[0],), None, True, False, server)
+
+    async def read_split(self, io: Port, page: Page) -> Answers:
+        """Return what is cached or an error for each item, with a request per server or shard."""
+        known, numbers, per_shard = [*self._epochs], self._numbers(page.items), self.per_shard
+        epochs = [epoch.epoch if epoch else "" for epoch in known]
+        groups: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
+        calls: list[Call[Any]] = []
+        parts: list[list[int]] = []
+        for index, number in enumerate(numbers):
+            if (epoch := known[number]) is None:
+                continue
+            if epoch.format == OLD_FORMAT:
+                calls.append(old_count(self._shards[number], epoch, page.items[index]))
+                parts.append([index])
+            else:
+                groups[epoch.server, number if per_shard else 0].append(index)
+        for (server, _), group in groups.items():
+            for start in range(0, len(group), _ITEMS_PER_READ):
+                parts.append(part := group[start : start + _ITEMS_PER_READ])
+                items, masks, viewers, own = (
+                    [*map(column.__getitem__, part)] for column in cast("Any", (*page, numbers))
+                )
+                calls.append(self._read_call(Page(items, masks, viewers), own, epochs, server))
+        replies: list[Any] = await io.all(calls, return_exceptions=True)
+        if not per_shard and any(isinstance(reply, Refused | ServerError) for reply in replies):
+            # A proxy may hide a cluster. If a request per shard works, that was the cause.
+            self.per_shard = True
+            answers = await self.read_split(io, page)
+            self.per_shard = not any(isinstance(answer, Exception) for answer in answers)
+            return answers
+        answers = [None] * len(numbers)  # The probe finds out if a shard must be opened again.
+        for part, reply in zip(parts, replies, strict=True):
+            if not isinstance(reply, OtherServer):
+                found = reply if type(reply) is list else repeat(reply)
+                for index, answer in zip(part, found, strict=False):
+                    answers[index] = answer
+        return answers
+
+    async def read_merged(self, io: Port, pages: Sequence[Page]) -> list[Answers]:
+        """Do what ``read_split`` does for several pages, which share their requests."""
+        columns: Any = (
+            [each for part in column for each in part] for column in zip(*pages, strict=True)
+        )
+        answers = iter(await self.read_split(io, Page(*columns)))
+        return [[*islice(answers, len(page.items))] for page in pages]
 
     def _numbers(self, items: Sequence[str]) -> list[int]:
         """Return each item's ``shard_number``, without a Python call per item."""
@@ -195,55 +252,6 @@ class PageReader:
         if known is None:
             known = self._epochs[number] = await ensure_open(io, self._shards[number])
         return known
-
-    async def _words(
-        self, io: Port, items: Sequence[str], users: list[list[str]], per_shard: bool
-    ) -> list[Any]:
-        """Return a word of read.lua or an error per item. One list of users can serve all items."""
-        numbers = self._numbers(items)
-        headers = [*map(add, map(self._prefixes.__getitem__, numbers), items)]
-        known = {number: epoch for number in set(numbers) if (epoch := self._epochs[number])}
-        places = {(epoch.epoch, epoch.server) for epoch in known.values()}
-        uniform = len(places) == 1 and len(known) == len(set(numbers))
-        if uniform and not per_shard and len(items) <= _ITEMS_PER_SCRIPT:
-            ((shared, server),) = places
-            try:
-                return await io.run(read_call(self._shards[0], headers, [shared], users, server))
-            except (OtherServer, Refused, ServerError):
-                pass  # The general path below handles these.
-        groups: defaultdict[object, list[int]] = defaultdict(list)
-        for index, number in enumerate(numbers):
-            if number in known:
-                groups[number if per_shard else known[number].server].append(index)
-        parts = [
-            group[start : start + _ITEMS_PER_SCRIPT]
-            for group in groups.values()
-            for start in range(0, len(group), _ITEMS_PER_SCRIPT)
-        ]
-        calls = [
-            read_call(
-                self._shards[0],
-                [headers[i] for i in part],
-                [known[numbers[i]].epoch for i in (part[:1] if per_shard else part)],
-                users if len(users) == 1 else [users[i] for i in part],
-                known[numbers[part[0]]].server,
-            )
-            for part in parts
-        ]
-        replies: list[Any] = await io.all(calls, return_exceptions=True)
-        if not per_shard and any(isinstance(reply, Refused | ServerError) for reply in replies):
-            # A proxy may hide a cluster. If a request per shard works, that was the cause.
-            words = await self._words(io, items, users, True)
-            self._per_shard = {bytes}.issuperset(map(type, words))
-            return words
-        words = [b"miss"] * len(items)  # The probe finds out if a shard must be opened again.
-        for part, reply in zip(parts, replies, strict=True):
-            if not isinstance(reply, OtherServer):
-                for index, word in zip(
-                    part, reply if type(reply) is list else repeat(reply), strict=False
-                ):
-                    words[index] = word
-        return words
 
     async def _flush(self, io: Port, items: Sequence[str]) -> list[str]:
         """Try once to flush uncached items that have pending changes. Return those that exist."""
@@ -261,12 +269,3 @@ class PageReader:
             if result != request.known:
                 self._epochs[request.shard.shard_id.shard] = result
         return existing
-
-
-@lru_cache(maxsize=4096)  # Most items have one of a few small counts.
-def _status(liked: bool, count: int) -> LikeStatus:
-    return LikeStatus(liked, max(count, int(liked)))  # The row can be newer than a cached count.
-
-
-def _parse(words: Sequence[Any]) -> Answers:
-    return [read_answer(word) if type(word) is bytes else word for word in words]

@@ -19,6 +19,7 @@ from fencepost._core.port import Port
 from fencepost.errors import Refused
 from fencepost.journal.protocol import claim, ensure_open, max_items, retries_exhausted
 from fencepost.likes.protocol import marks
+from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.store import Change, Committed, DeadLetter, Id, ItemBatch
 
@@ -97,7 +98,7 @@ async def _replay_batch(io: Port, shard: Shard, letters: Sequence[DeadLetter]) -
         )
         if not done.refused:
             if done.changed:
-                await io.all([shard.invalidate_call(store.item_key(item)) for item in changes])
+                await drop(io, [(shard, store.item_key(item)) for item in changes])
             tried = sum(len(batch) for item, batch in changes.items() if item not in done.orphans)
             return tried - done.skipped - len(done.poison)
     raise retries_exhausted(shard, "a replay")

@@ -123,7 +123,7 @@ async def _read_snapshots(io: Port, store: LikeStore, query: RowQuery, full_max:
         }
         if item in query.counted or last.count is None:
             rows.counts[item] = last.count
-        # A row whose user was set to NULL still counts, but a complete header cannot represent it.
+        # A row whose user was set to NULL still counts, but only the head can represent it.
         if last.likers is not None and None not in last.likers and item in query.counted:
             # Count the rows, so that the answer is right even if the count column has drifted.
             rows.counts[item], rows.likers[item] = len(last.likers), last.likers

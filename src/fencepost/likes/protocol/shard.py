@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, MutableSequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from fencepost._core.keys import LikeShard
 from fencepost._core.port import Port
-from fencepost._core.script import Call
 from fencepost.errors import UnknownItem
 from fencepost.journal.protocol import ShardEpoch, ShardId
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.scripts import SCRIPTS, Invalidated, Scripts
+from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.likes.store import CommitRequest, Committed, LikeStore, batch_method
 from fencepost.observe import Hook, OnceAMinute
+
+OLD_FORMAT: Final = "1"
+NEW_FORMAT: Final = "2"
+"""The journal format in which likers are cached. ``upgrade.py`` describes the other one."""
 
 KnownEpochs = MutableSequence[ShardEpoch | None]
 """The last known epoch of each shard, by shard number. None means that it must be opened."""
@@ -34,26 +37,18 @@ def commit_unlocked(io: Port, store: LikeStore, request: CommitRequest) -> Await
 
 
 @dataclass(slots=True)
-class RateLimiter:
-    """Allows ``rate`` events per second, in bursts of up to one second's worth.
+class Masks:
+    """The masks of up to ``limit`` items with several buckets. A wrong one costs a round trip."""
 
-    This is the generic cell rate algorithm (ITU-T I.371).
-    """
+    limit: int = 0
+    by_item: dict[str, int] = field(default_factory=dict)
 
-    rate: float
-    _refilled_at: float = 0.0
-
-    def acquire(self, now: float) -> bool:
-        """Take a permit. Return False if none is left."""
-        refilled_at = max(self._refilled_at, now)
-        if refilled_at - now > 1.0:
-            return False
-        self._refilled_at = refilled_at + 1 / self.rate
-        return True
-
-    def refund(self, permits: int) -> None:
-        """Return permits that turned out to be unnecessary."""
-        self._refilled_at -= permits / self.rate
+    def remember(self, item: str, mask: int) -> None:
+        """Record the mask that the server has reported."""
+        if len(self.by_item) >= self.limit:
+            self.by_item.clear()
+        if self.limit:
+            self.by_item[item] = mask
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +56,7 @@ class Shard:
     """The keys, options and collaborators of one shard of a like cache.
 
     Attributes:
-        unknown_limiter: Limits likes of items that do not exist. See ``LikeOptions.unknown_rate``.
+        masks: What this process knows about the number of each item's buckets.
         rejection_log: Limits warnings about changes that the database rejects.
         stall_log: Limits warnings about rejected changes that stay in the journal.
         orphan_log: Limits warnings about changes to items that no longer exist.
@@ -78,7 +73,7 @@ class Shard:
     options: LikeOptions
     hook: Hook = field(default_factory=Hook, compare=False, repr=False)
     scripts: Scripts = field(default=SCRIPTS, compare=False, repr=False)
-    unknown_limiter: RateLimiter | None = field(default=None, compare=False, repr=False)
+    masks: Masks = field(default_factory=Masks, compare=False, repr=False)
     rejection_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     stall_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     orphan_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
@@ -90,21 +85,21 @@ class Shard:
         default=commit_directly, compare=False, repr=False
     )
     feature: str = field(default="likes", init=False, compare=False, repr=False)
+    formats: tuple[str, ...] = field(default=(OLD_FORMAT, NEW_FORMAT), init=False, repr=False)
 
     @property
     def reservations(self) -> str:
         """The key that records each item's share of the memory budget. Only shard 0 has it."""
-        return f"{self.keys.tag}:M"
+        return f"{self.keys.tag}:S"
 
-    def item_keys(self, item: str) -> tuple[str, ...]:
-        """Return all keys that hold state of an item, in the order of forget.lua."""
+    def head(self, known: ShardEpoch, item: str) -> str:
+        """Return the key that holds an item's count in the epoch's format."""
+        return self.keys.old_head(item) if known.format == OLD_FORMAT else self.keys.head(item)
+
+    def cached_keys(self, item: str) -> tuple[str, str, str, str]:
+        """Return the keys that an invalidation removes, in the order of invalidate.lua."""
         keys = self.keys
-        header, journal, tokens = keys.header(item), keys.journal(item), keys.tokens(item)
-        return keys.epoch_record, header, journal, keys.due, keys.since, tokens
-
-    def invalidate_call(self, item: str) -> Call[Invalidated]:
-        """Return the call that drops an item's cached state and keeps its journal."""
-        return self.scripts.invalidate((self.keys.header(item), self.keys.tokens(item)))
+        return keys.head(item), keys.tokens(item), keys.log(item), keys.old_head(item)
 
 
 class LoadRequest(NamedTuple):

@@ -20,8 +20,9 @@ from fencepost.journal.protocol import all_dirty, ensure_open, max_items, retrie
 from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.protocol.flush import flush_batch
+from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
-from fencepost.likes.protocol.shard import KnownEpochs, LoadRequest, Shard
+from fencepost.likes.protocol.shard import OLD_FORMAT, KnownEpochs, LoadRequest, Shard
 from fencepost.likes.protocol.state import set_call, wanted_state
 from fencepost.likes.store import MAX_DEAD_LETTERS
 
@@ -96,42 +97,41 @@ class UserRemoval:
     rejected: dict[str, str] = field(default_factory=dict)
 
     async def remove(self, io: Port, items: Iterable[str]) -> None:
-        """Unlike and flush the items, and remove the user's id from their headers."""
+        """Unlike and flush the items, and remove the user's id from the cache."""
         by_shard: dict[int, list[str]] = {}
         for item in dict.fromkeys(items):
             by_shard.setdefault(shard_number(item, len(self.shards)), []).append(item)
         for number, members in by_shard.items():
             shard = self.shards[number]
-            size, keys = min(max_items(shard), MAX_LOAD_BATCH), shard.keys
+            size = min(max_items(shard), MAX_LOAD_BATCH)
             for start in range(0, len(members), size):
                 batch = members[start : start + size]
                 loaded = await self._unlike(io, shard, batch)
                 await self._flush(io, shard, batch)
-                # A header that was loaded here lacks the other likers and is not worth keeping.
-                cleanup: list[Any] = [
-                    shard.invalidate_call(item)
-                    if item in loaded
-                    else shard.scripts.evict(
-                        (keys.header(item), keys.journal(item)), (field_of(self.user),)
-                    )
-                    for item in batch
-                    if item in self.unliked and item not in self.rejected
-                ]
-                await io.all(cleanup)
+                # An unlike removes the id from its bucket. A load, or format 1, keeps it elsewhere.
+                known = self.epochs[number]
+                if known is None or known.format == OLD_FORMAT:
+                    loaded.update(batch)
+                gone = (loaded & self.unliked.keys()) - self.rejected.keys()
+                await drop(io, [(shard, item) for item in sorted(gone)])
 
     async def _unlike(self, io: Port, shard: Shard, items: Sequence[str]) -> set[str]:
         """Unlike the items in the cache. Return those that had to be loaded."""
         number, loaded = shard.shard_id.shard, set[str]()
-        unliked = wanted_state(False, reads_row=True)
+        unlike, masks = [(self.user, wanted_state(False, reads_row=True))], dict[str, int]()
         for _ in range(shard.options.rounds):
             known = self.epochs[number] = self.epochs[number] or await ensure_open(io, shard)
-            calls = [set_call(shard, known, item, field_of(self.user), unliked) for item in items]
-            replies: list[Any] = await io.all(calls, return_exceptions=True)
+            calls = [set_call(shard, known, item, unlike, masks.get(item)) for item in items]
+            lists: list[Any] = await io.all(calls, return_exceptions=True)
+            replies = [each if isinstance(each, Exception) else each[0] for each in lists]
             self.started |= any(isinstance(reply, s.Done | OutcomeUnknown) for reply in replies)
-            retry, stale = [], []
+            retry, stale, moved = [], [], []
             for item, reply in zip(items, replies, strict=True):
                 if isinstance(reply, s.Cold | Closed | OtherServer):
                     retry.append(item)
+                elif isinstance(reply, s.Moved):
+                    masks[item] = reply.mask
+                    moved.append(item)
                 elif isinstance(reply, Exception):
                     raise reply
                 elif reply.version or item in loaded:
@@ -139,12 +139,12 @@ class UserRemoval:
                 else:  # The cache has no such like. The row may have been written directly in SQL.
                     stale.append(item)
             if stale:
-                await io.all([shard.invalidate_call(item) for item in stale])
+                await drop(io, [(shard, item) for item in stale])
             requests = [LoadRequest(shard, known, item, self.user) for item in retry + stale]
-            if not requests:
+            if not requests and not moved:
                 return loaded
-            items = []
-            results = await load_many(io, requests)
+            items = moved
+            results = await load_many(io, requests) if requests else []
             for request, result in zip(requests, results, strict=True):
                 if isinstance(result, UnknownItem):
                     continue

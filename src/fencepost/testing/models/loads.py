@@ -2,50 +2,66 @@
 
 from __future__ import annotations
 
-from fencepost._core.keys import field_of
+from collections.abc import Mapping, Sequence
+
+from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
 from fencepost.journal.protocol import ShardEpoch, open_shard, retries_exhausted
-from fencepost.likes.protocol import state
-from fencepost.likes.protocol.load import load_many
-from fencepost.likes.protocol.rows import read_rows_and_likers
-from fencepost.likes.protocol.shard import LoadRequest, LoadResult, Shard, unknown_item
-from fencepost.likes.scripts import DELETED, PACKED_SUFFIX
+from fencepost.journal.scripts import Closed
+from fencepost.likes.protocol.layout import LikeStatus, interpret, viewer_of
+from fencepost.likes.protocol.likers import SIZES, Sizes, load_likers
+from fencepost.likes.protocol.load import load
+from fencepost.likes.protocol.shard import LoadRequest, Shard, unknown_item
+from fencepost.likes.scripts import Dirty, Moved, Watching
 
 
-async def load_with_likers(io: Port, request: LoadRequest) -> LoadResult:
-    """Try once to load an item with its likers. This can serve as ``Shard.shared_load``."""
-    return (await load_many(io, [request], read_rows_and_likers))[0]
+async def _unlimited(sizes: Mapping[str, int]) -> Sequence[str]:
+    return ()
+
+
+async def load_with_likers(
+    io: Port, request: LoadRequest, sizes: Sizes = SIZES
+) -> ShardEpoch | None:
+    """Try once to load an item with its likers. Return the epoch, or None if it has ended."""
+    (loaded,) = await load_likers(io, [request], _unlimited, take_over=True, sizes=sizes)
+    match loaded.reply:
+        case Exception():
+            raise loaded.reply
+        case Closed():
+            return None
+        case Dirty():
+            return await load(io, request)  # This flushes the item.
+        case Watching() if loaded.count is None:
+            raise unknown_item(request.item)
+    return request.known
 
 
 async def read_through(
-    io: Port, shard: Shard, known: ShardEpoch | None, item: str, user: str | None
-) -> tuple[state.LikeStatus, ShardEpoch]:
+    io: Port,
+    shard: Shard,
+    known: ShardEpoch | None,
+    item: str,
+    user: str | None,
+    sizes: Sizes = SIZES,
+) -> tuple[LikeStatus, ShardEpoch]:
     """Load an item until the cache has the user's status. Return that and the shard's epoch."""
+    viewer, mask = None if user is None else viewer_of(user), 0
     for _ in range(shard.options.rounds):
         if known is None:
             known = await open_shard(io, shard)
             continue
+        keys = shard.keys.head(item), shard.keys.bucket(item, viewer.hash & mask if viewer else 0)
         try:
-            fields = await io.run(state.peek(shard, known, item, user))
-            cached = state.read_header(fields, known)
-            if (
-                user is not None
-                and type(cached) is int
-                and fields[0] == known.epoch + PACKED_SUFFIX
-            ):
-                header, readers = [shard.keys.header(item)], [[field_of(user)]]
-                call = state.read_call(shard, header, [known.epoch], readers, known.server)
-                cached = state.read_answer((await io.run(call))[0])
+            head, bucket = await io.run(commands.mget(keys, known.server))
         except OtherServer:
             known = None
             continue
-        if isinstance(cached, state.LikeStatus):
+        (cached,) = interpret([head], [bucket], [known.epoch], [mask], [viewer])
+        if isinstance(cached, LikeStatus):
             return cached, known
-        if cached == DELETED:
-            raise unknown_item(item)
-        result = await load_with_likers(io, LoadRequest(shard, known, item, user))
-        if isinstance(result, Exception):
-            raise result
-        known = result
+        if isinstance(cached, Moved):
+            mask = cached.mask
+        else:
+            known = await load_with_likers(io, LoadRequest(shard, known, item, None), sizes)
     raise retries_exhausted(shard, "a status read")

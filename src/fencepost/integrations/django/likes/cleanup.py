@@ -22,7 +22,7 @@ from fencepost.integrations.django.like_deletions import Deletions
 from fencepost.integrations.django.like_models import batches
 from fencepost.journal.protocol import TRANSIENT_ERRORS, all_dirty
 from fencepost.likes import Likes
-from fencepost.likes.protocol import lifecycle
+from fencepost.likes.protocol import layout, lifecycle
 from fencepost.likes.store import MAX_DEAD_LETTERS
 from fencepost.wire.owed import Entries, Owed
 from fencepost.wire.retry import with_fallback
@@ -108,11 +108,10 @@ class Cleanup:
             calls = [commands.read("EXISTS", shards[item].keys.journal(item)) for item in gone]
             for item in compress(gone, await io.all(calls)):
                 number = shards[item].shard_id.shard
-                likes._known[number] = await lifecycle.write_tombstone(
+                likes._known[number] = await lifecycle.discard(
                     io, shards[item], likes._known[number], item
                 )
-        # This removes the tombstones too, so that an id can be used again at once.
-        await io.all([shard.invalidate_call(item) for item, shard in shards.items()])
+        await layout.drop(io, [(shard, item) for item, shard in shards.items()])
 
 
 def _keys(convert: Callable[[Any], str], ids: Iterable[Any]) -> set[str]:

@@ -30,6 +30,7 @@ from fencepost.likes.protocol import state
 from fencepost.likes.protocol.durable import ChangeRequest
 from fencepost.likes.protocol.load import load_many
 from fencepost.likes.protocol.misses import Found, Lookup
+from fencepost.likes.protocol.pages import Page
 from fencepost.likes.protocol.shard import LoadRequest, LoadResult, unknown_item
 from fencepost.likes.scripts import read_version
 from fencepost.likes.store import Id
@@ -198,21 +199,13 @@ class TransactionLikes(Likes):
             return await super()._join_load(requests)
         if store.excluded():
             raise WouldBlock
-        calls: list[Any] = []
-        for shard, known, item, _ in requests:
-            calls += (
-                commands.read("EXISTS", shard.keys.journal(item)),
-                state.peek(shard, known, item, None),
-            )
-        replies: list[Any] = await io.all(calls, return_exceptions=True)
-        # An item that has pending changes but no header is flushed before it is loaded.
-        dirty = {
-            store.item_id(request.item)
-            for request, pending, header in zip(requests, replies[::2], replies[1::2], strict=True)
-            if pending == 1
-            and isinstance(header, list)
-            and not isinstance(state.read_header(header, request.known), LikeStatus)
-        }
+        journals = [commands.read("EXISTS", r.shard.keys.journal(r.item)) for r in requests]
+        pending = [r for r, n in zip(requests, await io.all(journals), strict=True) if n]
+        counts = await self._pages.read_split(
+            io, Page([r.item for r in pending], [0] * len(pending), [None] * len(pending))
+        )
+        # An item that has pending changes but no head is flushed before it is loaded.
+        dirty = {store.item_id(r.item) for r, n in zip(pending, counts, strict=True) if n is None}
         if dirty and self._may_hold_locks([*dirty]):
             raise WouldBlock
         # A shared load could be flushing an item that this transaction has locked.

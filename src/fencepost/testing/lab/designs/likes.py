@@ -11,11 +11,12 @@ from fencepost._core.port import run_sync
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import LikeOptions
 from fencepost.likes.protocol import state
+from fencepost.likes.protocol.layout import parse_head
 from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.stage import Stage
 from fencepost.testing.lab.story import Scene, Verdict
-from fencepost.testing.models.loads import load_with_likers, read_through
+from fencepost.testing.models.loads import read_through
 
 if TYPE_CHECKING:
     from fencepost.testing.sim.play import Play
@@ -26,7 +27,8 @@ NOTES = {
     "epoch": "SELECT the shard's epoch before reading from Redis.",
     "snapshot": "SELECT rows, like_count and epoch in one snapshot",
     "commit": "Check the fencing token, write the rows and update like_count in one transaction.",
-    "hmget": "HMGET the epoch, the count and this user's state from the item's header.",
+    "mget": "MGET the item's count and the bucket that holds this user's like.",
+    "lrange": "LRANGE the likes that arrived during the load.",
 }
 """Descriptions of the steps that are not Lua scripts."""
 
@@ -47,9 +49,7 @@ class FencepostLikes(Design):
         options = LikeOptions(shards=1, claim_time=3600.0)
         self.keys = like_shard(stage.namespace, "likes", 0)
         shard_id = ShardId("likes:likes", 0, 1)
-        self.shard = Shard(
-            "likes", self.keys, shard_id, stage.store, options, shared_load=load_with_likers
-        )
+        self.shard = Shard("likes", self.keys, shard_id, stage.store, options)
         self.epoch: ShardEpoch | None = None
         while opened and self.epoch is None:
             self.epoch = run_sync(state.open_shard(stage.port, self.shard))
@@ -78,18 +78,24 @@ class FencepostLikes(Design):
         return start
 
     def expire(self) -> None:
-        """The header is deleted. A header with unflushed changes would not expire by itself."""
-        run_sync(self.stage.port.run(commands.delete(self.keys.header(str(self.item)))))
+        """The item's head is deleted, as by an expiry or an eviction."""
+        run_sync(self.stage.port.run(commands.delete(self.keys.head(str(self.item)))))
 
     def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
         return Scene(actors=actors, picture=self.picture, verdict=verdict, notes=NOTES)
 
     def picture(self) -> dict[str, str]:
-        header = self._hash(self.keys.header(str(self.item)))
-        journal = self._hash(self.keys.journal(str(self.item)))
-        states = {field: liked for field, liked in header.items() if not field.startswith("#")}
+        keys = self.keys.head(str(self.item)), self.keys.bucket(str(self.item), 0)
+        stored, bucket = run_sync(self.stage.port.run(commands.mget(keys)))
+        journal, shown = self._hash(self.keys.journal(str(self.item))), "no key"
+        if stored is not None:
+            head = parse_head(stored)
+            shown = f"n={head.not_liked.count}"
+            if head.prefix and bucket is not None and bucket.startswith(head.prefix):
+                likers = {field_of(user): "1" for user in bucket.decode().split()[1:]}
+                shown += f" {_format_states(likers)}"
         return {
-            "header": f"n={header['#n']} {_format_states(states)}" if "#n" in header else "no key",
+            "header": shown,
             "journal": _format_states({field: liked[0] for field, liked in journal.items()})
             if journal
             else "∅",

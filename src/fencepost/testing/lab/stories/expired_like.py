@@ -49,8 +49,8 @@ STORY = Story(
         plain=_SCHEDULE,
         fixed=_SCHEDULE,
         ours=(
-            "cid.set world.expire page.hmget page.begin page.claim page.commit page.ack "
-            "page.hmget page.begin page.snapshot page.fill page.hmget"
+            "cid.set world.expire page.mget page.watch page.begin page.claim page.commit page.ack "
+            "page.mget page.watch page.snapshot page.lrange page.store page.mget"
         ),
         title="flush the journal before reloading",
     ),

@@ -56,8 +56,8 @@ STORY = Story(
         plain=_SCHEDULE,
         fixed=_SCHEDULE,
         ours=(
-            "ann.set world.expire ben.hmget ben.begin ben.claim ben.commit ben.ack "
-            "ben.hmget ben.begin ben.snapshot ben.fill ben.hmget page.hmget"
+            "ann.set world.expire ben.mget ben.watch ben.begin ben.claim ben.commit ben.ack "
+            "ben.mget ben.watch ben.snapshot ben.lrange ben.store ben.mget page.mget"
         ),
         title="flush the journal before reloading",
     ),

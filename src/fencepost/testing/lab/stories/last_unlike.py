@@ -42,7 +42,7 @@ STORY = Story(
         check_result=check_result,
         plain="ann.exists ann.unlike page.exists page.select page.fill page.show",
         fixed="ann.exists ann.unlike page.exists page.show",
-        ours="ann.set page.hmget",
+        ours="ann.set page.mget",
         title="state, count and journal in one script",
     ),
 )

@@ -47,10 +47,10 @@ STORY = Story(
         plain=_SCHEDULE,
         fixed=_SCHEDULE,
         ours=(
-            "slow.hmget slow.begin slow.snapshot ben.set ben.begin ben.snapshot ben.fill ben.set "
-            "slow.fill slow.hmget page.hmget"
+            "slow.mget slow.watch slow.snapshot ben.set ben.begin ben.snapshot ben.fill ben.set "
+            "slow.lrange slow.store slow.mget page.mget"
         ),
-        title="a fill never overwrites cached state",
+        title="a load applies the likes that it missed",
         warm=False,
     ),
 )

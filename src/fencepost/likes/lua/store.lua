@@ -1,0 +1,40 @@
+-- store: cache the next buckets of a load, with the logged changes that they lack.
+-- KEYS   epoch_record {shard}:E, head {shard}:N:{item}, log {shard}:W:{item}, bucket {shard}:L:{n}:{item}…
+-- ARGV   epoch, token, seen, first, mask, count, room, ttl_ms, max_age_ms, ids…
+-- needs: opened, now, head, bucket
+-- resend: harmless, it applies the log again, and is refused once the log is gone
+-- ->     CLOSED epoch   The snapshot is from another epoch.
+-- ->     REFUSED   The log or the head was removed.
+-- ->     BEHIND   The log has grown too much. Read it and call again.
+-- ->     FILLED   The buckets are in use. The last piece has removed the log.
+-- The caller has applied the first `seen` elements of the log. An empty count keeps that of the head.
+local epoch_record, head, log = KEYS[1], KEYS[2], KEYS[3]
+local epoch, token, seen, first, mask = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4]), tonumber(ARGV[5])
+local count, room, ttl_ms, max_age_ms = ARGV[6], ARGV[7], ARGV[8], ARGV[9]
+local MAX_CHANGES = 1000
+
+local refusal = closed(epoch_record, epoch)
+if refusal then return refusal end
+if redis.call('LINDEX', log, 0) ~= token then return {'REFUSED'} end
+if redis.call('LLEN', log) - seen > MAX_CHANGES then return {'BEHIND'} end
+local buckets, changes = {unpack(ARGV, 10, #ARGV)}, 0
+for _, entry in ipairs(redis.call('LRANGE', log, seen, -1)) do
+  local want, change, hash, user = entry:match('^(%d) (%S+) (%d+) (.+)$')
+  local n = hash % (mask + 1) - first + 1
+  if buckets[n] then buckets[n] = with_state(buckets[n], user, want) end
+  changes = changes + change
+end
+
+local cached, at = read_head(head, epoch, '2'), now()
+if first == 0 then
+  if count ~= '' then cached.count, cached.deadline = math.max(0, count + changes), at + max_age_ms end
+  cached.mask, cached.generation, cached.room = mask, token, room
+end
+if not cached.count or cached.generation ~= token then
+  redis.call('UNLINK', log)
+  return {'REFUSED'}
+end
+local lifetime = write_head(head, epoch, cached, ttl_ms, at)
+for n, ids in ipairs(buckets) do redis.call('SET', KEYS[3 + n], token .. ids, 'PX', lifetime) end
+if first + #buckets > mask then redis.call('UNLINK', log) end
+return {'FILLED'}

@@ -1,0 +1,161 @@
+"""The keys that cache an item, and how a read interprets them. Each is a string with a TTL.
+
+The *head* is ``epoch count mask generation room deadline``:
+
+* It is valid only at its ``epoch``. An item without likes has a ``count`` of 0.
+* The item has ``mask + 1`` buckets, which is a power of two.
+* ``generation`` names the load that stored the buckets. It is ``0`` if only the count was loaded.
+* ``room`` is the number of bytes by which the buckets may still grow.
+* ``deadline`` is the server time in milliseconds beyond which likes do not extend the TTL.
+
+A *bucket* is ``generation id id `` and holds every liker whose CRC-32, masked, is its number. A bucket
+counts only if it has the generation of the head, so replacing or removing the head discards them all.
+Any key may expire or be evicted at any time. What it held is then in the journal or in SQL.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from fencepost._core import commands
+from fencepost._core.port import Port
+from fencepost.journal.protocol import ShardEpoch
+from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.scripts import Moved
+
+KEYS_PER_CALL: Final = 500
+_COUNT_ONLY: Final = b"0"
+
+
+@dataclass(frozen=True, slots=True)
+class LikeStatus:
+    """An item's like count and whether a user likes it. ``liked`` is False without a user."""
+
+    liked: bool
+    count: int
+
+
+Cached = LikeStatus | int | Moved | None
+"""What a read found: a status, only the count, that it chose the wrong bucket, or nothing."""
+
+
+class Head(NamedTuple):
+    """A parsed head. ``prefix`` starts each of its buckets, and is empty if it has none."""
+
+    epoch: str
+    mask: int
+    prefix: bytes
+    not_liked: LikeStatus
+    liked: LikeStatus
+
+
+class Viewer(NamedTuple):
+    """The hash that selects a user's bucket, and the bytes that it contains if the user is a liker."""
+
+    hash: int
+    needle: bytes
+
+
+def stored_id(user: str) -> bytes:
+    """Return a user's key as a bucket holds it. Only a custom store's keys can contain spaces."""
+    return user.encode().replace(b" ", b"\1")
+
+
+def viewer_of(user: str) -> Viewer:
+    """Return what is needed to look a user up."""
+    stored = stored_id(user)
+    return Viewer(zlib.crc32(stored), b" " + stored + b" ")
+
+
+@lru_cache(maxsize=4096)  # Most items have one of a few small counts.
+def status_of(liked: bool, count: int) -> LikeStatus:
+    """Return a shared status. A row can be newer than a cached count, which is then raised to 1."""
+    return LikeStatus(liked, max(count, int(liked)))
+
+
+@lru_cache(maxsize=32_768)  # Most heads are read many times between their changes.
+def parse_head(stored: bytes) -> Head:
+    """Parse a head. A malformed one gets an epoch that no shard has."""
+    try:
+        epoch, count, mask, generation, _, _ = stored.split(b" ")
+        statuses = status_of(False, int(count)), status_of(True, int(count))
+        prefix = b"" if generation == _COUNT_ONLY else generation + b" "
+        return Head(epoch.decode(), int(mask), prefix, *statuses)
+    except ValueError:
+        return Head("malformed", 0, b"", status_of(False, 0), status_of(True, 0))
+
+
+def interpret(
+    heads: Iterable[bytes | None],
+    buckets: Iterable[bytes | None],
+    epochs: Iterable[str],
+    masks: Iterable[int],
+    viewers: Iterable[Viewer | None],
+) -> list[Cached]:
+    """Return what each head and its bucket show. ``masks`` are those that selected the buckets."""
+    found: list[Cached] = []
+    add = found.append
+    for stored, bucket, current, assumed, viewer in zip(
+        heads, buckets, epochs, masks, viewers, strict=False
+    ):
+        if stored is None:
+            add(None)
+            continue
+        epoch, mask, prefix, not_liked, liked = parse_head(stored)
+        if epoch != current:
+            add(None)
+        elif viewer is None:
+            add(not_liked)
+        elif prefix and mask != assumed:
+            add(Moved(mask))
+        elif prefix and bucket is not None and bucket.startswith(prefix):
+            add(liked if viewer[1] in bucket else not_liked)
+        else:
+            add(not_liked.count)
+    return found
+
+
+async def read_heads(
+    io: Port, items: Sequence[tuple[Shard, ShardEpoch | None, str]]
+) -> list[Head | None]:
+    """Return each item's head if it has buckets, and otherwise None. A None epoch matches any."""
+    replies = await io.all([commands.mget([shard.keys.head(item)]) for shard, _, item in items])
+    heads = [stored and parse_head(stored) for (stored,) in replies]
+    return [
+        head if head and head.prefix and (known is None or head.epoch == known.epoch) else None
+        for head, (_, known, _) in zip(heads, items, strict=True)
+    ]
+
+
+async def read_buckets(io: Port, shard: Shard, item: str, head: Head) -> dict[int, bytes]:
+    """Return the ids in each bucket of the head's generation. They are not read at one instant."""
+    found: dict[int, bytes] = {}
+    for numbers in _pieces(head.mask + 1):
+        replies = await io.run(commands.mget([shard.keys.bucket(item, n) for n in numbers]))
+        for number, bucket in zip(numbers, replies, strict=True):
+            if bucket is not None and bucket.startswith(head.prefix):
+                found[number] = bucket[len(head.prefix) :]
+    return found
+
+
+async def drop(io: Port, items: Sequence[tuple[Shard, str]]) -> None:
+    """Drop the items' cached state, and stop their loads. Pending changes are kept.
+
+    The first step is enough for correct answers. The second frees the memory and the users' ids.
+    """
+    sizes = await io.all([shard.scripts.invalidate(shard.cached_keys(i)) for shard, i in items])
+    calls = [
+        commands.read("UNLINK", *(shard.keys.bucket(item, number) for number in numbers))
+        for (shard, item), size in zip(items, sizes, strict=True)
+        for numbers in _pieces(size)
+    ]
+    if calls:
+        await io.all(calls)
+
+
+def _pieces(size: int) -> list[range]:
+    return [range(n, min(n + KEYS_PER_CALL, size)) for n in range(0, size, KEYS_PER_CALL)]
