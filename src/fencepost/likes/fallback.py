@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeVar
@@ -50,14 +51,20 @@ class ReadFallback:
         shards: All shards of the like cache.
         server_of: Returns the server that stores a key.
         read_rows: Reads SQL, in a statement that concurrent callers share.
+        check_format: Rejects a shard whose journal has a newer format.
 
     Attributes:
         unopened: The numbers of the shards whose last attempt to open has not succeeded.
     """
 
     def __init__(
-        self, shards: Sequence[Shard], server_of: Callable[[str], object], read_rows: ReadRows
+        self,
+        shards: Sequence[Shard],
+        server_of: Callable[[str], object],
+        read_rows: ReadRows,
+        check_format: Callable[[Port, int], Awaitable[None]],
     ) -> None:
+        self._check_format = check_format
         self._shards, self._store = shards, shards[0].store
         self._loads = shards[0].options.on_down == "load"
         self._log = OnceAMinute()
@@ -98,7 +105,7 @@ class ReadFallback:
                     raise
                 with contextlib.suppress(*_FAILURES):  # The first error names the cause.
                     # A change that leaves the journal after this read is in the snapshot.
-                    pending = await self.journal(io, partial(self._read_journals, io, items))
+                    pending = await self.journal(io, partial(self.pending, io, items, _MAX_PENDING))
                     if pending is None:
                         return None
                     if self._can_help(items, pending, error):
@@ -133,10 +140,13 @@ class ReadFallback:
         closed = any(self._shard(item).shard_id.shard in self.unopened for item in items)
         return bool(pending) or closed or isinstance(error, Overloaded)
 
-    async def _read_journals(self, io: Port, items: Sequence[str]) -> Pending:
+    async def pending(self, io: Port, items: Sequence[str], limit: float = math.inf) -> Pending:
+        """Return the items' unflushed states, or raise ``Overloaded`` if there are over ``limit``."""
+        for number in {shard_number(item, len(self._shards)) for item in items}:
+            await self._check_format(io, number)
         journals = {item: self._shard(item).keys.journal(item) for item in items}
         sizes = await io.all([commands.read("HLEN", key) for key in journals.values()])
-        if sum(sizes) > _MAX_PENDING:
+        if sum(sizes) > limit:
             raise Overloaded("too many changes are pending to read these items without the cache")
         dirty = [item for item, size in zip(journals, sizes, strict=True) if size]
         replies = await io.all([commands.hgetall(journals[item]) for item in dirty])

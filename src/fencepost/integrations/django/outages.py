@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from time import monotonic
+from types import SimpleNamespace
 from typing import Any, TypeVar, cast
 
 from fencepost import AsyncClient, Client
 from fencepost._core.aio import AsyncPort
 from fencepost._core.sync import SyncPort
 from fencepost.errors import FencepostError
-from fencepost.integrations.django.errors import translate
+from fencepost.integrations.django.errors import translate, translating
 from fencepost.port import Call
 
 C = TypeVar("C", Client, AsyncClient)
@@ -42,7 +43,21 @@ class Guard:
     def wrap(self, client: C) -> C:
         """Return a stand-in for ``client`` whose port is guarded, to create features with."""
         port = self.port if isinstance(client, Client) else self.async_port
-        return cast("C", _StandIn(client, port=port, health=self.health))
+        barrier = partial(self._barrier, client)
+        return cast("C", _StandIn(client, port=port, health=self.health, barrier=barrier))
+
+    def _barrier(self, client: Client | AsyncClient, copies: Any, key: str) -> object:
+        """Guard a replication barrier, whose connections bypass the port."""
+        with translating():
+            barrier = client.barrier(copies, key)
+
+        def ready(key: str) -> Any:
+            if rejection := self.rejection(key):
+                raise rejection
+            return barrier.ready(key)
+
+        run = _translated if isinstance(client, Client) else _translated_async
+        return SimpleNamespace(ready=partial(run, ready), confirm=partial(run, barrier.confirm))
 
     def rejection(self, key: str) -> FencepostError | None:
         """Return the error to raise if the server of ``key`` is known to be down."""
@@ -125,6 +140,16 @@ class _StandIn:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._wrapped, name)
+
+
+def _translated(step: Callable[..., Any], *args: object) -> Any:
+    with translating():
+        return step(*args)
+
+
+async def _translated_async(step: Callable[..., Any], *args: object) -> Any:
+    with translating():
+        return await step(*args)
 
 
 def _key(call: Call[Any]) -> str:

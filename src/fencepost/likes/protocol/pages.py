@@ -39,6 +39,11 @@ class Page(NamedTuple):
     masks: Sequence[int]
     viewers: Sequence[Viewer | None]
 
+    @staticmethod
+    def of(items: Sequence[str], masks: Mapping[str, int], viewer: Viewer | None) -> Page:
+        """Return one viewer's page. An item without a known mask is assumed to have one bucket."""
+        return Page(items, [*map(masks.get, items, repeat(0))], [viewer] * len(items))
+
 
 class _Route(NamedTuple):
     """What follows from the shards' ``known`` epochs. ``server`` is None unless one read serves all."""
@@ -96,8 +101,7 @@ class PageReader:
             if not all(self._epochs):
                 for number in set(self._numbers(pending)):
                     await self._open(io, number)
-            page = Page(pending, [*map(masks.get, pending, repeat(0))], [viewer] * len(pending))
-            answers = await self._read_cached(io, page) if pending else []
+            answers = await self._read_cached(io, Page.of(pending, masks, viewer)) if items else []
             if pending is items and {LikeStatus}.issuperset(map(type, answers)):
                 return cast("list[LikeStatus | None]", answers)
             missed: dict[str, int | None] = {}

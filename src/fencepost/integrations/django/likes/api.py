@@ -10,41 +10,25 @@ from asgiref.sync import sync_to_async
 from django.db import models, transaction
 
 from fencepost._context import SyncContext
-from fencepost._core.port import run_sync
 from fencepost.errors import Refused
 from fencepost.integrations.django import like_deletions
-from fencepost.integrations.django.clients import get_guard
-from fencepost.integrations.django.errors import translating
 from fencepost.integrations.django.likes import queries
+from fencepost.integrations.django.likes.atomic import AtomicBlock
 from fencepost.integrations.django.likes.cleanup import Cleanup
 from fencepost.integrations.django.likes.store import ModelStore
-from fencepost.integrations.django.likes.transactions import TransactionLikes
 from fencepost.journal.protocol import TRANSIENT_ERRORS
 from fencepost.likes import AsyncLikes, LikeOptions, LikeStatus
-from fencepost.likes.base import LikesBase
-from fencepost.likes.protocol.users import pending_items
 from fencepost.likes.store import Id
+from fencepost.likes.transactions import TransactionLikes
 
 M = TypeVar("M")
 _NO_LIKES: Final = LikeStatus(False, 0)
 
 
-class _GuardedReplication(LikesBase):
-    """Replication has connections of its own, which bypass the guarded port."""
-
-    async def _check_replication(self, number: int) -> None:
-        if rejection := get_guard().rejection(self._shards[number].keys.barrier):
-            raise rejection
-        with translating():
-            await super()._check_replication(number)  # type: ignore[safe-super]
-
-    async def _wait_for_replication(self, number: int, server: str) -> None:
-        with translating():
-            await super()._wait_for_replication(number, server)  # type: ignore[safe-super]
-
-
-class ModelLikes(_GuardedReplication, TransactionLikes):
+class ModelLikes(TransactionLikes):
     """``Likes`` for Django models, which also works inside transactions. Use ``get_likes``."""
+
+    _store: ModelStore
 
     def __init__(
         self,
@@ -54,7 +38,7 @@ class ModelLikes(_GuardedReplication, TransactionLikes):
         store: ModelStore,
         options: LikeOptions | None = None,
     ) -> None:
-        super().__init__(client, name, store=store, options=options)
+        super().__init__(client, name, store=store, options=options, caller=AtomicBlock(store))
         self._cleanup = Cleanup(self)
 
     def attach(
@@ -87,7 +71,7 @@ class ModelLikes(_GuardedReplication, TransactionLikes):
         if not store.in_transaction():
             super().forget_item(item, remove)
             return
-        item = self._item_id(item)
+        item = store.item_id(store.item_key(item))
         (remove or partial(store.remove_item, self._shards[0].shard_id, item))()
         like_deletions.after_commit(store.schema, self._cleanup.submit, items=[item])
 
@@ -96,23 +80,19 @@ class ModelLikes(_GuardedReplication, TransactionLikes):
         store, schema = self._store, self._store.schema
         if not store.in_transaction():
             return super().forget_user(user)
-        key = store.user_key(user)
-        user, items = store.user_id(key), set(self._deferred())
-        for shard in self._shards:
-            items.update(map(store.item_id, run_sync(pending_items(self._io, shard, key))))
-        items.update(schema.item_ids(schema.likes(users=[user])))
-        if not self._deferred() and not self._may_hold_locks([*items]):
+        user = store.user_id(store.user_key(user))
+        removed = self.blocked_likes_of(user, schema.item_ids(schema.likes(users=[user])))
+        if removed is None:
             return super().forget_user(user)
-        statuses = run_sync(self._read_uncached(self._io, [*items], user))
         saved = like_deletions.lock_liked_items(schema, user)
         schema.add_to_counts(saved, -1)
         schema.remove(schema.likes(users=[user]))
         like_deletions.after_commit(schema, self._cleanup.submit, changed=saved)
         transaction.on_commit(partial(super().forget_user, user), schema.using)
-        return sum(status.liked for status in statuses.values())
+        return removed
 
 
-class AsyncModelLikes(_GuardedReplication, AsyncLikes):
+class AsyncModelLikes(AsyncLikes):
     """``AsyncLikes`` for Django models. Use ``get_async_likes``."""
 
     _store: ModelStore

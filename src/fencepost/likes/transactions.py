@@ -12,30 +12,62 @@ takes another path:
 from __future__ import annotations
 
 import contextlib
-import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Protocol
 
+from fencepost._context import SyncContext
 from fencepost._core import commands, validate
-from fencepost._core.keys import user_of
-from fencepost._core.port import Port
+from fencepost._core.port import Port, run_sync
 from fencepost.errors import FencepostError, Refused, UnknownItem
-from fencepost.integrations.django.likes import queries
-from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes import LikeResult, Likes, LikeStatus
 from fencepost.likes.base import DURABILITIES, Durability, ItemT
+from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import state
 from fencepost.likes.protocol.durable import ChangeRequest
 from fencepost.likes.protocol.load import load_many
 from fencepost.likes.protocol.misses import Found, Lookup
 from fencepost.likes.protocol.pages import Page
 from fencepost.likes.protocol.shard import LoadRequest, LoadResult, unknown_item
-from fencepost.likes.scripts import read_version
-from fencepost.likes.store import Id
+from fencepost.likes.protocol.state import LikeResult, LikeStatus
+from fencepost.likes.protocol.users import pending_items
+from fencepost.likes.store import Id, LikeStore
+from fencepost.likes.sync import Likes
 
-_PROBE_DELAYS: Final = (0, 0.01, 0.02, 0.04, 0.08)  # A flush releases its locks within this time.
+
+class CallerTransaction(Protocol):
+    """The calling thread's own database transaction, as a framework knows it."""
+
+    @property
+    def is_open(self) -> Callable[[], bool]:
+        """Return whether the caller is in a transaction."""
+
+    @property
+    def blocks_reads(self) -> Callable[[], bool]:
+        """Return whether even a read on another connection could wait for it."""
+
+    @property
+    def has_new_users(self) -> Callable[[], bool]:
+        """Return whether it has created users, which a flush cannot see yet."""
+
+    @property
+    def user_is_missing(self) -> Callable[[Id], bool]:
+        """Return whether a user does not exist."""
+
+    def may_hold_locks(self, items: Sequence[Id]) -> bool:
+        """Return whether a flush of the items could wait for it."""
+
+    def statuses(
+        self, pending: Mapping[Id, Mapping[Id, bool]], user: Id | None
+    ) -> dict[Id, LikeStatus]:
+        """Read the items that exist on its connection, with their users' pending states applied."""
+
+    def on_commit(self, callback: Callable[[], None]) -> None:
+        """Run a callback after the commit, unless the transaction or its savepoint rolls back."""
+
+    def callbacks(self) -> Sequence[Callable[[], None]]:
+        """Return the callbacks that wait for the commit, in order."""
 
 
 class WouldBlock(Refused):
@@ -45,8 +77,9 @@ class WouldBlock(Refused):
         super().__init__("this call would wait for your transaction; use transaction.on_commit()")
 
 
-class DeferredChange(NamedTuple):
-    """An ``on_commit`` callback. Django drops it if its transaction or savepoint rolls back."""
+@dataclass(frozen=True, slots=True)
+class DeferredChange:
+    """A change that waits for its caller's commit."""
 
     likes: TransactionLikes
     item: Id
@@ -56,16 +89,39 @@ class DeferredChange(NamedTuple):
 
     def __call__(self) -> None:
         """Apply the change, unless the transaction has deleted the item or the user."""
-        if self.likes._store.schema.user_is_missing(self.user):  # noqa: SLF001
+        if self.likes.caller.user_is_missing(self.user):
             return
         with contextlib.suppress(UnknownItem):
             self.likes.set(self.item, self.user, liked=self.liked, durability=self.durability)
 
 
 class TransactionLikes(Likes):
-    """A like cache whose reads and changes work inside ``transaction.atomic()``."""
+    """A like cache whose reads and changes work inside the transaction that ``caller`` describes."""
 
-    _store: ModelStore
+    def __init__(
+        self,
+        client: SyncContext,
+        name: str,
+        *,
+        store: LikeStore,
+        options: LikeOptions | None,
+        caller: CallerTransaction,
+    ) -> None:
+        super().__init__(client, name, store=store, options=options)
+        self.caller = caller
+
+    def blocked_likes_of(self, user: Id, saved: Iterable[Id]) -> int | None:
+        """Count a user's likes if removing them could wait for the caller. Otherwise return None.
+
+        ``saved`` are the items of the user's rows.
+        """
+        store, key, items = self._store, self._store.user_key(user), {*self._deferred(), *saved}
+        for shard in self._shards:
+            items.update(map(store.item_id, run_sync(pending_items(self._io, shard, key))))
+        if not self._deferred() and not self.caller.may_hold_locks([*items]):
+            return None
+        statuses = run_sync(self._read_uncached(self._io, [*items], user))
+        return sum(status.liked for status in statuses.values())
 
     async def _set(
         self,
@@ -78,7 +134,7 @@ class TransactionLikes(Likes):
         sheds: int = 8,
     ) -> LikeResult:
         store = self._store
-        if not store.in_transaction():
+        if not self.caller.is_open():
             return await super()._set(io, item, user, liked, durability, send, sheds)
         if not isinstance(liked, bool):
             raise Refused(f"liked must be True or False, got {liked!r}")
@@ -86,19 +142,19 @@ class TransactionLikes(Likes):
         item, user = self._item_id(item), store.user_id(store.user_key(user))
         if not (
             item in self._deferred()  # Changes to one item must stay in order.
-            or store.schema.has_uncommitted_users()
-            or (durability == "committed" and self._may_hold_locks([item]))
+            or self.caller.has_new_users()
+            or (durability == "committed" and self.caller.may_hold_locks([item]))
         ):
             with contextlib.suppress(WouldBlock, UnknownItem):
                 return await super()._set(io, item, user, liked, durability, send, sheds)
         before = (await self._read_uncached(io, [item], user)).get(item)
         if before is None:
             raise unknown_item(store.item_key(item))
-        store.schema.connection.on_commit(DeferredChange(self, item, user, liked, durability))
+        self.caller.on_commit(DeferredChange(self, item, user, liked, durability))
         return LikeResult(liked, max(0, before.count + liked - before.liked), liked != before.liked)
 
     async def _status(self, io: Port, item: Any, user: Any) -> LikeStatus:
-        if not self._store.in_transaction():
+        if not self.caller.is_open():
             return await super()._status(io, item, user)
         for status in (await self._status_many(io, [item], user)).values():
             return status
@@ -108,7 +164,7 @@ class TransactionLikes(Likes):
         self, io: Port, items: Iterable[ItemT], user: Any, *, charge: bool = True
     ) -> dict[ItemT, LikeStatus]:
         store = self._store
-        if not store.in_transaction():
+        if not self.caller.is_open():
             return await super()._status_many(io, items, user, charge=charge)
         wanted, deferred = list(items), self._deferred()
         try:
@@ -116,7 +172,7 @@ class TransactionLikes(Likes):
         except WouldBlock:
             cached = {}
             if charge:
-                store.schema.connection.on_commit(partial(self._warm, wanted, user))
+                self.caller.on_commit(partial(self._warm, wanted, user))
         if len(cached) == len(wanted) and not deferred:
             return cached
         ids: dict[Any, Id] = {item: self._item_id(item) for item in wanted}
@@ -131,33 +187,23 @@ class TransactionLikes(Likes):
         self, io: Port, items: Sequence[Id], user: Id | None
     ) -> dict[Id, LikeStatus]:
         """Read the journals and then the rows. A change that is flushed in between is in both."""
-        store, deferred, found = self._store, self._deferred(), [*map(self._find, items)]
-
-        async def read_journals() -> list[dict[str, str]]:
-            for _, number in found:
-                await self._check_format(io, number)
-            return await io.all(
-                [commands.hgetall(self._shards[n].keys.journal(k)) for k, n in found]
-            )
-
-        journals = await self._fallback.journal(io, read_journals)
-        pending = {}
-        for item, reply in zip(items, journals or [{}] * len(items), strict=True):
-            pending[item] = {
-                store.user_id(user_of(field)): read_version(entry)[0]
-                for field, entry in reply.items()
-            } | deferred.get(item, {})
-        return queries.statuses(store.schema, pending, user)
+        store, deferred = self._store, self._deferred()
+        keys = [*map(store.item_key, items)]
+        journals = await self._fallback.journal(io, partial(self._fallback.pending, io, keys))
+        pending: dict[Id, dict[Id, bool]] = {item: {} for item in items}
+        for (item, liker), liked in (journals or {}).items():
+            pending[store.item_id(item)][store.user_id(liker)] = liked
+        return self.caller.statuses({i: pending[i] | deferred.get(i, {}) for i in items}, user)
 
     def _warm(self, items: Sequence[Any], user: Id | None) -> None:
-        if not self._store.in_transaction():  # A test may run the callback without a commit.
+        if not self.caller.is_open():  # A test may run the callback without a commit.
             with contextlib.suppress(FencepostError):
                 self.status_many(items, user)
 
     def _deferred(self) -> dict[Id, dict[Id, bool]]:
         """Return the changes that wait for the caller's commit, by item and user."""
         changes: dict[Id, dict[Id, bool]] = {}
-        for _, change, _ in self._store.schema.connection.run_on_commit:
+        for change in self.caller.callbacks():
             if isinstance(change, DeferredChange) and change.likes is self:
                 changes.setdefault(change.item, {})[change.user] = change.liked
         return changes
@@ -165,48 +211,30 @@ class TransactionLikes(Likes):
     def _item_id(self, item: Any) -> Id:
         return self._store.item_id(self._store.item_key(item))
 
-    def _may_hold_locks(self, items: Sequence[Id]) -> bool:
-        """Return whether a flush of the items could wait for the caller's transaction."""
-        store, connection = self._store, self._store.schema.connection
-        if not store.in_transaction() or connection.vendor == "sqlite":
-            return store.in_transaction()
-        if connection.vendor == "postgresql":
-            with connection.cursor() as cursor:  # The first write or row lock assigns an id.
-                cursor.execute("SELECT pg_current_xact_id_if_assigned() IS NULL")
-                if cursor.fetchone()[0]:
-                    return False
-        for delay in _PROBE_DELAYS:
-            time.sleep(delay)
-            if store.can_lock(items):
-                return False
-        return True
-
     # These are the steps at which a read or a change uses another connection.
 
     async def _join_open(self, number: int) -> ShardEpoch | None:
-        if self._store.excluded():
+        if self.caller.blocks_reads():
             raise WouldBlock
         return await super()._join_open(number)
 
     async def _join_lookup(self, lookup: Lookup) -> Found | Exception:
-        if self._store.excluded():
+        if self.caller.blocks_reads():
             raise WouldBlock
         return await super()._join_lookup(lookup)
 
     async def _join_load(self, requests: Sequence[LoadRequest]) -> Sequence[LoadResult]:
         store, io = self._store, self._io
-        if not store.in_transaction():
+        if not self.caller.is_open():
             return await super()._join_load(requests)
-        if store.excluded():
+        if self.caller.blocks_reads():
             raise WouldBlock
         journals = [commands.read("EXISTS", r.shard.keys.journal(r.item)) for r in requests]
         pending = [r for r, n in zip(requests, await io.all(journals), strict=True) if n]
-        counts = await self._pages.read_split(
-            io, Page([r.item for r in pending], [0] * len(pending), [None] * len(pending))
-        )
+        counts = await self._pages.read_split(io, Page.of([r.item for r in pending], {}, None))
         # An item that has pending changes but no head is flushed before it is loaded.
         dirty = {store.item_id(r.item) for r, n in zip(pending, counts, strict=True) if n is None}
-        if dirty and self._may_hold_locks([*dirty]):
+        if dirty and self.caller.may_hold_locks([*dirty]):
             raise WouldBlock
         # A shared load could be flushing an item that this transaction has locked.
         return await load_many(io, requests, self._rows_for_likes)
@@ -214,6 +242,6 @@ class TransactionLikes(Likes):
     async def _set_under_pressure(
         self, io: Port, number: int, known: ShardEpoch | None, request: ChangeRequest
     ) -> tuple[LikeResult | None, ShardEpoch | None]:
-        if self._may_hold_locks([self._store.item_id(request.item)]):
+        if self.caller.may_hold_locks([self._store.item_id(request.item)]):
             raise WouldBlock
         return await super()._set_under_pressure(io, number, known, request)
