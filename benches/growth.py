@@ -42,9 +42,7 @@ async def likers(
     """Let new users like one post while a flusher runs."""
     likes = client.likes("likers", store=store, options=LikeOptions(**limits))
     async with likes.flusher(drain=300):
-        await for_each(range(size // 10), lambda user: likes.like(1, user))
-        await likes.drain(300)  # Only a flush evicts, and a short run could finish before one.
-        await for_each(range(size // 10, size), lambda user: likes.like(1, user))
+        await for_each(range(size), lambda user: likes.like(1, user))
     at_peak()
     assert (await likes.status(1)).count == size
 
@@ -106,7 +104,7 @@ async def load_waiters(client: AsyncClient, store: SqlLikes, size: int, at_peak:
 WORKLOADS: dict[str, tuple[Workload, int]] = {
     "Cache keys": (keys, 5000),
     "Likers of one post": (likers, 10_000),
-    "Likers, `pairs_max=500`": (partial(likers, full_max=100, pairs_max=500), 5000),
+    "Likers, `full_max=100`": (partial(likers, full_max=100), 5000),
     "Unflushed likes": (backlog, 10_000),
     "Delayed jobs": (delayed_jobs, 10_000),
     "Waiters for a lock": (lock_waiters, 100),

@@ -174,7 +174,7 @@ def start_campus(data: Path, workers: int) -> Iterator[Campus]:
         with redis.Redis.from_url(
             shared.url
         ) as server:  # Drop what creating the activities cached.
-            for key in server.scan_iter("*:likes:*}:H:*"):
+            for key in server.scan_iter("*:likes:*}:[NL]:*"):
                 server.unlink(key)
         for item in campus.ids:
             http.get(f"/api/activities/{item}").raise_for_status()

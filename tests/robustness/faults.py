@@ -156,13 +156,12 @@ class OutOfMemory(Fault):
         fleet.command("CONFIG", "SET", "maxmemory", "0")
 
 
-class LoseHeaders(Fault):
-    """Delete all cached headers, including those with unflushed changes."""
+class LoseHeads(Fault):
+    """Delete all heads, including those of items with unflushed changes."""
 
     def inject(self, fleet: Fleet) -> None:
-        headers = fleet.command("KEYS", "*}:H:*")
-        if headers:
-            fleet.command("DEL", *headers)
+        if heads := fleet.command("KEYS", "*}:N:*"):
+            fleet.command("DEL", *heads)
 
 
 class LockDatabase(Fault):
@@ -268,7 +267,7 @@ SERVER_FAULTS: tuple[type[Fault], ...] = (
     KillClients,
     PauseClients,
     OutOfMemory,
-    LoseHeaders,
+    LoseHeads,
 )
 """Faults in the server, each of which can overlap with an application fault."""
 

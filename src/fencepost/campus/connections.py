@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fencepost import AsyncClient
 from fencepost._core.keys import escape
-from fencepost.campus.domain.catalogue import MISSING_TTL
 from fencepost.campus.domain.tables import activities, activities_likes
 from fencepost.likes import AsyncLikes, LikeOptions, SqlLikes
 from fencepost.sql import fence
@@ -45,9 +44,7 @@ def open_likes(
     client: AsyncClient, store: SqlLikes, *, embedded: bool = False, shards: int | None = None
 ) -> AsyncLikes:
     """Return the like cache of activities. All processes must use the same options."""
-    # A long-lived tombstone would hide a deleted activity that a SQL restore has brought back.
-    options = LikeOptions(missing_ttl=MISSING_TTL, forget_ttl=MISSING_TTL)
-    options = replace(options, shards=shards or options.shards)
+    options = LikeOptions(shards=shards) if shards else LikeOptions()
     if embedded:  # This server has no replicas, so "replicated" means synced to its disk.
         options = replace(options, replicas=0, replicated="aof", replicated_wait=_FSYNC_TIMEOUT)
     return client.likes("activities", store=store, options=options)

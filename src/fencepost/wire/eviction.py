@@ -54,7 +54,7 @@ def _feature(call: Call[Any]) -> str | None:
             return "locks"
         case "jobs", _:
             return "jobs"
-        case "likes", "set" | "set_many":
+        case "likes", "set":
             return "likes"
         case "cache", "put":
             return "write-behind"
