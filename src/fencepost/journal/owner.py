@@ -42,9 +42,11 @@ from fencepost.journal.leases import (
 )
 from fencepost.journal.presence import Presence
 from fencepost.journal.protocol import (
+    ERA,
     Shard,
     ShardEpoch,
     ensure_open,
+    first_era,
     logger_of,
     read_record,
     retries_exhausted,
@@ -135,10 +137,13 @@ class Owner:
 
     async def adopt(self, io: Port) -> None:
         """Assign the journal and its pending changes to this database. It is safe to repeat."""
+        records = [await read_record(io, shard) for shard in self.shards]  # It checks the format.
+        latest = max(int(record.epoch or 0) for record in records)
         for shard in self.shards:
-            await read_record(io, shard)  # This rejects a newer format.
             if await io.call(shard.store.epoch, shard.shard_id) == 0:
-                await io.call(shard.store.raise_epoch, shard.shard_id, 0, 1)
+                # The era decides the format of the shards that have no record.
+                era = latest - latest % ERA if latest else await first_era(io, shard)
+                await io.call(shard.store.raise_epoch, shard.shard_id, 0, era + 1)
         if self.leases is not None:
             database_id = await self._admit(io, self.leases, force=True)
             for shard in self.shards:

@@ -205,7 +205,7 @@ def format_at(shard: Shard, epoch: int) -> str:
     return shard.formats[epoch // ERA % len(shard.formats)]
 
 
-async def _first_era(io: Port, shard: Shard) -> int:
+async def first_era(io: Port, shard: Shard) -> int:
     """Return where a shard's epochs start: in the era of the others, or else in the newest format."""
     own = shard.shard_id
     for distance in range(1, own.shards if len(shard.formats) > 1 else 0):
@@ -277,13 +277,14 @@ async def open_now(
         return None
     incident = await _find_incident(io, shard, epoch, record)
     matches = epoch is None or record.epoch == str(epoch)
-    matches &= wanted_format in ("", record.format)
+    if wanted_format:  # An earlier release opens any epoch in format 1, whatever its era.
+        matches &= wanted_format == record.format == format_at(shard, int(record.epoch or 0))
     if incident is None and matches and record.identity == record.server:
         return ShardEpoch(record.epoch, record.server, record.format)
     if epoch == 0 and record.epoch:
         await _check_same_source(io, shard)
     elif epoch == 0:
-        least = max(least, await _first_era(io, shard))
+        least = max(least, await first_era(io, shard))
     # The server's epoch counts too, because the database may have been restored from a backup.
     new_epoch = max(epoch or 0, int(record.epoch or 0), least) + 1
     while wanted_format not in ("", new_format := format_at(shard, new_epoch)):
