@@ -201,7 +201,7 @@ async def test_first_callers_share_the_opening_of_a_shard(
     monkeypatch.setattr(store, "raise_epoch", counted)
     item = add_item(api.engine, 1)
     await asyncio.gather(*[api.like(item, f"u{number}") for number in range(50)])
-    assert raised == [1]
+    assert len(raised) == 1
 
 
 # Input validation
@@ -248,7 +248,7 @@ async def test_warm_feed_is_one_round_trip(api: LikesApi) -> None:
 async def test_feed_keeps_its_order_and_omits_missing_items(api: LikesApi) -> None:
     for number in (3, 1, 2):
         add_item(api.engine, number, *(["u1"] if number == 2 else []))
-    for _ in range(2):  # cold, then warm with tombstones
+    for _ in range(2):  # Cold, and then warm.
         found = await api.call("status_many", iter([3, 404, 2, 405, 1, 2]), "u1")
         assert list(found.items()) == [
             (3, LikeStatus(False, 0)),

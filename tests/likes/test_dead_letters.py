@@ -57,7 +57,7 @@ async def test_later_unlike_cancels_a_dead_like(
     likes = await with_dead_letters(open_likes)
     if between == "data loss":
         client.command("DEL", *client.command("KEYS", f"*{client.namespace}*"))
-    # The async API sends concurrent calls through set_many.lua.
+    # The async API sends concurrent calls in one request.
     level = "behind" if between == "pending" else "committed"  # Only these rely on the marks.
     results = await asyncio.gather(*(likes.unlike(1, user, durability=level) for user in BANNED))
     assert {(result.changed, result.count) for result in results} == {(False, 1)}

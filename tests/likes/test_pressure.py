@@ -658,11 +658,11 @@ def test_full_server_rejects_likes_atomically_and_still_drains(
 ) -> None:
     lab, item = full_lab(small.url, tmp_path)
     with lab:
-        header, journal = lab.header(item), lab.journal(item)
+        before = lab.dump()
         for liked in (True, False):
             with pytest.raises(Overloaded):
                 lab.do(lab.set(item, "late" if liked else "u1", liked))
-        assert (lab.header(item), lab.journal(item)) == (header, journal), "all or nothing"
+        assert lab.dump() == before, "all or nothing"
         assert lab.do(lambda io: audit_item(io, lab.shard, lab.known, str(item)))[0] == []
         # A full server must also allow a new epoch.
         lab.command("HDEL", lab.keys.epoch_record, "id")

@@ -167,11 +167,13 @@ async def test_newer_journal_format_is_rejected_and_left_untouched(
     running = open_likes(shards=1)
     await running.like(1, "ann")
     shard = running.api._shards[0]
-    client.command("HSET", shard.keys.epoch_record, "v", 2, "e", 2)
+    epoch = shard.store.epoch(shard.shard_id)
+    client.command("HSET", shard.keys.epoch_record, "v", 3, "e", epoch + 1)
     before, likes = dump(), open_likes(shards=1)
     for operation in (
         likes.check,
         likes.drain,
+        likes.finish_upgrade,
         likes.repair,
         likes.invalidate_all,
         running.drain,
@@ -183,9 +185,9 @@ async def test_newer_journal_format_is_rejected_and_left_untouched(
         lambda: likes.forget_item(1),
         lambda: likes.forget_user("ann"),
     ):
-        with pytest.raises(ConfigMismatch, match="format '2'"):
+        with pytest.raises(ConfigMismatch, match="format '3'"):
             await operation()
-    assert (dump(), rows_of(engine, 1), shard.store.epoch(shard.shard_id)) == (before, set(), 1)
+    assert (dump(), rows_of(engine, 1), shard.store.epoch(shard.shard_id)) == (before, set(), epoch)
 
 
 def test_journal_without_a_format_field_opens_at_the_same_epoch(lab):

@@ -121,7 +121,7 @@ async def test_redis_failure_after_the_deletion_is_an_unknown_outcome(open_likes
     async def unreachable(*_):
         raise Unavailable("no connection")
 
-    monkeypatch.setattr(lifecycle, "write_tombstone", unreachable)
+    monkeypatch.setattr(lifecycle, "discard", unreachable)
     with pytest.raises(OutcomeUnknown):
         await open_likes().forget_item(1)
 
