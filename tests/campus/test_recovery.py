@@ -1,6 +1,5 @@
 """Campus recovers from SQL when Redis loses its data, and when SQL is restored from a backup."""
 
-import asyncio
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
@@ -12,7 +11,7 @@ from sqlalchemy import delete, update
 
 from campus.running import campus, eventually, open_app
 from campus.test_seats import RULE, SPRING, make, reminders_of, rows
-from fencepost.campus.domain.catalogue import MISSING_TTL, Catalogue
+from fencepost.campus.domain.catalogue import Catalogue
 from fencepost.campus.domain.tables import activities, notices, seats
 from fencepost.jobs import outbox
 
@@ -81,8 +80,6 @@ async def test_restart_after_sql_restore_shows_only_restored_data(settings, monk
             assert await visible(api) != backed_up
         with closing(sqlite3.connect(settings.sqlite_path)) as database:
             backup.backup(database)
-    # The deleted activity's tombstone must expire, as it would during a real restart.
-    await asyncio.sleep(MISSING_TTL)
     if not clears:
         monkeypatch.setattr(Catalogue, "clear", AsyncMock())
     async with open_app(settings) as api:

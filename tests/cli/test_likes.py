@@ -95,6 +95,15 @@ def test_status_reports_the_backlog(app: str) -> None:
     assert "2 items have 3 pending changes" in run("status", "--app", app).output
 
 
+def test_finish_upgrade_and_its_undo_show_in_the_status(app: str) -> None:
+    for options in (["--undo"], []):
+        result = run("finish-upgrade", "--app", app, "--json", *options)
+        assert (result.exit_code, parsed(result)) == (0, {"needs_upgrade": bool(options)})
+        status = run("status", "--app", app).output
+        assert "2 items have 3 pending changes" in status
+        assert ("fencepost likes finish-upgrade" in status) == bool(options)
+
+
 def test_status_works_without_the_database(server_url: str, namespace: str, tmp_path: Path) -> None:
     unreachable = f"postgresql+psycopg://nobody@/none?host={tmp_path}"
     where = ("--url", server_url, "--namespace", namespace, "--data", str(tmp_path))

@@ -72,6 +72,20 @@ def test_likes_grow_and_shrink_and_the_old_number_is_rejected(likes, engine, cap
     assert "lost" not in caplog.text
 
 
+@pytest.mark.parametrize("format_", [b"1", b"2"])
+def test_likes_keep_their_journal_format(likes, client, format_):
+    def formats():
+        records = client.command("KEYS", f"{{{client.namespace}:*}}:E")
+        return [client.command("HGET", record, "v") for record in records]
+
+    likes(2).finish_upgrade(undo=format_ == b"1")
+    reshard(likes(2), 3)
+    assert formats() == [format_] * 3
+    client.command("DEL", *client.command("KEYS", f"{{{client.namespace}:*"))
+    likes(3).check()
+    assert formats() == [format_] * 3
+
+
 @pytest.mark.parametrize("guarded", [True, False], ids=["guarded", "negative_control"])
 def test_like_that_arrives_during_sealing_is_not_stranded(likes, monkeypatch, guarded):
     old, seal = likes(2), protocol.SEAL

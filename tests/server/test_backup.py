@@ -98,6 +98,19 @@ def test_restore_into_a_new_folder(data, archive):
     assert {path.stat().st_mode & 0o077 for path in (archive, copy, copy / "secret")} == {0}
 
 
+@pytest.mark.parametrize("sql_only", [False, True])
+@pytest.mark.parametrize("unfinished", [False, True])
+def test_restore_keeps_the_journal_format(data, unfinished, sql_only):
+    archive, copy = data.with_name("backup.zip"), data.with_name("copy")
+    with application(data) as likes:
+        likes.finish_upgrade(undo=unfinished)
+        backup(data, archive)
+    restore(archive, copy, sql_only=sql_only)
+    with application(copy) as likes:
+        likes.check()
+        assert likes.backlog().needs_upgrade is unfinished
+
+
 def test_existing_data_is_replaced_only_with_force_and_is_kept(data, archive):
     with pytest.raises(Refused, match="--force"):
         restore(archive, data)

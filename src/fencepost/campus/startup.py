@@ -67,9 +67,12 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         store = open_store(engine)
         # Nothing is written to the database until it is known to be the journal's.
         shards = await run_in_threadpool(_inspect_database, engine, settings.namespace)
+        finish_upgrade = False
         if settings.url is None:
             # Start the server explicitly, because loading its data can exceed the call timeout.
-            stack.callback((await run_in_threadpool(start, settings.server_dir)).close)
+            server = stack.enter_context(await run_in_threadpool(start, settings.server_dir))
+            # A process of an earlier release would have a handle. A new journal needs no upgrade.
+            finish_upgrade = server.was_unused and shards is not None
         else:
             await _require_drained_embedded(settings, store, shards)
         client = open_client(settings)
@@ -79,7 +82,7 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         await _require_own_database(client, likes, is_new=shards is None)
         await run_in_threadpool(use_wal, engine)
         await run_in_threadpool(migrations.upgrade, engine, *SCHEMAS)
-        await check_with_retries(likes)
+        await check_with_retries(likes, finish_upgrade=finish_upgrade)
         table = Activities(engine)
         if settings.samples:
             await run_in_threadpool(table.add_once, "samples", samples(now))
@@ -166,7 +169,9 @@ def _open_provider(settings: Settings, secret: str) -> Provider | None:
     return Provider(settings, secret)
 
 
-async def check_with_retries(likes: AsyncLikes, tries: int = 6) -> None:
+async def check_with_retries(
+    likes: AsyncLikes, tries: int = 6, *, finish_upgrade: bool = False
+) -> None:
     """Run ``likes.check()``, retrying while another starting process locks the database.
 
     Raises:
@@ -175,6 +180,8 @@ async def check_with_retries(likes: AsyncLikes, tries: int = 6) -> None:
     """
     for remaining in reversed(range(tries)):
         try:
+            if finish_upgrade:  # This comes first, because check() warns about an unfinished one.
+                await likes.finish_upgrade()
             await likes.check()
         except Unavailable as error:  # No delay is needed, because SQLite has already waited.
             if not remaining or not isinstance(error.__cause__, SQLAlchemyError):

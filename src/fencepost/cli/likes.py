@@ -57,6 +57,7 @@ def _common_options(command: Any) -> Any:
 @_common_options
 def status(as_json: bool, **options: Any) -> None:
     """Show the changes that are not yet in SQL, and why they wait."""
+    from fencepost.likes.protocol.upgrade import UNFINISHED
 
     async def run(cache: AnyLikes) -> int:
         backlog = await call(cache.backlog)
@@ -69,6 +70,7 @@ def status(as_json: bool, **options: Any) -> None:
             if backlog.items
             else f"no pending changes {_location(cache)}",
             *([f"changes are waiting: {backlog.failure}"] if backlog.failure else []),
+            *([UNFINISHED] if backlog.needs_upgrade else []),
         )
         return 0
 
@@ -253,6 +255,24 @@ def adopt(as_json: bool, **options: Any) -> None:
         items = (await call(cache.backlog)).items
         summary = f"adopted the database {_location(cache)}; {items} items are pending"
         _print(as_json, {"pending": items}, summary)
+        return 0
+
+    run_command(run, options)
+
+
+@likes.command("finish-upgrade")
+@_common_options
+@click.option("--undo", is_flag=True, help="Admit the earlier releases again, before a rollback.")
+def finish_upgrade(undo: bool, as_json: bool, **options: Any) -> None:
+    """Start to cache likers, once no process of release 0.5 or earlier is left.
+
+    Those releases are rejected from then on. The command is safe under traffic, and can be repeated.
+    """
+
+    async def run(cache: AnyLikes) -> int:
+        await call(cache.finish_upgrade, undo=undo)
+        summary = f"the upgrade is {'undone' if undo else 'finished'} {_location(cache)}"
+        _print(as_json, {"needs_upgrade": undo}, summary)
         return 0
 
     run_command(run, options)

@@ -9,7 +9,7 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.journal.protocol import dirty_items
 from fencepost.journal.stalls import read_failure, score_of
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import OLD_FORMAT, Shard
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,12 +21,14 @@ class Backlog:
         oldest: An upper bound on the age of the oldest change, in seconds.
         changes: The number of pending changes, counted over at most 1,000 items per shard.
         failure: The error for which changes are waiting, or an empty string. It can quote row values.
+        needs_upgrade: Whether the journal is still in format 1. See ``finish_upgrade``.
     """
 
     items: int
     oldest: float
     changes: int = 0
     failure: str = ""
+    needs_upgrade: bool = False
 
 
 async def read_backlog(io: Port, shards: Sequence[Shard]) -> Backlog:
@@ -47,4 +49,6 @@ async def read_backlog(io: Port, shards: Sequence[Shard]) -> Backlog:
     now = int(seconds) + int(micros) / 1e6
     ages = [now - float(score_of(reply)) / 1000 for reply in oldest if reply]
     failure = await read_failure(io, [shard.keys for shard in shards]) if ages else ""
-    return Backlog(sum(sizes), max([0.0, *ages]), changes, failure)
+    records = await io.all([commands.hmget(shard.keys.epoch_record, "e", "v") for shard in shards])
+    needs_upgrade = any(epoch and format_ in (None, OLD_FORMAT) for epoch, format_ in records)
+    return Backlog(sum(sizes), max([0.0, *ages]), changes, failure, needs_upgrade)

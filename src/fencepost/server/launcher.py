@@ -47,13 +47,17 @@ class EmbeddedServer:
     not close it. A forked child inherits an open handle, which ``exec`` closes.
     """
 
-    def __init__(self, data: Path, path: Path, pid: int, users_lock: int) -> None:
+    def __init__(
+        self, data: Path, path: Path, pid: int, users_lock: int, was_unused: bool = False
+    ) -> None:
         self.data = data
         """The data directory."""
         self.path = path
         """The socket the server listens on."""
         self.pid = pid
         """The server's process id."""
+        self.was_unused = was_unused
+        """Whether no other handle was open, in any process, when this one was opened."""
         self._users_lock: int | None = users_lock
 
     @property
@@ -107,13 +111,14 @@ def start(data: str | os.PathLike[str] | None = None) -> EmbeddedServer:
     check_format(data)  # Do not even create lock files in a folder of a newer format.
     with _start_lock(data) as start_lock:
         ensure_format(data)
+        was_unused = _is_free(data / "users.lock")
         users_lock = open_private(data / "users.lock")
         try:
             fcntl.flock(users_lock, fcntl.LOCK_SH)
             if not _join(data):
                 _launch(find_binary(data), data, start_lock)
             pid, path = _read_running(data)
-            return EmbeddedServer(data, path, pid, users_lock)
+            return EmbeddedServer(data, path, pid, users_lock, was_unused)
         except BaseException:
             os.close(users_lock)
             raise

@@ -67,6 +67,18 @@ def test_adopt_and_reshard():
         run("audit", "posts")
 
 
+def test_finish_upgrade_and_undo():
+    post = liked_post(pending=members(2))
+    assert run("finish-upgrade", "posts", "--undo") == "posts: the upgrade is undone\n"
+    assert "fencepost_likes finish-upgrade" in run("status", "posts")
+    assert run("finish-upgrade", "posts") == "posts: the upgrade is finished\n"
+    assert "finish-upgrade" not in run("status")
+    with pytest.raises(CommandError, match="takes --undo"):
+        run("drain", "--undo")
+    run("drain")
+    assert counts(post) == (2, 2, 2)
+
+
 def test_unknown_name():
     with pytest.raises(CommandError, match="typo"):
         run("status", "typo")

@@ -15,13 +15,19 @@ scripts fail at the old epoch, so none of their changes can go unnoticed. A new 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.journal.protocol import ShardEpoch, retries_exhausted
 from fencepost.likes.protocol.lifecycle import invalidate_all
 from fencepost.likes.protocol.shard import Shard
+
+UNFINISHED: Final = (
+    "reads use SQL, because processes of release 0.5 or earlier may share this journal (format 1). "
+    "Once they have stopped, run `fencepost likes finish-upgrade` or call finish_upgrade(). In "
+    "Django, run `manage.py fencepost_likes finish-upgrade`"
+)
 
 
 def old_count(shard: Shard, known: ShardEpoch, item: str) -> Call[list[int | None]]:

@@ -16,7 +16,7 @@ from fencepost.integrations.django.clients import project_settings
 if TYPE_CHECKING:
     from fencepost.likes import Likes
 
-_ACTIONS: Final = ("status", "drain", "audit", "repair", "dead-letters", "replay")
+_ACTIONS: Final = ("status", "drain", "audit", "repair", "dead-letters", "replay", "finish-upgrade")
 _CONFIRMED: Final = {
     "discard": "Delete all dead letters permanently?",
     "adopt": "Save all pending and future likes to this database?",
@@ -29,7 +29,8 @@ class Command(BaseCommand):
     help = (
         "Show pending likes (status), save them now (drain), compare or fix counts (audit, "
         "repair), list, save or delete the changes that the database rejected (dead-letters, replay, "
-        "discard), move the journal to this database (adopt), or change its shards (reshard). "
+        "discard), move the journal to this database (adopt), change its shards (reshard), or start "
+        "to cache likers once no process of release 0.5 or earlier is left (finish-upgrade). "
         "Exits 1 if a problem remains."
     )
 
@@ -38,6 +39,7 @@ class Command(BaseCommand):
         parser.add_argument("action", choices=[*_ACTIONS, *_CONFIRMED, "reshard"])
         parser.add_argument("names", nargs="*", help="Entries of LIKES (default: all).")
         parser.add_argument("--shards", type=int, help="The new number of shards, for reshard.")
+        parser.add_argument("--undo", action="store_true", help="Reverse finish-upgrade.")
         parser.add_argument(
             "--noinput", "--no-input", "--yes", action="store_true", help="Do not ask to confirm."
         )
@@ -50,21 +52,21 @@ class Command(BaseCommand):
         action = options["action"]
         if (action == "reshard") != (options["shards"] is not None):
             raise CommandError("reshard needs --shards, and no other action takes it")
+        if options["undo"] and action != "finish-upgrade":
+            raise CommandError("only finish-upgrade takes --undo")
         asks = action in _CONFIRMED and not options["noinput"] and sys.stdin.isatty()
         if asks and input(f"{_CONFIRMED[action]} [y/N] ").lower() not in ("y", "yes"):
             raise CommandError("nothing was changed")
         from fencepost.integrations.django.likes import get_likes  # It needs the sql extra.
 
         try:
-            failed = [
-                name for name in names if not self._run(action, get_likes(name), options["shards"])
-            ]
+            failed = [name for name in names if not self._run(action, get_likes(name), options)]
         except (FencepostError, ImproperlyConfigured) as error:
             raise CommandError(str(error)) from error
         if failed:
             raise CommandError(f"problems remain in {', '.join(failed)}")
 
-    def _run(self, action: str, likes: Likes, shards: int) -> bool:
+    def _run(self, action: str, likes: Likes, options: dict[str, Any]) -> bool:
         """Print the outcome of an action, and return whether no problem remains."""
         problems: list[str] = []
         if action == "adopt":
@@ -75,11 +77,17 @@ class Command(BaseCommand):
         elif action == "reshard":
             from fencepost.resharding import reshard
 
-            reshard(likes, shards)
-            summary = f"start every process with {shards} shards"
+            reshard(likes, options["shards"])
+            summary = f"start every process with {options['shards']} shards"
+        elif action == "finish-upgrade":
+            likes.finish_upgrade(undo=options["undo"])
+            summary = f"the upgrade is {'undone' if options['undo'] else 'finished'}"
         elif action == "status":
+            from fencepost.likes.protocol.upgrade import UNFINISHED
+
             backlog = likes.backlog()
             summary = f"{backlog.items} items are pending, the oldest for {backlog.oldest:.1f} s"
+            summary += f"; {UNFINISHED}" if backlog.needs_upgrade else ""
             problems = [f"changes are waiting: {backlog.failure}"] if backlog.failure else []
         elif action == "drain":
             left = likes.drain(30)
