@@ -147,15 +147,17 @@ def large(settings: Settings) -> Iterator[Row]:
 
 
 def on_cluster(settings: Settings) -> Iterator[Row]:
-    """Measure a million likes on three primaries. The sizing plan uses these rows."""
-    with _site(settings, cluster=True) as site:
+    """Measure a million likes on three primaries. The sizing plan uses the last row."""
+    with _site(settings, old_posts=OLD_POSTS, cluster=True) as site:
         empty = server_memory(*site.nodes)
         site.warm()
-        ((stored,),) = site.database.execute("SELECT pg_total_relation_size('post_likes')")
-        feed = site.measure("Feed, 3 primaries", "feed")
+        ((stored, rows),) = site.database.execute(
+            "SELECT pg_total_relation_size('post_likes'), count(*) FROM post_likes"
+        )
         sizes = {
             "redis_bytes": (server_memory(*site.nodes) - empty) / LIKES,
-            "sql_bytes": stored / LIKES,
+            "sql_bytes": stored / rows,
         }
-        yield feed
-        yield site.measure("Likes, 3 primaries", "likes") | sizes
+        yield site.measure("Feed, 3 primaries", "feed")
+        yield site.measure("Likes, 3 primaries", "likes")
+        yield site.measure("Site, 5% cold, 3 primaries", "site", first_reads=0.05) | sizes

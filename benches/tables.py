@@ -12,7 +12,7 @@ from benches.rounds import Row
 LIKES_PER_DAY = 10**9
 PEAK_RATE = 3 * LIKES_PER_DAY / 86_400
 UTILIZATION = 0.5
-FEEDS_PER_LIKE = 2
+OPERATIONS_PER_LIKE = 10
 CACHED_LIKES = 10**9
 
 
@@ -135,15 +135,15 @@ def _likes(rows: Sequence[Row]) -> str:
 
 
 def _sizing(rows: Sequence[Row]) -> str:
-    feed, like = rows
+    site = rows[-1]
 
     def cores(group: str, key: str, unit: str) -> list[str]:
-        per_like, per_feed = like[group][key], feed[group][key]
-        needed = math.ceil((per_like + FEEDS_PER_LIKE * per_feed) / 1e6 * PEAK_RATE / UTILIZATION)
-        return [f"{number(per_like)} µs", f"{number(per_feed)} µs", f"{needed} {unit}"]
+        cost = site[group][key]
+        needed = math.ceil(OPERATIONS_PER_LIKE * cost / 1e6 * PEAK_RATE / UTILIZATION)
+        return [f"{number(cost)} µs per operation", f"{needed} {unit}"]
 
     def space(key: str, likes: float, unit: str) -> list[str]:
-        return [f"{number(like[key])} bytes", "", f"{number(like[key] * likes / 1e9)} {unit}"]
+        return [f"{number(site[key])} bytes per like", f"{number(site[key] * likes / 1e9)} {unit}"]
 
     lines = [
         ["Application CPU, with flushing", *cores("fencepost", "client_us", "processes")],
@@ -153,4 +153,4 @@ def _sizing(rows: Sequence[Row]) -> str:
         ["PostgreSQL CPU without the cache", *cores("database_us", "asyncpg", "cores")],
         ["PostgreSQL rows and indexes", *space("sql_bytes", LIKES_PER_DAY, "GB per day")],
     ]
-    return _table(["Resource", "Per like", "Per feed", "Extrapolated need"], lines)
+    return _table(["Resource", "Cost", "Extrapolated need"], lines)
