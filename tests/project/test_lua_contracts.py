@@ -56,11 +56,12 @@ def number_faults(text: str) -> list[str]:
     number = r"(?:\w+_[mu]s|[mu]s|at|seq|sequence|fence|now\(\))"
     joined = rf"\.\.\s*{number}\b|\b{number}\s*\.\."
     computed = r"tonumber\(|'TIME'|now\(\)|INCR|math\.|[\w\])] [-+*/] [\w(]"
+    position = r"(?<=\w)\[[^\]]*\]|:sub\([^()]*\)"  # An index is not part of the result.
     return [
         f"a number is joined with '..': {line}"
         for line in _code(text)
         if re.search(r"(?<!\.)\.\.(?!\.)", line)
-        and (re.search(joined, line) or re.search(computed, line))
+        and (re.search(joined, line) or re.search(computed, re.sub(position, "", line)))
     ]
 
 

@@ -5,7 +5,8 @@
 local function read_head(key, epoch, format)
   if format ~= '2' then
     local stamp, count = unpack(redis.call('HMGET', key, '#e', '#n'))
-    return {count = (stamp == epoch or stamp == epoch .. 'p') and tonumber(count) or nil, mask = 0}
+    count = (stamp == epoch or stamp == epoch .. 'p') and count
+    return {count = count and tonumber(count) or nil, mask = 0}
   end
   local stamp, count, mask, generation, room, deadline =
     (redis.call('GET', key) or ''):match('^(%d+) (%d+) (%d+) (%S+) (%d+) (%d+)$')

@@ -20,7 +20,9 @@ local current, format, seq, claimed = unpack(redis.call('HMGET', epoch_record, '
 if current ~= epoch then return 'CLOSED ' .. (current or '') end
 local cached = read_head(head, epoch, format)
 if not cached.count then return 'COLD' end
-if cached.generation and cached.mask ~= tonumber(mask) then return 'MOVED ' .. cached.mask end
+if cached.generation and cached.mask ~= tonumber(mask) then
+  return 'MOVED ' .. cached.mask
+end
 
 local function read_bucket(key)
   local bucket = cached.generation and redis.call('GET', key)
@@ -89,7 +91,7 @@ if #journalled > 0 then
     for user, version in pairs(entries) do redis.call('HSET', head, user, version:sub(1, 1)) end
     redis.call('HSET', head, '#n', cached.count)
     redis.call('PERSIST', head)
-    redis.call('DEL', KEYS[8]) -- This is the item's head from an epoch in format 2.
+    redis.call('DEL', KEYS[#KEYS]) -- This is the item's head from an epoch in format 2.
   end
 end
 if pending and not scheduled then
