@@ -571,8 +571,8 @@ async def test_likes_between_polls_send_no_extra_commands(engine: Engine) -> Non
         return 0
 
     assert calls(after, "zcard") == calls(before, "zcard")
-    # The script needs no clock either, because the item is already scheduled.
-    assert calls(after, "time") == calls(before, "time")
+    # Only the script reads the clock, for the head's deadline.
+    assert calls(after, "time") == calls(before, "time") + 50
 
 
 @pytest.mark.extended

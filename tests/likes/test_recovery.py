@@ -190,12 +190,18 @@ async def test_newer_journal_format_is_rejected_and_left_untouched(
     assert (dump(), rows_of(engine, 1), shard.store.epoch(shard.shard_id)) == (before, set(), epoch)
 
 
-def test_journal_without_a_format_field_opens_at_the_same_epoch(lab):
-    item, epoch = lab.item(), lab.known
-    lab.like(item, "ann")
-    assert lab.command("HDEL", lab.keys.epoch_record, "v") == 1
-    assert lab.open() == epoch
-    lab.assert_likers(item, {"ann"})
+async def test_journal_without_a_format_field_opens_at_the_same_epoch(open_likes, client, engine):
+    running = open_likes(shards=1)
+    await running.finish_upgrade(undo=True)
+    await running.like(1, "ann")
+    record = running.api._shards[0].keys.epoch_record
+    epoch, likes = client.command("HGET", record, "e"), open_likes(shards=1)
+    assert client.command("HDEL", record, "v") == 1
+    assert (await likes.like(1, "bob")).count == 2
+    assert await likes.status(1, "ann") == LikeStatus(True, 2)
+    assert (await likes.backlog()).needs_upgrade
+    assert await likes.drain() == 0
+    assert (rows_of(engine, 1), client.command("HGET", record, "e")) == ({"ann", "bob"}, epoch)
 
 
 def restricted(old, new):
