@@ -3,7 +3,7 @@
 --        tokens {shard}:G:{item}
 -- ARGV   epoch, server, item, user, token, delay_ms, token_ttl_ms, other_user…
 -- needs: identity, now, head
--- resend: harmless, a second call gets the stored token
+-- resend: harmless, a second call gets the stored token or a new one
 -- ->     CLOSED epoch   The shard is not open at this epoch.
 -- ->     DIRTY   The head is missing and changes are pending. Flush first.
 -- ->     TOKEN token field   field is '#' if the count must be loaded, and its token covers all users.
@@ -26,6 +26,8 @@ if not read_head(head, epoch, format).count then
 end
 -- Failed loads leave their tokens behind. Revoking tokens is always safe.
 if redis.call('HLEN', tokens) > 10000 then redis.call('UNLINK', tokens) end
+-- A resent call must not restore a revoked token, because another load may share it.
+token = token .. '.' .. redis.call('HINCRBY', epoch_record, 't', 1)
 local issued, flat = redis.call('HMGET', tokens, unpack(fields)), {}
 for n, field in ipairs(fields) do
   issued[n] = issued[n] or token -- Concurrent loads share a token, so that one of them succeeds.
