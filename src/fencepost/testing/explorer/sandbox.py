@@ -74,7 +74,7 @@ class Sandbox:
         arguments = [state.greeted if argument is SERVER else argument for argument in call.args]
         # Any argument of a plain command counts as a declared key.
         keys = (
-            [str(argument) for argument in call.args if argument is not SERVER]
+            [argument for argument in call.args if argument is not SERVER]
             if call.script is None
             else list(call.keys)
         )
@@ -106,7 +106,7 @@ class Sandbox:
         return self._call(_NOTHING, state, [], [])
 
     def _call(
-        self, body: str, state: ServerState, keys: list[str], arguments: list[Any]
+        self, body: str, state: ServerState, keys: list[Any], arguments: list[Any]
     ) -> Call[Any]:
         run_id, _, replication = state.identity.partition(":")
         head = (state.clock_ms, run_id, replication, state.policy, len(state.words))
