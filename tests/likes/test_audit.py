@@ -10,7 +10,6 @@ import pytest
 from sqlalchemy import Engine, delete, insert, update
 
 from fencepost import Client
-from fencepost._core.keys import field_of
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import lifecycle
@@ -87,11 +86,30 @@ def test_flusher_with_an_earlier_claim_must_claim_again(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     play = lab.run("f.claim a.inspect a.inspect", a=auditor(lab, item), f=lab.flush(item))
-    assert play.result("a") == []
     play.run("f.commit")
     assert play.waits_at("f") == "claim"
-    play.run("f.*")
+    play.run("f.* a.*")
+    assert play.result("a") == []
     lab.assert_likers(item, {"u1", "u2"})
+
+
+@pytest.mark.parametrize("full_max", [100, 0], ids=["one statement", "pages"])
+@pytest.mark.parametrize("flushed", [False, True], ids=["pending", "flushed"])
+def test_changes_at_any_step_are_not_differences(
+    make_lab: LabMaker, full_max: int, flushed: bool
+) -> None:
+    """The buckets and the rows are read at different times."""
+    lab = make_lab(full_max=full_max)
+    steps = lab.run("a.*", a=auditor(lab, warmed(lab, "u1", "u2"))).steps
+    for moment in range(len(steps)):
+        item = warmed(lab, "u1", "u2")
+        play = lab.run(" ".join(steps[:moment]), a=auditor(lab, item))
+        lab.unlike(item, "u1")
+        lab.like(item, "u3")
+        if flushed:
+            lab.flush_now(item)
+        play.run("a.*")
+        assert play.result("a") == [], play
 
 
 def test_pending_changes_are_not_differences(lab: Lab) -> None:
@@ -115,9 +133,11 @@ def test_direct_row_changes_are_found_and_repaired(lab: Lab) -> None:
         connection.execute(insert(likes_table).values(activity_id=item, user_id="x"))
         connection.execute(delete(likes_table).where(likes_table.c.user_id == "u1"))
     found = lab.do(auditor(lab, item))
-    assert kinds(found) == ["heart"]
-    assert (found[0].expected, found[0].found) == ("u1: False", "True")
-    assert kinds(lab.do(auditor(lab, item, repair=True))) == ["heart"]
+    assert [(each.expected, each.found) for each in found] == [
+        ("u1: False", "True"),
+        ("x: True", "False"),
+    ]
+    assert kinds(lab.do(auditor(lab, item, repair=True))) == ["heart", "heart"]
     assert lab.do(auditor(lab, item)) == []
     lab.assert_likers(item, {"u2", "x", "u3"})
 
@@ -151,7 +171,7 @@ def test_load_in_progress_cannot_undo_a_repair(
     item = lab.item("u1", "u2")
     with lab.engine.begin() as connection:
         connection.execute(update(activities).values(like_count=7))
-    play = lab.run("s.hmget s.begin s.snapshot", s=lab.status(item, "u1"))
+    play = lab.run("s.begin s.statuses", s=lab.load(item, "u1"))
     assert kinds(lab.do(auditor(lab, item, repair=True))) == ["rows"]
     play.run("s.*")
     lab.assert_visible(item, {"u1", "u2"})
@@ -159,7 +179,8 @@ def test_load_in_progress_cannot_undo_a_repair(
 
 def test_wrong_cached_state_is_found_and_repaired(lab: Lab) -> None:
     item = warmed(lab, "u1")
-    lab.command("HSET", lab.keys.header(str(item)), field_of("u1"), "0")
+    bucket = lab.keys.bucket(str(item), 0)
+    lab.command("SET", bucket, lab.command("GET", bucket).replace(b" u1 ", b" "), "KEEPTTL")
     assert "heart" in kinds(lab.do(auditor(lab, item, repair=True)))
     assert lab.do(auditor(lab, item)) == []
     lab.assert_likers(item, {"u1"})

@@ -113,7 +113,7 @@ def test_repeated_like_under_backpressure_does_not_read_sql(lab: Lab) -> None:
         return lambda io: commit_group(io, lab.shard, lab.known, requests)
 
     play = lab.play(must_commit=group(True), no_wait=group(False))
-    play.run("must_commit.set no_wait.set_many")
+    play.run("must_commit.set no_wait.set")
     assert play.result("no_wait")[0][0].outcome is Outcome.APPLIED
     # This commits v's like, which was in the same claim.
     play.run("must_commit.claim must_commit.commit must_commit.ack")
@@ -188,7 +188,7 @@ def test_older_entry_of_the_user_does_not_confirm_the_change(lab: Lab) -> None:
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
-    restore_journal_entry(lab, item, "u", "0:1.0")
+    restore_journal_entry(lab, item, "u", f"0:{lab.known.epoch}.0")
     play.run("a.claim a.commit a.ack a.claim a.ack a.statuses a.poison")
     with pytest.raises(OutcomeUnknown):
         play.result("a")
@@ -202,7 +202,7 @@ def test_control_older_entry_confirms_without_a_version_check(
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
-    restore_journal_entry(lab, item, "u", "0:1.0")
+    restore_journal_entry(lab, item, "u", f"0:{lab.known.epoch}.0")
     play.run("a.claim a.commit a.ack")
     assert play.result("a").liked
     assert lab.rows(item) == set()
@@ -214,7 +214,7 @@ def old_journal_after(lab: Lab) -> set[str]:
     lab.unlike(item, "u")
     lab.do(committed(lab, item, "u", True))
     assert lab.rows(item) == {"u"}
-    restore_journal_entry(lab, item, "u", "0:1.1")
+    restore_journal_entry(lab, item, "u", f"0:{lab.known.epoch}.1")
     lab.flush_now(item)
     return lab.rows(item)
 
@@ -241,9 +241,9 @@ def test_skipped_entry_is_checked_against_its_row(lab: Lab) -> None:
     (version,) = lab.journal(item).values()
     lab.engine.dispose()
     with lab.engine.begin() as connection:  # SQL has a newer version but not its rows.
-        connection.execute(text("UPDATE fencepost_like_version SET epoch = 9"))
+        connection.execute(text("UPDATE fencepost_like_version SET epoch = epoch + 9"))
     play.run("a.claim a.commit a.ack a.statuses a.poison")
-    assert version.startswith("1:1.")
+    assert version.startswith(f"1:{lab.known.epoch}.")
     with pytest.raises(OutcomeUnknown):
         play.result("a")
 

@@ -44,14 +44,15 @@ async def likes(server_url: str, namespace: str, engine: Engine) -> AsyncIterato
 
 
 def calls_of(likes: AsyncLikes, lost: str = "") -> Counter[str]:
-    """Count calls by script name. Replies of the script named by ``lost`` are dropped."""
+    """Count calls by name. A ``set`` with several changes is "merged". ``lost`` gets no replies."""
     port, counts = likes._request_io, Counter[str]()
     run = port._run
 
     async def counting(call: Any) -> Any:
-        counts[call.verb] += 1
+        name = "merged" if call.verb == "set" and len(call.keys) > 8 else call.verb
+        counts[name] += 1
         reply = await run(call)
-        if call.verb == lost:
+        if name == lost:
             raise OutcomeUnknown("the reply was lost")
         return reply
 
@@ -64,7 +65,7 @@ async def test_concurrent_likes_take_two_calls_and_get_distinct_counts(likes: As
     results = await asyncio.gather(*(likes.like(1, f"u{n}") for n in range(50)))
     assert [result.count for result in results] == list(range(2, 52))
     assert all(result.changed and result.liked for result in results)
-    assert counts == {"set": 1, "set_many": 1}  # the first does not wait for the others
+    assert counts == {"set": 1, "merged": 1}  # the first does not wait for the others
     stats = likes.stats()
     assert (stats["merged"], stats["merges"], stats["changes"]) == (49, 1, 50)
 
@@ -88,7 +89,7 @@ async def test_returning_callers_are_merged_again(likes: AsyncLikes) -> None:
 
     await asyncio.gather(*(clicks(f"u{n}") for n in range(20)))
     assert (await likes.status(1)).count == 1
-    assert counts.total() - counts["hmget"] <= 2 * 6 + 1  # of 120
+    assert counts.total() - counts["mget"] <= 2 * 6 + 1  # of 120
 
 
 async def test_the_same_user_twice_in_a_tick(likes: AsyncLikes) -> None:
@@ -119,7 +120,7 @@ async def test_items_do_not_mix(likes: AsyncLikes) -> None:
     counts = calls_of(likes)
     results = await asyncio.gather(*(likes.like(1 + n % 2, f"u{n}") for n in range(20)))
     assert [result.count for result in results] == [2 + n // 2 for n in range(20)]
-    assert counts == {"set": 2, "set_many": 2}
+    assert counts == {"set": 2, "merged": 2}
 
 
 async def test_concurrent_committed_likes_reach_sql(likes: AsyncLikes, engine: Engine) -> None:
@@ -140,7 +141,7 @@ async def test_each_caller_gets_unknown_item(likes: AsyncLikes) -> None:
 async def test_lost_reply_is_unknown_for_every_caller_and_safe_to_retry(
     likes: AsyncLikes,
 ) -> None:
-    calls_of(likes, lost="set_many")
+    calls_of(likes, lost="merged")
     first, *others = await asyncio.gather(
         *(likes.like(1, f"u{n}") for n in range(5)), return_exceptions=True
     )
@@ -173,4 +174,4 @@ async def test_large_batch_is_split(likes: AsyncLikes) -> None:
         *(likes.like(1, f"u{n}") for n in range(2 * MAX_CHANGES_PER_CALL + 1))
     )
     assert [result.count for result in results] == list(range(2, 2 * MAX_CHANGES_PER_CALL + 3))
-    assert counts == {"set": 1, "set_many": 2}
+    assert counts == {"set": 1, "merged": 2}

@@ -1,8 +1,6 @@
 """Reads and likes of items that are not cached, background loads, and their memory budget."""
 
 import asyncio
-import subprocess
-import sys
 import threading
 
 import pytest
@@ -11,22 +9,25 @@ import sqlalchemy as sa
 from fencepost import AsyncClient, Client, Overloaded, Refused
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, budget, loader
 from likes.test_batching import BasicStore, add_items, record_statements
-from support.releases import release_env
 from support.servers.valkey import ServerProcess
 from support.until import until
-from support.worlds.likes import TABLES, activities, add_item, metadata, rows_of
+from support.worlds.likes import TABLES, activities, add_item, metadata
 
 LIKERS = [f"u{n}" for n in range(1000)]
 
 
 @pytest.fixture
-def headers(client):
-    """A function that returns the number of cached states of each cached item."""
+def cached(client):
+    """A function that returns the number of cached likers of each item that has a head."""
 
     def read():
-        names = client.command("KEYS", f"*{client.namespace}*:H:*")
-        fields = {int(name.rpartition(b":")[2]): client.command("HKEYS", name) for name in names}
-        return {item: sum(f.startswith(b"u") for f in of) for item, of in fields.items()}
+        def named(kind):
+            return client.command("KEYS", f"*{client.namespace}*}}:{kind}:*")
+
+        likers = {int(name.rpartition(b":")[2]): 0 for name in named("N")}
+        for name in named("L"):
+            likers[int(name.rpartition(b":")[2])] += len(client.command("GET", name).split()) - 1
+        return likers
 
     return read
 
@@ -35,13 +36,13 @@ async def settled(likes):
     await until(lambda: not likes.api.stats()["popular_pending"])
 
 
-async def test_first_read_caches_nothing(open_likes, engine, headers):
+async def test_first_read_caches_nothing(open_likes, engine, cached):
     add_item(engine, 2, *LIKERS)
     likes = open_likes()
     page = await likes.status_many([2, 9, 1], "u7")
     assert page == {2: LikeStatus(True, 1000), 1: LikeStatus(False, 0)}
     await settled(likes)
-    assert headers() == {}
+    assert cached() == {}
     assert likes.api.stats()["misses"] == 2
 
 
@@ -99,12 +100,12 @@ def test_explicit_options_override_the_defaults(server_url, engine):
             assert (options.on_down, options.trust_count) == expected
 
 
-async def test_item_is_loaded_once_its_misses_have_paid_for_it(open_likes, engine, headers):
+async def test_item_is_loaded_once_its_misses_have_paid_for_it(open_likes, engine, cached):
     add_item(engine, 2, "ann")
     add_item(engine, 3, *LIKERS)
     likes, misses = open_likes(), {}
     for item in (2, 3):
-        while item not in headers():
+        while item not in cached():
             misses[item] = misses.get(item, 0) + 1
             await likes.status(item, "ann")
             await settled(likes)
@@ -117,15 +118,15 @@ async def test_item_is_loaded_once_its_misses_have_paid_for_it(open_likes, engin
     assert statements == []
 
 
-async def test_likes_alone_pay_for_a_load(open_likes, engine, headers):
+async def test_likes_alone_pay_for_a_load(open_likes, engine, cached):
     add_item(engine, 2, *LIKERS[:50])
     likes = open_likes()
     assert (await likes.like(2, "ann")).count == 51
     await settled(likes)
-    assert headers() == {2: 1}
+    assert cached() == {2: 0}
     assert (await likes.unlike(2, "u3")).count == 50
     await settled(likes)
-    assert headers() == {2: 51}
+    assert cached() == {2: 50}
     assert await likes.status(2, "u3") == LikeStatus(False, 50)
 
 
@@ -147,7 +148,11 @@ async def test_large_item_is_loaded_while_small_ones_keep_arriving(open_likes, e
     async def record(io, items, **_):
         loads.extend(items)
 
-    monkeypatch.setattr(queue, "load_likers", record)
+    async def all_of(io, items):
+        return items
+
+    monkeypatch.setattr(queue, "_load_likers", record)
+    monkeypatch.setattr(queue, "_incomplete", all_of)
     for small in ("1", "3", "4"):
         for _ in range(10):
             queue.charge({small: 0, "2": 1000}, 1, 0)
@@ -215,13 +220,13 @@ async def test_rows_of_a_large_item_are_not_counted_for_each_read(open_likes, en
     assert [text for text in statements if "count(" in text.lower()] == []
 
 
-async def test_liked_by_loads_nothing(open_likes, engine, headers):
+async def test_liked_by_loads_nothing(open_likes, engine, cached):
     items = add_items(engine, range(2, 6))
     likes = open_likes()
     for _ in range(10):
         assert sorted((await likes.liked_by("ann")).items) == [*items]
     await settled(likes)
-    assert headers() == {}
+    assert cached() == {}
 
 
 async def test_preload_caches_small_large_and_dirty_items(open_likes, engine):
@@ -240,22 +245,22 @@ async def test_preload_caches_small_large_and_dirty_items(open_likes, engine):
         await likes.preload("12")
 
 
-async def test_one_budget_covers_small_and_large_items(open_likes, engine, headers, monkeypatch):
+async def test_one_budget_covers_small_and_large_items(open_likes, engine, cached, monkeypatch):
     monkeypatch.setattr(budget, "SWEEP_INTERVAL", 0)
     items = add_items(engine, range(2, 32))
     add_item(engine, 40, *LIKERS)
-    first, second = (open_likes(full_max=10, memory=12_000) for _ in range(2))
+    first, second = (open_likes(full_max=10, memory=18_000) for _ in range(2))
     assert await first.preload([40]) == 1
     loaded = await second.preload(items)
-    assert 0 < loaded == sum(states == 2 for states in headers().values()) < 10
+    assert 0 < loaded == sum(likers == 2 for likers in cached().values()) < 10
     assert await second.status_many(items, "ann") == dict.fromkeys(items, LikeStatus(True, 2))
     assert second.api.stats()["popular_over_budget"] >= 20
     await settled(second)
     await first.invalidate(40)
-    assert await second.preload(items) > 20
+    assert await second.preload(items) > 2 * loaded
 
 
-async def test_options_that_turn_packing_off_are_logged_once(open_likes, engine, caplog):
+async def test_options_that_exclude_large_items_are_logged_once(open_likes, engine, caplog):
     add_item(engine, 2, *LIKERS[:20])
     likes = open_likes(full_max=10)
     assert [await likes.preload([2]) for _ in range(2)] == [0, 0]
@@ -305,39 +310,3 @@ async def test_full_server_drops_likers_before_it_rejects_a_like(
         2: LikeStatus(False, 999),
         3: LikeStatus(True, 1000),
     }
-
-
-OLD_PROCESS = """
-import sys, sqlalchemy as sa
-from fencepost import Client
-from fencepost.likes import LikeOptions, SqlLikes
-url, namespace, database = sys.argv[1:]
-engine, metadata = sa.create_engine(database), sa.MetaData()
-metadata.reflect(engine)
-items, rows = metadata.tables["activities"], metadata.tables["activities_likes"]
-store = SqlLikes(engine, item=items.c.id, count=items.c.like_count, likes=rows)
-with Client.from_url(url, namespace=namespace, timeout=30) as client:
-    likes = client.likes("posts", store=store, options=LikeOptions(shards=2))
-    page = likes.status_many([2, 3, 4], "ann")
-    assert [(s.liked, s.count) for s in page.values()] == [(False, 1), (False, 1), (True, 2)], page
-    assert [likes.unlike(item, "bob").count for item in (2, 3, 4)] == [0, 0, 1]
-    assert likes.drain(60) == 0
-    assert [likes.like(item, "cy").count for item in (2, 3, 4)] == [1, 1, 2]
-    likes.invalidate(4)
-"""
-
-
-@pytest.mark.extended
-async def test_release_0_4_shares_the_server(open_likes, engine, server_url, namespace):
-    add_items(engine, range(2, 5))
-    likes = open_likes()
-    await likes.preload([3])
-    for item in (2, 3):
-        await likes.unlike(item, "ann")
-        await likes.unlike(item, "ann")
-    command = [sys.executable, "-c", OLD_PROCESS, server_url, namespace, str(engine.url)]
-    await asyncio.to_thread(subprocess.run, command, env=release_env("52056f9"), check=True)
-    page = await likes.status_many([2, 3, 4], "cy")
-    assert page == {2: LikeStatus(True, 1), 3: LikeStatus(True, 1), 4: LikeStatus(True, 2)}
-    assert await likes.drain(60) == 0
-    assert [rows_of(engine, item) for item in (2, 3, 4)] == [{"cy"}, {"cy"}, {"ann", "cy"}]

@@ -26,8 +26,10 @@ from sqlalchemy import create_engine
 
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.likes import SqlLikes
+from fencepost.likes.protocol.likers import Sizes
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import SCRIPTS, Scripts
+from likes.races.schedules import BEGIN_DIRTY, FILL_DIRTY, LOGGING, REPLAY
 from support.worlds.likes import TABLES, Lab, count_of, drifted, metadata, without
 
 if TYPE_CHECKING:
@@ -39,7 +41,7 @@ if TYPE_CHECKING:
     from fencepost.testing import Play
     from support.worlds.likes import Actor
 
-USERS = ["u1", "u2"]
+USERS = ["u1", "u4"]  # Their buckets differ.
 VARIANTS: list[dict[str, Any]] = [{}, {"full_max": 0}, {"batch_changes": 1}]
 users = st.sampled_from(USERS)
 
@@ -82,6 +84,14 @@ class Machine(RuleBasedStateMachine):
     @rule(user=users, steps=st.integers(0, 3))
     def start_reader(self, user: str, steps: int) -> None:
         self.start(self.lab.status(self.item, user), steps)
+
+    @rule(user=users, steps=st.integers(0, 2))
+    def start_load_of_a_state(self, user: str, steps: int) -> None:
+        self.start(self.lab.load(self.item, user), steps)
+
+    @rule(steps=st.integers(0, 6))
+    def start_load_in_pieces(self, steps: int) -> None:
+        self.start(self.lab.load_likers(self.item, Sizes(page=1, bucket=2, piece=1)), steps)
 
     def start(self, actor: Actor, steps: int) -> None:
         self.paused.append(self.lab.play(a=actor))
@@ -160,17 +170,16 @@ class Machine(RuleBasedStateMachine):
     @rule()
     def expire(self) -> None:
         """Expire keys that have a TTL."""
-        item = str(self.item)
-        for key in (self.lab.keys.header(item), self.lab.keys.tokens(item)):
+        for key in self.keys("N", "L:0", "L:1", "G", "W"):
             if self.lab.pttl(key) > 0:
                 self.lab.delete(key)
 
-    @rule(part=st.sampled_from(["H", "G", "E"]))
+    def keys(self, *parts: str) -> list[str]:
+        return [f"{self.lab.keys.tag}:{part}:{self.item}" for part in parts]
+
+    @rule(part=st.sampled_from(["N", "L:0", "L:1", "G", "W", "E"]))
     def lose(self, part: str) -> None:
-        item, keys = str(self.item), self.lab.keys
-        self.lab.delete(
-            {"H": keys.header(item), "G": keys.tokens(item), "E": keys.epoch_record}[part]
-        )
+        self.lab.delete(self.lab.keys.epoch_record if part == "E" else self.keys(part)[0])
         self.lab.open()
 
     # Total loss, after which SQL defines the expected state
@@ -184,11 +193,12 @@ class Machine(RuleBasedStateMachine):
     # -- invariants
 
     @invariant()
-    def dirty_stays(self) -> None:
-        """A header with pending changes has no TTL."""
-        item = str(getattr(self, "item", 0))
-        if self.lab.command("HLEN", self.lab.keys.journal(item)):
-            assert self.lab.pttl(self.lab.keys.header(item)) < 0
+    def cache_is_right(self) -> None:
+        """The head and the buckets hold the truth, also while no read would show them."""
+        head = self.lab.head(self.item) if hasattr(self, "item") else None
+        if head and head.epoch == self.lab.known.epoch:
+            assert head.not_liked.count == len(self.truth)
+            assert self.lab.cached_likers(self.item) in (None, self.truth)
 
     def teardown(self) -> None:
         if not hasattr(self, "item"):
@@ -248,7 +258,7 @@ def run(
 
 @pytest.mark.extended
 def test_likes_are_sets(server_url: str, namespace: str, tmp_path: Path) -> None:
-    """Whole items, sparse items, and journals that are flushed one change at a time."""
+    """Small items, items that are read in pages, and journals that are flushed one change at a time."""
     run(server_url, namespace, tmp_path, VARIANTS, max_examples=20, stateful_step_count=20)
 
 
@@ -261,7 +271,7 @@ def engine(request: pytest.FixtureRequest, kind: str) -> Iterator[Engine]:
     engine.dispose()
 
 
-@pytest.mark.parametrize("variant", range(len(VARIANTS)), ids=["whole", "sparse", "one by one"])
+@pytest.mark.parametrize("variant", range(len(VARIANTS)), ids=["small", "pages", "one by one"])
 @pytest.mark.parametrize("kind", ["postgres", "mariadb"])
 @pytest.mark.extended
 def test_likes_are_sets_on_database_servers(
@@ -280,7 +290,7 @@ def test_likes_are_sets_on_database_servers(
 
 
 @pytest.mark.explore
-@pytest.mark.parametrize("variant", range(len(VARIANTS)), ids=["whole", "sparse", "one by one"])
+@pytest.mark.parametrize("variant", range(len(VARIANTS)), ids=["small", "pages", "one by one"])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 def test_likes_are_sets_in_long_runs(
     server_url: str,
@@ -300,11 +310,11 @@ def test_likes_are_sets_in_long_runs(
     ("verb", "guard", "instead"),
     [
         ("ack", "stored[n] == entries[first + n][2]", "true"),
-        ("begin", "redis.call('HLEN', journal) > 0", "false"),
-        ("set", "redis.call('PERSIST', header)", ""),
-        ("fill", "HSETNX", "HSET"),
+        ("begin", BEGIN_DIRTY, "false"),
+        ("set", LOGGING, ""),
+        ("store", REPLAY, ""),
     ],
-    ids=["exact ack", "dirty", "persist", "no overwrite"],
+    ids=["exact ack", "dirty", "log", "replay"],
 )
 @pytest.mark.extended
 def test_control_model_detects_each_missing_guard(
@@ -312,8 +322,7 @@ def test_control_model_detects_each_missing_guard(
 ) -> None:
     scripts = without(verb, guard, instead)
     if verb == "begin":
-        twice = "  if not clean then return {'DIRTY'} end\n  if field"
-        scripts = dataclasses.replace(scripts, fill=without("fill", twice, "  if field").fill)
+        scripts = dataclasses.replace(scripts, fill=without("fill", FILL_DIRTY).fill)
     with pytest.raises(AssertionError):
         run(
             server_url,

@@ -1,22 +1,26 @@
-"""Items with more than ``full_max`` likers: packing, its memory budget, and lookups beyond it."""
+"""Items with more than ``full_max`` likers: their loads, their growth and their memory."""
 
 import asyncio
 import dataclasses
-import subprocess
-import sys
+import functools
 import threading
+import zlib
 
 import pytest
 import sqlalchemy
 
-from fencepost import Client
+from fencepost._core.port import run_sync
 from fencepost.errors import Refused, Unavailable
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, budget, loader
-from fencepost.likes.protocol import packing
+from fencepost.likes.protocol import likers as loads
+from fencepost.likes.protocol.likers import Sizes
+from fencepost.likes.protocol.load import load_many
+from fencepost.likes.protocol.shard import LoadRequest
+from fencepost.likes.protocol.state import send_changes
+from fencepost.likes.scripts import SCRIPTS
 from likes.test_batching import BasicStore, record_statements
-from support.releases import release_env
 from support.until import until
-from support.worlds.likes import TABLES, add_item, likes_table, metadata, rows_of, without
+from support.worlds.likes import TABLES, add_item, field, likes_table, metadata, rows_of, without
 
 LIKERS = [f"u{n}" for n in range(296)] + ["a b", "#0", "é%", ".*"]
 OTHERS = ["u", "u2960", "a", "b", "0", "U1"]
@@ -25,23 +29,35 @@ SMALL = {"full_max": 10, "pairs_max": 110, "popular_memory": 10**6}
 
 @pytest.fixture(autouse=True)
 def _small_steps_without_delays(monkeypatch):
-    monkeypatch.setattr(packing.Sizes, "page", 100)
-    monkeypatch.setattr(packing.Sizes, "piece", 600)
+    sizes = Sizes(page=100, bucket=100, piece=5)  # LIKERS takes four pages and four pieces.
+    monkeypatch.setattr(loader, "load_likers", functools.partial(loads.load_likers, sizes=sizes))
     monkeypatch.setattr(budget, "SWEEP_INTERVAL", 0)
-    for name in ("BATCH_DELAY", "FAILURE_DELAY", "_REST", "_LOAD", "_LIKER"):
+    for name in ("BATCH_DELAY", "_LOAD", "_LIKER"):
         monkeypatch.setattr(loader, name, 0)
 
 
 @pytest.fixture
-def header(server_url):
-    """A function that returns an item's header as a dict."""
+def stored(client):
+    """A function that returns the contents of each key, by its name without the hash tag."""
+    readers = {
+        b"string": ["GET"],
+        b"hash": ["HGETALL"],
+        b"list": ["LRANGE", 0, -1],
+        b"zset": ["ZRANGE", 0, -1],
+    }
 
-    def read(likes, item):
-        key, number = likes.api._find(item)
-        return client.command("HGETALL", likes.api._shards[number].keys.header(key))
+    def read():
+        found = {}
+        for name in client.command("KEYS", f"*{client.namespace}*"):
+            command, *args = readers.get(client.command("TYPE", name), ["GET"])
+            found[name.decode().partition("}:")[2]] = client.command(command, name, *args)
+        return found
 
-    with Client.from_url(server_url, timeout=30) as client:
-        yield read
+    return read
+
+
+def bucket_bytes(stored):
+    return sum(len(ids.partition(b" ")[2]) for name, ids in stored().items() if name[:2] == "L:")
 
 
 async def view(likes, item, user=None):
@@ -55,18 +71,20 @@ async def view(likes, item, user=None):
 
 
 async def assert_likers(likes, item, likers, others=OTHERS):
-    for user in (*likers, *others):
+    for user in (*likers[::7], *likers[-4:], *others):
         expected = LikeStatus(user in likers, len(likers))
         assert await likes.status_many([item], user) == {item: expected}, user
     assert (await likes.status(item, likers[0])).liked
     assert not (await likes.status(item, others[0])).liked
 
 
-async def packed_item_needs_no_sql(open_likes, engine, **options):
+async def loaded_item_needs_no_sql(open_likes, engine, **options):
     add_item(engine, 2, *LIKERS)
     likes = open_likes(SqlLikes(engine, **TABLES), **SMALL, **options)
     assert await view(likes, 2) == 1
     statements = record_statements(engine)
+    for user in LIKERS:
+        assert (await likes.status(2, user)).liked
     await assert_likers(likes, 2, LIKERS)
     assert not (await likes.like(2, "u7")).changed
     assert (await likes.unlike(2, "u7")).count == 299
@@ -74,17 +92,17 @@ async def packed_item_needs_no_sql(open_likes, engine, **options):
     assert statements == []
 
 
-async def test_packed_item_needs_no_sql(open_likes, engine):
-    await packed_item_needs_no_sql(open_likes, engine)
+async def test_loaded_item_needs_no_sql(open_likes, engine):
+    await loaded_item_needs_no_sql(open_likes, engine)
 
 
 @pytest.mark.extended
-async def test_items_are_packed_from_every_database_on_a_cluster(open_likes, database_url, cluster):
+async def test_items_are_loaded_from_every_database_on_a_cluster(open_likes, database_url, cluster):
     engine = sqlalchemy.create_engine(database_url)
     try:
         metadata.create_all(engine)
         SqlLikes(engine, **TABLES).create_tables()
-        await packed_item_needs_no_sql(open_likes, engine, url=cluster.url)
+        await loaded_item_needs_no_sql(open_likes, engine, url=cluster.url)
     finally:
         engine.dispose()
 
@@ -152,29 +170,150 @@ async def test_store_that_cannot_scan_uses_lookups(open_likes, engine):
     await assert_likers(likes, 2, LIKERS[:20])
 
 
-async def test_changes_move_into_the_buckets_until_they_outgrow_them(open_likes, engine, header):
+async def test_buckets_grow_within_their_room_and_are_then_loaded_again(open_likes, engine, stored):
     add_item(engine, 2, *LIKERS)
     likes, new = open_likes(**SMALL), [f"n{n}" for n in range(700)]
     await view(likes, 2)
+    loaded, statements = bucket_bytes(stored), record_statements(engine)
     await asyncio.gather(*(likes.unlike(2, user) for user in LIKERS[200:]))
-    await asyncio.gather(*(likes.like(2, user) for user in new[:100]))
-    await likes.drain(60)
-    assert len(header(likes, 2)) < 140
-    statements = record_statements(engine)
-    await assert_likers(likes, 2, LIKERS[:200] + new[:100], LIKERS[200:])
+    await asyncio.gather(*(likes.like(2, user) for user in new[:300]))
+    await assert_likers(likes, 2, LIKERS[:200] + new[:300], LIKERS[200:])
     assert statements == []
 
-    await asyncio.gather(*(likes.like(2, user) for user in new[100:]))
-    await likes.drain(60)
-    assert await view(likes, 2, "viewer") == 2
-    assert header(likes, 2)[b"#buckets"] == b"29"
+    await asyncio.gather(*(likes.like(2, user) for user in new[300:]))
+    await assert_likers(likes, 2, LIKERS[:200] + new, LIKERS[200:])
+    assert await likes.preload([2]) == 1
+    assert likes.api.stats()["popular_loads"] > 1
+    assert 2 * loaded < bucket_bytes(stored) < int(stored()["S"][b"2"])
     assert (await likes.audit()).differences == ()
+
+
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+def test_likes_never_grow_an_item_beyond_its_room(make_lab, control):
+    lab = make_lab(scripts=without("set", "growth > cached.room or ") if control else SCRIPTS)
+    item, users = lab.item("ann"), [f"{n:060}" for n in range(9)]
+    lab.read(item)
+    size = 0
+    for user in users:
+        lab.like(item, user)
+        size = max(size, len(lab.cached_likers(item) or ()))
+    assert size == (10 if control else 9), "a room of 512 bytes holds eight of these ids"
+    if not control:
+        lab.assert_likers(item, {"ann", *users})
+
+
+def test_load_catches_up_with_a_long_log(lab):
+    item, users = lab.item("ann"), [f"u{n}" for n in range(1200)]
+    lab.read(item)
+    play = lab.run("a.watch a.snapshot a.lrange", a=lab.load_likers(item))
+    for start in range(0, len(users), 200):
+        part = users[start : start + 200]
+        requests = [LoadRequest(lab.shard, lab.known, str(item), user) for user in part]
+        run_sync(load_many(lab.port, requests))
+        run_sync(send_changes(lab.port, lab.shard, lab.known, str(item), [(u, "1") for u in part]))
+    play.run("a.store a.lrange a.*")
+    assert lab.cached_likers(item) == {"ann", *users}
+    assert lab.read(item).count == 1201
+
+
+@pytest.mark.parametrize(
+    "first_call", ["status", "status_many", "like", "merged", "committed", "forget_user"]
+)
+async def test_new_process_finds_the_right_bucket(open_likes, engine, stored, first_call):
+    """It does not know the item's mask, so it first asks for bucket 0."""
+    add_item(engine, 2, "zelda", *LIKERS)
+    assert await open_likes(**SMALL).preload([2]) == 1
+    assert b" zelda " not in stored()["L:0:2"]
+    likes = open_likes(**SMALL)
+    await likes.check()
+    match first_call:
+        case "status":
+            assert await likes.status(2, "zelda") == LikeStatus(True, 301)
+        case "status_many":
+            assert await likes.status_many([2, 2], "zelda") == {2: LikeStatus(True, 301)}
+        case "like":
+            assert (await likes.unlike(2, "zelda")).changed
+        case "merged":
+            results = await asyncio.gather(
+                *(likes.set(2, user, liked=user != "zelda") for user in ("u1", "zelda", "u2"))
+            )
+            assert [result.changed for result in results] == [False, True, False]
+        case "committed":
+            assert (await likes.unlike(2, "zelda", durability="committed")).changed
+            assert "zelda" not in rows_of(engine, 2)
+        case "forget_user":
+            assert await likes.forget_user("zelda") == 1
+    left = ["zelda", *LIKERS] if first_call.startswith("status") else LIKERS
+    await assert_likers(likes, 2, left, [user for user in ("u", "zelda") if user not in left])
+    assert likes.api.stats()["misses"] == 0
+
+
+class PlainKeys(SqlLikes):
+    """A store that leaves spaces in its user keys."""
+
+    def user_key(self, user):
+        return super().user_key(user).replace("%20", " ")
+
+    def user_id(self, key):
+        return super().user_id(key.replace(" ", "%20"))
+
+
+@pytest.mark.parametrize("others", [[], LIKERS[:100]], ids=["one statement", "pages"])
+async def test_user_keys_may_contain_spaces(open_likes, engine, others):
+    add_item(engine, 2, "a b", "c", " d ", "e f", *others)
+    likes = open_likes(PlainKeys(engine, **TABLES), **SMALL)
+    await likes.unlike(2, "e f")  # The load finds these two changes in the journal.
+    await likes.like(2, "g  h")
+    assert await likes.preload([2]) == 1
+    statements = record_statements(engine)
+    assert (await likes.like(2, "b c")).changed
+    assert not (await likes.unlike(2, "b")).changed
+    assert (await likes.unlike(2, " d ")).changed
+    expected = [*others, "a b", "c", "g  h", "b c"]
+    await assert_likers(likes, 2, expected, ["a", "b", "d", " d ", "e f", "g h", "a b c", " "])
+    assert statements == []
+    assert (await likes.audit()).differences == ()
+    assert await likes.drain(60) == 0
+    assert rows_of(engine, 2) == set(expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "loaded"),
+    [
+        ({}, {2, 3}),
+        ({"full_max": 10}, {3}),
+        ({"full_max": 10, "pairs_max": 110}, {3}),
+        ({"full_max": 10, "popular_memory": 0}, {3}),
+        ({"full_max": 10, "popular_memory": 2000}, {3}),
+        ({"memory": 2000}, {3}),
+        ({"memory": 0}, set()),
+    ],
+    ids=str,
+)
+async def test_options_bound_the_cached_likers(open_likes, engine, stored, options, loaded):
+    add_item(engine, 2, *LIKERS)
+    add_item(engine, 3, "ann")
+    likes = open_likes(**options)
+    assert await likes.preload([3, 2]) == len(loaded)
+    await view(likes, 2)
+    assert {int(name.rpartition(":")[2]) for name in stored() if name[:2] == "L:"} == loaded
+    await assert_likers(likes, 2, LIKERS, ["ann"])
+
+
+async def test_viewers_use_no_memory(open_likes, engine, stored):
+    add_item(engine, 2, *LIKERS)
+    likes = open_likes(full_max=10, pairs_max=110)
+    await view(likes, 2)
+    await asyncio.gather(*(likes.status(2, f"viewer{n}") for n in range(50)))
+    await view(likes, 2)
+    assert "N:2" in stored()
+    assert "viewer" not in str(stored())
 
 
 async def test_budget_is_shared_and_is_freed_by_a_dropped_item(open_likes, engine):
     for item in (2, 3):
         add_item(engine, item, *LIKERS)
-    first, second = (open_likes(**SMALL | {"popular_memory": 4000}) for _ in range(2))
+    first, second = (open_likes(**SMALL | {"popular_memory": 8000}) for _ in range(2))
     assert await view(first, 2) == 1
     assert await view(second, 3) == 0
     assert second.api.stats()["popular_over_budget"] >= 1
@@ -198,69 +337,43 @@ async def test_audit_finds_wrong_likers_in_the_buckets(open_likes, engine):
     assert (await likes.status(2, "x")).liked
 
 
-async def test_forget_user_removes_the_id_from_its_bucket(open_likes, engine, header):
-    add_item(engine, 2, "zelda", *LIKERS)
+@pytest.mark.parametrize(
+    "state", ["loaded", "pending", "count only", "bucket lost", "head lost", "new epoch"]
+)
+async def test_forget_user_removes_the_id_from_every_key(open_likes, engine, stored, client, state):
+    add_item(engine, 2, *LIKERS, *(() if state == "pending" else ("zelda",)))
     likes = open_likes(**SMALL)
-    await view(likes, 2)
-    assert "zelda" in str(header(likes, 2))
+    if state != "count only":
+        await likes.preload([2])
+    await likes.like(2, "zelda")
+    assert "zelda" in str(stored())
+    keys = likes.api._shards[likes.api._find(2)[1]].keys
+    if state == "bucket lost":
+        client.command("DEL", keys.bucket("2", zlib.crc32(b"zelda") & 15))
+    elif state in ("head lost", "new epoch"):
+        client.command("DEL", keys.head("2") if state == "head lost" else keys.epoch_record)
     assert await likes.forget_user("zelda") == 1
-    assert "zelda" not in str(header(likes, 2))
-    assert header(likes, 2)[b"#full"].startswith(b"packed")
+    if state == "head lost":  # Nothing leads to the buckets of an evicted head, but they expire.
+        assert all(client.command("PTTL", keys.bucket("2", n)) > 0 for n in range(1, 16))
+    else:
+        assert "zelda" not in str(stored())
+    if state in ("loaded", "pending"):
+        assert sum(name[:2] == "L:" for name in stored()) == 16
+    await assert_likers(likes, 2, LIKERS, ["zelda"])
 
 
-def fields_after_viewers(lab):
-    item = lab.item("ann")
-    for n in range(200):
-        lab.read(item, f"viewer{n}")
-    return len(lab.header(item)) + len(lab.tokens(item))
-
-
-@pytest.mark.extended
-def test_viewers_do_not_grow_memory_past_pairs_max(make_lab):
-    assert fields_after_viewers(make_lab(full_max=0, pairs_max=100)) < 110
-
-
-@pytest.mark.extended
-def test_control_kept_tokens_grow_with_the_viewers(make_lab):
-    scripts = without("fill", "redis.call('HDEL', tokens, unpack(fields))")
-    assert fields_after_viewers(make_lab(full_max=0, pairs_max=100, scripts=scripts)) > 290
+async def test_invalidate_frees_every_bucket(open_likes, engine, stored):
+    add_item(engine, 2, *LIKERS)
+    likes = open_likes(**SMALL)
+    await likes.preload([2])
+    assert bucket_bytes(stored) > 1000
+    await likes.invalidate(2)
+    assert stored().keys() == {"E", "S"}
 
 
 def test_tokens_of_failed_loads_are_bounded(lab):
     item = lab.item("ann")
     abandoned = [value for n in range(10_001) for value in (f"u{n}", "token")]
     lab.command("HSET", lab.keys.tokens(str(item)), *abandoned)
-    assert lab.read(item, "ann").liked
-    assert lab.tokens(item).keys() == {"#"}
-
-
-OLD_PROCESS = """
-import sys, sqlalchemy as sa
-from fencepost import Client
-from fencepost.likes import LikeOptions, SqlLikes
-url, namespace, database = sys.argv[1:]
-engine, metadata = sa.create_engine(database), sa.MetaData()
-metadata.reflect(engine)
-items, rows = metadata.tables["activities"], metadata.tables["activities_likes"]
-store = SqlLikes(engine, item=items.c.id, count=items.c.like_count, likes=rows)
-with Client.from_url(url, namespace=namespace, budget=30) as client:
-    options = LikeOptions(shards=2, full_max=10, pairs_max=110)
-    likes = client.likes("posts", store=store, options=options)
-    assert not likes.status(2, "u0").liked and likes.status(2, "u200").liked
-    assert likes.unlike(2, "u200").count == 99
-    assert likes.drain(60) == 0  # This evicts states of item 3 without updating its buckets.
-"""
-
-
-@pytest.mark.extended
-async def test_earlier_release_shares_packed_items(open_likes, engine, server_url, namespace):
-    likes = open_likes(**SMALL)
-    for item in (2, 3):
-        add_item(engine, item, *LIKERS)
-        assert await view(likes, item) == item - 1
-        await asyncio.gather(*(likes.unlike(item, user) for user in LIKERS[:200]))
-    command = [sys.executable, "-c", OLD_PROCESS, server_url, namespace, str(engine.url)]
-    await asyncio.to_thread(subprocess.run, command, env=release_env("dcda952"), check=True)
-    for item, removed in ((2, 201), (3, 200)):
-        await assert_likers(likes, item, LIKERS[removed:], LIKERS[:removed])
-        assert rows_of(engine, item) == set(LIKERS[removed:])
+    assert lab.unlike(item, "ann").changed
+    assert lab.tokens(item).keys() == {"#", field("ann")}

@@ -15,9 +15,9 @@ import pytest
 from fencepost._core import commands
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.shard import LoadRequest
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.testing import Play, SimPort
+from likes.races.schedules import BEGIN_DIRTY, FILL_DIRTY
 from support.worlds.likes import Actor, Lab, LabMaker, drifted, field, must_fail, without
 
 FAULTS = ("lost", "cut", "crash")
@@ -44,7 +44,7 @@ def cold_unlike(lab: Lab) -> tuple[int, Actor]:
 
 
 def dirty_set(lab: Lab) -> tuple[int, Actor]:
-    """The shard is closed, the header is lost and the journal is not empty."""
+    """The shard is closed, the head is lost and the journal is not empty."""
     item = lab.item("u1", "u2")
     lab.unlike(item, "u2")
     lab.lose_head(item)
@@ -70,6 +70,13 @@ def dirty_status(lab: Lab) -> tuple[int, Actor]:
     lab.like(item, "u1")
     lab.unlike(item, "u2")
     lab.lose_head(item)
+    return item, lab.status(item, "u1")
+
+
+def status_with_a_cached_count(lab: Lab) -> tuple[int, Actor]:
+    item = lab.item("u2")
+    lab.like(item, "u1")
+    lab.unlike(item, "u2")
     return item, lab.status(item, "u1")
 
 
@@ -99,6 +106,7 @@ def due_flush(lab: Lab) -> tuple[int, Actor]:
 OTHERS: list[Scene] = [
     cold_status,
     dirty_status,
+    status_with_a_cached_count,
     flushing,
     flushing_a_closed_shard,
     draining,
@@ -299,8 +307,8 @@ def dirty_item(lab: Lab) -> int:
 
 
 def losing(lab: Lab, item: int) -> Actor:
-    """Return an actor that deletes the item's header."""
-    return lambda io: io.run(commands.raw("DEL", lab.keys.header(str(item))))
+    """Return an actor that deletes the item's head."""
+    return lambda io: io.run(commands.raw("DEL", lab.keys.head(str(item))))
 
 
 def two_flushers(lab: Lab) -> int:
@@ -345,12 +353,12 @@ def test_two_flushers_of_parts_in_every_order(make_lab: LabMaker) -> None:
     assert orders >= 20
 
 
-def loader_and_flusher(lab: Lab) -> int:
+def loader_and_flusher(lab: Lab, load: Callable[[int], Actor]) -> int:
     return play_every_order(
         lab,
         lambda: dirty_item(lab),
         lambda item: {
-            "r": lambda io: protocol.load(io, LoadRequest(lab.shard, lab.known, str(item), "u1")),
+            "r": load(item),
             "f": lab.flush(item),
             "lost": losing(lab, item),
         },
@@ -359,17 +367,28 @@ def loader_and_flusher(lab: Lab) -> int:
 
 
 @pytest.mark.extended
-def test_loader_flusher_and_a_lost_header_in_every_order(lab: Lab) -> None:
-    assert loader_and_flusher(lab) >= 140
+def test_loader_flusher_and_a_lost_head_in_every_order(lab: Lab) -> None:
+    assert loader_and_flusher(lab, lambda item: lab.load(item, "u1")) >= 140
+
+
+@pytest.mark.extended
+def test_load_of_likers_and_a_flusher_in_every_order(lab: Lab) -> None:
+    orders = play_every_order(
+        lab,
+        lambda: dirty_item(lab),
+        lambda item: {"r": lab.load_likers(item), "f": lab.flush(item)},
+        {"u1", "u2"},
+    )
+    assert orders >= 50
 
 
 @pytest.mark.extended
 def test_loader_and_flusher_control(make_lab: LabMaker) -> None:
     """Some order fails if neither begin nor fill checks the journal."""
-    scripts = without("begin", "redis.call('HLEN', journal) > 0", "false")
-    blind = without("fill", "  if not clean then return {'DIRTY'} end\n  if field", "  if field")
+    blind = without("fill", FILL_DIRTY).fill
+    lab = make_lab(scripts=dataclasses.replace(without("begin", BEGIN_DIRTY, "false"), fill=blind))
     with must_fail():
-        loader_and_flusher(make_lab(scripts=dataclasses.replace(scripts, fill=blind.fill)))
+        loader_and_flusher(lab, lambda item: lab.load(item, "u1"))
 
 
 # -- a flusher that stops and comes back

@@ -5,27 +5,31 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Callable, Iterator
+from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import redis
-from fencepost.likes.protocol.acks import ItemAck, ack_call
 
 from fencepost._core.port import run_sync
 from fencepost._core.script import Call, Script
-from fencepost.errors import Overloaded, ServerError, UnknownItem
+from fencepost.errors import Overloaded, ServerError
+from fencepost.journal.protocol import ERA
 from fencepost.journal.scripts import Journal
 from fencepost.likes import scripts as s
+from fencepost.likes.protocol.flush import ItemAck, ack_call
+from fencepost.likes.protocol.state import set_call
 from fencepost.likes.scripts import SCRIPTS
 from fencepost.wire import resp
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
-from support.worlds.likes import Lab, LabMaker, altered, delete_item, field, lab_maker
+from support.worlds.likes import Lab, LabMaker, altered, field, lab_maker
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-Arguments = tuple[str | int, ...]
+FIRST = str(ERA + 1)  # the epoch of a new like cache
+NEXT = ERA + 2
 ELSEWHERE = "0" * 40 + ":" + "0" * 40  # an identity that no server has
 
 
@@ -37,66 +41,60 @@ class Calls:
         self.item = str(item)
         self.epoch, self.server = lab.known.epoch, lab.known.server
         keys = lab.keys
-        self.header, self.journal = keys.header(self.item), keys.journal(self.item)
+        self.head, self.journal = keys.head(self.item), keys.journal(self.item)
         self.tokens, self.epoch_record = keys.tokens(self.item), keys.epoch_record
         self.due_list, self.since = keys.due, keys.since
-        self.all = (
-            self.epoch_record,
-            self.header,
-            self.journal,
-            self.due_list,
-            self.since,
-            self.tokens,
-        )
+        self.log, self.bucket = keys.log(self.item), keys.bucket(self.item, 0)
+        self.turn = tuple(f"{keys.tag}:{part}" for part in ("C", "C:Q", "C:R"))
 
-    def set(self, user: str = "u1", want: str = "1") -> Call[Any]:
-        args = (self.epoch, self.item, field(user), want, 250)
-        return SCRIPTS.set(self.all[:5], args)
+    @property
+    def known(self) -> Any:
+        return dataclasses.replace(self.lab.known, epoch=self.epoch)
 
-    def set_many(self, *changes: tuple[str, str]) -> Call[Any]:
-        args = [arg for user, want in changes for arg in (field(user), want)]
-        return SCRIPTS.set_many(self.all[:5], (self.epoch, self.item, 250, *args))
+    def set(self, user: str = "u1", want: str = "1", mask: int = 0) -> Call[Any]:
+        return set_call(self.lab.shard, self.known, self.item, [(user, want)], mask)
+
+    def set_all(self, *changes: tuple[str, str]) -> Call[Any]:
+        return set_call(self.lab.shard, self.known, self.item, changes)
 
     def begin(self, user: str = "u1", token: str = "t1") -> Call[Any]:
-        keys = (self.epoch_record, self.header, self.journal, self.due_list, self.tokens)
+        keys = (self.epoch_record, self.head, self.journal, self.due_list, self.tokens)
         args = (self.epoch, self.server, self.item, field(user), token, 250, 20_000)
         return SCRIPTS.begin(keys, args)
 
-    def fill(
-        self,
-        *states: str,
-        token: str = "t1",
-        token_field: str = "#",
-        count: str = "0",
-        full: str = "1",
-        epoch: str | None = None,
-    ) -> Call[Any]:
-        keys = (self.epoch_record, self.header, self.journal, self.tokens)
-        at = epoch or self.epoch
-        args: Arguments = (at, token, token_field, count, full, 60_000, 5_000, json.dumps(states))
+    def fill(self, token: str = "t1", count: str = "1", epoch: str | None = None) -> Call[Any]:
+        keys = (self.epoch_record, self.head, self.journal, self.tokens)
+        args = (epoch or self.epoch, token, "#", count, 60_000, 90_000, field("u1"), 1)
         return SCRIPTS.fill(keys, args)
 
-    def read(self, user: str = "u1") -> Call[Any]:
-        return SCRIPTS.read((self.header,), (json.dumps([self.epoch]), json.dumps([[field(user)]])))
+    def watch(self, token: str = "t1", take_over: int = 0) -> Call[Any]:
+        keys = (self.epoch_record, self.head, self.journal, self.log)
+        return SCRIPTS.watch(keys, (self.epoch, token, 20_000, take_over))
 
-    def pack_begin(self) -> Call[Any]:
-        return SCRIPTS.pack_begin((self.header,), (self.epoch, "t1", 100))
+    def store(self, token: str = "t1", mask: int = 0, count: str = "1") -> Call[Any]:
+        keys = (self.epoch_record, self.head, self.log, self.bucket)
+        args = (self.epoch, token, 1, 0, mask, count, 512, 60_000, 90_000, " u1 ")
+        return SCRIPTS.store(keys, args)
 
-    def pack(self, first: int, buckets: int) -> Call[Any]:
-        return SCRIPTS.pack((self.header,), ("t1", first, buckets, 100, 100, " u1 "))
+    def reserve(self, item: str, size: int) -> Call[Any]:
+        return SCRIPTS.reserve((self.lab.shard.reservations,), (100, 3_600_000, item, size))
 
-    def reserve(self, token: str, size: int) -> Call[Any]:
-        args = (token, 100, 3_600_000, 3_600_000, self.item, size)
-        return SCRIPTS.reserve((self.lab.shard.reservations,), args)
+    def probe(self, *users: str) -> Call[Any]:
+        fields = [[*map(field, users)]] if users else []
+        args = (json.dumps([self.epoch]), json.dumps(fields))
+        return SCRIPTS.probe((self.epoch_record, self.journal), args)
 
-    def probe(self) -> Call[Any]:
-        return SCRIPTS.probe((self.epoch_record, self.journal), (json.dumps([self.epoch]),))
+    def take_turn(self, token: str) -> Call[Any]:
+        return s.TAKE_TURN(self.turn, (token, "request", 60_000))
+
+    def end_turn(self) -> Call[Any]:
+        return s.END_TURN(self.turn, ("t1", 1, 60_000, "t2", "outcome"))
 
     def look(self, server: str | None = None) -> Call[Any]:
         return SCRIPTS.look((self.epoch_record,), (server or self.server,))
 
     def open(self, seen: str, epoch: int) -> Call[Any]:
-        return SCRIPTS.open((self.epoch_record,), (seen, epoch, self.server))
+        return SCRIPTS.open((self.epoch_record,), (seen, epoch, self.server, 2))
 
     def due(self, limit: int = 10) -> Call[Any]:
         return SCRIPTS.due((self.due_list,), (limit, 60_000))
@@ -105,23 +103,21 @@ class Calls:
         args = (self.epoch, self.server, 2_000, limit, self.item)
         return SCRIPTS.claim((self.epoch_record, self.due_list, self.journal), args)
 
-    def ack(self, *entry: str, gone: str = "0") -> Call[Any]:
-        known = dataclasses.replace(self.lab.known, epoch=self.epoch)
-        ack = ItemAck(self.item, gone, "1", "250", [entry] if entry else [])
-        return ack_call(self.lab.shard, known, 0, [ack])
+    def ack(self, *entry: str) -> Call[Any]:
+        ack = ItemAck(self.item, "1", "250", [entry] if entry else [])
+        return ack_call(self.lab.shard, self.known, 0, [ack])
 
     def inspect(self) -> Call[Any]:
-        keys = (self.epoch_record, self.header, self.journal, self.due_list)
-        return SCRIPTS.inspect(keys, (self.epoch, self.item))
+        keys = (self.epoch_record, self.head, self.journal, self.due_list, self.bucket, self.bucket)
+        return SCRIPTS.inspect(keys, (self.epoch, self.item, 0, field("u1"), field("u7")))
 
     def forget(self) -> Call[Any]:
-        return SCRIPTS.forget(self.all, (self.epoch, self.item, 60_000))
+        keys = (self.epoch_record, self.journal, self.due_list, self.since)
+        cached = self.lab.shard.cached_keys(self.item)
+        return SCRIPTS.forget((*keys, *cached), (self.epoch, self.item))
 
     def invalidate(self) -> Call[Any]:
-        return SCRIPTS.invalidate((self.header, self.tokens))
-
-    def evict(self, *users: str) -> Call[Any]:
-        return SCRIPTS.evict((self.header, self.journal), tuple(map(field, users)))
+        return SCRIPTS.invalidate(self.lab.shard.cached_keys(self.item))
 
     def close_shard(self) -> Calls:
         self.epoch = "99"
@@ -156,30 +152,45 @@ def headless(lab: Lab) -> Calls:
     return calls
 
 
-def tombstoned(lab: Lab) -> Calls:
+def counted(lab: Lab) -> Calls:
     calls = cold(lab)
-    delete_item(lab.engine, int(calls.item))
-    with pytest.raises(UnknownItem):
-        lab.read(int(calls.item))
+    lab.do(lab.load(int(calls.item)))
     return calls
 
 
-def forgotten(lab: Lab) -> Calls:
+def watched(lab: Lab) -> Calls:
     calls = cold(lab)
-    calls.run(calls.forget())
+    assert calls.run(calls.watch()) == s.Watching(0, 0)
     return calls
 
 
-def packing(lab: Lab) -> Calls:
-    calls = warm(lab)
-    calls.run(calls.evict("u1"))
-    calls.run(calls.pack_begin())
+def watched_and_liked(lab: Lab) -> Calls:
+    calls = watched(lab)
+    lab.like(int(calls.item), "u2")
+    return calls
+
+
+def far_behind(lab: Lab) -> Calls:
+    calls = watched(lab)
+    lab.command("RPUSH", calls.log, *["1 0 0 uu1"] * 1001)
     return calls
 
 
 def reserved(lab: Lab) -> Calls:
     calls = cold(lab)
-    calls.run(calls.reserve("t1", 60))
+    calls.run(calls.reserve("a", 60))
+    return calls
+
+
+def in_turn(lab: Lab) -> Calls:
+    calls = cold(lab)
+    calls.run(calls.take_turn("t1"))
+    return calls
+
+
+def turn_ended(lab: Lab) -> Calls:
+    calls = in_turn(lab)
+    calls.run(calls.end_turn())
     return calls
 
 
@@ -196,12 +207,6 @@ def begun_and_headless(lab: Lab) -> Calls:
     return calls
 
 
-def begun_and_tombstoned(lab: Lab) -> Calls:
-    calls = tombstoned(lab)
-    lab.command("HSET", calls.tokens, "#", "t1")
-    return calls
-
-
 def entry(calls: Calls, user: str) -> tuple[str, str]:
     return field(user), calls.lab.journal(int(calls.item))[field(user)]
 
@@ -213,94 +218,98 @@ def kind(reply_type: type) -> Callable[[Any], bool]:
     return lambda reply: isinstance(reply, reply_type)
 
 
+def equals(expected: Any) -> Callable[[Any], bool]:
+    return lambda reply: bool(reply == expected)
+
+
+def version(state: int, number: int) -> str:
+    return f"{state}:{FIRST}.{number}"
+
+
 def closed_shard(prepare: Callable[[Lab], Calls]) -> Callable[[Lab], Calls]:
     return lambda lab: prepare(lab).close_shard()
 
 
 CASES: list[Case] = [
-    ("set", "CLOSED", closed_shard(warm), lambda c: c.set(), lambda r: r == s.Closed("1")),
-    ("set", "COLD", cold, lambda c: c.set(), kind(s.Cold)),
-    ("set", "COLD", tombstoned, lambda c: c.set(), kind(s.Cold)),
-    ("set", "SAME", warm, lambda c: c.set("u1"), lambda r: r == s.Same(1, "1:1.1")),
-    ("set", "SAME", warm, lambda c: c.set("u1", "1?"), lambda r: r == s.Same(1, "")),
-    ("set", "SAME", dirty, lambda c: c.set("u2", "1?"), lambda r: r == s.Same(2, "1:1.1")),
-    ("set", "DONE", warm, lambda c: c.set("u2"), lambda r: r == s.Done(2, "1:1.1")),
-    ("set", "DONE", dirty, lambda c: c.set("u2", "0"), lambda r: r == s.Done(1, "0:1.2")),
+    ("set", "CLOSED", closed_shard(warm), lambda c: c.set(), equals([s.Closed(FIRST)])),
+    ("set", "MOVED", warm, lambda c: c.set(mask=3), equals([s.Moved(0)])),
+    ("set", "COLD", cold, lambda c: c.set(), equals([s.Cold()])),
+    ("set", "COLD", counted, lambda c: c.set(), equals([s.Cold()])),
+    ("set", "SAME", warm, lambda c: c.set("u1"), equals([s.Same(1, version(1, 1))])),
+    ("set", "SAME", warm, lambda c: c.set("u1", "1?"), equals([s.Same(1, "")])),
+    ("set", "SAME", dirty, lambda c: c.set("u2", "1?"), equals([s.Same(2, version(1, 1))])),
+    ("set", "DONE", warm, lambda c: c.set("u2"), equals([s.Done(2, version(1, 1))])),
+    ("set", "DONE", dirty, lambda c: c.set("u2", "0"), equals([s.Done(1, version(0, 2))])),
     (
-        "set_many",
-        "answers",
+        "set",
+        "SAME",
         dirty,
-        lambda c: c.set_many(("u1", "1?"), ("u2", "0"), ("u2", "0?"), ("u3", "1")),
-        lambda r: r == [s.Same(2, ""), s.Done(1, "0:1.3"), s.Same(1, "0:1.3"), s.Done(2, "1:1.5")],
+        lambda c: c.set_all(("u1", "1?"), ("u2", "0"), ("u2", "0?"), ("u3", "1")),
+        equals(
+            [
+                s.Same(2, ""),
+                s.Done(1, version(0, 2)),
+                s.Same(1, version(0, 2)),
+                s.Done(2, version(1, 3)),
+            ]
+        ),
     ),
     (
-        "set_many",
-        "answers",
-        closed_shard(warm),
-        lambda c: c.set_many(("u1", "1"), ("u2", "0")),
-        lambda r: r == [s.Closed("1")],
+        "set",
+        "DONE",
+        watched_and_liked,
+        lambda c: c.set_all(("u2", "0"), ("u3", "1")),
+        equals([s.Done(1, version(0, 2)), s.Cold()]),
     ),
+    ("probe", "{position", cold, lambda c: c.probe(), equals([])),
+    ("probe", "{position", closed_shard(headless), lambda c: c.probe(), equals([[0], [1]])),
+    (
+        "probe",
+        "{position",
+        dirty,
+        lambda c: c.probe("u1", "u2"),
+        equals([[1, None, version(1, 1).encode()]]),
+    ),
+    ("watch", "CLOSED", closed_shard(cold), lambda c: c.watch(), kind(s.Closed)),
+    ("watch", "REFUSED", watched, lambda c: c.watch("t2"), kind(s.Revoked)),
+    ("watch", "DIRTY", headless, lambda c: c.watch(), kind(s.Dirty)),
+    ("watch", "WATCHING", dirty, lambda c: c.watch(), equals(s.Watching(0, 1))),
+    ("watch", "WATCHING", watched, lambda c: c.watch("t2", 1), equals(s.Watching(0, 0))),
+    ("store", "CLOSED", closed_shard(watched), lambda c: c.store(), kind(s.Closed)),
+    ("store", "REFUSED", watched, lambda c: c.store("t2"), kind(s.Revoked)),
+    ("store", "REFUSED", watched, lambda c: c.store(count=""), kind(s.Revoked)),
+    ("store", "BEHIND", far_behind, lambda c: c.store(), kind(s.Behind)),
+    ("store", "FILLED", watched_and_liked, lambda c: c.store(), kind(s.Filled)),
+    ("reserve", "item…", reserved, lambda c: c.reserve("a", 100), equals([])),
+    ("reserve", "item…", reserved, lambda c: c.reserve("a", 101), equals(["a"])),
+    ("reserve", "item…", reserved, lambda c: c.reserve("b", 41), equals(["b"])),
+    ("headroom", "bytes", cold, lambda c: s.HEADROOM((c.epoch_record,), (0.8,)), equals(-1)),
+    ("mark", "1", cold, lambda c: s.MARK((c.epoch_record,), ("x:1:uu1", "*", "v")), equals(1)),
+    ("take_turn", "TURN", cold, lambda c: c.take_turn("t1"), equals({})),
+    ("take_turn", "WAIT", in_turn, lambda c: c.take_turn("t2"), equals(None)),
+    ("take_turn", "RECEIPT", turn_ended, lambda c: c.take_turn("t2"), equals("outcome")),
+    ("end_turn", "1", in_turn, lambda c: c.end_turn(), equals(1)),
     ("begin", "CLOSED", closed_shard(warm), lambda c: c.begin(), kind(s.Closed)),
-    ("begin", "GONE", forgotten, lambda c: c.begin(), kind(s.Gone)),
-    ("begin", "TOKEN", tombstoned, lambda c: c.begin(), lambda r: r == s.Token("t1", "#")),
-    ("read", "answers", cold, lambda c: c.read(), lambda r: r == [b"miss"]),
-    ("read", "answers", warm, lambda c: c.read(), lambda r: r == [b"+1"]),
-    ("read", "answers", warm, lambda c: c.read("u2"), lambda r: r == [b"1"]),
-    ("read", "answers", closed_shard(warm), lambda c: c.read(), lambda r: r == [b"miss"]),
-    ("read", "answers", tombstoned, lambda c: c.read(), lambda r: r == [b"gone1"]),
-    ("read", "answers", forgotten, lambda c: c.read(), lambda r: r == [b"gone2"]),
-    ("read", "answers", packing, lambda c: c.read(), lambda r: r == [b"?1"]),
-    ("probe", "position…", cold, lambda c: c.probe(), lambda r: r == []),
-    ("probe", "position…", closed_shard(headless), lambda c: c.probe(), lambda r: r == [0, 1]),
-    ("pack_begin", "REFUSED", cold, lambda c: c.pack_begin(), kind(s.Revoked)),
-    ("pack_begin", "REFUSED", tombstoned, lambda c: c.pack_begin(), kind(s.Revoked)),
-    ("pack_begin", "COMPLETE", warm, lambda c: c.pack_begin(), kind(s.Complete)),
-    ("pack_begin", "PACKING", packing, lambda c: c.pack_begin(), lambda r: r == s.Packing(0)),
-    ("pack", "REFUSED", packing, lambda c: c.pack(1, 2), kind(s.Revoked)),
-    ("pack", "PACKING", packing, lambda c: c.pack(0, 2), lambda r: r == s.Packing(1)),
-    ("pack", "COMPLETE", packing, lambda c: c.pack(0, 1), kind(s.Complete)),
-    (
-        "reserve",
-        "answers",
-        reserved,
-        lambda c: c.reserve("t1", 100),
-        lambda r: r == [s.Reservation.GRANTED],
-    ),
-    (
-        "reserve",
-        "answers",
-        reserved,
-        lambda c: c.reserve("t1", 101),
-        lambda r: r == [s.Reservation.NO_ROOM],
-    ),
-    (
-        "reserve",
-        "answers",
-        reserved,
-        lambda c: c.reserve("t2", 1),
-        lambda r: r == [s.Reservation.BUSY],
-    ),
     ("begin", "DIRTY", headless, lambda c: c.begin(), kind(s.Dirty)),
-    ("begin", "TOKEN", cold, lambda c: c.begin(), lambda r: r == s.Token("t1", "#")),
-    ("begin", "TOKEN", warm, lambda c: c.begin("u7"), lambda r: r == s.Token("t1", field("u7"))),
-    ("begin", "TOKEN", begun, lambda c: c.begin(token="t2"), lambda r: r == s.Token("t1", "#")),
+    ("begin", "TOKEN", cold, lambda c: c.begin(), equals(s.Token("t1", "#"))),
+    ("begin", "TOKEN", warm, lambda c: c.begin("u7"), equals(s.Token("t1", field("u7")))),
+    ("begin", "TOKEN", begun, lambda c: c.begin(token="t2"), equals(s.Token("t1", "#"))),
     ("fill", "CLOSED", begun, lambda c: c.fill(epoch="7"), kind(s.Closed)),
     ("fill", "REFUSED", begun, lambda c: c.fill(token="t2"), kind(s.Revoked)),
     ("fill", "REFUSED", cold, lambda c: c.fill(), kind(s.Revoked)),
     ("fill", "DIRTY", begun_and_headless, lambda c: c.fill(), kind(s.Dirty)),
-    ("fill", "DIRTY", begun_and_headless, lambda c: c.fill(count=""), kind(s.Dirty)),
     ("fill", "GONE", begun, lambda c: c.fill(count=""), kind(s.Gone)),
-    ("fill", "FILLED", begun, lambda c: c.fill("uu1", "1", count="1"), lambda r: r == s.Filled(5)),
+    ("fill", "FILLED", begun, lambda c: c.fill(), kind(s.Filled)),
     (
         "look",
         "epoch",
         warm,
         lambda c: c.look(),
-        lambda r: r.epoch == "1" and r.identity == r.server,
+        lambda r: r.epoch == FIRST and r.identity == r.server,
     ),
     ("look", "error", warm, lambda c: c.look(ELSEWHERE), kind(resp.NotPrimary)),
-    ("open", "OPEN", warm, lambda c: c.open("1", 2), kind(s.Opened)),
-    ("open", "OTHER", warm, lambda c: c.open("7", 8), lambda r: r == s.EpochConflict("1")),
+    ("open", "OPEN", warm, lambda c: c.open(FIRST, NEXT), kind(s.Opened)),
+    ("open", "OTHER", warm, lambda c: c.open("7", 8), lambda r: r == s.EpochConflict(FIRST)),
     ("due", "wait_ms", warm, lambda c: c.due(), lambda r: r == s.Due(-1, ())),
     ("due", "wait_ms", dirty, lambda c: c.due(), lambda r: 0 <= r.wait_ms <= 250 or r.items),
     ("claim", "CLOSED", closed_shard(dirty), lambda c: c.claim(), kind(s.Closed)),
@@ -309,25 +318,46 @@ CASES: list[Case] = [
         "CLAIMED",
         dirty,
         lambda c: c.claim(),
-        lambda r: r.fence == 1 and r.journals == (Journal(True, ((field("u2"), "1:1.1"),)),),
+        lambda r: r.fence == 1 and r.journals == (Journal(True, ((field("u2"), version(1, 1)),)),),
     ),
     ("ack", "CLOSED", closed_shard(dirty), lambda c: c.ack(), kind(s.Closed)),
-    ("ack", "ACKED", dirty, lambda c: c.ack(*entry(c, "u2"), gone="1"), lambda r: r == [(0, 0)]),
-    ("ack", "ACKED", dirty, lambda c: c.ack(*entry(c, "u2")), lambda r: r[0][0] == 0),
-    ("ack", "ACKED", dirty, lambda c: c.ack(field("u2"), "1:1.9"), lambda r: r[0][0] == 1),
-    ("ack", "ACKED", headless, lambda c: c.ack(*entry(c, "u2")), lambda r: r == [(0, 0)]),
-    ("ack", "ACKED", tombstoned, lambda c: c.ack(), lambda r: r[0][0] == 0),
+    ("ack", "ACKED", dirty, lambda c: c.ack(*entry(c, "u2")), kind(s.Acknowledged)),
+    ("ack", "ACKED", dirty, lambda c: c.ack(field("u2"), version(1, 9)), kind(s.Acknowledged)),
+    ("ack", "ACKED", begun_and_headless, lambda c: c.ack(*entry(c, "u2")), kind(s.Acknowledged)),
     ("inspect", "CLOSED", closed_shard(dirty), lambda c: c.inspect(), kind(s.Closed)),
-    ("inspect", "INSPECTED", dirty, lambda c: c.inspect(), lambda r: r.fence == 1),
+    (
+        "inspect",
+        "INSPECTED",
+        dirty,
+        lambda c: c.inspect(),
+        equals(
+            s.Inspection(
+                1,
+                True,
+                2,
+                ((field("u1"), "1"), (field("u7"), "0")),
+                ((field("u2"), version(1, 1)),),
+            )
+        ),
+    ),
     ("forget", "CLOSED", closed_shard(dirty), lambda c: c.forget(), kind(s.Closed)),
     ("forget", "GONE", dirty, lambda c: c.forget(), kind(s.Gone)),
-    ("invalidate", "INVALIDATED", dirty, lambda c: c.invalidate(), lambda r: r is not None),
-    ("evict", "EVICTED", dirty, lambda c: c.evict("u1", "u2"), lambda r: r is not None),
+    ("invalidate", "buckets", dirty, lambda c: c.invalidate(), equals(1)),
+    ("invalidate", "buckets", watched, lambda c: c.invalidate(), equals(0)),
 ]
 
 
 def all_scripts() -> dict[str, Script[Any]]:
-    return {script.name: getattr(SCRIPTS, script.name) for script in dataclasses.fields(SCRIPTS)}
+    scripts = [getattr(SCRIPTS, script.name) for script in dataclasses.fields(SCRIPTS)]
+    scripts += s.HEADROOM, s.MARK, s.TAKE_TURN, s.END_TURN
+    return {script.contract.verb: script for script in scripts}
+
+
+def test_every_lua_file_is_covered() -> None:
+    names = {
+        file.name.removesuffix(".lua") for file in (files("fencepost.likes") / "lua").iterdir()
+    }
+    assert {"set"} <= {name for name in names if not name.startswith("_")} <= all_scripts().keys()
 
 
 def test_every_reply_of_every_contract_has_a_case() -> None:
@@ -394,9 +424,8 @@ def test_each_reply_uses_only_declared_keys(
         assert is_expected(resp.error_of(str(refused.value)))
         return
     raw = confined.run(call, lab.known.server)
-    first = raw.split()[0] if isinstance(raw, bytes) else next(iter(raw), None)
-    code = first if isinstance(first, bytes) else b""
-    assert reply in ("epoch", "wait_ms", "answers", "position…") or code.decode() == reply
+    if reply.isupper():
+        assert (raw.split() if isinstance(raw, bytes) else raw)[0].decode() == reply
     assert is_expected(call.parse(raw)), call.parse(raw)
 
 
@@ -404,22 +433,25 @@ def test_control_undeclared_key_is_detected(make_lab: LabMaker, confined: Confin
     lab = make_lab()
     calls = warm(lab)
     mutant = altered(
-        SCRIPTS.invalidate, "UNLINK', header, tokens", f"UNLINK', '{calls.journal}', tokens"
+        SCRIPTS.invalidate, "UNLINK', head, tokens", f"UNLINK', '{calls.journal}', tokens"
     )
     with pytest.raises(redis.ResponseError, match="key"):
-        confined.run(mutant((calls.header, calls.tokens)), lab.known.server)
+        confined.run(mutant(calls.invalidate().keys), lab.known.server)
 
 
 # -- all or nothing
 
 
-@pytest.mark.parametrize("part", ["epoch_record", "header", "journal", "due_list", "since"])
+def give_wrong_type(lab: Lab, key: str) -> None:
+    lab.delete(key)
+    lab.command("SADD", key, "foreign")
+
+
+@pytest.mark.parametrize("part", ["epoch_record", "head", "bucket", "journal", "due_list", "since"])
 @pytest.mark.parametrize("want", ["0", "1"])
 def test_set_changes_nothing_if_a_key_has_the_wrong_type(lab: Lab, part: str, want: str) -> None:
     calls = warm(lab)
-    key = getattr(calls, part)
-    lab.delete(key)
-    lab.command("SET", key, "foreign")
+    give_wrong_type(lab, getattr(calls, part))
     before = lab.dump()
     user = "u2" if want == "1" else "u1"
     with pytest.raises(ServerError, match="WRONGTYPE"):
@@ -441,7 +473,7 @@ def test_control_set_without_type_checks_fails_midway(lab: Lab) -> None:
 @pytest.mark.parametrize(
     ("part", "type_check"),
     [
-        ("journal", "redis.call('HLEN', journal)"),
+        ("journal", "redis.call('HGET', journal, user)"),
         ("since", "redis.call('ZSCORE', since, item)"),
     ],
 )
@@ -449,7 +481,7 @@ def test_control_each_type_check_of_set_is_needed(lab: Lab, part: str, type_chec
     calls = warm(lab)
     lab.delete(calls.due_list)
     lab.command("SET", getattr(calls, part), "foreign")
-    script = altered(SCRIPTS.set, type_check, "")
+    script = altered(SCRIPTS.set, type_check, "tonumber('')")
     call = calls.set("u2")
     before = lab.dump()
     with pytest.raises(ServerError, match="WRONGTYPE"):
@@ -458,14 +490,15 @@ def test_control_each_type_check_of_set_is_needed(lab: Lab, part: str, type_chec
 
 
 MULTI_KEY_WRITES = [
-    ("set_many", "answers"),
+    ("set", "DONE"),
+    ("watch", "WATCHING"),
+    ("store", "FILLED"),
     ("begin", "DIRTY"),
     ("fill", "GONE"),
     ("fill", "FILLED"),
     ("claim", "CLAIMED"),
     ("ack", "ACKED"),
     ("forget", "GONE"),
-    ("evict", "EVICTED"),
 ]
 
 
@@ -483,8 +516,7 @@ def partial_writers(make_lab: LabMaker, change: Callable[[Call[Any]], Call[Any]]
     for (verb, _), (prepare, make) in writing.items():
         for number in range(1, len(make(prepare(lab)).keys)):
             call = change(make(prepare(lab)))
-            lab.delete(call.keys[number])
-            lab.command("SET", call.keys[number], "foreign")
+            give_wrong_type(lab, call.keys[number])
             written = [key for key in call.keys if key != lab.keys.epoch_record]
             before = [lab.command("DUMP", key) for key in written]
             try:
@@ -504,7 +536,6 @@ def test_control_scripts_fail_midway_without_type_checks(make_lab: LabMaker) -> 
     type_checks = {
         "ack": "redis.call('ZCARD', due)",
         "forget": "redis.call('ZSCORE', list, item)",
-        "evict": "redis.call('HLEN', journal)",
     }
 
     def blind(call: Call[Any]) -> Call[Any]:
@@ -542,12 +573,20 @@ def test_out_of_memory_rejects_changes_atomically(oom_lab: Lab) -> None:
     """Likes and loads fail atomically. A call that writes nothing still succeeds."""
     calls, cold_item = dirty(oom_lab), oom_lab.item("u1")
     other = Calls(oom_lab, cold_item)
+    loading = watched(oom_lab)
     before = oom_lab.dump()
     fill_up(oom_lab)
-    for call in (calls.set("u3"), calls.set("u1", "0"), other.begin(), calls.begin("u9")):
+    for call in (
+        calls.set("u3"),
+        calls.set("u1", "0"),
+        other.begin(),
+        calls.begin("u9"),
+        other.watch(),
+        loading.store(),
+    ):
         with pytest.raises(Overloaded):
             calls.run(call)
-    assert calls.run(calls.set("u2", "1?")) == s.Same(2, "1:1.1")
+    assert calls.run(calls.set("u2", "1?")) == [s.Same(2, version(1, 1))]
     assert oom_lab.read(int(calls.item), "u1").count == 2
     assert oom_lab.dump() == before
 
@@ -568,8 +607,9 @@ def test_out_of_memory_does_not_stop_a_partial_flush(oom_lab: Lab) -> None:
     calls = dirty(oom_lab)
     oom_lab.like(int(calls.item), "u3")
     fill_up(oom_lab)
-    assert calls.run(calls.ack(*entry(calls, "u2")))[0][0] == 1
-    assert calls.run(calls.ack(*entry(calls, "u3"), gone="1")) == [(0, 0)]
+    for user, left in (("u2", 1), ("u3", 0)):
+        calls.run(calls.ack(*entry(calls, user)))
+        assert len(oom_lab.journal(int(calls.item))) == left
 
 
 def test_shard_opens_when_out_of_memory(oom_lab: Lab) -> None:
@@ -577,7 +617,7 @@ def test_shard_opens_when_out_of_memory(oom_lab: Lab) -> None:
     item = int(dirty(oom_lab).item)
     oom_lab.delete(oom_lab.keys.epoch_record)
     fill_up(oom_lab)
-    assert oom_lab.open().epoch == "2"
+    assert oom_lab.open().epoch == str(NEXT)
     assert oom_lab.flush_now(item).changed == 1
 
 
@@ -586,7 +626,7 @@ def test_out_of_memory_control(oom_lab: Lab, verb: str) -> None:
     """Without both the allow-oom flag and a leading delete, a full server rejects the script."""
     calls = dirty(oom_lab)
     makers: dict[str, Callable[[], Call[Any]]] = {
-        "open": lambda: calls.open("1", 2),
+        "open": lambda: calls.open(FIRST, NEXT),
         "claim": calls.claim,
     }
     call = makers[verb]()
@@ -602,41 +642,29 @@ def test_out_of_memory_control(oom_lab: Lab, verb: str) -> None:
 
 def test_times_to_live(make_lab: LabMaker) -> None:
     """Pending changes never expire, and reloadable data does."""
-    lab = make_lab(ttl=100, load_timeout=10, missing_ttl=7)
-    calls = warm(lab)
+    lab = make_lab(ttl=100, load_timeout=10)
+    calls = counted(lab)
     item = int(calls.item)
-    assert 90_000 < lab.pttl(calls.header) <= 100_000
-    assert 10_000 < lab.pttl(calls.tokens) <= 20_000
-    lab.like(item, "u2")
-    for key in (calls.header, calls.journal, calls.due_list, calls.since, calls.epoch_record):
+    assert 50_000 < lab.pttl(calls.head) <= 100_000
+    lab.read(item, "u1")
+    calls.run(calls.watch())
+    for _ in ("loaded", "changed"):
+        for key in (calls.head, calls.bucket):
+            assert 50_000 < lab.pttl(key) <= 100_000
+        for key in (calls.tokens, calls.log):
+            assert 0 < lab.pttl(key) <= 20_000
+        lab.like(item, "u2")
+    for key in (calls.journal, calls.due_list, calls.since, calls.epoch_record):
         assert lab.pttl(key) == -1
-    lab.flush_now(item)
-    assert 90_000 < lab.pttl(calls.header) <= 100_000
-    with pytest.raises(UnknownItem):
-        lab.read(404)
-    assert 0 < lab.pttl(lab.keys.header("404")) <= 7_000
 
 
-def test_header_of_a_partly_flushed_item_does_not_expire(make_lab: LabMaker) -> None:
-    lab = make_lab(batch_changes=1)
-    item = lab.item("u1")
-    lab.like(item, "u2")
-    lab.like(item, "u3")
-    assert lab.flush_now(item).entries == 1
-    assert lab.pttl(lab.keys.header(str(item))) == -1
-    assert lab.flush_now(item).entries == 1
-    assert lab.pttl(lab.keys.header(str(item))) > 0
-
-
-def test_user_load_does_not_renew_a_header(make_lab: LabMaker) -> None:
+def test_user_load_does_not_renew_a_head(lab: Lab) -> None:
     """Otherwise a busy item would never be reloaded."""
-    lab = make_lab(full_max=0)
-    item = lab.item("u1")
-    lab.read(item)
-    header = lab.keys.header(str(item))
-    lab.command("PEXPIRE", header, 50_000)
-    assert lab.read(item, "u1").liked
-    assert 0 < lab.pttl(header) <= 50_000
+    calls = counted(lab)
+    lab.command("PEXPIRE", calls.head, 50_000)
+    lab.do(lab.load(int(calls.item), "u1"))
+    assert calls.run(calls.set("u1", "1?")) == [s.Same(1, "")]
+    assert 0 < lab.pttl(calls.head) <= 50_000
 
 
 def test_age_of_the_oldest_change_is_kept(make_lab: LabMaker) -> None:
@@ -657,8 +685,8 @@ def test_age_of_the_oldest_change_is_kept(make_lab: LabMaker) -> None:
 def test_sequences_of_sixteen_digits_do_not_collide(lab: Lab, start: int) -> None:
     calls = warm(lab)
     lab.command("HSET", calls.epoch_record, "s", start, "f", start)
-    versions = [calls.run(calls.set(user)).version for user in ("u2", "u3")]
-    assert versions == [f"1:1.{start + 1}", f"1:1.{start + 2}"]
+    versions = [calls.run(calls.set(user))[0].version for user in ("u2", "u3")]
+    assert versions == [version(1, start + 1), version(1, start + 2)]
     assert calls.run(calls.claim()).fence == start + 1
     assert calls.run(calls.inspect()).fence == start + 2
     lab.assert_likers(int(calls.item), {"u1", "u2", "u3"})
@@ -667,18 +695,20 @@ def test_sequences_of_sixteen_digits_do_not_collide(lab: Lab, start: int) -> Non
 def test_lua_concatenation_would_make_sequences_collide(lab: Lab) -> None:
     calls = warm(lab)
     lab.command("HSET", calls.epoch_record, "s", 10**15)
-    exact = "string.format('%s:%s.%d', want, epoch, seq)"
+    exact = "string.format('%s:%s.%.0f', want, epoch, seq)"
     script = altered(SCRIPTS.set, exact, "want .. ':' .. epoch .. '.' .. seq")
     calls_of = [calls.set("u2"), calls.set("u3")]
-    versions = [calls.run(script(call.keys, call.args)).version for call in calls_of]
+    versions = [calls.run(script(call.keys, call.args))[0].version for call in calls_of]
     assert versions[0] == versions[1]
 
 
 def test_counts_of_sixteen_digits_are_exact(lab: Lab) -> None:
     calls = warm(lab)
-    lab.command("HSET", calls.header, "#n", 10**15 + 1)
-    assert calls.run(calls.set("u1")).count == 10**15 + 1
-    assert calls.run(calls.set("u2")).count == 10**15 + 2
+    lab.command(
+        "SET", calls.head, lab.command("GET", calls.head).replace(b" 1 ", b" %d " % (10**15 + 1), 1)
+    )
+    assert calls.run(calls.set("u1"))[0].count == 10**15 + 1
+    assert calls.run(calls.set("u2"))[0].count == 10**15 + 2
 
 
 # -- due and claim
@@ -738,28 +768,17 @@ def test_claim_of_a_clean_item_schedules_nothing(lab: Lab) -> None:
 @pytest.mark.parametrize(
     ("prepare", "make"),
     [
-        (cold, lambda c: c.begin()),
-        (headless, lambda c: c.begin()),
-        (begun, lambda c: c.fill("uu1", "1", count="1")),
-        (begun, lambda c: c.fill(count="")),
-        (dirty, lambda c: c.ack(*entry(c, "u2"))),
-        (dirty, lambda c: c.ack(*entry(c, "u2"), gone="1")),
-        (warm, lambda c: c.open("1", 2)),
-        (dirty, lambda c: c.invalidate()),
-        (dirty, lambda c: c.evict("u1", "u2")),
-        (dirty, lambda c: c.forget()),
-    ],
-    ids=[
-        "begin",
-        "begin-dirty",
-        "fill",
-        "fill-gone",
-        "ack",
-        "ack-gone",
-        "open",
-        "invalidate",
-        "evict",
-        "forget",
+        pytest.param(cold, lambda c: c.begin(), id="begin"),
+        pytest.param(headless, lambda c: c.begin(), id="begin-dirty"),
+        pytest.param(begun, lambda c: c.fill(), id="fill"),
+        pytest.param(begun, lambda c: c.fill(count=""), id="fill-gone"),
+        pytest.param(watched_and_liked, lambda c: c.store(), id="store"),
+        pytest.param(watched_and_liked, lambda c: c.store(mask=1, count=""), id="store-piece"),
+        pytest.param(cold, lambda c: c.reserve("a", 60), id="reserve"),
+        pytest.param(dirty, lambda c: c.ack(*entry(c, "u2")), id="ack"),
+        pytest.param(warm, lambda c: c.open(FIRST, NEXT), id="open"),
+        pytest.param(dirty, lambda c: c.invalidate(), id="invalidate"),
+        pytest.param(dirty, lambda c: c.forget(), id="forget"),
     ],
 )
 def test_resending_changes_nothing(
@@ -779,9 +798,6 @@ def test_set_is_not_resent(lab: Lab) -> None:
     assert not warm(lab).set().resend
 
 
-def test_evict_keeps_pending_states_and_metadata(lab: Lab) -> None:
-    calls = dirty(lab)
-    calls.run(SCRIPTS.evict((calls.header, calls.journal), ("#n", "#e", "uu1", "uu2")))
-    header = lab.header(int(calls.item))
-    assert header.keys() == {"#e", "#n", "#born", "uu2"}
-    lab.assert_likers(int(calls.item), {"u1", "u2"})
+def test_watch_is_not_resent(lab: Lab) -> None:
+    """A delayed copy could restore a log that an invalidation has removed."""
+    assert not cold(lab).watch().resend

@@ -76,7 +76,7 @@ async def test_backlog_reports_items_and_changes(likes: AsyncLikes) -> None:
 
 async def test_flush_before_a_load_is_counted(likes: AsyncLikes, events: list[Event]) -> None:
     await likes.like(1, "bob")
-    await likes._client.command("DEL", likes._shards[0].keys.header("1"))
+    await likes._client.command("DEL", likes._shards[0].keys.head("1"))
     assert (await likes.status(1, "bob")).count == 2
     assert likes.stats()["dirty_drains"] == 1
     assert [event.item for event in events if isinstance(event, DirtyDrain)] == ["1"]

@@ -15,44 +15,66 @@ from support.worlds.likes import TABLES, field
 if TYPE_CHECKING:
     from support.worlds.likes import Lab
 
-COLD_SET = "{0}.set {0}.begin {0}.snapshot {0}.fill {0}.set"
-COLD_STATUS = "{0}.hmget {0}.begin {0}.snapshot {0}.fill {0}.hmget"
+COLD_SET = "{0}.set {0}.begin {0}.statuses {0}.fill {0}.set"
+READ_LIKERS = "{0}.mget {0}.watch {0}.snapshot"
+COLD_STATUS = READ_LIKERS + " {0}.lrange {0}.store {0}.mget"
+
+# Lines of the scripts that several controls remove
+COUNT_TOKEN = "redis.call('HGET', tokens, '#') ~= token"
+BEGIN_DIRTY = "redis.call('HLEN', journal) > 0"
+FILL_DIRTY = "if redis.call('HLEN', journal) > 0 then return {'DIRTY'} end"
+WATCH_DIRTY = "pending > 0 and not cached.count"
+LOGGING = "redis.pcall('RPUSHX', log, unpack(logged))"
+REPLAY = "if buckets[n] then buckets[n] = with_state(buckets[n], user, want) end"
+JOURNALLING = "redis.call('HSET', journal, unpack(journalled))"
+CANCELLING = f"if redis.call('HDEL', journal, journalled[1]) == 0 then {JOURNALLING} end"
 
 
 def warmed(lab: Lab, *users: str) -> int:
-    """An item that these users like, with its header in the cache."""
+    """An item that these users like, with its count and its likers in the cache."""
     item = lab.item(*users)
     lab.read(item)
     return item
 
 
-def r4(lab: Lab) -> None:
-    """The older of two loads fills last."""
-    item = lab.item("u1")
-    play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
-    lab.like(item, "u2")
+def counted(lab: Lab, *users: str) -> int:
+    """An item that these users like, with only its count in the cache."""
+    item = lab.item(*users)
+    lab.do(lab.load(item))
+    return item
+
+
+def like_and_lose_head(lab: Lab, item: int, user: str) -> None:
+    """Leave a new like in SQL alone."""
+    lab.like(item, user)
     lab.flush_now(item)
     lab.lose_head(item)
+
+
+def r4(lab: Lab) -> None:
+    """The older of two loads of the count fills last."""
+    item = lab.item("u1")
+    play = lab.run("a.begin a.statuses", a=lab.load(item, "u1"))
+    like_and_lose_head(lab, item, "u2")
     play.run("a.fill")
     lab.assert_visible(item, {"u1", "u2"})
 
 
 def r5(lab: Lab) -> None:
-    """A load fills after one of its likers has unliked."""
+    """A load stores its buckets after one of its likers has unliked."""
     item = lab.item("u1", "u2")
-    schedule = f"a.hmget a.begin a.snapshot {COLD_SET.format('u1')} a.fill a.hmget"
+    schedule = f"{READ_LIKERS.format('a')} a.lrange {COLD_SET.format('u1')} a.store a.mget"
     lab.run(schedule, a=lab.status(item, "u2"), u1=lab.set(item, "u1", False))
     lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def r8(lab: Lab) -> None:
-    """A like leaves the journal after a load has read SQL."""
+    """A like leaves the journal after a load of the likers has read SQL."""
     item = lab.item("u2")
-    play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u2"))
-    lab.like(item, "u1")  # The load's snapshot lacks this pending like.
-    lab.flush_now(item)  # Now the journal lacks it too.
-    lab.lose_head(item)
-    play.run("a.fill")
+    play = lab.run(READ_LIKERS.format("a"), a=lab.status(item, "u2"))
+    like_and_lose_head(lab, item, "u1")  # Neither the snapshot nor the journal has this like.
+    play.run("a.lrange a.store")
+    assert lab.cached_likers(item) == {"u1", "u2"}
     lab.assert_visible(item, {"u1", "u2"})
 
 
@@ -96,19 +118,14 @@ def r32(lab: Lab) -> None:
 
 
 def r36(lab: Lab) -> None:
-    """A user's like is flushed and evicted during a load of that user's state."""
-    item = lab.item("u8", "u9")
-    lab.read(item)  # The header has the count and no user states.
-    play = lab.run("a.set a.begin a.snapshot", a=lab.set(item, "u1", True))
+    """A user's like is flushed during a load of that user's state."""
+    item = counted(lab, "u8", "u9")
+    play = lab.run("a.set a.begin a.statuses", a=lab.set(item, "u1", True))
     assert lab.tokens(item).keys() == {"#", field("u1")}
-    lab.lose_head(item)  # The other device loads the header, and so leaves the user's token.
-    assert lab.like(item, "u1").count == 3  # the other device
+    assert lab.like(item, "u1").count == 3  # The user's other device sends this.
     lab.flush_now(item)
-    lab.lose_head(item)
-    lab.read(item)  # Reload the header without u1.
     play.run("a.fill a.*")
-    assert play.result("a").changed is False
-    assert play.result("a").count == 3
+    assert (play.result("a").changed, play.result("a").count) == (False, 3)
     lab.assert_likers(item, {"u1", "u8", "u9"})
 
 
@@ -134,12 +151,13 @@ def r42(lab: Lab) -> None:
 
 
 def dirty(lab: Lab) -> None:
-    """The header is lost while changes are pending."""
+    """The head is lost while changes are pending."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     lab.like(item, "u2")
+    lab.like(item, "u3")
     lab.lose_head(item)
-    lab.assert_visible(item, {"u2"}, {"u1"})
+    assert lab.unlike(item, "u3").count == 1
     lab.assert_likers(item, {"u2"}, {"u1"})
 
 

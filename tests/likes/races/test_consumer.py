@@ -189,7 +189,7 @@ def fill_memory(lab: Lab, key: str, ttl: bool) -> None:
 
 @pytest.mark.race(number=25)
 def test_journal_evicted_or_trimmed(namespace: str, tmp_path: Path) -> None:
-    """An allkeys policy is rejected. Other policies can evict only clean headers."""
+    """An allkeys policy is rejected. Other policies can evict only what can be loaded again."""
     with (
         ServerProcess("valkey", *FULL, "volatile-lru") as server,
         lab_maker(server.url, namespace, tmp_path) as make,
@@ -199,8 +199,8 @@ def test_journal_evicted_or_trimmed(namespace: str, tmp_path: Path) -> None:
         for number in range(500):
             lab.like(item, f"v{number}")
         lab.unlike(item, "u1")
-        fill_memory(lab, lab.keys.header(clean), ttl=True)
-        assert lab.header(clean) == {}  # evicted
+        fill_memory(lab, lab.keys.head(clean), ttl=True)
+        assert lab.head(clean) is None  # evicted
         assert len(lab.journal(item)) == 501
         assert lab.drain() == 0
         assert lab.rows(item) == {f"v{number}" for number in range(500)}
@@ -272,11 +272,11 @@ def test_server_fills_up_during_the_outage(namespace: str, tmp_path: Path) -> No
         lab.do(common.click("u3", True))
         fill_memory(lab, lab.keys.epoch_record, ttl=False)
         lab.command("CONFIG", "SET", "maxmemory", "3mb")  # Freed buffers must not make room again.
-        before = lab.header(item), lab.journal(item)
+        before = lab.head(item), lab.cached_likers(item), lab.journal(item)
         for user, liked in (("u9", True), ("u1", False)):
             with pytest.raises(Overloaded, match="out of memory"):
                 lab.do(lab.set(item, user, liked))
-        assert (lab.header(item), lab.journal(item)) == before
+        assert (lab.head(item), lab.cached_likers(item), lab.journal(item)) == before
         assert lab.drain() == 0  # the journal drains all the same
         assert lab.rows(item) == {"u1", "u2"}
         with pytest.raises(Overloaded):

@@ -7,7 +7,7 @@ import pytest
 from fencepost.likes.protocol.state import LikeStatus
 from likes.races.common_design import CommonDesign
 from likes.races.common_variants import CommonVariant
-from likes.races.schedules import warmed
+from likes.races.schedules import COUNT_TOKEN, warmed
 from support.worlds.likes import Lab, LabMaker, drifted, must_fail, without
 
 TEN = [f"u{number:02}" for number in range(10)]
@@ -15,11 +15,12 @@ TEN = [f"u{number:02}" for number in range(10)]
 
 @pytest.mark.race(number=11)
 def test_count_expires_alone(lab: Lab) -> None:
-    """A header without a count is a miss, so the journal is flushed and the item reloaded."""
+    """Buckets without their head are a miss, so the journal is flushed and the item reloaded."""
     item = warmed(lab, *TEN)
     for user in ("x", "y", "z"):
         lab.like(item, user)
-    assert lab.command("HDEL", lab.keys.header(str(item)), "#n") == 1
+    lab.lose_head(item)
+    assert f"L:0:{item}" in lab.all_keys()
     assert lab.read(item, "x") == LikeStatus(True, 13)
     lab.assert_likers(item, {*TEN, "x", "y", "z"}, {"w"})
 
@@ -34,9 +35,9 @@ def test_control_reloaded_count_misses_pending_likes(lab: Lab) -> None:
 
 
 def stale_fallback(lab: Lab) -> None:
-    """A load reads the count 10. Three likes are flushed and the header is lost before its fill."""
+    """A load reads the count 10. Three likes are flushed and the head is lost before its fill."""
     item = lab.item(*TEN)
-    play = lab.run("a.set a.begin a.snapshot", a=lab.set(item, "w", True))
+    play = lab.run("a.set a.begin a.statuses", a=lab.set(item, "w", True))
     for user in ("x", "y", "z"):
         lab.like(item, user)
     lab.flush_now(item)
@@ -54,9 +55,8 @@ def test_count_read_before_a_flush_is_rejected(lab: Lab) -> None:
 
 @pytest.mark.race(number=12)
 def test_control_old_count_returns_without_the_token(make_lab: LabMaker) -> None:
-    guard = "stored[n] == presented"
     with must_fail():
-        stale_fallback(make_lab(scripts=without("fill", guard, "true")))
+        stale_fallback(make_lab(scripts=without("fill", COUNT_TOKEN, "false")))
 
 
 @pytest.mark.race(number=12)
@@ -72,21 +72,19 @@ def test_control_common_design_restores_an_old_count(lab: Lab) -> None:
     assert play.result("a") == 11  # wrong: 14
 
 
-@pytest.mark.parametrize("full_max", [100, 0], ids=["whole", "pair by pair"])
+@pytest.mark.parametrize("full_max", [100, 0], ids=["one statement", "pages"])
 @pytest.mark.race(number=13)
 def test_count_and_set_from_two_readings(make_lab: LabMaker, full_max: int) -> None:
     """A like is flushed at each step of a load. The cached count and likers must agree."""
-    for moment in ("begin", "snapshot", "fill"):
-        lab = make_lab(full_max=full_max)
+    lab = make_lab(full_max=full_max)
+    steps = lab.run("a.*", a=lab.load_likers(lab.item("u1"))).steps
+    for moment in range(len(steps)):
         item = lab.item("u1")
-        play = lab.play(a=lab.status(item, "u2"))
-        while (step := play.waits_at("a")) is not None:
-            if step == moment:
-                moment = ""
-                lab.like(item, "u2")
-                lab.flush_now(item)
-            play.run(f"a.{step}")
-        assert play.result("a") == LikeStatus(True, 2)
+        play = lab.run(" ".join(steps[:moment]), a=lab.load_likers(item))
+        lab.like(item, "u2")
+        lab.flush_now(item)
+        play.run("a.*")
+        assert lab.cached_likers(item) == {"u1", "u2"}
         lab.assert_likers(item, {"u1", "u2"}, {"u3"})
 
 
@@ -123,7 +121,7 @@ def test_control_liker_is_counted_twice(lab: Lab) -> None:
 
 @pytest.mark.race(number=15)
 def test_count_never_becomes_negative(lab: Lab) -> None:
-    """A pending like is removed after the header was lost. The count must be 0."""
+    """A pending like is removed after the head was lost. The count must be 0."""
     item = warmed(lab)
     lab.like(item, "u1")
     lab.lose_head(item)

@@ -14,11 +14,15 @@ from fencepost._core.port import run_sync
 from fencepost.errors import ConfigMismatch, Overloaded, Refused, UnknownItem
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.state import LikeStatus, ShardEpoch
+from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.store import Id, ShardId, Snapshot
 from likes.races.common_design import CommonDesign
 from likes.races.schedules import (
+    BEGIN_DIRTY,
     COLD_STATUS,
+    FILL_DIRTY,
+    READ_LIKERS,
+    counted,
     dirty,
     warmed,
 )
@@ -48,38 +52,37 @@ if TYPE_CHECKING:
 def test_last_unlike_is_not_a_miss(lab: Lab) -> None:
     """The only like is removed, and the item is read while SQL still has the row."""
     item = warmed(lab, "u1")
-    play = lab.run("u1.set page.hmget", u1=lab.set(item, "u1", False), page=lab.status(item, "u1"))
+    play = lab.run("u1.set page.mget", u1=lab.set(item, "u1", False), page=lab.status(item, "u1"))
     assert play.result("u1").count == 0
     assert play.result("page") == LikeStatus(False, 0)
     assert lab.rows(item) == {"u1"}  # nothing was flushed
     lab.assert_likers(item, set(), {"u1", "u2"})
 
 
-def test_last_unlike_is_not_a_miss_when_the_header_is_lost(lab: Lab) -> None:
+def test_last_unlike_is_not_a_miss_when_the_head_is_lost(lab: Lab) -> None:
     """The reader must flush the unlike before it loads the item."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     lab.lose_head(item)
     play = lab.run(
-        "page.hmget page.begin page.claim page.commit page.ack page.hmget",
+        "page.mget page.watch page.begin page.claim page.commit page.ack",
         page=lab.status(item, "u1"),
     )
-    play.run("page.begin page.snapshot page.fill page.hmget")
+    play.run(COLD_STATUS.format("page"))
     assert play.result("page") == LikeStatus(False, 0)
     lab.assert_likers(item, set(), {"u1"})
 
 
-def test_last_unlike_does_not_expire(lab: Lab) -> None:
-    """A header with a change that is not in SQL has no time to live; a flushed one has."""
+def test_last_unlike_leaves_a_head_and_a_bucket(lab: Lab) -> None:
+    """The unlike renews both keys, so they outlive its flush."""
     item = warmed(lab, "u1")
-    header = lab.keys.header(str(item))
-    assert lab.pttl(header) > 0
+    keys = lab.keys.head(str(item)), lab.keys.bucket(str(item), 0)
+    for key in keys:
+        lab.command("PEXPIRE", key, 60_000)
     lab.unlike(item, "u1")
-    assert lab.pttl(header) == -1
     lab.flush_now(item)
-    assert lab.pttl(header) > 0
-    assert lab.header(item)["#n"] == "0"
-    assert lab.header(item)["#full"] == "1"
+    assert min(map(lab.pttl, keys)) > 60_000
+    assert lab.cached_likers(item) == set()
     lab.assert_visible(item, set(), {"u1"})
 
 
@@ -91,47 +94,40 @@ def test_last_unlike_comes_back_without_a_sentinel(lab: Lab) -> None:
     assert lab.do(common.details("u1")) == (True, 1)  # wrong
 
 
-# -- a header that is lost while its item is dirty
+# -- a head that is lost while its item is dirty
 
 
-def test_header_lost_while_dirty_is_flushed_by_the_reader(lab: Lab) -> None:
-    """The reader of a dirty item without a header flushes the journal before it loads."""
+def test_head_lost_while_dirty_is_flushed_by_the_reader(lab: Lab) -> None:
+    """The reader of a dirty item without a head flushes the journal before it loads."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     lab.lose_head(item)
-    schedule = "r.hmget r.begin r.claim r.commit r.ack r.hmget r.begin r.snapshot r.fill r.hmget"
+    schedule = f"r.mget r.watch r.begin r.claim r.commit r.ack {COLD_STATUS.format('r')}"
     play = lab.run(schedule, r=lab.status(item, "u1"))
     assert play.result("r") == LikeStatus(False, 0)
     assert lab.journal(item) == {}
     assert lab.rows(item) == set()
 
 
-def test_header_lost_while_dirty_control(make_lab: LabMaker) -> None:
-    guard = "if redis.call('HLEN', journal) > 0 then"
-    scripts = dataclasses.replace(
-        without("begin", guard, "if false then"),
-        fill=without(
-            "fill",
-            "  if not clean then return {'DIRTY'} end\n  if field ~= '#'",
-            "  if field ~= '#'",
-        ).fill,
-    )
+def test_head_lost_while_dirty_control(make_lab: LabMaker) -> None:
+    blind = without("fill", FILL_DIRTY).fill
+    scripts = dataclasses.replace(without("begin", BEGIN_DIRTY, "false"), fill=blind)
     with must_fail():
         dirty(make_lab(scripts=scripts))
 
 
-def test_header_lost_between_begin_and_fill(lab: Lab) -> None:
-    """The item becomes dirty and loses its header during a load, so the fill replies DIRTY."""
+def test_head_lost_between_begin_and_fill(lab: Lab) -> None:
+    """The item becomes dirty and loses its head during a load, so the fill replies DIRTY."""
     item = lab.item("u1")
-    play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
+    play = lab.run("a.set a.begin a.statuses", a=lab.set(item, "u2", True))
     lab.unlike(item, "u1")
     lab.lose_head(item)
-    play.run("a.fill a.claim a.commit a.ack a.hmget a.*")
-    assert play.result("a") == LikeStatus(False, 0)
-    lab.assert_likers(item, set(), {"u1"})
+    play.run("a.fill a.claim a.commit a.ack a.set a.*")
+    assert play.result("a").count == 1
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
-def test_setter_of_a_dirty_item_without_header_flushes_it(lab: Lab) -> None:
+def test_setter_of_a_dirty_item_without_head_flushes_it(lab: Lab) -> None:
     """The like flushes the item, loads it and then applies its change."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
@@ -141,13 +137,13 @@ def test_setter_of_a_dirty_item_without_header_flushes_it(lab: Lab) -> None:
     lab.assert_likers(item, {"u1"})
 
 
-def test_two_readers_of_a_dirty_item_without_header(lab: Lab) -> None:
+def test_two_readers_of_a_dirty_item_without_head(lab: Lab) -> None:
     """Both flush the item. SQL rejects one token, and that reader retries."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     lab.lose_head(item)
     play = lab.run(
-        "a.hmget b.hmget a.begin b.begin a.claim b.claim b.commit a.commit b.ack",
+        "a.mget b.mget a.watch b.watch a.begin b.begin a.claim b.claim b.commit a.commit b.ack",
         a=lab.status(item, "u1"),
         b=lab.status(item, "u2"),
     )
@@ -160,19 +156,15 @@ def test_two_readers_of_a_dirty_item_without_header(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("pending", [True, False], ids=["dirty", "clean"])
-@pytest.mark.parametrize("part", ["E", "H", "G"])
+@pytest.mark.parametrize("part", ["E", "N:1", "L:0:1", "G:1"])
 def test_key_lost_alone_changes_nothing(lab: Lab, part: str, pending: bool) -> None:
-    """Losing the epoch record, a header or the tokens loses no like."""
-    item = warmed(lab, "u1", "u2")
+    """Losing the epoch record, a head, a bucket or the tokens loses no like."""
+    item = counted(lab, "u1", "u2")
     lab.unlike(item, "u1")
+    lab.read(item, "u2")
     if not pending:
         lab.flush_now(item)
-    key = {
-        "E": lab.keys.epoch_record,
-        "H": lab.keys.header(str(item)),
-        "G": lab.keys.tokens(str(item)),
-    }
-    lab.delete(key[part])
+    assert lab.delete(f"{lab.keys.tag}:{part}") or (part, pending) == ("G:1", False)
     lab.assert_likers(item, {"u2"}, {"u1"})
 
 
@@ -199,7 +191,7 @@ def test_incomplete_epoch_record_starts_a_new_epoch(lab: Lab) -> None:
 
 
 def test_journal_lost_alone(lab: Lab) -> None:
-    """The header shows the lost changes until it expires after the item's next flush."""
+    """The head shows the lost changes until it expires."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.delete(lab.keys.journal(str(item)))
@@ -233,11 +225,11 @@ def test_due_times_lost_during_a_partial_flush(make_lab: LabMaker) -> None:
     lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_due_times_lost_and_header_lost(lab: Lab) -> None:
-    """With the header gone too, a reader finds the journal and flushes it."""
+def test_due_times_lost_and_head_lost(lab: Lab) -> None:
+    """With the head gone too, a reader finds the journal and flushes it."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
-    lab.delete(lab.keys.due, lab.keys.since, lab.keys.header(str(item)))
+    lab.delete(lab.keys.due, lab.keys.since, lab.keys.head(str(item)))
     lab.assert_likers(item, {"u1", "u2"})
 
 
@@ -268,24 +260,24 @@ def test_flushers_from_before_and_after_a_total_loss(lab: Lab) -> None:
 
 
 def test_slow_opener_cannot_restore_an_old_epoch(lab: Lab) -> None:
-    """After a total loss, a slow caller writes epoch 2 although SQL is at epoch 3.
+    """After a total loss, a slow caller writes an epoch that SQL has already left.
 
-    Snapshots carry epoch 3, so their fills are rejected and the shard is opened again.
+    Snapshots carry SQL's epoch, so their fills are rejected and the shard is opened again.
     """
-    item = lab.item("u1")
+    item, first = lab.item("u1"), int(lab.known.epoch)
     lab.flushall()
     play = lab.run("slow.epoch slow.look slow.raise_epoch", slow=lab.opener())
-    assert lab.open().epoch == "3"
+    assert int(lab.open().epoch) == first + 2
     lab.like(item, "u2")
     play.add(old=lab.flush(item))
     play.run("old.claim")
     lab.flushall()
     play.run("slow.open")
-    assert lab.epoch_record()["e"] == "2"
+    assert int(lab.epoch_record()["e"]) == first + 1
     lab.known = play.result("slow")
-    reader = lab.run("r.hmget r.begin r.snapshot", r=lab.status(item, "u2"))
-    play.run("old.commit")  # Its epoch, 3, matches SQL.
-    reader.run("r.fill r.epoch")  # The fill is rejected and the read starts over.
+    reader = lab.run(READ_LIKERS.format("r"), r=lab.status(item, "u2"))
+    play.run("old.commit")  # Its epoch matches SQL.
+    reader.run("r.unlink r.epoch")  # The snapshot is rejected and the read starts over.
     reader.run("r.*")
     assert reader.result("r") == LikeStatus(True, 2)
     play.run("old.*")
@@ -308,19 +300,19 @@ def test_slow_opener_control_fill_without_its_epoch(make_lab: LabMaker) -> None:
     lab = make_lab(store=lambda engine: MislabelledSnapshots(engine, **TABLES))
     store = lab.store
     assert isinstance(store, MislabelledSnapshots)
-    store.server_epoch = 1
+    store.server_epoch = first = int(lab.known.epoch)
     item = warmed(lab, "u1")
     lab.flushall()
     play = lab.run("slow.epoch slow.look slow.raise_epoch", slow=lab.opener())
-    store.server_epoch = 3
-    assert lab.open().epoch == "3"
+    store.server_epoch = first + 2
+    assert int(lab.open().epoch) == first + 2
     lab.like(item, "u2")
     play.add(old=lab.flush(item))
     play.run("old.claim")
     lab.flushall()
     play.run("slow.open")
     lab.known = play.result("slow")
-    store.server_epoch = 2  # The mislabelled snapshot is accepted.
+    store.server_epoch = first + 1  # The mislabelled snapshot is accepted.
     assert lab.read(item, "u2") == LikeStatus(False, 1)
     play.run("old.commit")
     assert lab.rows(item) == {"u1", "u2"}
@@ -328,23 +320,21 @@ def test_slow_opener_control_fill_without_its_epoch(make_lab: LabMaker) -> None:
 
 
 def test_snapshot_of_an_older_epoch_fills_nothing(lab: Lab) -> None:
-    """The load's token survives into a new epoch, but its snapshot is still rejected."""
+    """A load's token or log survives into a new epoch, but its snapshot is still rejected."""
     item = lab.item("u1")
-    play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
-    lab.delete(lab.keys.epoch_record)  # The load tokens survive.
-    before = lab.known
+    schedule = "a.begin a.statuses b.watch b.snapshot b.lrange"
+    play = lab.run(schedule, a=lab.load(item, "u1"), b=lab.load_likers(item))
+    lab.delete(lab.keys.epoch_record)
     lab.open()
-    assert lab.tokens(item)
-    play.run("a.fill")
-    assert lab.header(item) == {}
-    assert play.waits_at("a") == "epoch"
-    play.run("a.*")
-    assert play.result("a") == LikeStatus(True, 1)
-    assert before.epoch != lab.known.epoch
+    assert lab.all_keys() == {"E", f"G:{item}", f"W:{item}"}
+    play.run("a.fill b.store b.*")
+    assert lab.head(item) is None
+    assert play.result("a") is play.result("b") is None
 
 
 def test_two_openers(lab: Lab) -> None:
     """Both find the shard closed; one raises the epoch, the other waits and finds it open."""
+    first = int(lab.known.epoch)
     lab.flushall()
     play = lab.run(
         "a.epoch b.epoch a.look b.look a.raise_epoch b.raise_epoch b.sleep a.open",
@@ -352,8 +342,8 @@ def test_two_openers(lab: Lab) -> None:
         b=lab.opener(),
     )
     assert play.result("b") is None
-    assert play.result("a") == ShardEpoch("2", lab.known.server) == lab.open()
-    assert lab.epoch_record()["e"] == "2"
+    assert play.result("a") == lab.open()
+    assert int(lab.epoch_record()["e"]) == first + 1
 
 
 def test_opener_crashes_between_sql_and_server(lab: Lab) -> None:
@@ -378,7 +368,7 @@ def test_journal_that_survived_is_flushed_under_the_new_epoch(lab: Lab) -> None:
     lab.open()
     lab.unlike(item, "u3")
     assert lab.rows(item) == {"u1", "u2", "u3"}
-    assert lab.journal(item) == {field("u3"): "0:2.1"}
+    assert lab.journal(item) == {field("u3"): f"0:{lab.known.epoch}.1"}
     lab.assert_likers(item, {"u1", "u2"}, {"u3"})
 
 
@@ -405,7 +395,7 @@ def test_old_journal_that_comes_back_is_skipped(lab: Lab) -> None:
 
 @pytest.mark.parametrize("empty", [True, False], ids=["empty", "with its data"])
 def test_server_restarts(namespace: str, tmp_path: Path, empty: bool) -> None:
-    """The first call after a restart starts a new epoch, which invalidates all headers."""
+    """The first call after a restart starts a new epoch, which invalidates all heads."""
     require("valkey", find_binary("valkey") is not None)
     with (
         ServerProcess("valkey", aof="always") as server,
@@ -443,41 +433,27 @@ def test_server_that_evicts_anything_is_refused(namespace: str, tmp_path: Path) 
 # -- items that do not exist
 
 
-def test_unknown_item_leaves_only_a_tombstone(lab: Lab) -> None:
-    for actor in (lab.set(404, "u1", True), lab.status(404, "u1")):
+def test_item_created_later_is_found_at_once(lab: Lab) -> None:
+    for actor in (lab.set(1, "u1", True), lab.status(1, "u1")):
         with pytest.raises(UnknownItem):
             lab.do(actor)
-        assert lab.all_keys() == {"E", "H:404"}
-        assert lab.header(404) == {"#gone": "1", "#e": lab.known.epoch}
-        assert 0 < lab.pttl(lab.keys.header("404")) <= 5000
-    assert lab.epoch_record()["s"] == "0"
-
-
-def test_item_created_later_is_found_once_its_tombstone_expires(lab: Lab) -> None:
-    with pytest.raises(UnknownItem):
-        lab.read(1, "u1")
     item = lab.item("u1")
     assert item == 1
-    lab.lose_head(item)
-    lab.assert_visible(item, {"u1"})
+    assert lab.like(item, "u2").count == 2
+    lab.assert_visible(item, {"u1", "u2"})
 
 
-def test_tombstone_is_not_resurrected_by_a_late_ack(lab: Lab) -> None:
-    """A late acknowledgement must neither extend a tombstone nor turn it into a header."""
+def test_deleted_item_is_not_resurrected_by_a_late_ack(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     play = lab.run("f.claim f.commit g.claim", f=lab.flush(item), g=lab.flush(item))
     delete_item(lab.engine, item)
-    play.run("g.commit g.ack")
+    play.run("g.commit g.invalidate g.unlink g.ack")
     assert play.result("g").orphans == 1
-    before = lab.pttl(lab.keys.header(str(item)))
-    assert lab.header(item)["#gone"] == "1"
     play.run("f.ack")
-    assert lab.header(item) == {"#gone": "1", "#e": lab.known.epoch}
-    assert 0 < lab.pttl(lab.keys.header(str(item))) <= before
+    assert lab.all_keys() == {"E"}
     with pytest.raises(UnknownItem):
         lab.read(item)
-    assert lab.drain() == 0
 
 
 def test_item_deleted_with_changes_pending(lab: Lab) -> None:
@@ -503,8 +479,8 @@ def recreated(lab: Lab) -> None:
     play.run("f.commit")
     with lab.engine.begin() as connection:
         connection.execute(activities.insert().values(id=item, like_count=0))
-    lab.like(item, "u3")  # The old header is still cached.
-    play.run("f.ack")
+    lab.like(item, "u3")  # The old head is still cached.
+    play.run("f.invalidate f.unlink f.ack")
     assert lab.drain() == 0
     assert lab.rows(item) == {"u3"}
 
@@ -514,34 +490,30 @@ def test_recreated_item_keeps_new_likes_after_a_late_ack(lab: Lab) -> None:
 
 
 def test_control_late_ack_drops_the_recreated_items_journal(make_lab: LabMaker) -> None:
-    whole = without(
-        "ack",
-        "if gone == '1' then redis.call('UNLINK', header, tokens) end",
-        "if gone == '1' then left = 0 redis.call('UNLINK', header, tokens, journal) end",
-    )
+    whole = without("ack", "if left == 0 then", "if redis.call('UNLINK', journal) then")
     with must_fail():
         recreated(make_lab(scripts=whole))
 
 
-@pytest.mark.parametrize("pending", [False, True], ids=["clean", "dirty"])
-def test_user_load_finds_that_a_cached_item_was_deleted(make_lab: LabMaker, pending: bool) -> None:
-    lab = make_lab(full_max=0)
-    item = warmed(lab, "u1")
-    if pending:
-        lab.like(item, "u5")
+def test_flush_finds_that_a_cached_item_was_deleted(lab: Lab) -> None:
+    item = counted(lab, "u1")
+    lab.like(item, "u5")
     delete_item(lab.engine, item)
+    assert lab.drain() == 0
     with pytest.raises(UnknownItem):
-        lab.read(item, "u2")
-    assert lab.journal(item) == {}
+        lab.like(item, "u2")
+    assert lab.all_keys() == {"E"}
 
 
-def test_late_load_does_not_tombstone_a_new_item(lab: Lab) -> None:
-    play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(1, "u1"))
+def test_late_load_does_not_hide_a_new_item(lab: Lab) -> None:
+    """The load found no item. Its fill removes the head, but not the pending like."""
+    play = lab.run("a.begin a.statuses", a=lab.load(1, "u1"))
     item = lab.item("u1")
     assert item == 1
-    play.add(b=lab.status(item, "u1"))
-    play.run(f"{COLD_STATUS.format('b')} a.fill a.hmget")
-    assert play.result("a") == play.result("b") == LikeStatus(True, 1)
+    lab.like(item, "u2")
+    play.run("a.fill")
+    assert lab.like(item, "u3").count == 3
+    lab.assert_likers(item, {"u1", "u2", "u3"})
 
 
 # -- bounds and settings
@@ -568,7 +540,7 @@ def test_shard_that_never_stays_open_is_overloaded(make_lab: LabMaker, operation
         step = play.waits_at("a")
         if step is None:
             break
-        lab.delete(lab.keys.epoch_record, lab.keys.header(str(item)))
+        lab.delete(lab.keys.epoch_record, lab.keys.head(str(item)))
         play.run(f"a.{step}")
     with pytest.raises(Overloaded) as caught:
         play.result("a")
@@ -579,7 +551,7 @@ def test_shard_that_never_stays_open_is_overloaded(make_lab: LabMaker, operation
 def test_load_whose_token_is_always_revoked_is_overloaded(make_lab: LabMaker) -> None:
     lab = make_lab(rounds=4)
     item = lab.item("u1")
-    play = lab.play(a=lab.status(item, "u1"))
+    play = lab.play(a=lab.set(item, "u1", False))
     while (step := play.waits_at("a")) is not None:
         if step == "fill":
             lab.delete(lab.keys.tokens(str(item)))
@@ -589,53 +561,49 @@ def test_load_whose_token_is_always_revoked_is_overloaded(make_lab: LabMaker) ->
     assert str(play).count("fill") == 4
 
 
-def test_loads_of_other_users_survive_a_flush(make_lab: LabMaker) -> None:
+def test_loads_of_other_users_survive_a_flush(lab: Lab) -> None:
     """A flush revokes only its own users' tokens. Otherwise loads of a busy item would starve."""
-    lab = make_lab(full_max=0)
-    item = warmed(lab, "u1", "u2")
-    play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u2"))
+    item = counted(lab, "u1", "u2")
+    play = lab.run("a.set a.begin a.statuses", a=lab.set(item, "u2", False))
     lab.like(item, "u3")
     lab.flush_now(item)
-    play.run("a.fill a.hmget")
-    assert play.result("a") == LikeStatus(True, 3)
+    play.run("a.fill a.set")
+    assert (play.result("a").changed, play.result("a").count) == (True, 2)
 
 
-def test_single_user_load_cannot_create_a_header(make_lab: LabMaker) -> None:
-    """The header expires during a single user's load, whose count may be out of date."""
-    lab = make_lab(full_max=0)
-    item = warmed(lab, "u1")
-    play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
+def test_single_user_load_cannot_create_a_head(lab: Lab) -> None:
+    """The head expires during a single user's load, which has not read the count."""
+    item = counted(lab, "u1")
+    play = lab.run("a.set a.begin a.statuses", a=lab.set(item, "u2", True))
     lab.lose_head(item)
     play.run("a.fill")
-    assert lab.header(item) == {}
+    assert lab.head(item) is None
     play.run("a.*")
-    assert play.result("a") == LikeStatus(True, 1)
+    assert play.result("a").count == 2
 
 
-def test_only_a_complete_load_marks_the_header_full(make_lab: LabMaker) -> None:
-    lab = make_lab(full_max=1)
-    item = warmed(lab, "u1", "u2", "u3")
-    assert "#full" not in lab.header(item)
-    assert lab.read(item, "u9") == LikeStatus(False, 3)
-    assert lab.header(item)[field("u9")] == "0"
-    lab.assert_visible(item, {"u1", "u2", "u3"}, {"u9"})
+def test_likes_work_without_buckets(lab: Lab) -> None:
+    item = lab.item("u1", "u2", "u3")
     assert lab.unlike(item, "u2").count == 2
+    assert lab.like(item, "u1").changed is False
+    assert lab.unlike(item, "u9").changed is False
+    assert lab.cached_likers(item) is None
     lab.assert_likers(item, {"u1", "u3"}, {"u2", "u9"})
 
 
-def test_max_age_reloads_a_busy_item(lab: Lab) -> None:
+def test_likes_do_not_extend_an_item_beyond_max_age(make_lab: LabMaker) -> None:
     """This bounds the time for which direct SQL changes stay invisible."""
-    item = lab.item("u1")
+    lab = make_lab(ttl=3600, max_age=4000)
+    item = warmed(lab, "u1")
+    head = lab.keys.head(str(item))
+    start, deadline = lab.command("GET", head).rsplit(b" ", 1)
+    lab.command("SET", head, b"%s %d" % (start, int(deadline) - 3_900_000), "KEEPTTL")
     lab.like(item, "u2")
-    lab.flush_now(item)
-    assert lab.header(item), "a flush keeps a recent header"
-    lab.command("HSET", lab.keys.header(str(item)), "#born", 1)  # long ago
-    lab.like(item, "u3")
-    lab.flush_now(item)
-    assert lab.header(item) == {}
+    assert 0 < lab.pttl(head) <= 100_000
+    assert 0 < lab.pttl(lab.keys.bucket(str(item), 0)) <= 100_000
 
 
-def test_count_of_a_full_item_is_the_number_of_its_likers(lab: Lab) -> None:
+def test_count_of_a_small_item_is_the_number_of_its_likers(lab: Lab) -> None:
     """The count column was wrong from the start, and the rows take precedence."""
     item = lab.item("u1", "u2")
     CommonDesign(lab, item).write_count(7)

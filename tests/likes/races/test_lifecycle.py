@@ -12,7 +12,7 @@ from fencepost.likes.protocol import lifecycle
 from fencepost.likes.protocol.state import LikeStatus, set_like
 from fencepost.testing.models.loads import read_through as status
 from likes.races.common_design import CommonDesign
-from likes.races.schedules import r41, r42, warmed
+from likes.races.schedules import CANCELLING, JOURNALLING, READ_LIKERS, r41, r42, warmed
 from support.worlds.likes import (
     Actor,
     Lab,
@@ -54,7 +54,7 @@ def item_deleted(lab: Lab) -> None:
 
 @pytest.mark.race(number=39)
 def test_rows_of_a_deleted_item_never_return(lab: Lab) -> None:
-    """The tombstone drops the journal, and the flush in progress finds no item."""
+    """The deletion drops the journal, and the flush in progress finds no item."""
     item_deleted(lab)
 
 
@@ -71,12 +71,12 @@ def deleted_under_a_reader(lab: Lab, rest: str) -> None:
 
 @pytest.mark.race(number=39)
 def test_item_loaded_during_its_deletion(lab: Lab) -> None:
-    """The tombstone is written after the deletion, so it replaces what the reader cached."""
-    deleted_under_a_reader(lab, "k.forget")
+    """The cache is dropped after the deletion, which removes what the reader cached."""
+    deleted_under_a_reader(lab, "k.invalidate k.unlink k.forget")
 
 
 @pytest.mark.race(number=39)
-def test_control_no_tombstone_after_the_deletion(lab: Lab) -> None:
+def test_control_cache_is_kept_after_the_deletion(lab: Lab) -> None:
     with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
         deleted_under_a_reader(lab, "k.crash")
 
@@ -92,8 +92,8 @@ def test_control_common_design_revives_a_deleted_item(lab: Lab) -> None:
 
 
 @pytest.mark.race(number=39)
-def test_control_deletion_without_the_tombstone(make_lab: LabMaker) -> None:
-    scripts = without("forget", "redis.call('UNLINK', header, journal, tokens)\n", "")
+def test_control_deletion_keeps_the_journal(make_lab: LabMaker) -> None:
+    scripts = without("forget", "'UNLINK', journal,", "'UNLINK',")
     with must_fail():
         item_deleted(make_lab(scripts=scripts))
 
@@ -119,15 +119,15 @@ def test_invalidate_shows_rows_written_directly(lab: Lab) -> None:
 
 
 @pytest.mark.race(number=40)
-def test_a_load_from_before_the_write_fills_nothing(lab: Lab) -> None:
-    """``invalidate`` also revokes the token of a load in progress."""
+def test_a_load_from_before_the_write_stores_nothing(lab: Lab) -> None:
+    """``invalidate`` also removes the log of a load in progress."""
     item = lab.item("u1")
-    play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
+    play = lab.run(READ_LIKERS.format("a"), a=lab.status(item, "u1"))
     with lab.engine.begin() as connection:
         connection.execute(delete(likes_table).where(likes_table.c.user_id == "u1"))
         connection.execute(update(activities).values(like_count=0))
     lab.do(lambda io: lifecycle.invalidate(io, lab.shard, str(item)))
-    play.run("a.fill a.*")
+    play.run("a.lrange a.store a.*")
     assert play.result("a") == LikeStatus(False, 0)
     lab.assert_likers(item, set(), {"u1"})
 
@@ -143,7 +143,7 @@ def test_control_invalidate_drops_pending_changes(make_lab: LabMaker) -> None:
     """The common way to invalidate: delete the keys, the queue among them."""
     lab = make_lab()
     item = write_directly(lab)
-    lab.delete(lab.keys.header(str(item)), lab.keys.journal(str(item)))
+    lab.delete(lab.keys.head(str(item)), lab.keys.journal(str(item)))
     with must_fail():
         lab.assert_likers(item, {"u2"}, {"u1"})
 
@@ -156,10 +156,8 @@ def test_changes_that_cancel_out_during_a_flush_keep_the_latest_state(lab: Lab) 
 
 @pytest.mark.race(number=41)
 def test_control_dropping_undone_changes_loses_the_latest_state(make_lab: LabMaker) -> None:
-    keep = "redis.call('HSET', journal, user, version)"
-    drop = f"if redis.call('HGET', journal, user) then redis.call('HDEL', journal, user) else {keep} end"
     with must_fail():
-        r41(make_lab(scripts=without("set", keep, drop)))
+        r41(make_lab(scripts=without("set", JOURNALLING, CANCELLING)))
 
 
 @pytest.mark.race(number=42)
@@ -204,7 +202,7 @@ def test_control_retried_toggle_undoes_the_like(lab: Lab) -> None:
 
         return protocol()
 
-    play = lab.run("a.hmget a.set!lost", a=toggle)
+    play = lab.run("a.mget a.set!lost", a=toggle)
     with pytest.raises(OutcomeUnknown):
         play.result("a")
     lab.do(toggle)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from fencepost import AsyncClient
-from fencepost.likes import LikeOptions, SqlLikes
+from fencepost.likes import LikeOptions, SqlLikes, loader
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.testing.linearizability import UNKNOWN, History, Model, check
 from support.worlds.likes import TABLES, add_item, altered, open_database
@@ -64,12 +64,12 @@ async def record(
     items = tuple(add_item(engine, number, "u1") for number in (1, 2, 3))
     options = LikeOptions(
         shards=2,
-        full_max=100 if full else 0,
+        memory=None if full else 0,
         flush_delay=0.001,
         claim_time=0.01,
-        ttl=0.001,
+        ttl=0.005,
         max_age=1,
-        rounds=2_000,  # on a busy machine a header of a millisecond is gone before it is read
+        rounds=2_000,  # on a busy machine a head may be gone before it is read
     )
     store = SqlLikes(engine, **TABLES)
     clients = [AsyncClient.from_url(url, namespace=namespace) for _ in range(4)]
@@ -88,12 +88,14 @@ async def record(
     return history
 
 
-@pytest.mark.parametrize("full", [True, False], ids=["full", "sparse"])
+@pytest.mark.parametrize("full", [True, False], ids=["likers", "counts only"])
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.extended
 async def test_concurrent_likes_are_linearizable(
-    seed: int, full: bool, server_url: str, namespace: str, tmp_path: Path
+    seed: int, full: bool, server_url: str, namespace: str, tmp_path: Path, monkeypatch: Any
 ) -> None:
+    for name in ("BATCH_DELAY", "_LOAD"):
+        monkeypatch.setattr(loader, name, 0)
     history = await record(server_url, namespace, tmp_path / "db", seed, full, SCRIPTS)
     assert len(history.calls) == 4 * 2 * 12
     violation = check(history.calls, model("u1"))
@@ -103,14 +105,12 @@ async def test_concurrent_likes_are_linearizable(
 async def test_control_treating_uncached_as_not_liked_is_not_linearizable(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:
-    guess = altered(
-        SCRIPTS.set, "cached[4] or (cached[3] and '0')", "cached[4] or (cached[2] and '0')"
-    )
+    guess = altered(SCRIPTS.set, ":match('=' .. epoch .. ':(%d)$')", ":match(':(%d)$') or '0'")
     engine = open_database(tmp_path / "db")
     item = add_item(engine, 1, "u1", "u2")
     history = History()
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
-        options = LikeOptions(shards=1, full_max=0)
+        options = LikeOptions(shards=1, memory=0)
         likes = client.likes("l", store=SqlLikes(engine, **TABLES), options=options)
         likes._shards[:] = [
             replace(shard, scripts=replace(SCRIPTS, set=guess)) for shard in likes._shards

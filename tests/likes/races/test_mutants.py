@@ -13,12 +13,23 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from fencepost._core.port import run_sync
 from fencepost.likes import SqlLikes
-from fencepost.likes.protocol.state import LikeStatus
+from fencepost.likes.protocol import lifecycle
+from fencepost.likes.protocol.likers import Sizes
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from likes.races import schedules
-from likes.races.schedules import warmed
+from likes.races.schedules import (
+    BEGIN_DIRTY,
+    CANCELLING,
+    COUNT_TOKEN,
+    FILL_DIRTY,
+    JOURNALLING,
+    LOGGING,
+    REPLAY,
+    WATCH_DIRTY,
+    counted,
+    warmed,
+)
 from support.worlds.likes import TABLES, Lab, LabMaker, altered, drifted, field, must_fail
 
 if TYPE_CHECKING:
@@ -32,29 +43,106 @@ ELSEWHERE = "0" * 40 + ":" + "0" * 40
 # Schedules without a race number
 
 
-def dirty_never_expires(lab: Lab) -> None:
+def like_renews_the_head(lab: Lab) -> None:
     item = warmed(lab, "u1")
+    lab.command("PEXPIRE", lab.keys.head(str(item)), 60_000)
     lab.unlike(item, "u1")
-    assert lab.pttl(lab.keys.header(str(item))) == -1
+    assert lab.pttl(lab.keys.head(str(item))) > 60_000
 
 
 def lost_between_begin_and_fill(lab: Lab) -> None:
     item = lab.item("u1")
-    play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
+    play = lab.run("a.begin a.statuses", a=lab.load(item, "u1"))
     lab.unlike(item, "u1")
     lab.lose_head(item)
     play.run("a.fill")
     lab.assert_visible(item, set(), {"u1"})
 
 
-def pair_without_header(lab: Lab) -> None:
-    item = warmed(lab, "u1")
-    play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
-    lab.like(item, "u3")
-    lab.flush_now(item)
+def fill_after_a_like(lab: Lab) -> None:
+    item = lab.item("u1")
+    play = lab.run("a.begin a.statuses", a=lab.load(item, "u1"))
+    lab.unlike(item, "u1")
+    play.run("a.fill")
+    assert lab.like(item, "u1").count == 1
+
+
+def change_after_a_loaded_state(lab: Lab) -> None:
+    """The state that was loaded for the first call stays with the token until the flush."""
+    item = counted(lab, "u1")
+    assert lab.unlike(item, "u1").changed
+    assert lab.like(item, "u1").changed
+
+
+def pair_without_head(lab: Lab) -> None:
+    item = counted(lab, "u1")
+    play = lab.run("a.begin a.statuses", a=lab.load(item, "u1"))
     lab.lose_head(item)
     play.run("a.fill")
-    lab.assert_visible(item, {"u1", "u3"})
+    lab.assert_visible(item, {"u1"})
+
+
+def state_of_an_older_epoch(lab: Lab) -> None:
+    """A commit is never acknowledged, because the server loses the journal and the record."""
+    item = counted(lab)
+    lab.like(item, "u1")
+    lab.run("f.claim f.commit f.crash", f=lab.flush(item))
+    lab.delete(lab.keys.epoch_record, lab.keys.journal(str(item)))
+    lab.open()
+    lab.do(lab.load(item))
+    assert lab.unlike(item, "u1").changed
+
+
+def like_before_the_store(lab: Lab) -> None:
+    item = lab.item("u1")
+    play = lab.run("a.watch a.snapshot a.lrange", a=lab.load_likers(item))
+    lab.like(item, "u2")
+    play.run("a.store")
+    lab.assert_visible(item, {"u1", "u2"})
+
+
+def pending_before_the_watch(lab: Lab) -> None:
+    item = counted(lab, "u1", "u2")
+    lab.unlike(item, "u1")
+    lab.do(lab.load_likers(item))
+    lab.assert_visible(item, {"u2"}, {"u1"})
+
+
+def outdated_entry_without_head(lab: Lab) -> None:
+    """A failover has restored an entry that SQL will skip."""
+    item = warmed(lab, "u1")
+    lab.like(item, "u2")
+    old = lab.journal(item)[field("u2")]
+    lab.unlike(item, "u2")
+    lab.flush_now(item)
+    lab.lose_head(item)
+    lab.command("HSET", lab.keys.journal(str(item)), field("u2"), old)
+    lab.assert_visible(item, {"u1"}, {"u2"})
+
+
+def bucket_of_an_earlier_load(lab: Lab) -> None:
+    item = warmed(lab, "u1")
+    insert_directly(lab, item)
+    lab.lose_head(item)
+    assert lab.unlike(item, "outside").changed
+
+
+def like_with_an_outdated_mask(lab: Lab) -> None:
+    users = [f"u{number}" for number in range(8)]
+    item = lab.item(*users)
+    lab.do(lab.load_likers(item, Sizes(bucket=6)))
+    assert all(lab.unlike(item, user).changed for user in users)
+
+
+def head_replaced_between_pieces(lab: Lab) -> None:
+    """Without its head, the first piece misses a like. The second must not revive it."""
+    item = lab.item("u1", "u4")
+    loader = lab.load_likers(item, Sizes(bucket=3, piece=1))
+    play = lab.run("a.watch a.snapshot a.lrange a.store", a=loader)
+    lab.lose_head(item)
+    lab.do(lab.load(item))
+    play.run("a.lrange a.store")
+    assert lab.all_keys() == {"E", f"N:{item}", f"G:{item}", f"L:0:{item}"}
 
 
 def older_copy(lab: Lab) -> int:
@@ -80,8 +168,8 @@ def failover_loses_a_suffix(lab: Lab) -> None:
 
 def failover_noticed_by_another(lab: Lab) -> None:
     item = older_copy(lab)
-    lab.open()  # Another process opens the shard. The old header remains.
-    assert lab.header(item)["#e"] != lab.known.epoch
+    lab.open()  # Another process opens the shard. The old head remains.
+    assert lab.head(item).epoch != lab.known.epoch
     assert lab.unlike(item, "u2").changed
     lab.assert_likers(item, {"u1"}, {"u2"})
 
@@ -98,9 +186,8 @@ def older_snapshot(lab: Lab) -> None:
     lab.flushall()
     play.run("slow.open")
     lab.known = play.result("slow")
-    reader = lab.run("r.hmget r.begin r.snapshot r.fill", r=lab.status(item, "u2"))
+    lab.run("r.begin r.statuses r.fill", r=lab.load(item, "u2"))
     play.run("old.commit")
-    reader.run("r.*")
     assert lab.rows(item) == {"u1", "u2"}
     lab.assert_visible(item, {"u1", "u2"})
 
@@ -111,7 +198,7 @@ def old_journal_comes_back(lab: Lab) -> None:
     old = lab.journal(item)[field("u2")]
     lab.unlike(item, "u2")
     lab.flush_now(item)
-    lab.delete(lab.keys.epoch_record, lab.keys.header(str(item)))
+    lab.delete(lab.keys.epoch_record, lab.keys.head(str(item)))
     lab.command("HSET", lab.keys.journal(str(item)), field("u2"), old)
     lab.command("ZADD", lab.keys.due, 0, str(item))
     lab.open()
@@ -142,44 +229,34 @@ def due_list_lost(lab: Lab) -> None:
     assert lab.rows(item) == {"u1", "u2"}
 
 
-def due_list_lost_with_the_header(lab: Lab) -> None:
+def due_list_lost_with_the_head(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
-    lab.delete(lab.keys.due, lab.keys.header(str(item)))
-    play = lab.run("a.hmget a.begin a.crash", a=lab.status(item, "u2"))
+    lab.delete(lab.keys.due, lab.keys.head(str(item)))
+    play = lab.run("a.begin a.crash", a=lab.load(item))
     assert str(play)
     lab.drain()
     assert lab.rows(item) == {"u1", "u2"}
 
 
-def evicted_liker(lab: Lab) -> None:
-    item = warmed(lab, "u1", "u2")
-    evict(lab, item, "u1")
-    assert lab.read(item, "u1") == LikeStatus(True, 2)
-    assert lab.unlike(item, "u1").changed
-
-
-def evicted_while_dirty(lab: Lab) -> None:
-    item = warmed(lab, "u1", "u2")
-    lab.unlike(item, "u1")
-    evict(lab, item, "u1")
-    assert lab.read(item, "u1") == LikeStatus(False, 1)
-    lab.assert_likers(item, {"u2"}, {"u1"})
-
-
-def evict(lab: Lab, item: int, user: str) -> None:
-    keys = (lab.keys.header(str(item)), lab.keys.journal(str(item)))
-    run_sync(lab.port.run(lab.shard.scripts.evict(keys, (field(user),))))
-
-
 def invalidated_load(lab: Lab) -> None:
     item = lab.item("u1")
-    play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
+    schedule = "a.begin a.statuses b.watch b.snapshot"
+    play = lab.run(schedule, a=lab.load(item), b=lab.load_likers(item))
     insert_directly(lab, item)
-    keys = (lab.keys.header(str(item)), lab.keys.tokens(str(item)))
-    run_sync(lab.port.run(lab.shard.scripts.invalidate(keys)))
-    play.run("a.fill")
+    lab.do(lambda io: lifecycle.invalidate(io, lab.shard, str(item)))
+    play.run("a.fill b.*")
     lab.assert_visible(item, {"u1", "outside"})
+
+
+def load_that_was_taken_over(lab: Lab) -> None:
+    """The log now belongs to a later load, and lacks the like."""
+    item = lab.item("u1")
+    play = lab.run("a.watch a.snapshot", a=lab.load_likers(item))
+    lab.like(item, "u2")
+    lab.run("b.watch", b=lab.load_likers(item))
+    play.run("a.*")
+    lab.assert_visible(item, {"u1", "u2"})
 
 
 def insert_directly(lab: Lab, item: int) -> None:
@@ -254,51 +331,95 @@ class Mutant:
         return scripts
 
 
-SPARSE = (("full_max", 0),)
 ONE_BY_ONE = (("batch_changes", 1),)
-EPOCH_OF_HEADER = "if cached[1] and cached[1] ~= epoch then"
+INVALIDATION = "'UNLINK', head, tokens, log,"
 
 MUTANTS = [
+    Mutant("fill compares the count's token", schedules.r4, (("fill", COUNT_TOKEN, "false"),)),
     Mutant(
-        "fill compares the load's token",
-        schedules.r4,
-        (("fill", "if stored[n] == presented then", "if true then"),),
+        "fill compares the user's token",
+        schedules.r36,
+        (("fill", "redis.call('HGET', tokens, user) == own", "true"),),
     ),
     Mutant(
-        "ack revokes the header's token",
-        schedules.r8,
+        "ack revokes the count's token",
+        schedules.r4,
         (("ack", "redis.call('HDEL', tokens, '#')", ""),),
     ),
     Mutant(
         "ack revokes the users' tokens",
         schedules.r36,
         (("ack", "redis.call('HDEL', tokens, unpack(users))", ""),),
-        options=SPARSE,
     ),
     Mutant(
-        "a lost header is not loaded over its journal",
+        "a lost head is not loaded over its journal",
         schedules.dirty,
-        (
-            ("begin", "redis.call('HLEN', journal) > 0", "false"),
-            ("fill", "  if not clean then return {'DIRTY'} end\n  if field", "  if field"),
-        ),
+        (("begin", BEGIN_DIRTY, "false"), ("fill", FILL_DIRTY, "")),
     ),
     Mutant(
-        "fill checks the journal again",
-        lost_between_begin_and_fill,
-        (("fill", "  if not clean then return {'DIRTY'} end\n  if field", "  if field"),),
+        "fill checks the journal again", lost_between_begin_and_fill, (("fill", FILL_DIRTY, ""),)
     ),
     Mutant(
-        "a single-user load creates no header",
-        pair_without_header,
+        "a single-user load creates no head",
+        pair_without_head,
         (("fill", "if field ~= '#' then return {'REFUSED'} end", ""),),
-        options=SPARSE,
     ),
-    Mutant("fill keeps cached states", schedules.r5, (("fill", "HSETNX", "HSET"),)),
     Mutant(
-        "a dirty header never expires",
-        dirty_never_expires,
-        (("set", "redis.call('PERSIST', header)", ""),),
+        "fill keeps a cached count",
+        fill_after_a_like,
+        (("fill", FILL_DIRTY, ""), ("fill", "if not cached.count then", "if true then")),
+    ),
+    Mutant(
+        "the journal takes precedence over a loaded state",
+        change_after_a_loaded_state,
+        (("set", "if entry then return entry:sub(1, 1) end", ""),),
+    ),
+    Mutant(
+        "a loaded state belongs to one epoch",
+        state_of_an_older_epoch,
+        (("set", "'=' .. epoch .. ':(%d)$'", "':(%d)$'"),),
+    ),
+    Mutant(
+        "a like renews the head",
+        like_renews_the_head,
+        (("set", "text, 'PX', lifetime", "text, 'KEEPTTL'"),),
+    ),
+    Mutant("a like is logged", schedules.r8, (("set", LOGGING, ""),)),
+    Mutant("store applies the log to the buckets", schedules.r5, (("store", REPLAY, ""),)),
+    Mutant(
+        "store applies the log to the count",
+        like_before_the_store,
+        (("store", "changes = changes + change", ""),),
+    ),
+    Mutant(
+        "store compares the log's token",
+        load_that_was_taken_over,
+        (("store", "redis.call('LINDEX', log, 0) ~= token", "false"),),
+    ),
+    Mutant(
+        "a later piece needs the head of the first",
+        head_replaced_between_pieces,
+        (("store", " or cached.generation ~= token", ""),),
+    ),
+    Mutant(
+        "a load of the likers reads the journal",
+        pending_before_the_watch,
+        (("watch", "cached.mask, pending}", "cached.mask, 0}"),),
+    ),
+    Mutant(
+        "a load of the likers needs a head or an empty journal",
+        outdated_entry_without_head,
+        (("watch", WATCH_DIRTY, "false"),),
+    ),
+    Mutant(
+        "a bucket of another generation is ignored",
+        bucket_of_an_earlier_load,
+        (("set", " and bucket:match('^%S+') == cached.generation", ""),),
+    ),
+    Mutant(
+        "set compares the caller's mask",
+        like_with_an_outdated_mask,
+        (("set", "cached.mask ~= tonumber(mask)", "false"),),
     ),
     Mutant(
         "ack removes the exact entry",
@@ -312,9 +433,9 @@ MUTANTS = [
         (("look", "complete and record[2] or ''", "complete and server or ''"),),
     ),
     Mutant(
-        "a header of an older epoch is ignored",
+        "a head of an older epoch is ignored",
         failover_noticed_by_another,
-        (("set", EPOCH_OF_HEADER, "if false then"),),
+        (("set", "count = stamp == epoch and", "count ="),),
     ),
     Mutant(
         "fill carries the epoch of its snapshot",
@@ -322,8 +443,8 @@ MUTANTS = [
         (
             (
                 "fill",
-                "local refusal",
-                "epoch = redis.call('HGET', epoch_record, 'e')\nlocal refusal",
+                "if current ~= epoch then",
+                "epoch = current if false then",
             ),
         ),
     ),
@@ -339,39 +460,27 @@ MUTANTS = [
     Mutant(
         "every change of a user is a new entry",
         schedules.r41,
-        (
-            (
-                "set",
-                "redis.call('HSET', journal, user, version)",
-                "if redis.call('HGET', journal, user) then redis.call('HDEL', journal, user) "
-                "else redis.call('HSET', journal, user, version) end",
-            ),
-        ),
+        (("set", JOURNALLING, CANCELLING),),
     ),
     Mutant(
         "a click that changes nothing still schedules the flush",
         due_list_lost,
-        (("set", "if pending and pending ~= '' and not scheduled then", "if false then"),),
+        (("set", "if pending and not scheduled then", "if #journalled > 0 then"),),
     ),
     Mutant(
         "a load that finds a journal schedules its flush",
-        due_list_lost_with_the_header,
+        due_list_lost_with_the_head,
         (("begin", "redis.call('ZADD', due, 'NX', now() + delay_ms, item)", ""),),
-    ),
-    Mutant(
-        "evict clears the full flag",
-        evicted_liker,
-        (("evict", "redis.call('HDEL', header, '#full')", ""),),
-    ),
-    Mutant(
-        "evict spares pending changes",
-        evicted_while_dirty,
-        (("evict", "and redis.call('HEXISTS', journal, ARGV[i]) == 0", ""),),
     ),
     Mutant(
         "invalidate revokes the tokens",
         invalidated_load,
-        (("invalidate", "redis.call('UNLINK', header, tokens)", "redis.call('UNLINK', header)"),),
+        (("invalidate", INVALIDATION, "'UNLINK', head, log,"),),
+    ),
+    Mutant(
+        "invalidate removes the log",
+        invalidated_load,
+        (("invalidate", INVALIDATION, "'UNLINK', head, tokens,"),),
     ),
 ]
 named = pytest.mark.parametrize("mutant", MUTANTS, ids=[mutant.guard for mutant in MUTANTS])

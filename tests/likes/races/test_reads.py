@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from typing import Any
 
 import pytest
+from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost import AsyncClient, Client
 from fencepost.errors import UnknownItem
-from fencepost.likes import AsyncSqlLikes, LikeOptions
+from fencepost.likes import AsyncSqlLikes, LikeOptions, aio
 from fencepost.likes.protocol.state import LikeStatus
-from fencepost.likes.store import Id, ShardId, Snapshot
+from fencepost.likes.store import Statuses, StatusRequest
 from likes.races.common_design import SENTINEL, CommonDesign
 from likes.races.common_variants import CommonVariant
-from likes.races.schedules import r36, warmed
-from support.worlds.likes import NEVER, TABLES, Lab, LabMaker, must_fail, without
+from likes.races.schedules import COLD_STATUS, r36, warmed
+from support.worlds.likes import NEVER, TABLES, Lab, LabMaker, add_item, must_fail, without
+
+SLOW = LikeOptions(shards=1, flush_delay=NEVER, load_timeout=60)
 
 
 @pytest.mark.race(number=33)
@@ -29,11 +31,12 @@ def test_uncached_item_is_loaded(lab: Lab) -> None:
 
 
 @pytest.mark.race(number=33)
-def test_uncached_user_of_a_large_item_is_loaded(make_lab: LabMaker) -> None:
-    lab = make_lab(full_max=1)
-    item = lab.item("u1", "u2")
-    assert lab.read(item, "u3") == LikeStatus(False, 2)
-    assert lab.read(item, "u1") == LikeStatus(True, 2)
+async def test_cached_count_says_nothing_about_a_user(open_likes: Any, engine: Engine) -> None:
+    add_item(engine, 2, "u1", "u2")
+    likes = open_likes(memory=0)
+    assert (await likes.like(2, "u3")).count == 3
+    for user, liked in (("u1", True), ("u3", True), ("u4", False)):
+        assert await likes.status(2, user) == LikeStatus(liked, 3)
 
 
 @pytest.mark.race(number=33)
@@ -44,12 +47,12 @@ def test_control_miss_is_read_as_not_liked(lab: Lab) -> None:
 
 @pytest.mark.race(number=34)
 def test_like_on_a_cold_set_creates_it(lab: Lab) -> None:
-    """Only a load creates a header. The like script reports a miss instead."""
+    """Only a load creates a head. The like script reports a miss instead."""
     item = lab.item("u1")
     play = lab.run("a.set", a=lab.set(item, "u9", True))
-    assert lab.header(item) == {}
+    assert lab.head(item) is None
     assert lab.journal(item) == {}
-    play.run("a.begin a.snapshot a.fill a.set")
+    play.run("a.begin a.statuses a.fill a.set")
     assert play.result("a").count == 2
     lab.assert_likers(item, {"u1", "u9"}, {"u2"})
 
@@ -61,33 +64,21 @@ def test_control_one_click_becomes_the_whole_set(lab: Lab) -> None:
     assert lab.do(common.details("u1")) == (False, 1)  # wrong: one click made the whole set
 
 
-@pytest.mark.parametrize("lost_before", ["hmget", "begin", "snapshot", "fill", "hmget again"])
+@pytest.mark.parametrize("lost", ["N", "L:0"], ids=["head", "bucket"])
 @pytest.mark.race(number=35)
-def test_expiry_between_two_reads(lab: Lab, lost_before: str) -> None:
-    """The state and the count come from one read, whenever the header is lost."""
-    item = warmed(lab, "u1", "u2")
-    lab.unlike(item, "u2")
-    play = lab.play(a=lab.status(item, "u1"))
-    if lost_before != "hmget":
-        lab.lose_head(item)  # so that the status has to load
-        steps = [
-            "a.hmget",
-            "a.begin",
-            "a.claim",
-            "a.commit",
-            "a.ack",
-            "a.hmget",
-            "a.begin",
-            "a.snapshot",
-            "a.fill",
-        ]
-        last = steps.index("a.fill") + 1
-        upto = last if lost_before == "hmget again" else steps.index(f"a.{lost_before}")
-        play.run(" ".join(steps[:upto]))
-    lab.delete(lab.keys.header(str(item)))
-    play.run("a.*")
-    assert play.result("a") == LikeStatus(True, 1)
-    lab.assert_likers(item, {"u1"}, {"u2"})
+def test_expiry_between_two_reads(lab: Lab, lost: str) -> None:
+    """The state and the count come from one read, whenever a key is lost."""
+    steps = f"a.mget a.watch a.begin a.claim a.commit a.ack {COLD_STATUS.format('a')}".split()
+    for moment in range(len(steps)):
+        item = warmed(lab, "u1", "u2")
+        lab.unlike(item, "u2")
+        if moment:
+            lab.lose_head(item)
+        play = lab.run(" ".join(steps[:moment]), a=lab.status(item, "u1"))
+        lab.delete(f"{lab.keys.tag}:{lost}:{item}")
+        play.run("a.*")
+        assert play.result("a") == LikeStatus(True, 1)
+        lab.assert_likers(item, {"u1"}, {"u2"})
 
 
 @pytest.mark.race(number=35)
@@ -100,30 +91,28 @@ def test_control_state_and_count_disagree(lab: Lab) -> None:
 
 
 @pytest.mark.race(number=36)
-def test_state_that_changes_during_its_load_counts_once(make_lab: LabMaker) -> None:
-    """A load reads "not liked". The user's like is then flushed and evicted before the fill."""
-    r36(make_lab(full_max=0))
+def test_state_that_changes_during_its_load_counts_once(lab: Lab) -> None:
+    """A load reads "not liked". The user's like is then flushed before the fill."""
+    r36(lab)
 
 
 @pytest.mark.race(number=36)
 def test_control_ack_keeps_the_users_token(make_lab: LabMaker) -> None:
-    scripts = without("ack", "  redis.call('HDEL', tokens, unpack(users))\n")
+    scripts = without("ack", "redis.call('HDEL', tokens, unpack(users))")
     with must_fail():
-        r36(make_lab(full_max=0, scripts=scripts))
-
-
-HEADER_FIELDS = ("#n", "#full", "#e", "#gone", "#", "#born")
+        r36(make_lab(scripts=scripts))
 
 
 @pytest.mark.race(number=37)
-def test_metadata_field_is_never_a_liker(lab: Lab) -> None:
-    """User ids that look like metadata fields or sentinels are ordinary users."""
+def test_metadata_is_never_a_liker(lab: Lab) -> None:
+    """User ids that look like a bucket's generation, a token's field or a sentinel are ordinary users."""
     item = warmed(lab)
-    odd = (*HEADER_FIELDS, SENTINEL, "u", "0")
+    generation = lab.command("GET", lab.keys.bucket(str(item), 0)).decode().strip()
+    odd = (generation, "#", "#n", SENTINEL, "u", "0")
     store = lab.store
     with Client.from_url(lab.client_url, namespace=lab.client.namespace) as client:
-        likes = client.likes("likes", store=store, options=LikeOptions(shards=1, flush_delay=NEVER))
-        assert likes.status(item, SENTINEL) == LikeStatus(False, 0)
+        likes = client.likes("likes", store=store, options=SLOW)
+        assert {likes.status(item, user) for user in odd} == {LikeStatus(False, 0)}
         assert likes.likers(item).items == []
         for number, user in enumerate(odd, 1):
             assert likes.like(item, user).count == number
@@ -134,7 +123,8 @@ def test_metadata_field_is_never_a_liker(lab: Lab) -> None:
             likes.unlike(item, user)
         assert likes.status(item, odd[-1]) == LikeStatus(True, 1)
         assert likes.drain() == 0
-    assert lab.pttl(lab.keys.header(str(item))) > 0  # refreshed by unlikes as by likes
+    assert lab.pttl(lab.keys.head(str(item))) > 0
+    assert lab.cached_likers(item) == {odd[-1]}
 
 
 @pytest.mark.race(number=37)
@@ -145,45 +135,45 @@ def test_control_sentinel_appears_as_a_liker(lab: Lab) -> None:
     assert lab.do(common.details(SENTINEL))[0] is True  # wrong: no such user likes it
 
 
-@pytest.mark.extended
-@pytest.mark.race(number=38)
-def test_unknown_items_leave_only_expiring_keys(lab: Lab) -> None:
-    """Each nonexistent item leaves only a short-lived tombstone."""
-    for number in range(1000, 1500):
+def use_unknown_items(lab: Lab) -> None:
+    for number in range(1000, 1010):
         with pytest.raises(UnknownItem):
             lab.read(number, "u1")
         with pytest.raises(UnknownItem):
             lab.like(number + 500, "u1")
-    keys = lab.all_keys()
-    assert keys == {"E"} | {f"H:{number}" for number in range(1000, 2000)} & keys
-    ttls = [lab.pttl(lab.keys.header(str(number))) for number in range(1990, 2000)]
-    assert all(ttl == -2 or 0 < ttl <= 5000 for ttl in ttls)
+    assert lab.all_keys() == {"E"}
     assert lab.epoch_record()["s"] == "0"
 
 
-def like_unknown_ids(lab: Lab, rate: float) -> list[int]:
-    """Like many made-up ids and some real ones. Return the number of items per SQL query."""
-    query_sizes: list[int] = []
+@pytest.mark.race(number=38)
+def test_unknown_items_leave_no_keys(lab: Lab) -> None:
+    use_unknown_items(lab)
+
+
+@pytest.mark.race(number=38)
+def test_control_unknown_items_leave_their_tokens(make_lab: LabMaker) -> None:
+    with must_fail():
+        use_unknown_items(make_lab(scripts=without("fill", "redis.call('UNLINK', head, tokens)")))
+
+
+def like_unknown_ids(lab: Lab) -> int:
+    """Like many made-up ids and some real ones. Return the number of SQL queries."""
+    queries = []
 
     class Counted(AsyncSqlLikes):
-        async def snapshot(self, shard_id: ShardId, item: Id, *more: Any) -> Snapshot:
-            query_sizes.append(1)
-            return await super().snapshot(shard_id, item, *more)
+        async def statuses(self, request: StatusRequest) -> Statuses:
+            queries.append(request)
+            return await super().statuses(request)
 
-        async def existing(self, items: Sequence[Id]) -> list[Id]:
-            query_sizes.append(len(items))
-            return await super().existing(items)
-
-    async def read_all() -> None:
+    async def like_all() -> None:
         engine = create_async_engine(lab.engine.url.set(drivername="sqlite+aiosqlite"))
-        options = LikeOptions(shards=1, unknown_rate=rate)
         async with AsyncClient.from_url(
-            lab.client_url, namespace=f"{lab.client.namespace}-api"
+            lab.client_url, namespace=f"{lab.client.namespace}-api", timeout=30
         ) as client:
-            likes = client.likes("x", store=Counted(engine, **TABLES), options=options)
+            likes = client.likes("x", store=Counted(engine, **TABLES), options=SLOW)
             real = [lab.item("u1") for _ in range(5)]
             await likes.check()
-            item_ids = [*range(1000, 1100), *real, *range(1100, 1200)]
+            item_ids = [*range(1000, 1050), *real, *range(1050, 1100)]
             results = await asyncio.gather(
                 *(likes.like(item, "u1") for item in item_ids), return_exceptions=True
             )
@@ -194,34 +184,19 @@ def like_unknown_ids(lab: Lab, rate: float) -> list[int]:
                     assert isinstance(result, UnknownItem)
         await engine.dispose()
 
-    asyncio.run(read_all())
-    return query_sizes
+    asyncio.run(like_all())
+    return len(queries)
 
 
 @pytest.mark.race(number=38)
 def test_unknown_ids_are_looked_up_in_batches(lab: Lab) -> None:
-    """Above ``unknown_rate``, ids are checked in batches. Existing items still load."""
-    assert len(like_unknown_ids(lab, 1)) < 60
+    assert 0 < like_unknown_ids(lab) < 30
 
 
 @pytest.mark.race(number=38)
-def test_sync_client_batches_unknown_ids(lab: Lab) -> None:
-    options = LikeOptions(shards=1, unknown_rate=0.001)
-    with Client.from_url(lab.client_url, namespace=f"{lab.client.namespace}-api") as client:
-        likes = client.likes("x", store=lab.store, options=options)
-        for item in range(1000, 1010):
-            with pytest.raises(UnknownItem):
-                likes.like(item, "u1")
-        assert likes.status(lab.item("u1"), "u1") == LikeStatus(True, 1)
-        assert client.command("EXISTS", likes._shards[0].keys.header("1009")) == 0
-
-
-@pytest.mark.extended
-@pytest.mark.race(number=38)
-def test_control_unknown_ids_without_a_rate_take_a_query_each(lab: Lab) -> None:
-    query_sizes = like_unknown_ids(lab, 1e9)
-    # One query per id.
-    assert (set(query_sizes), len(query_sizes) >= 205) == ({1}, True)
+def test_control_unknown_ids_take_a_query_each(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(aio, "MAX_GROUP", 1)
+    assert like_unknown_ids(lab) >= 105
 
 
 @pytest.mark.race(number=38)

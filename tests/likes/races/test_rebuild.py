@@ -2,27 +2,48 @@
 
 from __future__ import annotations
 
+import itertools
 import shutil
 from typing import TYPE_CHECKING
 
 import pytest
 
 from fencepost.likes import SqlLikes
+from fencepost.likes.protocol.layout import interpret, viewer_of
+from fencepost.likes.protocol.likers import Sizes
 from fencepost.likes.protocol.state import LikeStatus
 from likes.races.common_design import CommonDesign
 from likes.races.common_variants import CommonVariant
-from likes.races.schedules import COLD_SET, COLD_STATUS, r4, r5, r8, warmed
-from support.worlds.likes import TABLES, Lab, LabMaker, field, must_fail, open_database, without
+from likes.races.schedules import (
+    COLD_SET,
+    COLD_STATUS,
+    COUNT_TOKEN,
+    LOGGING,
+    READ_LIKERS,
+    REPLAY,
+    like_and_lose_head,
+    r4,
+    r5,
+    r8,
+    warmed,
+)
+from support.worlds.likes import TABLES, Lab, LabMaker, must_fail, open_database, without
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
     from sqlalchemy import Engine
 
     from fencepost.likes.store import Id, ShardId, Snapshot
+    from fencepost.testing import Play
 
 MANY = [f"u{number:03}" for number in range(300)]
 LAST = MANY[-1]
+PIECES = Sizes(
+    page=200, bucket=400, piece=2
+)  # MANY takes two pages, and two pieces of two buckets.
+SAMPLE = [*MANY[::25], "u999"]  # Each bucket has some of these.
 
 
 @pytest.mark.race(number=1)
@@ -73,9 +94,9 @@ def test_control_second_click_counts_twice(lab: Lab) -> None:
 
 @pytest.mark.race(number=3)
 def test_snapshot_then_write_then_fill(lab: Lab) -> None:
-    """A reads SQL; B loads and u2 likes; A's late fill merges, it does not overwrite."""
+    """A reads SQL; B loads and u2 likes; A finds that like in its log."""
     item = lab.item("u1")
-    schedule = f"a.hmget a.begin a.snapshot {COLD_SET.format('u2')} a.fill a.hmget"
+    schedule = f"{READ_LIKERS.format('a')} {COLD_SET.format('u2')} a.lrange a.store a.mget"
     play = lab.run(schedule, a=lab.status(item, "u1"), u2=lab.set(item, "u2", True))
     assert play.result("a") == LikeStatus(True, 2)
     lab.assert_likers(item, {"u1", "u2"})
@@ -100,21 +121,18 @@ def test_two_rebuilds_the_older_one_last(lab: Lab) -> None:
 def test_newer_load_wins_over_an_older_one(lab: Lab) -> None:
     """The older load must not overwrite a second load that finished first."""
     item = lab.item("u1")
-    play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
-    lab.like(item, "u2")
-    lab.flush_now(item)
-    lab.lose_head(item)
+    play = lab.run(f"{READ_LIKERS.format('a')} a.lrange", a=lab.status(item, "u1"))
+    like_and_lose_head(lab, item, "u2")
     play.add(b=lab.status(item, "u2"))
-    play.run(f"{COLD_STATUS.format('b')} a.fill a.hmget")
+    play.run(f"{COLD_STATUS.format('b')} a.store a.mget")
     assert play.result("a") == play.result("b") == LikeStatus(True, 2)
     lab.assert_likers(item, {"u1", "u2"})
 
 
 @pytest.mark.race(number=4)
 def test_control_older_load_wins_without_the_token(make_lab: LabMaker) -> None:
-    guard = "stored[n] == presented"
     with must_fail():
-        r4(make_lab(scripts=without("fill", guard, "true")))
+        r4(make_lab(scripts=without("fill", COUNT_TOKEN, "false")))
 
 
 @pytest.mark.race(number=4)
@@ -138,7 +156,7 @@ def test_fill_onto_a_newer_set(lab: Lab) -> None:
 @pytest.mark.race(number=5)
 def test_control_fill_overwrites(make_lab: LabMaker) -> None:
     with must_fail():
-        r5(make_lab(scripts=without("fill", "HSETNX", "HSET")))
+        r5(make_lab(scripts=without("store", REPLAY)))
 
 
 @pytest.mark.race(number=5)
@@ -150,19 +168,42 @@ def test_control_common_design_fills_over_an_unlike(lab: Lab) -> None:
     assert lab.do(common.details("u1"))[0] is True  # wrong: the deleted like is back
 
 
-@pytest.mark.parametrize("seen_after", ["begin", "snapshot", "fill"])
+def load_in_pieces(lab: Lab) -> Iterator[tuple[int, Play]]:
+    """Yield a new item and its load, paused before each of the load's steps in turn."""
+    for steps in itertools.count():
+        item = lab.item(*MANY)
+        play = lab.play(a=lab.load_likers(item, PIECES))
+        for _ in range(steps):
+            play.run(f"a.{play.waits_at('a')}")
+        if play.waits_at("a") is None:
+            assert str(play).count("store") == 2
+            return
+        yield item, play
+
+
+def assert_no_partial_set(lab: Lab, item: int) -> None:
+    """Assert that whatever a read finds in the cache is right, without loading anything."""
+    mask = head.mask if (head := lab.head(item)) else 0
+    for user in SAMPLE:
+        viewer = viewer_of(user)
+        keys = lab.keys.head(str(item)), lab.keys.bucket(str(item), viewer.hash & mask)
+        stored, bucket = lab.command("MGET", *keys)
+        (found,) = interpret([stored], [bucket], [lab.known.epoch], [mask], [viewer])
+        assert found in (None, len(MANY), LikeStatus(user in MANY, len(MANY)))
+
+
+either_load = pytest.mark.parametrize("full_max", [1000, 10], ids=["one statement", "pages"])
+
+
+@either_load
 @pytest.mark.race(number=6)
-def test_chunked_fill_seen_half_way(lab: Lab, seen_after: str) -> None:
-    """One script writes all likers, so a reader never sees only some of them."""
-    item = lab.item(*MANY)
-    play = lab.play(a=lab.status(item, "u000"))
-    while (step := play.waits_at("a")) is not None:
-        play.run(f"a.{step}")
-        header = lab.header(item)
-        assert not header or {field(user) for user in MANY} <= header.keys()
-        if step == seen_after:
-            assert lab.read(item, LAST) == LikeStatus(True, len(MANY))
-    lab.assert_likers(item, MANY, {"u999"})
+def test_chunked_fill_seen_half_way(make_lab: LabMaker, full_max: int) -> None:
+    """A bucket that is not stored yet is a miss, and never an empty set."""
+    lab = make_lab(full_max=full_max)
+    for item, play in load_in_pieces(lab):
+        assert_no_partial_set(lab, item)
+        play.run("a.*")
+        assert lab.cached_likers(item) == set(MANY)
 
 
 @pytest.mark.race(number=6)
@@ -173,20 +214,18 @@ def test_control_partial_set_is_trusted(lab: Lab) -> None:
     assert lab.do(common.click(LAST, True)) is True  # wrong: a change, and an event
 
 
-@pytest.mark.parametrize("crash_before", ["begin", "snapshot", "fill"])
+@either_load
 @pytest.mark.race(number=7)
-def test_rebuild_dies_half_way(lab: Lab, crash_before: str) -> None:
-    """A crashed load leaves only a token, which expires."""
-    item = lab.item(*MANY)
-    play = lab.play(a=lab.status(item, "u000"))
-    while (step := play.waits_at("a")) not in (crash_before, None):
-        play.run(f"a.{step}")
-    play.run("a.crash")
-    assert lab.header(item) == {}
-    if crash_before != "begin":
-        assert lab.pttl(lab.keys.tokens(str(item))) > 0
-    assert lab.read(item, LAST) == LikeStatus(True, len(MANY))
-    lab.assert_likers(item, MANY, {"u999"})
+def test_rebuild_dies_half_way(make_lab: LabMaker, full_max: int) -> None:
+    """A crashed load leaves only keys that expire, and the next load completes the item."""
+    lab = make_lab(full_max=full_max)
+    for item, play in load_in_pieces(lab):
+        play.run("a.crash")
+        assert_no_partial_set(lab, item)
+        lab.do(lab.load_likers(item, PIECES))
+        assert lab.cached_likers(item) == set(MANY)
+        lab.run("b.watch b.crash", b=lab.load_likers(item))
+    assert [key for key, (_, expires) in lab.dump().items() if not expires] == ["E"]
 
 
 @pytest.mark.race(number=7)
@@ -199,14 +238,14 @@ def test_control_crashed_fill_hides_likers(lab: Lab) -> None:
 
 @pytest.mark.race(number=8)
 def test_like_that_leaves_the_journal_during_a_load_is_kept(lab: Lab) -> None:
-    """The like is in neither the snapshot nor the journal, so the ack must revoke the token."""
+    """The like is in neither the snapshot nor the journal, but it is in the load's log."""
     r8(lab)
 
 
 @pytest.mark.race(number=8)
-def test_control_ack_keeps_the_header_token(make_lab: LabMaker) -> None:
+def test_control_like_is_not_logged(make_lab: LabMaker) -> None:
     with must_fail():
-        r8(make_lab(scripts=without("ack", "redis.call('HDEL', tokens, '#')\n")))
+        r8(make_lab(scripts=without("set", LOGGING)))
 
 
 class LaggingReads(SqlLikes):
@@ -250,18 +289,18 @@ def test_control_replica_gives_a_stale_load(make_lab: LabMaker, tmp_path: Path) 
     replica.dispose()
 
 
-@pytest.mark.parametrize("lost_before", ["begin", "snapshot", "fill"])
+@pytest.mark.parametrize("lost", ["N", "W", "L:0"], ids=["head", "log", "bucket"])
+@either_load
 @pytest.mark.race(number=10)
-def test_evicted_staging_key_gives_no_partial_set(lab: Lab, lost_before: str) -> None:
-    """A load that loses its keys starts over."""
-    item = lab.item(*MANY)
-    play = lab.play(a=lab.status(item, "u000"))
-    while (step := play.waits_at("a")) not in (lost_before, None):
-        play.run(f"a.{step}")
-    lab.delete(lab.keys.header(str(item)), lab.keys.tokens(str(item)))
-    play.run("a.*")
-    assert play.result("a") == LikeStatus(True, len(MANY))
-    lab.assert_likers(item, MANY, {"u999"})
+def test_evicted_key_gives_no_partial_set(make_lab: LabMaker, full_max: int, lost: str) -> None:
+    """A load that loses a key stops, or leaves a bucket that is a miss."""
+    lab = make_lab(full_max=full_max)
+    for item, play in load_in_pieces(lab):
+        lab.delete(f"{lab.keys.tag}:{lost}:{item}")
+        play.run("a.*")
+        play.result("a")
+        assert_no_partial_set(lab, item)
+        assert lab.read(item, LAST) == LikeStatus(True, len(MANY))
 
 
 @pytest.mark.race(number=10)

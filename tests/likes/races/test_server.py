@@ -139,12 +139,11 @@ def failed_over(pair: Pair, namespace: str, home: Path, **options: Any) -> tuple
 
 @pytest.mark.race(number=30)
 def test_failover_loses_a_suffix(pair: Pair, namespace: str, tmp_path: Path) -> None:
-    """The replica's stale header is ignored and its old entry is skipped. Only dan's like is lost."""
+    """The replica's stale head is ignored and its old entry is skipped. Only dan's like is lost."""
     lab, item = failed_over(pair, namespace, tmp_path)
     with lab:
-        assert lab.header(item)["#full"] == "1"
-        assert field("bob") not in lab.header(item)
-        assert lab.journal(item) == {field("cid"): "0:1.1"}
+        assert lab.cached_likers(item) == {"ann"}
+        assert lab.journal(item) == {field("cid"): f"0:{lab.known.epoch}.1"}
         assert lab.read(item, "bob") == LikeStatus(True, 3)
         assert lab.like(item, "bob").changed is False
         lab.open()
@@ -156,7 +155,7 @@ def test_failover_loses_a_suffix(pair: Pair, namespace: str, tmp_path: Path) -> 
 def test_control_failover_without_the_server_identity(
     pair: Pair, namespace: str, tmp_path: Path
 ) -> None:
-    """Without the identity check, the promoted replica's stale header is trusted."""
+    """Without the identity check, the promoted replica's stale head is trusted."""
     lab, item = failed_over(pair, namespace, tmp_path)
     with lab:
         run_id = pair.ask_replica("INFO", "server")["run_id"]
@@ -400,10 +399,9 @@ def test_read_from_a_replica(pair: Pair, namespace: str, tmp_path: Path) -> None
         pair.caught_up()
         pair.fall_behind()
         lab.like(item, "me")
-        header = lab.keys.header(str(item))
-        # Negative control: the replica has a complete header without the like.
-        assert pair.ask_replica("HGET", header, field("me")) is None
-        assert pair.ask_replica("HGET", header, "#full") == b"1"
+        # Negative control: the replica has all of the item's keys, without the like.
+        assert pair.ask_replica("EXISTS", lab.keys.head(str(item))) == 1
+        assert pair.ask_replica("GET", lab.keys.bucket(str(item), 0)).split()[1:] == [b"u1"]
         with Client.from_url(pair.replica.unix_url, namespace=namespace) as lost:
             likes = lost.likes("likes", store=lab.store, options=SLOW)
             with pytest.raises(Unavailable, match="replica"):
@@ -434,14 +432,15 @@ def test_keys_in_different_slots(
 ) -> None:
     """Each script uses one slot, and the shards are spread over many."""
     with lab_maker(cluster_node.unix_url, namespace, tmp_path) as make:
-        lab = make(pairs_max=120, full_max=10)
+        lab = make(full_max=1)
         item = warmed(lab, "u1", "u2")
         lab.like(item, "u3")
         lab.unlike(item, "u1")
         lab.read(item, "u9")
         keys = lab.keys
         names = [keys.epoch_record, keys.due, keys.since]
-        names += [key_of(str(item)) for key_of in (keys.header, keys.journal, keys.tokens)]
+        names += [key_of(str(item)) for key_of in (keys.head, keys.journal, keys.tokens, keys.log)]
+        names += [keys.bucket(str(item), number) for number in range(4)]
         assert len({lab.command("CLUSTER", "KEYSLOT", name) for name in names}) == 1
         lab.assert_likers(item, {"u2", "u3"}, {"u1"})
         tags = [like_shard(namespace, "likes", number).epoch_record for number in range(256)]

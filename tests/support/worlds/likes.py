@@ -38,12 +38,14 @@ from fencepost.journal.flusher import FlushStats, drain_all
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.layout import Head, parse_head, read_buckets
+from fencepost.likes.protocol.likers import SIZES, Sizes
+from fencepost.likes.protocol.shard import LoadRequest
 from fencepost.likes.protocol.state import FlushReport, LikeStatus, Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.likes.store import LikeStore, ShardId
 from fencepost.sql.types import TIMESTAMP, exact_string
 from fencepost.testing import Play, PlayError, SimPort
-from fencepost.testing.models.loads import read_through
+from fencepost.testing.models.loads import load_with_likers, read_through
 
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
 Keys = set[str]
@@ -257,6 +259,16 @@ class Lab:
     def status(self, item: int, user: str | None) -> Actor:
         return lambda io: self._result(read_through(io, self.shard, self.known, str(item), user))
 
+    def load(self, item: int, user: str | None = None) -> Actor:
+        """Return an actor that tries once to cache the count and the user's state, as a like does."""
+        return lambda io: protocol.load(io, LoadRequest(self.shard, self.known, str(item), user))
+
+    def load_likers(self, item: int, sizes: Sizes = SIZES) -> Actor:
+        """Return an actor that tries once to cache all likers."""
+        return lambda io: load_with_likers(
+            io, LoadRequest(self.shard, self.known, str(item), None), sizes
+        )
+
     def flush(self, *items: int) -> Actor:
         return lambda io: self._result(
             protocol.flush_items(io, self.shard, self.known, [str(item) for item in items])
@@ -387,6 +399,8 @@ class Lab:
         self, item: int, likers: Collection[str], others: Collection[str] = ()
     ) -> None:
         """Assert that readers see exactly these likers."""
+        # The count comes first, because a load of the likers would correct it.
+        assert self.read(item).count == len(likers), f"{self.read(item)} for {likers}"
         for user in sorted({*likers, *others}):
             want = LikeStatus(user in likers, len(likers))
             assert self.read(item, user) == want, f"{user}: {self.read(item, user)} is not {want}"
