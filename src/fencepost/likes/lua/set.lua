@@ -66,7 +66,7 @@ for n = 1, #KEYS - 7 do
     written[key] = (written[key] or 0) + (bucket and #buckets[key] - #bucket or 0)
   end
   pending = pending or version and version ~= ''
-  answers[n] = state and (state == want and 'SAME ' or 'DONE ') .. cached.count .. ' ' .. version or 'COLD'
+  answers[n] = state and string.format('%s %d %s', state == want and 'SAME' or 'DONE', cached.count, version) or 'COLD'
 end
 
 local at = now()
