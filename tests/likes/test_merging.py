@@ -171,7 +171,13 @@ async def test_cancelled_caller_does_not_affect_the_batch(likes: AsyncLikes) -> 
 async def test_large_batch_is_split(likes: AsyncLikes) -> None:
     counts = calls_of(likes)
     results = await asyncio.gather(
-        *(likes.like(1, f"u{n}") for n in range(2 * MAX_CHANGES_PER_CALL + 1))
+        *(likes.set(1, f"u{n // 2}", liked=n % 2 == 0) for n in range(2 * MAX_CHANGES_PER_CALL + 1))
     )
-    assert [result.count for result in results] == list(range(2, 2 * MAX_CHANGES_PER_CALL + 3))
+    assert [result.count for result in results] == [2, 1] * MAX_CHANGES_PER_CALL + [2]
     assert counts == {"set": 1, "merged": 2}
+
+
+async def test_batch_that_outgrows_its_bucket_counts_each_like_once(likes: AsyncLikes) -> None:
+    results = await asyncio.gather(*(likes.like(1, f"u{n}") for n in range(300)))
+    assert sorted(result.count for result in results) == list(range(2, 302))
+    assert all(result.changed for result in results)

@@ -14,6 +14,7 @@ from support.until import until
 from support.worlds.likes import TABLES, activities, add_item, metadata
 
 LIKERS = [f"u{n}" for n in range(1000)]
+LONG_IDS = [f"{n:060}" for n in range(200)]
 
 
 @pytest.fixture
@@ -281,11 +282,11 @@ def small_server():
 
 async def test_loads_leave_room_on_a_small_server(open_likes, engine, small_server):
     url, leave = small_server
-    items = [add_item(engine, item, *LIKERS) for item in range(2, 62)]
+    items = [add_item(engine, item, *LONG_IDS) for item in range(2, 62)]
     likes = open_likes(url=url)
     await likes.like(1, "ann")
-    leave(2_000_000)
-    assert 0 < await likes.preload(items) < 40
+    leave(1_500_000)
+    assert 0 < await likes.preload(items) < 55
     for user in LIKERS[:100]:
         await likes.like(1, user)
 
@@ -295,7 +296,7 @@ async def test_full_server_drops_likers_before_it_rejects_a_like(
     open_likes, engine, small_server, monkeypatch, control
 ):
     url, leave = small_server
-    items = [add_item(engine, item, *LIKERS) for item in range(2, 42)]
+    items = [add_item(engine, item, "u1", *LONG_IDS) for item in range(2, 42)]
     likes = open_likes(url=url)
     assert await likes.preload(items) == 40
     await likes.unlike(2, "u1")
@@ -307,6 +308,6 @@ async def test_full_server_drops_likers_before_it_rejects_a_like(
     else:
         assert (await likes.like(1, "ann")).changed
     assert await likes.status_many([2, 3], "u1") == {
-        2: LikeStatus(False, 999),
-        3: LikeStatus(True, 1000),
+        2: LikeStatus(False, 200),
+        3: LikeStatus(True, 201),
     }

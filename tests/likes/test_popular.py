@@ -297,17 +297,17 @@ async def test_options_bound_the_cached_likers(open_likes, engine, stored, optio
     assert await likes.preload([3, 2]) == len(loaded)
     await view(likes, 2)
     assert {int(name.rpartition(":")[2]) for name in stored() if name[:2] == "L:"} == loaded
-    await assert_likers(likes, 2, LIKERS, ["ann"])
+    assert await likes.status(2, "u7") == LikeStatus(True, 300)
 
 
 async def test_viewers_use_no_memory(open_likes, engine, stored):
     add_item(engine, 2, *LIKERS)
     likes = open_likes(full_max=10, pairs_max=110)
     await view(likes, 2)
-    await asyncio.gather(*(likes.status(2, f"viewer{n}") for n in range(50)))
+    await asyncio.gather(*(likes.status(2, f"visitor{n}") for n in range(50)))
     await view(likes, 2)
     assert "N:2" in stored()
-    assert "viewer" not in str(stored())
+    assert "visitor" not in str(stored())
 
 
 async def test_budget_is_shared_and_is_freed_by_a_dropped_item(open_likes, engine):

@@ -41,10 +41,10 @@ def item_deleted(lab: Lab) -> None:
     play = lab.run("f.claim", f=lab.flush(item))
     lab.like(item, "u3")
     lab.do(forget(lab, item))
+    assert lab.journal(item) == {}
     with pytest.raises(UnknownItem):
         lab.read(item, "u1")
-    assert lab.journal(item) == {}
-    play.run("f.commit f.ack")
+    play.run("f.commit f.invalidate f.ack")
     assert lab.drain() == 0
     assert lab.rows(item) == set()
     with pytest.raises(UnknownItem):
