@@ -202,7 +202,8 @@ def test_likes_never_grow_an_item_beyond_its_room(make_lab, control):
         lab.assert_likers(item, {"ann", *users})
 
 
-def test_load_catches_up_with_a_long_log(lab):
+def test_load_catches_up_with_a_long_log(lab, monkeypatch):
+    monkeypatch.setattr(loads, "_SLICE", 500)
     item, users = lab.item("ann"), [f"u{n}" for n in range(1200)]
     lab.read(item)
     play = lab.run("a.watch a.snapshot a.lrange", a=lab.load_likers(item))
@@ -211,7 +212,7 @@ def test_load_catches_up_with_a_long_log(lab):
         requests = [LoadRequest(lab.shard, lab.known, str(item), user) for user in part]
         run_sync(load_many(lab.port, requests))
         run_sync(send_changes(lab.port, lab.shard, lab.known, str(item), [(u, "1") for u in part]))
-    play.run("a.store a.lrange a.*")
+    play.run("a.store a.lrange a.lrange a.lrange a.store")
     assert lab.cached_likers(item) == {"ann", *users}
     assert lab.read(item).count == 1201
 

@@ -268,11 +268,7 @@ async def _store(
     active = [(load, 0, 0) for item, (load, _) in items.items() if item not in refused]
     while active:
         loads = [load for load, _, _ in active]
-        logs = await io.all([commands.read("LRANGE", load.log, load.seen, -1) for load in loads])
-        for load, entries in zip(loads, logs, strict=True):
-            load.seen += len(entries)
-            for entry in entries:
-                load.apply(entry.split(b" ", 3)[3], entry.startswith(b"1"))
+        await _read_logs(io, loads)
         await _send(io, loads, [_store_call(load, first, sizes) for load, first, _ in active])
         current, active = active, []
         for load, first, late in current:
@@ -282,6 +278,19 @@ async def _store(
                 active.append((load, first, late + 1))
             else:
                 report_load(load.request.shard, load.request.item, load.reply)
+
+
+async def _read_logs(io: Port, loads: Sequence[Load]) -> None:
+    """Apply the logs' new entries, in pieces. The log of a busy item grows while its rows are read."""
+    while loads:
+        logs = await io.all(
+            [commands.read("LRANGE", each.log, each.seen, each.seen + _SLICE - 1) for each in loads]
+        )
+        for load, entries in zip(loads, logs, strict=True):
+            load.seen += len(entries)
+            for entry in entries:
+                load.apply(entry.split(b" ", 3)[3], entry.startswith(b"1"))
+        loads = [load for load, entries in zip(loads, logs, strict=True) if len(entries) == _SLICE]
 
 
 async def _spread(io: Port, slices: Sequence[bytes], mask: int) -> list[bytearray]:
