@@ -40,6 +40,7 @@ from fencepost.likes.protocol.durable import (
     set_all,
     set_committed,
 )
+from fencepost.likes.protocol.likers import Sizes
 from fencepost.likes.protocol.state import LikeResult
 from fencepost.likes.store import Committed, ItemBatch, ShardId
 from fencepost.wire.handshake import ServerInfo
@@ -807,7 +808,8 @@ async def test_likes_that_time_out_in_the_queue_are_not_applied(
 
 def test_group_makes_one_call_per_item(lab: Lab) -> None:
     """A user's changes keep their order, and uncached items are reported separately."""
-    items = [warm(lab), warm(lab), lab.item(), 404]
+    items = [lab.item(*(f"{n:060}" for n in range(30))), warm(lab), lab.item(), 404]
+    lab.do(lab.load_likers(items[0], Sizes(bucket=10_000)))  # It has room for 300 short ids.
     requests = [ChangeRequest(str(items[0]), f"u{n}", True) for n in range(300)]
     requests += [ChangeRequest(str(items[1]), "u", True), ChangeRequest(str(items[1]), "u", False)]
     requests += [ChangeRequest(str(item), "u", True) for item in items[2:]]
@@ -824,7 +826,7 @@ def test_group_makes_one_call_per_item(lab: Lab) -> None:
 
     results, _, _ = run_sync(set_all(Counting(), lab.shard, lab.known, requests))  # type: ignore[arg-type]
     assert calls == [6]  # One pipeline. 300 users need two calls, and the claim is last.
-    assert [result.result.count for result in results if result.result] == [*range(1, 301), 1, 0]
+    assert [result.result.count for result in results if result.result] == [*range(31, 331), 1, 0]
     assert [result.outcome for result in results[-2:]] == [Outcome.COLD, Outcome.COLD]
 
 
