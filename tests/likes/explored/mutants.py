@@ -5,16 +5,23 @@ A test requires every condition in every script to have a mutant or an entry in 
 
 from __future__ import annotations
 
+import contextlib
+import inspect
 import re
-from collections.abc import Sequence, Set
+import textwrap
+from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, fields
-from importlib import resources
+from importlib import import_module, resources
+from operator import attrgetter
+from types import CodeType
+from typing import Any
 
+from fencepost.likes.scripts import SCRIPTS
 from fencepost.likes.store import Change, Id, ItemBatch, ShardId
 from fencepost.testing import Scenario
 from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow, Version
-from likes.explored.scenarios import SCENARIOS
-from likes.explored.world import SCRIPTS, without
+from likes.explored.catalogue import SCENARIOS
+from likes.explored.world import without
 
 
 class AnyEpoch(ModelLikes):
@@ -76,587 +83,790 @@ class Mutant:
 
     Args:
         name: The resulting defect. It is also the key in counterexamples.json.
-        where: The scenario name, optionally followed by " sparse".
-        verb: The mutated scripts, such as ``begin+fill``.
+        where: The scenario's name, and its start unless that is the scenario's first.
+        target: The mutated scripts, such as ``begin+fill``, or a function of ``likes.protocol``,
+            such as ``load._query``.
         cuts: Pairs of original and replacement text.
-        model: The store class, which may be the mutated part.
+        model: The store class, if that is the mutated part.
     """
 
     name: str
     where: str
-    verb: str = ""
+    target: str = ""
     cuts: tuple[tuple[str, str], ...] = ()
-    model: type[ModelLikes] = ModelLikes
+    model: type[ModelLikes] | None = None
 
-    def scenario(self) -> Scenario:
-        name, _, kind = self.where.partition(" ")
-        scripts = without(self.verb, *self.cuts) if self.verb else SCRIPTS
-        return SCENARIOS[name](full=kind != "sparse", model=self.model, scripts=scripts)
+    @property
+    def verbs(self) -> list[str]:
+        return self.target.split("+") if self.target and "." not in self.target else []
+
+    def intact(self, **options: Any) -> Scenario:
+        name, _, start = self.where.partition(" ")
+        return SCENARIOS[name](**options, **({"start": start} if start else {}))
+
+    @contextlib.contextmanager
+    def applied(self) -> Iterator[Scenario]:
+        """Yield the scenario with the defect."""
+        if self.model is not None:
+            yield self.intact(model=self.model)
+        elif self.verbs:
+            yield self.intact(scripts=without(self.target, *self.cuts))
+        else:
+            with _edited(self.target, self.cuts):
+                yield self.intact()
+
+
+@contextlib.contextmanager
+def _edited(target: str, cuts: Sequence[tuple[str, str]]) -> Iterator[None]:
+    """Replace a function's code, so that every module which has imported it runs the mutant."""
+    module, _, path = target.partition(".")
+    function = attrgetter(path)(import_module(f"fencepost.likes.protocol.{module}"))
+    text, original = inspect.getsource(function), function.__code__
+    for old, new in cuts:
+        assert old in text, f"{target} does not hold {old!r}"
+        text = text.replace(old, new)
+    constants = compile(textwrap.dedent(text), target, "exec").co_consts
+    codes = [code for code in constants if isinstance(code, CodeType)]
+    (function.__code__,) = [code for code in codes if code.co_name == original.co_name]
+    try:
+        yield
+    finally:
+        function.__code__ = original
+
+
+def cut(name: str, where: str, target: str, *texts: str) -> Mutant:
+    """Return a mutant. ``texts`` alternate between original and replacement, which defaults to ""."""
+    pairs = zip(texts[::2], (*texts[1::2], ""), strict=False)
+    return Mutant(name, where, target, tuple(pairs))
 
 
 REFUSAL = "if refusal then return refusal end"
-ELSEWHERE = "if server_changed(server) then"
+ELSEWHERE = "server_changed(server) then"
 OTHER_EPOCH = "if current ~= epoch then return {'CLOSED', current or ''} end"
-DIRTY = "if not clean then return {'DIRTY'} end\n  if field"
-DELETE_ITEM_KEYS = "redis.call('UNLINK', header, journal, tokens)"
-OWN_EPOCH = "local epoch, token, field = redis.call('HGET', epoch_record, 'e') or ''"
-PIECE = "redis.call('HGET', header, '#full') ~= token .. ' ' .. first"
+OWN_LOG = "redis.call('LINDEX', log, 0) ~= token"
+INVALIDATED = "'UNLINK', head, tokens, log, old_head"
+FILL_DIRTY = "if redis.call('HLEN', journal) > 0 then return {'DIRTY'} end"
+OWN_BUCKET = " and bucket:match('^%S+') == cached.generation"
+SET_STATE = "if state and not version then"
 
 MUTANTS = [
     # set
-    Mutant("set in a closed shard", "epoch_record_lost", "set", ((OTHER_EPOCH, ""),)),
-    Mutant(
-        "set at any epoch",
+    cut(
+        "set in a closed shard",
         "epoch_record_lost",
         "set",
-        (("if current ~= epoch", "if not current"),),
+        "if current ~= epoch",
+        "format = '2' if false",
     ),
-    Mutant(
-        "set on a header of an older epoch",
-        "like_on_older_header",
+    cut("set at any epoch", "epoch_record_lost", "set", "if current ~= epoch", "if not current"),
+    cut(
+        "set on a head of an older epoch",
+        "older_head",
         "set",
-        (
-            (
-                "if cached[1] and cached[1] ~= epoch then return {'COLD'} end",
-                "",
-            ),
-        ),
+        "count = stamp == epoch and ",
+        "count = ",
     ),
-    Mutant(
-        "set treats uncached as not liked",
-        "two_users sparse",
+    cut(
+        "set on a hash of an older epoch",
+        "older_head format1",
+        "set+begin+fill",
+        "(stamp == epoch or stamp == epoch .. 'p') and ",
+    ),
+    cut(
+        "set ignores a packed hash",
+        "new_likes_in_a_packed_hash",
+        "set+begin+fill",
+        " or stamp == epoch .. 'p'",
+    ),
+    cut(
+        "set without a count",
+        "head_lost warm",
         "set",
-        (("cached[4] or (cached[3] and '0')", "cached[4] or (cached[2] and '0')"),),
+        "then return 'COLD' end",
+        "then cached = {count = 5, mask = 0, generation = '0', room = 0, deadline = 0} end",
     ),
-    Mutant(
-        "set changes an uncached state",
-        "user_load_during_flush sparse",
+    cut(
+        "set with a wrong mask", "same_user split", "set", "cached.mask ~= tonumber(mask)", "false"
+    ),
+    cut("set uses a bucket of another load", "load_over_old_buckets", "set", OWN_BUCKET),
+    cut(
+        "set ignores the bucket's content",
+        "back_and_forth warm",
         "set",
-        (("if not state then return", "if not count then return"),),
+        "return find_user(bucket, user) and '1' or '0'",
+        "return '0'",
     ),
-    Mutant("set leaves the TTL", "last_unlike", "set", (("redis.call('PERSIST', header)", ""),)),
-    Mutant(
-        "set does not schedule a flush",
-        "last_unlike",
-        "set",
-        (("redis.call('ZADD', due, due_time(at, delay_ms), item)", ""),),
-    ),
-    Mutant(
-        "set does not record the dirty time",
-        "last_unlike",
-        "set",
-        (("redis.call('ZADD', since, 'NX', at, item)", ""),),
-    ),
-    Mutant(
-        "set reuses sequence numbers",
+    cut(
+        "set prefers a loaded state to the journal",
         "back_and_forth",
         "set",
-        (("redis.call('HINCRBY', epoch_record, 's', 1)", "1"),),
+        "if entry then return entry:sub(1, 1) end",
     ),
-    Mutant(
+    cut(
+        "set treats unknown as not liked",
+        "user_load_during_flush",
+        "set",
+        "':(%d)$')",
+        "':(%d)$') or '0'",
+    ),
+    cut(
+        "set uses a state of an older epoch",
+        "older_head",
+        "set",
+        "'=' .. epoch .. ':(%d)$'",
+        "':(%d)$'",
+    ),
+    cut(
+        "set changes an unknown state",
+        "user_load_during_flush",
+        "set",
+        SET_STATE,
+        "if not version then",
+    ),
+    cut(
         "set counts the same click twice",
         "committed_twice",
         "set",
-        (("if state ~= want then", "if true then"),),
+        "local version = state == want and covering(user, entry, wanted ~= want)",
+        "local version = false",
+        "state == want and 0 or ",
     ),
-    Mutant(
+    cut(
+        "set adds a liker twice",
+        "load_and_merged_call",
+        "set+store",
+        "at and bucket or bucket .. id",
+        "bucket .. id",
+    ),
+    cut(
+        "set keeps the id after an unlike",
+        "back_and_forth warm",
+        "set",
+        "at and bucket:sub(1, at) .. bucket:sub(at + #id + 2) or bucket",
+        "bucket",
+    ),
+    cut(
+        "set forgets the journal of its own call",
+        "merged_call_of_uncached_users",
+        "set",
+        "entries[user] or redis",
+        "redis",
+    ),
+    cut(
+        "set forgets the bucket of its own call",
+        "merged_call",
+        "set",
+        "if buckets[key] == nil then",
+        "if true then",
+    ),
+    cut("set reuses sequence numbers", "back_and_forth", "set", "(seq or 0) + 1", "1"),
+    cut(
+        "set does not log its changes",
+        "load_and_unlike",
+        "set",
+        "redis.pcall('RPUSHX', log, unpack(logged))",
+    ),
+    cut("set starts a log", "back_and_forth warm", "set", "'RPUSHX'", "'RPUSH'"),
+    cut(
+        "set lets a bucket outgrow its room",
+        "bucket_outgrows_its_room",
+        "set",
+        "growth > cached.room or ",
+    ),
+    cut(
+        "set does not charge the room",
+        "bucket_outgrows_its_room",
+        "set",
+        "cached.room = cached.room - growth",
+    ),
+    cut(
+        "set does not measure the growth",
+        "bucket_outgrows_its_room",
+        "set",
+        "(bucket and #buckets[key] - #bucket or 0)",
+        "0",
+    ),
+    cut(
+        "set keeps a bucket that it cannot update",
+        "bucket_outgrows_its_room",
+        "set",
+        " else redis.call('DEL', key)",
+    ),
+    cut(
+        "set keeps an id in an unused bucket",
+        "unlike_removes_the_id",
+        "set",
+        " else redis.call('DEL', key)",
+    ),
+    cut(
+        "a changed bucket never expires",
+        "back_and_forth warm",
+        "set",
+        "buckets[key], 'PX', lifetime",
+        "buckets[key]",
+    ),
+    cut(
+        "a changed head never expires", "back_and_forth warm", "set", "text, 'PX', lifetime", "text"
+    ),
+    cut(
+        "set moves the deadline",
+        "head_keeps_its_deadline",
+        "set",
+        "head.room, head.deadline)",
+        "head.room, at + ttl_ms)",
+    ),
+    cut(
+        "set does not schedule a flush",
+        "last_unlike",
+        "set",
+        "redis.call('ZADD', due, due_time(at, delay_ms), item)",
+    ),
+    cut(
+        "set does not record the dirty time",
+        "last_unlike",
+        "set",
+        "redis.call('ZADD', since, 'NX', at, item)",
+    ),
+    cut(
+        "set schedules a flush without a change",
+        "merged_call_of_uncached_users format1",
+        "set",
+        "if #journalled > 0 then",
+        "if true then",
+    ),
+    cut(
         "set fails midway on a wrong key type",
         "wrong_key_type",
         "set",
-        (
-            (
-                "if not scheduled then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end",
-                "",
-            ),
-        ),
+        "if not scheduled then redis.call('ZSCORE', since, item) end",
     ),
-    Mutant(
+    cut(
         "set leaves a lost due time lost",
         "due_time_lost",
         "set",
-        (("if pending and pending ~= '' and not scheduled then", "if false then"),),
+        "if pending and not scheduled",
+        "if #journalled > 0 and not scheduled",
     ),
-    # set_many
-    Mutant(
-        "set_many fails midway on a wrong key type",
-        "wrong_key_type",
-        "set_many",
-        (
-            (
-                "if not scheduled then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end",
-                "",
-            ),
-        ),
+    cut(
+        "set does not update the hash",
+        "back_and_forth format1",
+        "set",
+        "if format == '2' then",
+        "if format ~= '2' then elseif true then",
     ),
-    Mutant(
-        "set_many leaves a lost due time lost",
-        "due_time_lost_for_several",
-        "set_many",
-        (("    pending = pending or answers[n][3] ~= ''\n", ""),),
+    cut(
+        "set reads a head in format 1",
+        "new_likes_in_a_full_hash",
+        "set",
+        "if format ~= '2' then",
+        "if false then",
     ),
-    Mutant(
-        "set_many in a closed shard",
-        "merged_call_and_epoch_record_lost",
-        "set_many",
-        (("if refusal then return {refusal} end", ""),),
+    cut(
+        "set does not update the bucket",
+        "back_and_forth warm",
+        "set",
+        "bucket and with_state(bucket, user, want)",
+        "bucket",
     ),
-    Mutant(
-        "set_many on a header of an older epoch",
-        "merged_call_on_older_header",
-        "set_many",
-        (
-            (
-                "if cached[1] and cached[1] ~= epoch then return {{'COLD'}} end",
-                "",
-            ),
-        ),
+    cut(
+        "set hides a change from the old release",
+        "new_likes_in_a_full_hash",
+        "set",
+        "redis.call('HSET', head, user, version:sub(1, 1))",
     ),
-    Mutant(
-        "set_many treats uncached as not liked",
-        "merged_call_and_single_call sparse",
-        "set_many",
-        (("if not state then", "if false then"),),
+    cut(
+        "set leaves the TTL of a hash",
+        "back_and_forth format1",
+        "set",
+        "redis.call('PERSIST', head)",
     ),
-    Mutant(
-        "set_many ignores earlier changes in its batch",
-        "merged_call",
-        "set_many",
-        (("states[user] or cached", "cached"),),
-    ),
-    Mutant(
-        "set_many counts the same click twice",
-        "merged_call",
-        "set_many",
-        (("elseif state ~= want then", "elseif true then"),),
-    ),
-    Mutant(
-        "set_many reuses sequence numbers",
-        "merged_call_and_single_call",
-        "set_many",
-        (("redis.call('HINCRBY', epoch_record, 's', #users) - #users", "0"),),
-    ),
-    Mutant(
-        "set_many leaves the TTL",
-        "merged_call",
-        "set_many",
-        (("redis.call('PERSIST', header)", ""),),
-    ),
-    Mutant(
-        "set_many does not schedule a flush",
-        "merged_call",
-        "set_many",
-        (("redis.call('ZADD', due, due_time(at, delay_ms), item)", ""),),
-    ),
-    Mutant(
-        "set_many does not record the dirty time",
-        "merged_call",
-        "set_many",
-        (("redis.call('ZADD', since, 'NX', at, item)", ""),),
-    ),
-    Mutant(
-        "set_many removes the TTL without a change",
-        "merged_call_of_uncached_users",
-        "set_many",
-        (("if pending and not scheduled then", "if not scheduled then"),),
-    ),
+    cut("set keeps the head of format 2", "undo_and_load", "set", "redis.call('DEL', KEYS[#KEYS])"),
     # probe
-    Mutant(
+    cut(
         "probe ignores pending changes",
-        "miss_and_last_unlike",
+        "read_and_last_unlike",
         "probe",
-        (("if call('EXISTS', KEYS[n]) == 1 then", "if false then"),),
+        "call('EXISTS', KEYS[n]) == 1",
+        "false",
     ),
-    Mutant(
+    cut(
+        "probe ignores the user's entry",
+        "read_and_last_unlike counted",
+        "probe",
+        "unpack(call('HMGET', KEYS[n], unpack(fields)))",
+        "false",
+    ),
+    cut(
         "probe in a closed shard",
         "miss_after_the_record_moved_on",
         "probe",
-        (("if call('HGET', KEYS[n], 'e') ~= epoch then", "if false then"),),
+        "call('HGET', KEYS[n], 'e') ~= epoch",
+        "false",
     ),
-    # load
-    Mutant(
-        "fill recounts a header that lacks likers",
-        "user_load_during_flush sparse",
-        "fill",
-        (("if cached and full == '1' then", "if cached then"),),
-    ),
-    Mutant(
-        "fill counts removed likes",
-        "background_load_and_likes",
-        "fill",
-        (("if all[i + 1] == '1' and all[i]", "if all[i]"),),
-    ),
-    Mutant("begin in a closed shard", "epoch_record_lost", "begin", ((REFUSAL, ""),)),
-    Mutant("begin on another server", "another_server", "begin", ((ELSEWHERE, "if false then"),)),
-    Mutant(
-        "begin a load of an item that is gone",
-        "tombstoned",
+    # begin and fill
+    cut("begin on another server", "another_server", "begin", ELSEWHERE, "false then"),
+    cut(
+        "a resent begin restores a revoked token",
+        "count_load_and_direct_write",
         "begin",
-        (("if cached[3] == '2' then return {'GONE'} end", ""),),
+        "token = token .. '.' .. redis.call('HINCRBY', epoch_record, 't', 1)",
     ),
-    Mutant(
+    cut("loads do not share a token", "cold_like_succeeds", "begin", "issued[n] or token", "token"),
+    cut(
         "begin does not schedule a stranded journal",
         "drain_dies",
         "begin",
-        (("redis.call('ZADD', due, 'NX', now() + delay_ms, item)", ""),),
+        "redis.call('ZADD', due, 'NX', now() + delay_ms, item)",
     ),
-    Mutant("fill in a closed shard", "late_opener sparse", "fill", ((REFUSAL, ""),)),
-    Mutant(
-        "fill a tombstone over a journal",
-        "created_late_and_lost",
+    cut(
+        "begin issues a user token without a head",
+        "cold_like_succeeds",
+        "begin",
+        "if not read_head(head, epoch, format).count then",
+        "if false then",
+    ),
+    cut(
+        "the tokens never expire",
+        "last_unlike",
+        "begin",
+        "redis.call('PEXPIRE', tokens, token_ttl_ms)",
+    ),
+    cut(
+        "a load over a journal",
+        "head_lost warm",
+        "begin+fill",
+        "redis.call('HLEN', journal) > 0",
+        "false",
+    ),
+    cut("fill over a journal", "count_load_during_flush", "fill", FILL_DIRTY),
+    cut("fill in a closed shard", "late_opener", "fill", OTHER_EPOCH, "epoch = current or epoch"),
+    cut(
+        "fill of a count without its token",
+        "count_load_during_flush",
         "fill",
-        (("if not clean then return {'DIRTY'} end -- the flush", "-- the flush"),),
+        "redis.call('HGET', tokens, '#') ~= token",
+        "false",
+        "unpack(states)) end",
+        "unpack(states)) redis.call('PEXPIRE', tokens, 1000) end",
     ),
-    Mutant(
-        "fill a tombstone over a header",
+    cut(
+        "fill of a state without its token",
+        "user_load_during_flush",
+        "fill",
+        "redis.call('HGET', tokens, user) == own",
+        "true",
+    ),
+    cut(
+        "fill uses one user's token for another",
+        "batched_load",
+        "fill",
+        "redis.call('HGET', tokens, user) == own",
+        "redis.call('HGET', tokens, ARGV[7]) == own",
+    ),
+    cut(
+        "a user's load creates a head",
+        "count_load_during_flush counted",
+        "fill",
+        "if field ~= '#' then return {'REFUSED'} end",
+    ),
+    cut(
+        "fill overwrites a count",
+        "count_load_during_flush",
+        "fill",
+        "if not cached.count then",
+        "if field == '#' or not cached.count then",
+        FILL_DIRTY,
+        "if not cached.count then " + FILL_DIRTY + " end",
+    ),
+    cut(
+        "fill caches an unknown item",
         "created_late",
         "fill",
-        (("if cached and field == '#' then return {'REFUSED'} end", ""),),
+        "if count == '' then",
+        "if count == '' then count = 0 end if false then",
     ),
-    Mutant(
-        "begin keeps a header of an older epoch",
-        "epoch_record_lost",
-        "begin",
-        (
-            (
-                "if cached[1] and cached[1] ~= epoch then redis.call('UNLINK', header) cached = {} end",
-                "",
-            ),
-        ),
-    ),
-    Mutant(
-        "begin issues a user token without a header",
-        "last_unlike",
-        "begin",
-        (("fields = {'#'}", ""),),
-    ),
-    Mutant(
-        "a load over a journal",
-        "header_lost",
-        "begin+fill",
-        (("if redis.call('HLEN', journal) > 0 then", "if false then"), (DIRTY, "if field")),
-    ),
-    Mutant("fill over a journal", "header_lost", "fill", ((DIRTY, "if field"),)),
-    Mutant(
-        "fill without its token",
-        "last_unlike",
+    cut(
+        "an unknown item keeps its tokens",
+        "unknown_item",
         "fill",
-        (("if stored[n] == presented then", "if true then"),),
+        "redis.call('UNLINK', head, tokens)",
     ),
-    Mutant(
-        "a single-user load creates a header",
-        "forgotten sparse",
+    cut(
+        "fill forgets the mask",
+        "unlike_removes_the_id",
         "fill",
-        (("if field ~= '#' then return {'REFUSED'} end", ""),),
+        "mask = cached.mask, generation",
+        "mask = 0, generation",
     ),
-    Mutant(
-        "fill overwrites",
-        "last_unlike",
+    cut(
+        "fill keeps the fields of an older hash",
+        "older_head format1",
         "fill",
-        (("'HSETNX', header, states[i]", "'HSET', header, states[i]"),),
+        "redis.call('UNLINK', head)",
     ),
-    Mutant(
-        "fill marks a partial load as full",
-        "two_users sparse",
+    cut(
+        "a filled hash never expires",
+        "back_and_forth format1",
         "fill",
-        (("if full == '1' then", "if true then"),),
+        "redis.call('PEXPIRE', head, ttl_ms)",
     ),
-    Mutant(
-        "a filled header never expires",
-        "last_unlike",
-        "fill",
-        (("redis.call('PEXPIRE', header, ttl_ms)", ""),),
+    # watch and store
+    cut(
+        "watch over a journal",
+        "load_and_dead_letter",
+        "watch",
+        "pending > 0 and not cached.count",
+        "false",
     ),
-    # flush
-    Mutant("claim in a closed shard", "epoch_record_lost", "claim", ((REFUSAL, ""),)),
-    Mutant("claim on another server", "another_server", "claim", ((ELSEWHERE, "if false then"),)),
-    Mutant(
+    cut("watch in format 1", "both_releases_and_data_loss", "watch", "format ~= '2' or "),
+    cut("watch always takes over", "loads_compete", "watch", "take_over ~= '1' and", "false and"),
+    cut("a log never expires", "load_and_unlike", "watch", "redis.call('PEXPIRE', log, ttl_ms)"),
+    cut("store in a closed shard", "undo_and_load", "store", REFUSAL),
+    cut("store without a log", "load_and_direct_write", "store", OWN_LOG, "false"),
+    cut(
+        "store with another load's log",
+        "load_after_the_log_expired",
+        "store",
+        OWN_LOG,
+        "redis.call('EXISTS', log) == 0",
+    ),
+    cut(
+        "store does not apply the log to its buckets",
+        "load_and_unlike",
+        "store",
+        "if buckets[n] then",
+        "if false then",
+    ),
+    cut(
+        "store does not apply the log to the count",
+        "load_and_unlike",
+        "store",
+        "count + changes",
+        "count + 0",
+    ),
+    cut("store counts the whole log", "load_and_unlike", "store", "log, seen, -1", "log, 1, -1"),
+    cut(
+        "a scan moves the deadline",
+        "head_keeps_its_deadline",
+        "store",
+        "if count ~= '' then",
+        "cached.deadline = at + max_age_ms if count ~= '' then",
+    ),
+    cut(
+        "store without a head",
+        "load_and_expiry",
+        "store",
+        "not cached.count or cached.generation ~= token",
+        "false",
+    ),
+    cut("store ends the log early", "loads_compete", "store", "first + #buckets > mask", "true"),
+    cut("store keeps the log", "loads_compete", "store", "first + #buckets > mask", "false"),
+    cut("a stored bucket never expires", "load_and_unlike", "store", "ids, 'PX', lifetime", "ids"),
+    # claim and ack
+    cut("claim in a closed shard", "epoch_record_lost", "claim", REFUSAL),
+    cut("claim on another server", "another_server", "claim", ELSEWHERE, "false then"),
+    cut(
         "claim postpones unread items",
         "more_than_a_batch",
         "claim",
-        (("if whole == 1 or taken > 0 then", "if true then"),),
+        "whole == 1 or taken > 0",
+        "true",
     ),
-    Mutant(
-        "claim without a new fence",
-        "flushers_part_by_part",
-        "claim",
-        (
-            (
-                "redis.call('HINCRBY', epoch_record, 'f', 1)",
-                "tonumber(redis.call('HGET', epoch_record, 'f'))",
-            ),
-        ),
-    ),
-    Mutant(
+    cut("claim without a new fence", "flushers_part_by_part", "claim", "'f', 1)", "'f', 0)"),
+    cut(
         "claim marks a partial read as whole",
         "flushers_part_by_part",
         "claim",
-        (("return 0, found", "return 1, found"),),
+        "return 0, found",
+        "return 1, found",
     ),
-    Mutant(
-        "ack keeps the token of the header",
-        "last_unlike",
+    cut("ack in a closed shard", "late_acknowledgement", "ack", OTHER_EPOCH),
+    cut(
+        "ack keeps the token of the count",
+        "count_load_during_flush",
         "ack",
-        (("redis.call('HDEL', tokens, '#')", ""),),
+        "if loading then redis.call('HDEL', tokens, '#') end",
     ),
-    Mutant(
-        "ack keeps the tokens of the users",
-        "user_load_during_flush sparse",
+    cut(
+        "ack keeps the users' tokens and states",
+        "user_load_during_flush",
         "ack",
-        (("  redis.call('HDEL', tokens, unpack(users))\n", ""),),
+        "if loading then redis.call('HDEL', tokens, unpack(users)) end",
     ),
-    Mutant(
+    cut(
+        "ack keeps the old release's token",
+        "old_load_during_new_flush",
+        "ack",
+        "if loading then redis.call('HDEL', tokens, '#') end",
+    ),
+    cut(
         "ack removes newer entries",
-        "back_and_forth",
+        "back_and_forth warm",
         "ack",
-        (("if stored[n] == entries[first + n][2] then", "if true then"),),
+        "stored[n] == entries[first + n][2]",
+        "true",
     ),
-    Mutant(
+    cut(
         "ack treats a dirty item as clean",
-        "back_and_forth",
+        "back_and_forth warm",
         "ack",
-        (("if left > 0 then", "if false then"),),
+        "if left == 0 then",
+        "if true then",
     ),
-    Mutant(
-        "ack sets no TTL",
-        "back_and_forth",
+    cut("ack does not update the backlog age", "always_busy", "ack", "claimed_ms ~= ''", "false"),
+    cut(
+        "ack sets no TTL on a hash",
+        "back_and_forth format1",
         "ack",
-        (("redis.call('PEXPIRE', header, ttl_ms)", ""),),
+        "if format ~= '2' then",
+        "if false then",
     ),
-    Mutant(
-        "ack of an orphan drops later changes",
-        "deleted",
+    cut(
+        "ack lets a dirty hash expire",
+        "back_and_forth format1",
         "ack",
-        (("if gone == '1' and left == 0 then", "if gone == '1' then"),),
+        "left > 0 or not born",
+        "not born",
     ),
-    Mutant("ack in a closed shard", "tombstoned_and_reopened", "ack", ((REFUSAL, ""),)),
-    Mutant(
-        "ack of an orphan keeps its header",
-        "deleted_in_sql",
+    cut(
+        "ack keeps a hash that is too old",
+        "old_hash_reaches_max_age",
         "ack",
-        (("if gone == '1' then redis.call('UNLINK', header, tokens) end", ""),),
+        "at - born < tonumber(max_age_ms)",
+        "true",
     ),
-    Mutant(
-        "ack does not update the backlog age",
-        "always_busy",
-        "ack",
-        (("if claimed_ms ~= '' then redis.call('ZADD', since, 'XX', claimed_ms, item) end", ""),),
-    ),
-    Mutant(
-        "ack takes a tombstone for an old header",
-        "tombstoned",
-        "ack",
-        (("if cached[2] then return 0, 0 end", ""),),
-    ),
-    Mutant(
-        "ack keeps a header that is too old",
-        "sql_change_visible_after_max_age",
-        "ack",
-        (("cached[1] and at - cached[1] < tonumber(max_age_ms)", "true"),),
-    ),
-    # open
-    Mutant(
+    # open and look
+    cut(
         "open overwrites a newer epoch record",
         "overtaken_opener",
         "open",
-        (("if current ~= seen then", "if false then"),),
+        "current ~= seen",
+        "false",
     ),
-    Mutant(
-        "fill ignores the epoch of its snapshot",
-        "late_opener sparse",
-        "fill",
-        (("local epoch, token, field = ARGV[1]", OWN_EPOCH),),
+    cut("open does not record the format", "switch_and_old_like", "open", "'v', format", "'v', 1"),
+    cut("look ignores a changed server", "another_server", "look", ELSEWHERE, "false then"),
+    # invalidate, forget and inspect
+    cut(
+        "invalidate keeps the head",
+        "read_and_direct_write",
+        "invalidate",
+        INVALIDATED,
+        "'UNLINK', tokens, log, old_head",
     ),
-    Mutant(
-        "look ignores a changed server",
-        "fails_over_unseen",
-        "look",
-        (("if server_changed(server) then", "if false then"),),
-    ),
-    # Eviction, invalidation and deletion
-    Mutant(
-        "evict removes metadata fields",
-        "evicted_blindly",
-        "evict",
-        (("ARGV[i]:sub(1, 1) ~= '#' and ", ""),),
-    ),
-    Mutant("forget in a closed shard", "tombstoned_and_reopened", "forget", ((REFUSAL, ""),)),
-    Mutant("inspect in a closed shard", "epoch_record_lost", "inspect", ((REFUSAL, ""),)),
-    Mutant(
-        "evict keeps a header full",
-        "evicted",
-        "evict",
-        (("redis.call('HDEL', header, '#full')", ""),),
-    ),
-    Mutant(
-        "evict takes pending changes",
-        "evicted",
-        "evict",
-        ((" and redis.call('HEXISTS', journal, ARGV[i]) == 0", ""),),
-    ),
-    Mutant(
+    cut(
         "invalidate keeps the tokens",
         "written_in_sql",
         "invalidate",
-        (("redis.call('UNLINK', header, tokens)", "redis.call('UNLINK', header)"),),
+        INVALIDATED,
+        "'UNLINK', head, log, old_head",
     ),
-    Mutant(
-        "forget keeps the tokens",
-        "forgotten",
-        "forget",
-        ((DELETE_ITEM_KEYS, "redis.call('UNLINK', header, journal)"),),
+    cut(
+        "invalidate keeps the log",
+        "load_and_direct_write",
+        "invalidate",
+        INVALIDATED,
+        "'UNLINK', head, tokens, old_head",
     ),
-    Mutant(
-        "forget keeps the journal",
-        "forgotten",
-        "forget",
-        ((DELETE_ITEM_KEYS, "redis.call('UNLINK', header, tokens)"),),
+    cut(
+        "invalidate keeps the old hash",
+        "new_release_invalidates",
+        "invalidate",
+        INVALIDATED,
+        "'UNLINK', head, tokens, log",
     ),
-    # Popular items
-    Mutant(
-        "pack_begin on a tombstone",
-        "packing_and_deletion sparse",
-        "pack_begin",
-        (("if not cached[2] then", "if false then"),),
+    cut(
+        "forget keeps the journal", "forgotten warm", "forget", "'UNLINK', journal, ", "'UNLINK', "
     ),
-    Mutant(
-        "pack_begin revives a header of an older epoch",
-        "packing_an_older_header sparse",
-        "pack_begin",
-        (("cached[1] ~= epoch and cached[1] ~= epoch .. 'p'", "false"),),
+    cut(
+        "invalidate leaves the buckets",
+        "deletion_removes_the_ids",
+        "invalidate",
+        "mask and mask + 1 or 0",
+        "0",
     ),
-    Mutant(
-        "pack_begin leaves the header readable as an ordinary one",
-        "packing_and_like sparse",
-        "pack_begin",
-        (("'#e', epoch .. 'p', ", ""),),
+    cut("inspect in a closed shard", "epoch_record_lost", "inspect", OTHER_EPOCH, "format = '2'"),
+    cut("inspect uses a bucket of another load", "audit_over_old_buckets", "inspect", OWN_BUCKET),
+    cut(
+        "inspect with a wrong mask",
+        "load_and_audit",
+        "inspect",
+        " and cached.mask == tonumber(mask)",
     ),
-    Mutant("pack after an eviction", "packing_and_unlike sparse", "pack", ((PIECE, "false"),)),
-    Mutant(
-        "pack after an invalidation",
-        "packing_and_direct_write sparse",
-        "pack",
-        ((PIECE, "not redis.call('HGET', header, '#n')"),),
+    # Reads
+    cut(
+        "a read uses a head of an older epoch",
+        "older_head",
+        "layout.interpret",
+        "epoch != current",
+        "False",
     ),
-    Mutant("pack after a deletion", "packing_and_deletion sparse", "pack", ((PIECE, "false"),)),
-    Mutant(
-        "pack under another load's token",
-        "packing_twice sparse",
-        "pack",
-        ((PIECE, "not (redis.call('HGET', header, '#full') or ''):find(' ' .. first)"),),
+    cut(
+        "a read with a wrong mask",
+        "read_with_too_small_a_mask",
+        "layout.interpret",
+        "mask != assumed",
+        "False",
     ),
-    Mutant(
-        "pack after a failover has lost a piece",
-        "packing_over_old_buckets sparse",
-        "pack",
-        ((PIECE, "not (redis.call('HGET', header, '#full') or ''):find(token)"),),
+    cut(
+        "a read uses a bucket of another load",
+        "load_over_old_buckets",
+        "layout.interpret",
+        " and bucket.startswith(prefix)",
     ),
-    Mutant(
-        "pack completes the header early",
-        "packing_over_old_buckets sparse",
-        "pack",
-        (("stored < buckets", "false"),),
+    cut(
+        "a read treats a missing bucket as empty",
+        "read_and_last_unlike warm",
+        "layout.interpret",
+        "add(not_liked.count)",
+        "add(not_liked)",
     ),
-    Mutant(
-        "evict lets a load go on",
-        "packing_and_like sparse",
-        "evict",
-        (("if complete and room >= 0 then", "if full then"),),
+    cut(
+        "a read uses a hash of an older epoch",
+        "older_head format1",
+        "upgrade.old_count",
+        "count is not None and",
+        "count is not None or",
     ),
-    Mutant(
-        "evict skips the buckets",
-        "packed_and_changed sparse",
-        "evict",
-        (("if complete or (", "if false and ("),),
+    cut(
+        "a miss ignores the epoch in SQL",
+        "miss_after_sql_moved_on",
+        "misses.look_up",
+        "stored != int(epoch.epoch)",
+        "False",
     ),
-    Mutant(
-        "evict loses a like",
-        "packed_and_changed sparse",
-        "evict",
-        (("state == '1' and not first", "false"),),
+    cut(
+        "a miss reads SQL before its probe",
+        "read_and_last_unlike",
+        "misses.look_up",
+        "    known = [*epochs]",
+        "    known, early = [*epochs], await read_rows(io, query)",
+        "found.rows = await read_rows(io, query)",
+        "found.rows = early",
     ),
-    Mutant(
-        "evict loses an unlike",
-        "packed_and_changed sparse",
-        "evict",
-        (("state == '0' and first", "false"),),
+    cut(
+        "a miss answers for a closed shard",
+        "miss_after_the_record_moved_on counted",
+        "pages.PageReader._answer_misses",
+        "item in found.closed",
+        "False",
     ),
-    Mutant(
-        "evict takes a loading header for complete",
-        "packing_and_unlike sparse",
-        "evict",
-        (("full and full:find('^packed ')", "full room = room or 0"),),
+    cut(
+        "a miss answers for a dirty item",
+        "read_and_last_unlike",
+        "pages.PageReader._answer_misses",
+        "item in found.dirty",
+        "False",
     ),
-    Mutant(
-        "a bucket overrides a user's field",
-        "packed_and_changed sparse",
-        "read",
-        (("if not cached[3 + n] then", "if true then"),),
+    cut(
+        "a miss answers after a failed probe",
+        "read_and_lost_replies",
+        "pages.PageReader._answer_misses",
+        "item in found.errors",
+        "False",
     ),
-    Mutant(
-        "unfinished buckets are used",
-        "packing_over_old_buckets sparse",
-        "read",
-        (("'^packed (%d+)'", "' ([1-9])'"),),
+    # Loads
+    cut(
+        "a fill ignores the epoch of its snapshot",
+        "late_opener",
+        "load._fill_call",
+        '"other"',
+        "known.epoch",
     ),
-    Mutant(
-        "a loading header counts as full",
-        "packing_and_lookups sparse",
-        "set",
-        (("epoch, false", "epoch, cached[3]"),),
+    cut(
+        "a load ignores the epoch of its rows",
+        "late_opener_loads_likers",
+        "likers._load",
+        "!= int(known.epoch)",
+        "< 0",
     ),
-    Mutant(
-        "set ignores the buckets",
-        "packed_and_changed sparse",
-        "set",
-        (("if cached[1] == epoch .. 'p' then", "cached[1] = cached[1] and epoch if false then"),),
+    cut(
+        "a load ignores the journal",
+        "load_and_unlike",
+        "likers._load",
+        "if load.reply.pending",
+        "if False",
     ),
-    Mutant(
-        "set_many ignores the buckets",
-        "packed_and_changed sparse",
-        "set_many",
-        (("then resolve_packed(header, cached, epoch, users)", "then cached[1] = epoch"),),
+    cut(
+        "a load reads the rows before the journal",
+        "load_and_unlike",
+        "likers._load",
+        "await _read_journals(io, [load for load in loads if load.reply.pending])",
+        "",
+        "    large = []",
+        "    large = []\n    await _read_journals(io, loads)",
     ),
-    Mutant(
-        "read ignores the buckets",
-        "packed_and_changed sparse",
-        "read",
-        (("resolve_packed(keys[n], cached, epoch, users)", "cached[1] = epoch"),),
+    cut(
+        "a load skips the log that it has read",
+        "load_and_unlike",
+        "likers._read_logs",
+        "for entry in entries",
+        "for entry in ()",
     ),
-    Mutant(
-        "read uses a header of an older epoch",
-        "packing_an_older_header sparse",
-        "read",
-        (("if cached[1] ~= epoch then", "if not cached[1] then"),),
+    cut(
+        "a load reduces the buckets", "unlike_removes_the_id", "likers._store", "load.reply.mask | "
     ),
-    Mutant(
-        "read treats uncached as not liked",
-        "packing_and_lookups sparse",
-        "read",
-        (("known and count or", "count or"),),
+    cut(
+        "a scan replaces the count",
+        "load_and_unlike large",
+        "likers._store_call",
+        '"" if load.scanned else ',
     ),
-    Mutant(
-        "fill uses one user's token for another",
-        "batched_lookup sparse",
-        "fill",
-        (("valid['#'] or valid[states[i]]", "true"),),
+    cut(
+        "an unfinished load keeps its log",
+        "unknown_item",
+        "likers._release",
+        "if logs:",
+        "if False:",
     ),
-    Mutant(
-        "fill goes on without a valid token", "last_unlike", "fill", (("not next(valid)", "false"),)
+    # Flushes, invalidation, deletion and the journal's format
+    cut(
+        "a flush keeps a rejected like in the cache",
+        "committed_with_a_rejected_row",
+        "flush.flush_batch",
+        "if done.poison:",
+        "if False:",
     ),
-    Mutant(
-        "fill keeps the tombstone of a new item",
-        "created_late",
-        "fill",
-        (("if tombstone then", "if false then"),),
+    cut(
+        "a flush keeps the head of a deleted item",
+        "deleted_in_sql",
+        "flush.flush_batch",
+        "if done.orphans:",
+        "if False:",
     ),
-    Mutant(
-        "read gives every user the same answer",
-        "packing_and_lookups sparse",
-        "read",
-        (("(cached[at] or cached[3] and '0') ~= '0'", "false"),),
+    cut(
+        "the journal is dropped before a rejected deletion",
+        "delete_rejected",
+        "lifecycle.forget_item",
+        "_run_when_open(io, shard, known, lambda epoch: claim_call(shard, epoch, [item]))",
+        "discard(io, shard, known, item)",
     ),
-    Mutant(
-        "ack weakens the tombstone of a deletion", "tombstoned", "ack", (("cached[2] or 1", "1"),)
+    cut(
+        "a deletion leaves the cache",
+        "load_and_deletion",
+        "lifecycle.forget_item",
+        "return await discard(io, shard, known, item)",
+        "return known",
+    ),
+    cut(
+        "heads are dropped before tokens and logs",
+        "load_and_invalidation_of_all",
+        "lifecycle.invalidate_all",
+        '("GW", "NLH")',
+        '("NLH", "GW")',
+    ),
+    cut(
+        "the switch keeps the old hashes",
+        "switch_and_old_like",
+        "upgrade.switch_format",
+        "await invalidate_all(io, shards)",
+        "pass",
+    ),
+    cut(
+        "the undo keeps the heads",
+        "undo_and_rollback",
+        "upgrade.switch_format",
+        "await invalidate_all(io, shards)",
+        "pass",
     ),
     # SQL
     Mutant("SQL takes any epoch", "emptied_twice", model=AnyEpoch),
@@ -673,184 +883,89 @@ MUTANTS = [
 ]
 
 
-# Conditions that need no mutant, each with the reason
+# Conditions that need no mutant, by reason. Each is a script and a part of a line.
 
 NO_GUARD = {
-    **dict.fromkeys(
-        [
-            ("set", "if pending then return {'SAME', tonumber(count), pending} end"),
-            ("set", "if state == want then return {'SAME', tonumber(count), version} end"),
-            (
-                "set_many",
-                "local entry = versions[user] or covering_entry(epoch_record, journal, item, user, reads_row)",
-            ),
-            ("set_many", "answers[n] = {'SAME', count, entry or record(user, want, n)}"),
-        ],
-        "calls that change nothing; test_dead_letters.py and test_flush_batches.py have the controls",
-    ),
-    ("claim", "local last = redis.call('HGET', epoch_record, 's') or 0"): "a default value",
-    (
-        "ack",
-        "if ok then reply[2 * n], reply[2 * n + 1] = left, fields else failure = left.err or left end",
-    ): "formats a reply",
-    ("ack", "return failure and redis.error_reply(failure) or reply"): "formats a reply",
-    (
-        "ack",
-        "if #clean > 0 then redis.call('ZREM', due, unpack(clean)) redis.call('ZREM', since, unpack(clean)) end",
-    ): "ZREM needs at least one member",
-    (
-        "read",
-        "local epoch, users = epochs[n] or epochs[1], readers[n] or readers[1]",
-    ): "a default value",
-    **dict.fromkeys(
-        [
-            ("ack", "local extra = cached[3] or 0 -- These fields do not count towards pairs_max."),
-            (
-                "begin",
-                "if redis.call('HLEN', tokens) > 10000 then redis.call('UNLINK', tokens) end",
-            ),
-            (
-                "evict",
-                "if buckets then redis.call('HSET', header, '#room', room, '#extra', buckets) end",
-            ),
-            ("fill", "if field ~= '#' then redis.call('HDEL', tokens, unpack(fields)) end"),
-            ("fill", "return {'FILLED', redis.call('HLEN', header) - (meta[3] or 0)}"),
-            ("pack_begin", "local buckets = tonumber(cached[4]) or 0"),
-            ("reserve", "if bytes == 0 then redis.call('HDEL', reservations, item) end"),
-            ("reserve", "if holder ~= token and tonumber(held_until) > at then return 'BUSY' end"),
-            (
-                "reserve",
-                "if total - before + bytes > limit and bytes > tonumber(before) then return 'NOROOM' end",
-            ),
-            (
-                "reserve",
-                "local entry = redis.call('HGET', reservations, item) or '0 0 -'",
-            ),
-            (
-                "reserve",
-                "local at, total = now(), tonumber(redis.call('HGET', reservations, '#') or 0) -- '#' is the total.",
-            ),
-        ],
-        "memory accounting; see test_popular.py",
-    ),
-    **dict.fromkeys(
-        [
-            (
-                "begin",
-                "if cached[1] == epoch .. 'p' then cached[1] = epoch end -- The header is packed.",
-            ),
-            (
-                "begin",
-                "issued[n] = issued[n] or token -- Concurrent loads share a token, so that one of them succeeds.",
-            ),
-            ("fill", "if field ~= '#' then"),
-            (
-                "fill",
-                "if tombstone and count == '' then return {'GONE'} end -- Another load had the same result.",
-            ),
-            (
-                "pack_begin",
-                "if cached[3] and (cached[1] == epoch or cached[3]:find('^packed ')) then return {'COMPLETE'} end",
-            ),
-            ("read", "local known = cached[3 + n] or cached[3] or users[n] == '#'"),
-        ],
-        "avoids a needless load or retry",
-    ),
-    **dict.fromkeys(
-        [
-            ("inspect", "cached = states[1] == epoch and redis.call('HGETALL', header) or {}"),
-            ("inspect", "if states[1] == epoch .. 'p' then"),
-            (
-                "inspect",
-                "if states[3 + n] then cached[#cached + 1], cached[#cached + 2] = user, states[3 + n] end",
-            ),
-        ],
-        "selects what an audit compares; see test_popular.py",
-    ),
-    **dict.fromkeys(
-        [("evict", "if not bucket then return end")],
-        "an unfinished load has not written every bucket",
-    ),
-    ("ack", "local committed = redis.call('HGET', epoch_record, 'c') or 0"): "a default value",
-    (
-        "ack",
-        "if tonumber(fence) > tonumber(committed) then redis.call('HSET', epoch_record, 'c', fence) end",
-    ): "restore detection, whose control is in test_recovery.py",
-    (
-        "look",
-        "local complete = record[1] and record[2] and record[3] and record[4]",
-    ): "formats a reply",
-    (
-        "look",
-        "local policy = type(memory) == 'string' and memory:match('maxmemory_policy:([%w-]+)') or ''",
-    ): "formats a reply",
-    (
-        "look",
-        "return {record[1] or '', complete and record[2] or '', server, policy, "
-        "record[5] or '1', tonumber(record[6]) or 0}",
-    ): "formats a reply",
-    ("open", "local current = redis.call('HGET', epoch_record, 'e') or ''"): "formats a value",
-    (
-        "set",
-        "count = string.format('%d', math.max(0, count + (want == '1' and 1 or -1)))",
-    ): "computes the new count",
-    (
-        "set",
-        "if not scheduled then",
-    ): "an optimization; each write in the block has a mutant",
-    ("begin", "if not cached[2] then"): "both branches have mutants",
-    (
-        "set_many",
-        "if not cached[2] then return {{'COLD'}} end",
-    ): "an early exit",
-    (
-        "set_many",
-        "count = math.max(0, count + (want == '1' and 1 or -1))",
-    ): "computes the new count",
-    ("set_many", "if #journal_args > 0 then"): "HSET needs at least one field",
-    ("fill", "if count == '' then"): "both branches have mutants",
-    ("fill", "if not cached then"): "both branches have mutants",
-    ("inspect", "local listed = redis.call('ZSCORE', due, item) and 1 or 0"): "formats a reply",
-    (
-        "inspect",
-        "if listed == 0 and #pending > 0 then redis.call('ZADD', due, now(), item) end",
-    ): "recovers from a lost due list; see test_audit.py",
-    (
-        "due",
-        "if #items < limit then",
-    ): "a bound; an early flush is harmless",
-    ("due", "local wait_ms = later[2] and later[2] - at or -1"): "how long to sleep",
-    (
-        "claim",
-        "if redis.call('HLEN', journal) <= left then return 1, redis.call('HGETALL', journal) end",
-    ): "a bound; the flag for partial reads has a mutant",
-    ("claim", "while #found == 0 and left > 0 do"): "a bound",
-    ("claim", "if cursor == '0' then break end"): "a bound",
-    (
-        "ack",
-        "if #done > 0 then left = left - redis.call('HDEL', journal, unpack(done)) end",
-    ): "HDEL needs at least one field",
+    "formats a reply or supplies a default value": [
+        ("ack", "failure = reason.err or reason"),
+        ("ack", "return failure and"),
+        ("claim", "local last ="),
+        ("due", "local wait_ms ="),
+        ("fill", "local user, own ="),
+        ("fill", "and 'FILLED' or 'REFUSED'"),
+        ("inspect", "local listed, pending ="),
+        ("inspect", "cached.count or -1"),
+        ("inspect", "find_user(bucket, user) and '1' or '0'"),
+        ("invalidate", "local mask ="),
+        ("look", "local complete ="),
+        ("look", "local policy ="),
+        ("look", "return {record[1] or ''"),
+        ("open", "local current ="),
+        ("set", "(redis.call('GET', key) or '')"),
+        ("set", "answers[n] ="),
+        ("set", "return {count = count and"),
+        ("set", "local bucket = cached.generation and"),
+        ("set", "pending = pending or"),
+    ],
+    "the command needs at least one argument": [("ack", "#clean > 0"), ("ack", "#done > 0")],
+    "a bound on the work of one call": [
+        ("claim", "cursor == '0'"),
+        ("claim", "<= left then return 1"),
+        ("claim", "while #found == 0"),
+        ("due", "#items < limit"),
+        ("store", "MAX_CHANGES"),
+    ],
+    "the later pieces would store the same values": [("store", "first == 0")],
+    "both branches have mutants": [("fill", "if format == '2'")],
+    "memory accounting": [
+        ("ack", "> pairs_max"),
+        ("begin", "> 10000"),
+        ("reserve", "local total, refused"),
+        ("reserve", "local growth"),
+        ("reserve", "total + growth > limit"),
+        ("reserve", "bytes == 0"),
+    ],
+    "an early exit; the script that ends the load checks the epoch again": [
+        ("begin", "current ~= epoch"),
+        ("watch", "current ~= epoch"),
+    ],
+    "tells the caller to repeat the call in the new epoch; dropping the keys is always safe": [
+        ("forget", "if refusal"),
+    ],
+    "calls that change nothing; test_dead_letters.py and test_flush_batches.py have the controls": [
+        ("set", "if reads_row then"),
+        ("set", "'HEXISTS', epoch_record"),
+        ("set", "tonumber(claimed or 0)"),
+    ],
+    "restore detection, whose control is in test_recovery.py": [
+        ("ack", "tonumber(committed or 0)")
+    ],
+    "recovers from a lost due list; see test_audit.py": [("inspect", "listed == 0")],
 }
+CONDITION = re.compile(r"\b(if|and|or)\b")
+SNIPPETS = {"set": ("_head", "_bucket")}  # Their conditions are checked as part of this script.
 
 
 def branches() -> list[tuple[str, str]]:
     """Return (script, line) for every line with a condition."""
     found = []
+    packages = [resources.files(f"fencepost.{part}") for part in ("likes", "journal")]
     for field in fields(SCRIPTS):
-        packages = [resources.files(f"fencepost.{part}") for part in ("likes", "journal")]
-        files = [package.joinpath("lua", f"{field.name}.lua") for package in packages]
-        (text,) = [file.read_text("utf-8") for file in files if file.is_file()]
-        lines = [line.strip() for line in text.splitlines()]
-        conditions = [line for line in lines if re.search(r"\b(if|and|or)\b", line.split("--")[0])]
-        found += [(field.name, line) for line in conditions]
+        for name in (field.name, *SNIPPETS.get(field.name, ())):
+            files = [package.joinpath("lua", f"{name}.lua") for package in packages]
+            (text,) = [file.read_text("utf-8") for file in files if file.is_file()]
+            lines = map(str.strip, text.splitlines())
+            found += [(field.name, line) for line in lines if CONDITION.search(line.split("--")[0])]
     return found
 
 
-def cut_by(verb: str, cuts: Sequence[tuple[str, str]]) -> set[tuple[str, str]]:
-    """Return the conditions that a mutant changes."""
-    verbs = set(verb.split("+")) if verb else set()
-    scripts = without(verb, *cuts) if verb else SCRIPTS
-    left = {
-        (verb, line.strip()) for verb in verbs for line in getattr(scripts, verb).plain.splitlines()
-    }
-    return {(verb, line) for verb, line in branches() if verb in verbs and (verb, line) not in left}
+def cut_by(mutant: Mutant) -> set[tuple[str, str]]:
+    """Return the lines of scripts that a mutant changes."""
+    changed = set()
+    for verb in mutant.verbs:
+        before, after = (
+            {*map(str.strip, getattr(scripts, verb).plain.splitlines())}
+            for scripts in (SCRIPTS, without(mutant.target, *mutant.cuts))
+        )
+        changed |= {(verb, line) for line in before - after}
+    return changed

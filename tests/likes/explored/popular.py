@@ -1,141 +1,248 @@
-"""Scenarios in which a popular item is loaded in pieces, or has been packed already."""
+"""Scenarios in which an item's likers are loaded in the background, in several pieces."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from fencepost.testing import Faults, Scenario, expiry, failover
-from likes.explored.damage import with_invariant
-from likes.explored.world import LikesWorld, unpacked
-
-LIKE, UNLIKE = True, False
-COUNT_ONLY = ("#e", 1, "#n", 2)
-BOTH_STATES = (*COUNT_ONLY, "u1", 1, "u3", 0)
-PACKED = ("#e", "1p", "#n", 2, "#full", "packed 1", "#buckets", 1, "#room", 9, "#0", " 1 2 ")
-
-
-def world(options: dict[str, Any], fields: tuple[Any, ...]) -> tuple[LikesWorld, list[Any]]:
-    """Return a world whose item has the likers 1 and 2, and the commands that cache its header."""
-    w = LikesWorld(**{"items": {1: (1, 2)}, **options})
-    header = w.keys.header("1")
-    return w, [("HSET", header, "#born", 10**15, *fields), ("PEXPIRE", header, 3_600_000)]
+from fencepost.likes.protocol import lifecycle
+from fencepost.likes.scripts import Filled
+from fencepost.testing import Faults, Scenario, SimPort, View, delete, expiry, failover
+from likes.explored import cached
+from likes.explored.world import (
+    LIKE,
+    UNLIKE,
+    LikesWorld,
+    RejectsUser3,
+    Scanning,
+    explored,
+    with_invariant,
+)
 
 
-def packing_and_unlike(**options: Any) -> Scenario:
-    """An unlike is applied, flushed and evicted during the load."""
-    w, setup = world(options, BOTH_STATES)
-    return w.scenario(setup=setup, p=w.pack(), s=w.sets((1, 1, UNLIKE)), f=w.flush(), e=w.evict(1))
+def world(options: dict[str, Any], **defaults: Any) -> LikesWorld:
+    """Return a world whose item has a liker in each of two buckets."""
+    return LikesWorld(**{"items": {1: (1, 4)}, **defaults, **options})
 
 
-def packing_and_like(**options: Any) -> Scenario:
-    """A like is applied, flushed and evicted during the load."""
-    w, setup = world(options, BOTH_STATES)
-    return w.scenario(setup=setup, p=w.pack(), s=w.sets((1, 3, LIKE)), f=w.flush(), e=w.evict(3))
+@explored("counted large", deep="cold warm split")
+def load_and_unlike(**options: Any) -> Scenario:
+    """An unlike in the second bucket is applied and flushed during the load."""
+    w = world(options)
+    return w.scenario(b=w.load(), s=w.sets((1, 1, UNLIKE)), f=w.flush())
 
 
-def packing_and_lookups(**options: Any) -> Scenario:
-    """Users are looked up during the load, and the header may expire."""
-    w, setup = world(options, COUNT_ONLY)
-    actors = {"p": w.pack(), "s": w.sets((1, 1, UNLIKE)), "d": w.page(2), "f": w.flush()}
-    return w.scenario({"x": expiry()}, setup=setup, **actors)
+@explored(deep="warm cold large split")
+def load_and_likes(**options: Any) -> Scenario:
+    """A like in the first bucket is applied, repeated, removed and flushed during the load."""
+    w = world(options)
+    return w.scenario(b=w.load(), s=w.sets((1, 5, LIKE), (1, 5, LIKE), (1, 5, UNLIKE)), f=w.flush())
 
 
-def packing_twice(**options: Any) -> Scenario:
-    """Two processes load the item at once."""
-    w, setup = world(options, BOTH_STATES)
-    actors = {"p": w.pack(), "q": w.pack(), "s": w.sets((1, 1, UNLIKE)), "f": w.flush()}
-    return w.scenario(setup=setup, e=w.evict(1), **actors)
+@explored("warm", deep="counted large split")
+def load_and_merged_call(**options: Any) -> Scenario:
+    """One call changes both buckets during the load."""
+    w = world(options)
+    return w.scenario(b=w.load(), t=w.merged((4, UNLIKE), (2, LIKE), (2, LIKE)), f=w.flush())
 
 
-def packing_over_old_buckets(**options: Any) -> Scenario:
-    """The header has outdated buckets, and a proxy hides a failover that loses some pieces."""
-    stale = ("#e", "1p", "#n", 2, "#buckets", 2, "#room", 0, "#0", " 3 ", "#1", " 3 ")
-    w, setup = world(options, stale)
-    scenario = w.scenario({"x": failover(hidden=True)}, setup=setup, p=w.pack(), d=w.page(1))
-
-    def check(view: Any) -> str | None:
-        """The rows never change, so the header must be right even before the failover is noticed."""
-        header = view.value(w.keys.header("1"), {})
-        wrong = header.get("#e") == "1p" and unpacked(header).get("u3") == "1"
-        return "an outdated bucket is in use" if wrong else None
-
-    return with_invariant(scenario, check)
+@explored("warm", deep="large cold split")
+def load_and_expiry(**options: Any) -> Scenario:
+    """The head, a bucket, the log or the tokens expire at any time."""
+    w = world(options)
+    return w.scenario({"x": expiry()}, b=w.load(), s=w.sets((1, 1, UNLIKE)), f=w.flush())
 
 
-def packing_an_older_header(**options: Any) -> Scenario:
-    """The header is from an earlier epoch."""
-    w, setup = world(options, ("#e", 0, "#n", 5, "u1", 0))
-    return w.scenario(setup=setup, p=w.pack(), d=w.page(1))
+@explored(deep="warm large split")
+def load_and_two_expiries(**options: Any) -> Scenario:
+    """Two keys expire while a like loads the count again."""
+    w = world(options)
+    return w.scenario({"x": expiry(2)}, b=w.load(), s=w.sets((1, 5, LIKE), (1, 1, UNLIKE)))
 
 
-def packing_and_deletion(**options: Any) -> Scenario:
-    """The item is deleted during the load."""
-    w, setup = world(options, BOTH_STATES)
-    scenario = w.scenario(setup=setup, p=w.pack(), s=w.sets((1, 3, LIKE)), k=w.forget())
+@explored(deep="warm cold large split")
+def load_taken_over(**options: Any) -> Scenario:
+    """A second load replaces the log of the first."""
+    w = world(options)
+    return w.scenario(b=w.load(), c=w.load(take_over=True), s=w.sets((1, 1, UNLIKE)), f=w.flush())
 
-    def final(view: Any) -> str | None:
-        header = view.value(w.keys.header("1"), {})
-        return None if header == {"#gone": "2", "#e": "1"} else f"not a tombstone: {header}"
 
+@explored("warm", deep="cold large")
+def load_after_the_log_expired(**options: Any) -> Scenario:
+    """A second load starts once the log of the first has expired or was released."""
+    w = world(options)
+    lost = expiry(1, lambda key: key == w.keys.log("1"))
+    return w.scenario({"x": lost}, b=w.load(), c=w.load(), s=w.sets((1, 1, UNLIKE)))
+
+
+@explored("counted")
+def loads_compete(**options: Any) -> Scenario:
+    """Of two undisturbed loads, one stores every bucket, and no log remains."""
+    w = world(options)
+
+    def final(view: View) -> str | None:
+        generation = view.value(w.keys.head("1")).split()[3]
+        stored = [words[0] for words in cached.buckets(view, w.keys).values()]
+        done = stored == [generation] * 2 and w.keys.log("1") not in view.keys
+        return None if done else f"the loads ended with {[*view.keys]}"
+
+    def stored(name: str, call: Any, reply: Any) -> None:
+        if not isinstance(reply, Filled):
+            w.fail("a load that had started was refused")
+
+    scenario = with_invariant(w.scenario(b=w.load(), c=w.load()), store=stored)
     scenario.final = final
     return scenario
 
 
-def packing_and_direct_write(**options: Any) -> Scenario:
-    """A row is inserted directly, and the item is invalidated and read again during the load."""
-    w, setup = world(options, COUNT_ONLY)
-    return w.scenario(setup=setup, p=w.pack(), o=w.outside(0), d=w.status(1))
+@explored("cold", deep="large")
+def load_over_old_buckets(**options: Any) -> Scenario:
+    """The buckets of an earlier load have outlived their head, and hold other likers."""
+    w = world(options)
+    setup = cached.commands(w.keys, "1", w.epoch, (2, 5), 2)[1:]
+    return w.scenario(setup=setup, b=w.load(), s=w.sets((1, 2, LIKE)), d=w.page(1))
 
 
-def packing_and_failover(**options: Any) -> Scenario:
+@explored(deep="cold")
+def audit_over_old_buckets(**options: Any) -> Scenario:
+    """An audit must not compare a bucket of an earlier load."""
+    w = world(options)
+    setup = cached.commands(w.keys, "1", w.epoch, (2, 5), 2)[1:]
+    return w.scenario(setup=setup, b=w.load(), s=w.sets((1, 3, LIKE), (1, 1, LIKE)), a=w.audits())
+
+
+@explored("warm", deep="split")
+def load_and_audit(**options: Any) -> Scenario:
+    """An audit reads the buckets in pieces while they change and their mask grows."""
+    w = world(options)
+    return w.scenario(b=w.load(), s=w.sets((1, 1, LIKE)), a=w.audits())
+
+
+@explored("warm", deep="cold large split")
+def load_and_read(**options: Any) -> Scenario:
+    """A reader meets the old mask, the new one, and a bucket that is not stored yet."""
+    w = world(options)
+    return w.scenario(b=w.load(), s=w.sets((1, 1, UNLIKE)), d=w.page(1), f=w.flush())
+
+
+@explored("counted", deep="cold large split")
+def load_and_deletion(**options: Any) -> Scenario:
+    """The item is deleted during the load."""
+    w = world(options)
+    return w.scenario(b=w.load(), s=w.sets((1, 2, LIKE)), k=w.forget())
+
+
+@explored("counted large", deep="cold split")
+def load_and_direct_write(**options: Any) -> Scenario:
+    """A row is inserted directly, and the item is invalidated and counted again during the load."""
+    w = world(options)
+    return w.scenario(b=w.load(), o=w.outside(0), d=w.lookup(2))
+
+
+@explored("cold", deep="large split")
+def load_and_invalidation_of_all(**options: Any) -> Scenario:
+    """A row is inserted directly, and all items are invalidated during both kinds of load."""
+    w = world(options)
+
+    async def writes(io: SimPort) -> None:
+        await io.call(w.insert, 0)
+        await lifecycle.invalidate_all(Scanning(io, w.shard), [w.shard])
+        await io.call(w.on_invalidate)
+
+    return w.scenario(b=w.load(), o=writes, d=w.lookup(0))
+
+
+@explored("warm", deep="cold large")
+def load_and_dead_letter(**options: Any) -> Scenario:
+    """SQL rejects a like that the load has read from the journal or from the log."""
+    w = world(options, model=RejectsUser3)
+    return w.scenario(b=w.load(), s=w.sets((1, 3, LIKE)), f=w.flush())
+
+
+@explored(deep="warm large")
+def load_and_dead_flusher(**options: Any) -> Scenario:
+    """A flusher may die after a dead letter. A second flusher and a like go on."""
+    w = world(options, model=RejectsUser3)
+    actors = {"b": w.load(), "s": w.sets((1, 3, LIKE), (1, 2, LIKE)), "f": w.flush()}
+    return w.scenario(crashes=("f",), g=w.flush(), **actors)
+
+
+@explored(deep="warm cold large")
+def load_and_failover(**options: Any) -> Scenario:
     """A lagging replica becomes the primary during the load."""
-    w, setup = world(options, BOTH_STATES)
-    actors = {"p": w.pack(), "s": w.sets((1, 1, UNLIKE)), "f": w.flush()}
-    return w.scenario({"x": failover()}, setup=setup, **actors)
+    w = world(options)
+    return w.scenario({"x": failover()}, b=w.load(), s=w.sets((1, 1, UNLIKE)), f=w.flush())
 
 
-def packing_and_lost_replies(**options: Any) -> Scenario:
+@explored("cold", deep="large")
+def load_and_hidden_failover(**options: Any) -> Scenario:
+    """A proxy hides a failover that loses some pieces, and old buckets hold other likers."""
+    w = world(options)
+    setup = cached.commands(w.keys, "1", w.epoch, (2, 5), 2)[1:]
+
+    def check(view: View) -> str | None:
+        """The rows never change, so the cache must be right even before the failover is noticed."""
+        return cached.contradiction(view, w.keys, "1", str(w.epoch), {1, 4})
+
+    scenario = w.scenario({"x": failover(hidden=True)}, setup=setup, b=w.load(), c=w.load(True))
+    return with_invariant(scenario, check)
+
+
+@explored("warm", deep="large")
+def load_and_new_epoch(**options: Any) -> Scenario:
+    """The epoch record is lost during the load, and likes go on in the next epoch."""
+    w = world(options, rounds=5)
+    scenario = w.scenario({"x": delete(w.keys.epoch_record)}, b=w.load(), s=w.sets((1, 1, UNLIKE)))
+    return with_invariant(scenario, w.misleads_an_idle_reader)
+
+
+@explored("warm", deep="cold large")
+def load_and_lost_replies(**options: Any) -> Scenario:
     """A step of the load fails, loses its reply or is resent."""
-    w, setup = world(options, BOTH_STATES)
-    faults = Faults(times=1, on=frozenset(("pack_begin", "pack", "scan_likers")))
-    actors = {"p": w.pack(), "s": w.sets((1, 1, UNLIKE)), "f": w.flush(), "e": w.evict(1)}
-    return w.scenario(setup=setup, faults=faults, **actors)
+    w = world(options)
+    steps = frozenset(("watch", "hscan", "snapshot", "scan_likers", "lrange", "store"))
+    actors = {"b": w.load(), "s": w.sets((1, 4, UNLIKE)), "f": w.flush()}
+    return w.scenario(faults=Faults(times=1, on=steps), **actors)
 
 
-def packed_and_changed(**options: Any) -> Scenario:
-    """Single and merged changes to a packed item are flushed and moved into its buckets."""
-    w, setup = world(options, PACKED)
-    merged = w.merged((3, LIKE), (2, LIKE), load_first=False)
-    actors = {"s": w.sets((1, 1, UNLIKE)), "t": merged, "d": w.page(1), "f": w.flush()}
-    return w.scenario(setup=setup, e=w.evict(1), g=w.evict(3), **actors)
+@explored(deep="warm cold")
+def load_of_two_items(**options: Any) -> Scenario:
+    """Two items with different numbers of buckets share a load."""
+    w = world(options, items={1: (1, 4), 2: (1,)})
+    return w.scenario(b=w.load(), s=w.sets((2, 1, UNLIKE), (1, 1, UNLIKE)), f=w.flush())
 
 
-def packed_and_audited(**options: Any) -> Scenario:
-    """An audit reads a packed item in pieces while it changes."""
-    w, setup = world(options, PACKED)
-    changes = w.sets((1, 1, UNLIKE), (1, 1, LIKE))
-    return w.scenario(setup=setup, a=w.audits(), s=changes, f=w.flush(), e=w.evict(1))
+@explored("cold")
+def bucket_outgrows_its_room(**options: Any) -> Scenario:
+    """There is room for one more id. A bucket that is dropped must not answer again."""
+    w = world(options)
+    setup = cached.commands(w.keys, "1", w.epoch, (1, 4), 1, room=2)
+
+    def check(view: View) -> str | None:
+        ids = view.value(w.keys.bucket("1", 0), "g").split()[1:]
+        return f"the bucket has outgrown its room: {ids}" if len(ids) > 3 else None
+
+    actors = {"s": w.sets((1, 2, LIKE), (1, 3, LIKE), (1, 1, UNLIKE)), "d": w.page(3)}
+    return with_invariant(w.scenario(setup=setup, f=w.flush(), **actors), check)
 
 
-def batched_lookup(**options: Any) -> Scenario:
-    """Two users share a lookup while one of them is changed, flushed and evicted."""
-    w, setup = world(options, BOTH_STATES)
-    actors = {"d": w.load_batch((1, 2), (1, 1)), "s": w.sets((1, 1, UNLIKE)), "f": w.flush()}
-    return w.scenario(setup=setup, e=w.evict(1), **actors)
+@explored("cold")
+def unlike_removes_the_id(**options: Any) -> Scenario:
+    """No bucket keeps a user's id after an unlike, even if it is from an earlier epoch."""
+    w = world(options)
+    setup = cached.commands(w.keys, "1", w.epoch - 1, (1, 4), 4)
+
+    def check(view: View) -> str | None:
+        kept = any("1" in words for words in cached.buckets(view, w.keys).values())
+        return "a bucket keeps the id" if kept and (1, 1) not in w.truth.state.likes else None
+
+    scenario = w.scenario(setup=setup, b=w.load(), s=w.sets((1, 1, UNLIKE)))
+    return with_invariant(scenario, check)
 
 
-SCENARIOS = (
-    packing_and_unlike,
-    packing_and_like,
-    packing_and_lookups,
-    packing_twice,
-    packing_over_old_buckets,
-    packing_an_older_header,
-    packing_and_deletion,
-    packing_and_direct_write,
-    packing_and_failover,
-    packing_and_lost_replies,
-    packed_and_changed,
-    packed_and_audited,
-    batched_lookup,
-)
+@explored("split")
+def deletion_removes_the_ids(**options: Any) -> Scenario:
+    """No bucket remains after an item is deleted during its load."""
+    w = world(options)
+    scenario = w.scenario(b=w.load(), k=w.forget())
+    scenario.final = lambda view: f"keys remain: {[*view.keys]}" if len(view.keys) > 1 else None
+    return scenario

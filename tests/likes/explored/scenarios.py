@@ -1,8 +1,7 @@
-"""The explored scenarios. Each takes the options of ``LikesWorld``."""
+"""Scenarios of likes, flushes, deletions and data loss. Each takes the options of ``LikesWorld``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from fencepost.testing import (
@@ -15,12 +14,18 @@ from fencepost.testing import (
     restart_empty,
     tick,
 )
-from likes.explored import damage, popular, uncached
-from likes.explored.world import Grouping, LikesWorld, RejectsUser3
+from likes.explored.world import (
+    LIKE,
+    UNLIKE,
+    Grouping,
+    LikesWorld,
+    RejectsUser3,
+    explored,
+    with_invariant,
+)
 
-LIKE, UNLIKE = True, False
 
-
+@explored(deep="cold split format1")
 def same_user(**options: Any) -> Scenario:
     """Two devices of one user."""
     w = LikesWorld(**options)
@@ -32,6 +37,7 @@ def same_user(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="cold split format1")
 def two_users(**options: Any) -> Scenario:
     """Two users unlike an item, and one of them may be cached."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
@@ -40,12 +46,14 @@ def two_users(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="cold warm large format1")
 def last_unlike(**options: Any) -> Scenario:
     """The last like is removed during a read, flushes and expiries."""
     w = LikesWorld(**options)
     return w.scenario({"x": expiry()}, s=w.sets((1, 1, UNLIKE)), d=w.status(1), f=w.flush(2))
 
 
+@explored(deep="cold warm format1")
 def back_and_forth(**options: Any) -> Scenario:
     """Unlike and like again between flushes."""
     w = LikesWorld(**options)
@@ -54,6 +62,7 @@ def back_and_forth(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="cold large")
 def two_loads(**options: Any) -> Scenario:
     """Two loads of different users around a change and its flush."""
     w = LikesWorld(**options)
@@ -62,26 +71,45 @@ def two_loads(**options: Any) -> Scenario:
     )
 
 
+@explored("cold format1")
+def cold_like_succeeds(**options: Any) -> Scenario:
+    """Two cold likes share a token, so neither has to load twice."""
+    w = LikesWorld(**{"rounds": 2, **options})
+    scenario = w.scenario(s=w.sets((1, 1, UNLIKE)), t=w.sets((1, 2, LIKE)))
+    scenario.allowed = ()
+    return scenario
+
+
+@explored("counted", deep="format1 cold")
 def user_load_during_flush(**options: Any) -> Scenario:
-    """One user's state is loaded while it is changed, flushed and evicted."""
-    w = LikesWorld(**{"items": {1: (1, 2)}, **options})
-    return w.scenario(
-        d=w.status(1), s=w.sets((1, 2, UNLIKE)), t=w.sets((1, 2, LIKE)), f=w.flush(2), e=w.evict(2)
-    )
+    """One user's state is loaded while it is changed and flushed."""
+    w = LikesWorld(**options)
+    return w.scenario(s=w.sets((1, 1, UNLIKE)), t=w.sets((1, 1, LIKE)), f=w.flush(2))
 
 
-def user_load_without_likes(**options: Any) -> Scenario:
-    """A user is loaded while the item has no likes. Another user then likes it and is evicted."""
-    w = LikesWorld(**{"items": {1: ()}, **options})
-    return w.scenario(d=w.status(1), s=w.sets((1, 2, LIKE)), f=w.flush(), e=w.evict(2))
+@explored(deep="cold format1 counted")
+def count_load_during_flush(**options: Any) -> Scenario:
+    """The count is loaded while another caller loads and changes it, and any key may expire."""
+    w = LikesWorld(**options)
+    return w.scenario({"x": expiry()}, d=w.lookup(2), s=w.sets((1, 1, UNLIKE)), f=w.flush())
 
 
+@explored("cold", deep="counted format1")
+def count_load_and_direct_write(**options: Any) -> Scenario:
+    """A row is inserted directly during two loads, which share a token. One call is resent."""
+    w = LikesWorld(**options)
+    faults = Faults(times=1, on=frozenset(("begin", "fill")), kinds=("resent",))
+    return w.scenario(faults=faults, d=w.lookup(9), e=w.lookup(2), o=w.outside(9))
+
+
+@explored("warm", deep="cold format1")
 def two_flushers(**options: Any) -> Scenario:
     """Two flushers; each may pause anywhere and go on later."""
     w = LikesWorld(**options)
     return w.scenario(s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)), f=w.flush(), g=w.flush())
 
 
+@explored("warm", deep="cold")
 def flushers_part_by_part(**options: Any) -> Scenario:
     """Two flushers, two users, and transactions of one change each."""
     w = LikesWorld(**{"batch_changes": 1, **options})
@@ -90,6 +118,7 @@ def flushers_part_by_part(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="warm cold format1")
 def flusher_dies(**options: Any) -> Scenario:
     """One of two flushers crashes at any step."""
     w = LikesWorld(**options)
@@ -102,6 +131,7 @@ def flusher_dies(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="cold warm format1")
 def lost_replies(**options: Any) -> Scenario:
     """Any request can fail, lose its reply or be resent. Callers retry."""
     w = LikesWorld(**options)
@@ -112,6 +142,7 @@ def lost_replies(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="warm cold format1")
 def lost_reply_and_reader(**options: Any) -> Scenario:
     """One fault anywhere, with a reader and an expiry between."""
     w = LikesWorld(**options)
@@ -124,11 +155,12 @@ def lost_reply_and_reader(**options: Any) -> Scenario:
     )
 
 
-MAINTENANCE_SCRIPTS = frozenset(("forget", "invalidate", "evict"))
+MAINTENANCE_SCRIPTS = frozenset(("forget", "invalidate", "unlink"))
 
 
+@explored(deep="warm cold format1")
 def lost_reply_of_forget(**options: Any) -> Scenario:
-    """Writing the tombstone fails and is retried."""
+    """Dropping a deleted item fails and is retried."""
     w = LikesWorld(**options)
     return w.scenario(
         faults=Faults(times=1, on=MAINTENANCE_SCRIPTS),
@@ -138,6 +170,7 @@ def lost_reply_of_forget(**options: Any) -> Scenario:
     )
 
 
+@explored("cold", deep="warm")
 def lost_reply_of_invalidate(**options: Any) -> Scenario:
     """The invalidation after a direct SQL write fails and is retried."""
     w = LikesWorld(**options)
@@ -149,18 +182,7 @@ def lost_reply_of_invalidate(**options: Any) -> Scenario:
     )
 
 
-def lost_reply_of_evict(**options: Any) -> Scenario:
-    """An eviction fails and is retried."""
-    w = LikesWorld(**options)
-    return w.scenario(
-        faults=Faults(times=1, on=MAINTENANCE_SCRIPTS),
-        s=w.sets((1, 1, UNLIKE)),
-        d=w.status(1),
-        e=w.evict(1, tries=2),
-        f=w.flush(),
-    )
-
-
+@explored(deep="warm cold split format1")
 def lost_reply_of_inspect(**options: Any) -> Scenario:
     """An audit runs during likes and a flush, and may fail and be retried."""
     w = LikesWorld(**options)
@@ -172,6 +194,7 @@ def lost_reply_of_inspect(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="warm cold format1")
 def lost_reply_of_due(**options: Any) -> Scenario:
     """Two flushers poll for due items, and one poll fails."""
     w = LikesWorld(**{"flush_delay": 0.001, **options})
@@ -184,12 +207,14 @@ def lost_reply_of_due(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="warm cold format1")
 def invalidated_and_forgotten(**options: Any) -> Scenario:
     """A direct SQL write, a deletion and a flush run concurrently."""
     w = LikesWorld(**options)
     return w.scenario(s=w.sets((1, 2, LIKE)), o=w.outside(9), f=w.flush(), k=w.forget())
 
 
+@explored("warm", deep="cold format1")
 def several_items(**options: Any) -> Scenario:
     """Two items of one shard in one batch."""
     w = LikesWorld(**{"items": {1: (1,), 2: ()}, **options})
@@ -198,42 +223,42 @@ def several_items(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="warm cold format1")
 def restarts_empty(**options: Any) -> Scenario:
     """The server restarts without its data, an old flusher holds a claim."""
     w = LikesWorld(**options)
     return w.scenario({"x": restart_empty()}, s=w.sets((1, 2, LIKE)), d=w.status(1), f=w.flush())
 
 
+@explored(deep="warm cold format1")
 def emptied(**options: Any) -> Scenario:
     """FLUSHALL runs at any point, and connections stay open."""
     w = LikesWorld(**options)
     return w.scenario({"x": flush_all()}, s=w.sets((1, 2, LIKE)), d=w.status(1), f=w.flush())
 
 
+@explored(deep="warm cold")
 def emptied_twice(**options: Any) -> Scenario:
     """FLUSHALL runs twice during likes and flushes."""
     w = LikesWorld(**options)
     return w.scenario({"x": flush_all(2)}, s=w.sets((1, 2, LIKE), (1, 2, UNLIKE)), f=w.flush(2))
 
 
+@explored(deep="cold")
 def slow_opener(**options: Any) -> Scenario:
     """Callers open a new shard concurrently with FLUSHALL and a slow flusher."""
-    w = LikesWorld(**{"opened": False, "full": False, **options})
+    w = LikesWorld(**{"opened": False, **options})
     return w.scenario({"x": flush_all()}, d=w.status(1), s=w.sets((1, 2, LIKE)), f=w.flush())
 
 
-def late_opener(**options: Any) -> Scenario:
-    """After FLUSHALL, a delayed caller writes an old epoch record while a flush is in flight."""
-    w = LikesWorld(**{"full": False, **options})
-    return w.scenario({"x": flush_all()}, o=w.late_opener(), s=w.sets((1, 2, LIKE)), f=w.flush())
-
-
+@explored(deep="cold")
 def first_opening(**options: Any) -> Scenario:
     """Three callers open a new shard concurrently."""
     w = LikesWorld(**{"opened": False, **options})
     return w.scenario(s=w.sets((1, 2, LIKE)), d=w.status(1), f=w.flush())
 
 
+@explored("warm", deep="cold format1")
 def epoch_record_lost(**options: Any) -> Scenario:
     """Only the epoch record is lost."""
     w = LikesWorld(**options)
@@ -242,29 +267,29 @@ def epoch_record_lost(**options: Any) -> Scenario:
     )
 
 
-def header_lost(**options: Any) -> Scenario:
-    """A dirty header is lost, which no TTL would do."""
+@explored("warm", deep="cold")
+def head_lost(**options: Any) -> Scenario:
+    """The head expires twice, also while changes are pending."""
     w = LikesWorld(**options)
-    return w.scenario(
-        {"x": delete(w.keys.header("1"))},
-        s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)),
-        d=w.status(1),
-        f=w.flush(),
-    )
+    lost = expiry(2, lambda key: key == w.keys.head("1"))
+    return w.scenario({"x": lost}, s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)), f=w.flush())
 
 
+@explored(deep="warm cold format1")
 def fails_over(**options: Any) -> Scenario:
     """A replica that stopped at any earlier moment becomes the primary at any later one."""
     w = LikesWorld(**{"witness": True, **options})
     return w.scenario({"x": failover()}, s=w.sets((1, 2, LIKE), (1, 2, UNLIKE)), f=w.flush(2))
 
 
+@explored(deep="cold")
 def fails_over_unseen(**options: Any) -> Scenario:
     """A failover happens behind a proxy that keeps connections open."""
     w = LikesWorld(**options)
     return w.scenario({"x": failover(hidden=True)}, d=w.status(1), e=w.status(2), f=w.flush())
 
 
+@explored(deep="warm cold format1")
 def deleted(**options: Any) -> Scenario:
     """The application deletes the item while it is liked, read and flushed."""
     w = LikesWorld(**options)
@@ -276,9 +301,10 @@ def deleted(**options: Any) -> Scenario:
         stranded = view.value(w.keys.journal("1")) and not view.value(w.keys.due)
         return "pending changes are not scheduled" if stranded else None
 
-    return damage.with_invariant(scenario, check)
+    return with_invariant(scenario, check)
 
 
+@explored(deep="cold warm format1")
 def forgotten(**options: Any) -> Scenario:
     """The application calls ``forget_item``."""
     w = LikesWorld(**options)
@@ -287,6 +313,7 @@ def forgotten(**options: Any) -> Scenario:
     )
 
 
+@explored("warm", deep="cold format1")
 def delete_rejected(**options: Any) -> Scenario:
     """The database rejects the deletion of an item that has pending changes."""
     w = LikesWorld(**options)
@@ -295,29 +322,22 @@ def delete_rejected(**options: Any) -> Scenario:
     )
 
 
+@explored("warm", deep="cold format1")
 def sql_fails_during_delete(**options: Any) -> Scenario:
     """Up to two SQL transactions fail or lose their reply while an item is deleted."""
     w = LikesWorld(**options)
-    faults = Faults(times=2, on=frozenset(("delete", "snapshot", "commit")))
+    faults = Faults(times=2, on=frozenset(("remove", "snapshot", "commit")))
     return w.scenario(faults=faults, s=w.sets((1, 2, LIKE)), f=w.flush(), k=w.forget())
 
 
+@explored(deep="counted cold format1")
 def batched_load(**options: Any) -> Scenario:
     """Two users share a load while one of them unlikes the item."""
     w = LikesWorld(**options)
-    return w.scenario(
-        {"x": expiry()}, d=w.load_batch((1, 2), (1, 1)), s=w.sets((1, 1, UNLIKE)), f=w.flush()
-    )
+    return w.scenario({"x": expiry()}, d=w.lookup(2, 1), s=w.sets((1, 1, UNLIKE)), f=w.flush())
 
 
-def evicted(**options: Any) -> Scenario:
-    """A clean state is dropped to bound memory, at any moment."""
-    w = LikesWorld(**options)
-    return w.scenario(
-        s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)), d=w.status(1), e=w.evict(1), f=w.flush()
-    )
-
-
+@explored(deep="cold warm format1")
 def written_in_sql(**options: Any) -> Scenario:
     """The application writes SQL directly and then invalidates the item."""
     w = LikesWorld(**options)
@@ -326,6 +346,7 @@ def written_in_sql(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="cold")
 def opener_dies(**options: Any) -> Scenario:
     """The first caller to open the shard may crash or lose a reply."""
     w = LikesWorld(**{"opened": False, "rounds": 4, **options})
@@ -337,6 +358,7 @@ def opener_dies(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="warm cold format1")
 def parts_of_several_items(**options: Any) -> Scenario:
     """Two items, and transactions of one change each: a batch ends in the middle."""
     w = LikesWorld(**{"items": {1: (1,), 2: ()}, "batch_changes": 1, **options})
@@ -345,35 +367,28 @@ def parts_of_several_items(**options: Any) -> Scenario:
     )
 
 
-def header_reaches_max_age(**options: Any) -> Scenario:
-    """A busy header reaches ``max_age`` and is reloaded after a flush."""
-    w = LikesWorld(**options)
-    return w.scenario(
-        {"t": tick(100_000_000), "x": expiry()},
-        s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)),
-        d=w.status(1),
-        f=w.flush(),
-    )
-
-
+@explored("warm", deep="cold format1")
 def committed(**options: Any) -> Scenario:
     """A committed like races with an unlike by the same user and with a flush."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
     return w.scenario(c=w.commits(1, 2, LIKE), s=w.sets((1, 2, UNLIKE)), f=w.flush())
 
 
+@explored(deep="warm cold format1")
 def committed_twice(**options: Any) -> Scenario:
     """Two devices of one user send the same committed like."""
     w = LikesWorld(**options)
     return w.scenario(c=w.commits(1, 2, LIKE), d=w.commits(1, 2, LIKE), f=w.flush())
 
 
+@explored(deep="warm cold format1")
 def committed_and_emptied(**options: Any) -> Scenario:
     """FLUSHALL runs during a committed like."""
     w = LikesWorld(**options)
     return w.scenario({"x": flush_all()}, c=w.commits(1, 2, LIKE), f=w.flush())
 
 
+@explored("warm", deep="cold format1")
 def committed_and_journal_lost(**options: Any) -> Scenario:
     """The journal is lost during a committed like."""
     w = LikesWorld(**options)
@@ -383,38 +398,45 @@ def committed_and_journal_lost(**options: Any) -> Scenario:
     return scenario
 
 
+@explored(deep="warm cold format1")
 def committed_and_failed_over(**options: Any) -> Scenario:
     """A failover to an older replica follows a committed like."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
     return w.scenario({"x": failover()}, s=w.sets((1, 2, UNLIKE)), c=w.commits(1, 2, LIKE))
 
 
+@explored("warm", deep="cold format1")
 def shared_commit(**options: Any) -> Scenario:
     """A like that the shared committer handles races with an unlike and with a flush."""
     return committed(model=Grouping, **options)
 
 
+@explored(deep="warm cold format1")
 def shared_commit_twice(**options: Any) -> Scenario:
     """Two shared committers run at once, as they do after a turn has expired."""
     return committed_twice(model=Grouping, **options)
 
 
+@explored("warm", deep="cold format1")
 def shared_commit_and_journal_lost(**options: Any) -> Scenario:
     """The journal is lost while a like waits for the shared committer."""
     return committed_and_journal_lost(model=Grouping, **options)
 
 
+@explored("warm", deep="cold format1")
 def shared_commit_and_failed_over(**options: Any) -> Scenario:
     """A failover to an older replica happens while a like waits for the shared committer."""
     return committed_and_failed_over(model=Grouping, **options)
 
 
+@explored(deep="warm cold format1")
 def committed_refused_and_failed_over(**options: Any) -> Scenario:
     """SQL rejects one of two committed likes, and a failover happens."""
     w = LikesWorld(**{"model": RejectsUser3, **options})
     return w.scenario({"x": failover()}, c=w.commits(1, 2, LIKE), d=w.commits(1, 3, LIKE))
 
 
+@explored(deep="warm cold format1")
 def committed_with_a_rejected_row(**options: Any) -> Scenario:
     """SQL rejects one of two committed likes, possibly in another flusher's batch."""
     w = LikesWorld(**{"model": RejectsUser3, **options})
@@ -425,6 +447,7 @@ def committed_with_a_rejected_row(**options: Any) -> Scenario:
     return scenario
 
 
+@explored("warm", deep="cold format1")
 def merged_call(**options: Any) -> Scenario:
     """A merged call with repeated users races with flushes and expiries."""
     w = LikesWorld(**options)
@@ -433,6 +456,7 @@ def merged_call(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="warm cold format1")
 def merged_call_and_single_call(**options: Any) -> Scenario:
     """A merged call that may change nothing races with another process."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
@@ -441,6 +465,7 @@ def merged_call_and_single_call(**options: Any) -> Scenario:
     )
 
 
+@explored("warm", deep="cold format1")
 def merged_call_retried(**options: Any) -> Scenario:
     """A merged call fails, loses its reply or is resent, and is retried."""
     w = LikesWorld(**options)
@@ -449,6 +474,7 @@ def merged_call_retried(**options: Any) -> Scenario:
     )
 
 
+@explored(deep="warm cold format1")
 def merged_call_and_epoch_record_lost(**options: Any) -> Scenario:
     """The epoch record is lost around a merged call."""
     w = LikesWorld(**options)
@@ -460,94 +486,16 @@ def merged_call_and_epoch_record_lost(**options: Any) -> Scenario:
     )
 
 
-def merged_call_on_older_header(**options: Any) -> Scenario:
-    """A merged call finds a header from an earlier epoch."""
-    w = LikesWorld(**options)
-    header = w.keys.header("1")
-    older = [("HSET", header, "#e", 0, "#n", 5, "u1", 1), ("PEXPIRE", header, 3_600_000)]
-    return w.scenario(setup=older, t=w.merged((1, LIKE), (2, LIKE), load_first=False), f=w.flush())
-
-
-def like_on_older_header(**options: Any) -> Scenario:
-    """A single call finds a header from an earlier epoch."""
-    w = LikesWorld(**options)
-    header = w.keys.header("1")
-    older = [("HSET", header, "#e", 0, "#n", 5, "u1", 1), ("PEXPIRE", header, 3_600_000)]
-    return w.scenario(setup=older, s=w.sets((1, 1, UNLIKE)), f=w.flush())
-
-
+@explored(deep="counted format1")
 def merged_call_of_uncached_users(**options: Any) -> Scenario:
-    """A merged call finds the count, but the state of none of its users."""
+    """A merged call finds the state of none of its users, or of only one."""
     w = LikesWorld(**options)
-    header = w.keys.header("1")
-    count = [("HSET", header, "#e", 1, "#n", 1, "#born", 10**15), ("PEXPIRE", header, 3_600_000)]
-    return w.scenario(
-        setup=count, t=w.merged((1, UNLIKE), (2, LIKE), load_first=False), f=w.flush()
-    )
+    return w.scenario(t=w.merged((1, UNLIKE), (2, LIKE), (2, UNLIKE)), d=w.lookup(2), f=w.flush())
 
 
-SCENARIOS: dict[str, Callable[..., Scenario]] = {
-    scenario.__name__: scenario
-    for scenario in (
-        same_user,
-        two_users,
-        last_unlike,
-        back_and_forth,
-        two_loads,
-        user_load_during_flush,
-        user_load_without_likes,
-        two_flushers,
-        flushers_part_by_part,
-        flusher_dies,
-        lost_replies,
-        lost_reply_and_reader,
-        lost_reply_of_forget,
-        lost_reply_of_invalidate,
-        lost_reply_of_evict,
-        lost_reply_of_inspect,
-        lost_reply_of_due,
-        invalidated_and_forgotten,
-        several_items,
-        restarts_empty,
-        emptied,
-        emptied_twice,
-        slow_opener,
-        late_opener,
-        first_opening,
-        epoch_record_lost,
-        header_lost,
-        fails_over,
-        fails_over_unseen,
-        deleted,
-        forgotten,
-        delete_rejected,
-        sql_fails_during_delete,
-        batched_load,
-        evicted,
-        written_in_sql,
-        opener_dies,
-        parts_of_several_items,
-        header_reaches_max_age,
-        committed,
-        committed_twice,
-        committed_and_emptied,
-        committed_and_journal_lost,
-        committed_and_failed_over,
-        shared_commit,
-        shared_commit_twice,
-        shared_commit_and_journal_lost,
-        shared_commit_and_failed_over,
-        committed_refused_and_failed_over,
-        committed_with_a_rejected_row,
-        merged_call,
-        merged_call_and_single_call,
-        merged_call_retried,
-        merged_call_and_epoch_record_lost,
-        merged_call_on_older_header,
-        like_on_older_header,
-        merged_call_of_uncached_users,
-        *damage.SCENARIOS,
-        *popular.SCENARIOS,
-        *uncached.SCENARIOS,
-    )
-}
+@explored("split")
+def merged_call_in_two_buckets(**options: Any) -> Scenario:
+    """A merged call changes two buckets, of which one may be missing."""
+    w = LikesWorld(**{"items": {1: (1, 4)}, **options})
+    changes = w.merged((4, UNLIKE), (2, LIKE), (5, LIKE), (1, UNLIKE))
+    return w.scenario({"x": expiry()}, t=changes, f=w.flush())

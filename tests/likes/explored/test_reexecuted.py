@@ -24,13 +24,13 @@ from fencepost.likes.scripts import Done, Scripts
 from fencepost.likes.store import ShardId
 from fencepost.testing import Cell, Scenario, ScratchServer, SimPort, View, explore, reexecute
 from fencepost.testing.models.likes import ModelLikes
-from likes.explored.world import SCRIPTS, without
+from likes.explored import cached
+from likes.explored.world import EPOCH, SCRIPTS, without
 from support.worlds.likes import TABLES, activities, likes_table, metadata
 
 KEYS = like_shard("t", "n", 0)
 SCOPE = "likes:n:000"
 UNLIKE, LIKE = False, True
-FAR = 4_000_000_000_000  # A future time in ms, so that no header reaches max_age.
 
 
 class Database:
@@ -102,9 +102,9 @@ class World:
         while await protocol.dirty_items(io, self.shard):
             await protocol.flush_items(io, self.shard, self.known, ["1"])
 
-    def _on_set(self, name: str, call: Any, reply: Any) -> None:
-        if isinstance(reply, Done):
-            user, liked = {call.args[2][1:]}, call.args[3] == "1"
+    def _on_set(self, name: str, call: Any, replies: Any) -> None:
+        if isinstance(replies[0], Done):
+            user, liked = {call.args[5][1:]}, call.args[6] == "1"
             self.acknowledged.state = (
                 self.acknowledged.state | user if liked else self.acknowledged.state - user
             )
@@ -117,17 +117,15 @@ class World:
             acknowledged = self.acknowledged.state
             if self.likers() != acknowledged:
                 return f"SQL has {sorted(self.likers())}, the acknowledged likers are {sorted(acknowledged)}"
-            count = view.value(KEYS.header("1"), {}).get("#n")
+            count = view.value(KEYS.head("1")).split()[1]
             return None if count == str(len(acknowledged)) else f"the cache counts {count}"
 
-        record = ("e", self.known.epoch, "f", 0, "s", 0, "id", self.known.server)
-        header = ("#e", self.known.epoch, "#n", 1, "#full", 1, "#born", FAR, "u1", 1)
+        record = ("e", self.known.epoch, "f", 0, "s", 0, "id", self.known.server, "v", 2)
         return Scenario(
             actors=actors,
             setup=[
                 ("HSET", KEYS.epoch_record, *record),
-                ("HSET", KEYS.header("1"), *header),
-                ("PEXPIRE", KEYS.header("1"), 60_000),
+                *cached.commands(KEYS, "1", self.known.epoch, (1,), 1),
             ],
             final=final,
             cells=[self.acknowledged],
@@ -141,7 +139,8 @@ class Modelled(World):
     """The world for the state graph, with the in-memory store."""
 
     def __init__(self, scripts: Scripts = SCRIPTS) -> None:
-        super().__init__(ModelLikes({1: (1,)}, {SCOPE: 1}), ShardEpoch("1", "a0:b0"), scripts)
+        known = ShardEpoch(str(EPOCH), "a0:b0", "2")
+        super().__init__(ModelLikes({1: (1,)}, {SCOPE: EPOCH}), known, scripts)
 
     def scenario(self, **actors: Any) -> Scenario:
         return replace(super().scenario(**actors), cells=[self.acknowledged, self.store])

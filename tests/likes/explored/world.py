@@ -6,53 +6,89 @@ them. If all actors crash in any state, the next flusher must bring SQL in line 
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any, NamedTuple
 
-from fencepost._core.keys import field_of, like_shard
-from fencepost.errors import OutcomeUnknown, Unavailable
+from fencepost._core.keys import like_shard
+from fencepost._core.script import Call, Contract, Script
+from fencepost.errors import OutcomeUnknown, ServerError, Unavailable
+from fencepost.journal.protocol import ERA
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import audit, committer, durable, lifecycle, misses, packing
+from fencepost.likes.protocol import audit, committer, durable, lifecycle, misses
 from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.likers import Sizes, load_likers
 from fencepost.likes.protocol.load import load_many
 from fencepost.likes.protocol.pages import Misses, PageReader
-from fencepost.likes.protocol.rows import read_rows_and_likers
-from fencepost.likes.protocol.shard import LoadRequest
+from fencepost.likes.protocol.shard import LoadRequest, Masks
 from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Done, Same, Scripts
-from fencepost.likes.store import Committed, ItemBatch, ShardId
+from fencepost.likes.store import Committed, ItemBatch, ShardId, Statuses, StatusRequest
 from fencepost.testing import Cell, Faults, Move, Scenario, SimPort, View
 from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow
-from fencepost.testing.models.loads import load_with_likers, read_through
+from fencepost.testing.models.loads import read_through
+from fencepost.testing.sim.scenario import Check, Observer
+from likes.explored import cached
 
 Protocol = Callable[[SimPort], Coroutine[Any, Any, Any]]
+Likes = frozenset[tuple[int, int]]
+LIKE, UNLIKE = True, False
 SCOPE = "likes:n:000"
 IDENTITY = "a0:b0"
+EPOCH = ERA + 1  # The first epoch in format 2.
 FENCE = 20  # Not 0, so that a counter which restarts is detected.
+TINY = Sizes(page=1, bucket=3, piece=1)
+"""Two or three likers take two buckets. Users 4 and 5 are in the first, and 1 to 3 in the second."""
+
+STARTS = {
+    "cold": "Nothing is cached.",
+    "counted": "Each item has a head without buckets.",
+    "large": "The same, and the items are above full_max, so their likers are read in pages.",
+    "warm": "Each item has one bucket.",
+    "split": "Each item has two buckets, so a caller's first mask is wrong.",
+    "format1": "Nothing is cached, and the journal has format 1.",
+}
+SCENARIOS: dict[str, Callable[..., Scenario]] = {}
+CASES: list[tuple[str, str, bool]] = []
+"""Each scenario's name and start, and whether only ``make explore`` tries all its orders."""
+
+
+def explored(starts: str = "", deep: str = "") -> Callable[[Any], Any]:
+    """Register a scenario with the names of its starts. Those in ``deep`` have many states."""
+
+    def register(scenario: Any) -> Any:
+        name = scenario.__name__
+        assert name not in SCENARIOS
+        SCENARIOS[name] = partial(scenario, start=f"{starts} {deep}".split()[0])
+        CASES.extend((name, start, False) for start in starts.split())
+        CASES.extend((name, start, True) for start in deep.split())
+        return scenario
+
+    return register
 
 
 class Truth(NamedTuple):
     """The acknowledged likes. After a data loss, only later acknowledgements are binding."""
 
-    likes: frozenset[tuple[int, int]]
+    likes: Likes
     lost: bool = False
     acknowledged: tuple[tuple[tuple[int, int], bool], ...] = ()
     violation: str = ""
     deleted: bool = False
     forgotten: bool = False
-    committed: tuple[
-        tuple[tuple[int, int], bool], ...
-    ] = ()  # Confirmed as committed, and unchanged since.
-    seen: frozenset[frozenset[tuple[int, int]]] = frozenset()  # The likes during a reader's call.
+    committed: tuple[tuple[tuple[int, int], bool], ...] = ()  # Confirmed, and unchanged since.
+    seen: frozenset[Likes] = frozenset()  # The likes during a reader's call.
     outside: bool = False  # SQL was written directly, and the item is not invalidated yet.
 
     @property
     def exempt(self) -> bool:
         """Whether the cache may differ from this for now."""
         return self.lost or self.deleted or self.outside
+
+    def with_likes(self, likes: Likes, **changes: Any) -> Truth:
+        return self._replace(likes=likes, seen=self.seen and self.seen | {likes}, **changes)
 
 
 class Witness(ModelLikes):
@@ -84,8 +120,15 @@ class RejectsUser3(ModelLikes):
         return "no such user" if change.liked and change.user == 3 else ""
 
 
+class Fenced(ModelLikes):
+    """A store that reports its fencing token, so that flushes record theirs."""
+
+    def committed_fence(self, shard_id: ShardId) -> int:
+        return self.state.shard(SCOPE).fence
+
+
 class Grouping(ModelLikes):
-    """A store with the methods that a shared committer needs."""
+    """A store with the methods that shared commits and shared misses need."""
 
     def commit_many(self, requests: Sequence[Any]) -> tuple[Committed, ...]:
         return tuple(self.commit(*request) for request in requests)
@@ -93,35 +136,83 @@ class Grouping(ModelLikes):
     def snapshot_many(self, requests: Sequence[Any]) -> tuple[Any, ...]:
         return tuple(self.snapshot(*request) for request in requests)
 
+    def statuses(self, request: StatusRequest) -> Statuses:
+        shards, counted, pairs, _ = request
+        counts = [self.snapshot(shards[0], item, None, 0).count for item in counted]
+        liked = [n for n, pair in enumerate(pairs) if self.snapshot(shards[0], *pair, 0).liked]
+        return Statuses([*map(self.epoch, shards)], counts, liked)
 
-class TinySizes(packing.Sizes):
-    """Makes a load of two likers take several queries and several pieces."""
 
-    page = bucket = piece = 1
+class FixedMasks(Masks):
+    """Masks that never change, because the explorer cannot restore them."""
+
+    def remember(self, item: str, mask: int) -> None:
+        pass
 
 
-def unpacked(header: Mapping[str, str]) -> dict[str, str]:
-    """Return the ordinary header that is equivalent to a packed one."""
-    plain = {**header, "#e": header["#e"][:-1]}
-    state, _, buckets = plain.pop("#full", "").partition(" ")
-    if state != "packed":
-        return plain
-    ids = "".join(header.get(f"#{number}", "") for number in range(int(buckets))).split()
-    return {"#full": "1", **{f"u{user}": "1" for user in ids}, **plain}
+_EXISTING = Script(
+    Contract("scan", "", ("key…",), (), ()),
+    """local found = {}
+    for _, key in ipairs(KEYS) do
+      if redis.call('EXISTS', key) == 1 then found[#found + 1] = key end
+    end
+    return {'0', found}""",
+    list,
+)
+
+
+@dataclass
+class Scanning:
+    """A port that answers SCAN from the keys of item 1, because the explorer needs declared keys."""
+
+    io: SimPort
+    shard: Shard
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.io, name)
+
+    def run(self, call: Call[Any]) -> Any:
+        if call.verb == "scan":
+            names = [
+                *self.shard.cached_keys("1"),
+                *(self.shard.keys.bucket("1", n) for n in (0, 1)),
+            ]
+            call = _EXISTING([name for name in names if fnmatchcase(name, call.args[3])])
+        return self.io.run(call)
+
+
+async def retried(tries: int, attempt: Callable[..., Awaitable[Any]], *args: Any) -> Any:
+    """Call again after a network fault, up to ``tries`` times in all."""
+    for _ in range(tries - 1):
+        try:
+            return await attempt(*args)
+        except (OutcomeUnknown, Unavailable):
+            continue
+    return await attempt(*args)
+
+
+def raise_script_errors(results: Sequence[Any]) -> None:
+    """A batch returns its errors, so the explorer would not see a broken script."""
+    for result in results:
+        if isinstance(result, ServerError):
+            raise result
+
+
+async def unlimited(sizes: Mapping[str, int]) -> Sequence[str]:
+    return ()
 
 
 class LikesWorld:
     """One shard and its actors.
 
     Args:
-        items: The initial likers of each item. Nothing is cached.
-        full: Whether items are loaded whole or per user.
+        items: The initial likers of each item.
+        start: A key of ``STARTS``.
         scripts: The scripts, possibly mutated.
         model: The store class, possibly mutated.
         opened: Whether the shard starts open.
         witness: Whether to check that SQL never returns to an older version.
-        likes_load_likers: Whether a like loads its item as a background load does, which is also
-            what release 0.4.0 does. Otherwise it loads only the count and its own row.
+        assumed_mask: The mask with which every call on item 1 begins.
         **options: Arguments for ``LikeOptions``.
     """
 
@@ -129,250 +220,174 @@ class LikesWorld:
         self,
         items: Mapping[int, Sequence[int]] | None = None,
         *,
-        full: bool = True,
+        start: str = "cold",
         scripts: Scripts = SCRIPTS,
         model: type[ModelLikes] = ModelLikes,
         opened: bool = True,
         witness: bool = False,
-        likes_load_likers: bool = True,
+        assumed_mask: int = 0,
         **options: Any,
     ) -> None:
+        assert start in STARTS
         self.items = {1: (1,)} if items is None else dict(items)
+        self.start = start
+        self.epoch, self.format = (1, "1") if start == "format1" else (EPOCH, "2")
         self.applied: Cell[Any] = Cell(())
         self.order_violation = Cell("")
         if witness:
             model = type(model.__name__, (Witness, model), {})
-        self.store = model(dict(self.items), {SCOPE: 1} if opened else None)
+        self.store = model(dict(self.items))
         if opened:
-            shards = ((SCOPE, ShardRow(1, FENCE)),)
+            shards = ((SCOPE, ShardRow(self.epoch, FENCE)),)
             self.store.state = self.store.state._replace(shards=shards)
         if isinstance(self.store, Witness):
             self.store.applied, self.store.order_violation = self.applied, self.order_violation
-        keys = like_shard("t", "n", 0)
+        self.keys = like_shard("t", "n", 0)
         rounds = options.pop("rounds", 3)
-        settings = LikeOptions(**{"shards": 1, "full_max": 100 if full else 0, **options})
+        settings = LikeOptions(shards=1, full_max=0 if start == "large" else 100, **options)
         production_options = replace(settings)
         # Fewer attempts keep the state space small, and giving up is a valid outcome.
         object.__setattr__(settings, "rounds", rounds)
         self.shard = Shard(
             "n",
-            keys,
+            self.keys,
             ShardId("likes:n", 0, 1),
             self.store,
             settings,
             scripts=scripts,
-            shared_load=load_with_likers if likes_load_likers else None,
+            masks=FixedMasks(by_item={"1": assumed_mask}),
         )
         self.recovery_shard = replace(self.shard, options=production_options)
-        self.keys = keys
-        self.known = ShardEpoch("1", IDENTITY) if opened else None
-        self.opened = opened
+        self.known = ShardEpoch(str(self.epoch), IDENTITY, self.format) if opened else None
         self.truth = Cell(
             Truth(frozenset((item, user) for item, users in self.items.items() for user in users))
         )
 
-    # -- actors
+    # Actors
 
-    def sets(
-        self, *wanted: tuple[int, int, bool], tries: int = 1, known: ShardEpoch | None = None
-    ) -> Protocol:
-        """One client that likes and unlikes, one after the other; a lost reply is tried again."""
+    def sets(self, *wanted: tuple[int, int, bool], tries: int = 1) -> Protocol:
+        """One client that likes and unlikes, one after the other."""
 
-        async def work(io: SimPort) -> tuple[bool, ...]:
-            epoch, answers = known or self.known, []
+        async def work(io: SimPort) -> None:
+            epoch = self.known
             for item, user, liked in wanted:
-                for left in reversed(range(tries)):
-                    try:
-                        result, epoch = await protocol.set_like(
-                            io, self.shard, epoch, str(item), str(user), liked
-                        )
-                    except (OutcomeUnknown, Unavailable):
-                        if not left:
-                            raise
-                        continue
-                    answers.append(result.changed)
-                    break
-            return tuple(answers)
+                change = str(item), str(user), liked
+                epoch = (await retried(tries, protocol.set_like, io, self.shard, epoch, *change))[1]
 
         return work
 
-    def merged(
-        self, *wanted: tuple[int, bool], item: int = 1, tries: int = 1, load_first: bool = True
-    ) -> Protocol:
-        """Several callers that share one merged call. ``load_first`` loads the item first."""
-        changes = [(field_of(str(user)), "1" if liked else "0") for user, liked in wanted]
+    def merged(self, *wanted: tuple[int, bool], tries: int = 1) -> Protocol:
+        """Several callers that share one call on item 1. Each goes on alone after a miss."""
+        changes = [(str(user), protocol.wanted_state(liked)) for user, liked in wanted]
 
-        async def reply(answer: Any) -> Any:
-            return answer
-
-        async def work(io: SimPort) -> tuple[bool, ...]:
-            answers: Sequence[Any] = ()
-            for left in reversed(range(tries)):
-                try:
-                    if load_first:
-                        user_key = str(wanted[0][0])
-                        await read_through(io, self.shard, self.known, str(item), user_key)
-                    answers = await protocol.send_changes(
-                        io, self.shard, self.known or ShardEpoch("", ""), str(item), changes
-                    )
-                except (OutcomeUnknown, Unavailable):
-                    if not left:
-                        raise
-                    continue
-                break
-            results = []
+        async def work(io: SimPort) -> None:
+            shared = io, self.shard, self.known, "1"
+            answers = await retried(tries, protocol.send_changes, *shared, changes)
             for (user, liked), answer in zip(wanted, answers, strict=True):
-                first = [answer]
-
-                def put(io: Any, *change: Any, first: list[Any] = first) -> Any:
-                    return reply(first.pop()) if first else protocol.send_change(io, *change)
-
-                result, _ = await protocol.set_like(
-                    io, self.shard, self.known, str(item), str(user), liked, put
-                )
-                results.append(result.changed)
-            return tuple(results)
+                if not isinstance(answer, Done | Same):
+                    await retried(tries, protocol.set_like, *shared, str(user), liked)
 
         return work
 
-    def status(self, user: int | None = 1, item: int = 1, tries: int = 1) -> Protocol:
-        """One reader that loads what it misses."""
-
-        async def work(io: SimPort) -> Any:
-            for left in reversed(range(tries)):
-                try:
-                    user_key = None if user is None else str(user)
-                    result, _ = await read_through(io, self.shard, self.known, str(item), user_key)
-                    return (result.liked, result.count)
-                except (OutcomeUnknown, Unavailable):
-                    if not left:
-                        raise
-            return None
-
-        return work
-
-    def load_batch(self, *pairs: tuple[int, int]) -> Protocol:
-        """Load several (item, user) pairs in one batch."""
+    def lookup(self, *users: int, tries: int = 1) -> Protocol:
+        """The load that precedes cold likes of item 1: the count and these users' rows."""
 
         async def work(io: SimPort) -> None:
-            await load_many(
-                io,
-                [LoadRequest(self.shard, self.known, str(item), str(user)) for item, user in pairs],
-                read_rows_and_likers,
-            )
+            requests = [LoadRequest(self.shard, self.known, "1", str(user)) for user in users]
+            raise_script_errors(await retried(tries, load_many, io, requests))
 
         return work
 
-    def pack(self, item: int = 1) -> Protocol:
-        """The background load of a popular item, with unlimited memory."""
-
-        async def reserve(size: int) -> bool:
-            return True
-
-        async def work(io: SimPort) -> bool:
-            return await packing.pack(io, self.shard, self.known, str(item), 2, reserve, TinySizes)
-
-        return work
-
-    def load(self, item: int = 1) -> Protocol:
-        """A background load."""
+    def load(self, take_over: bool = False) -> Protocol:
+        """One background load of all items, in the smallest steps and with unlimited memory."""
 
         async def work(io: SimPort) -> None:
-            await load_with_likers(io, LoadRequest(self.shard, self.known, str(item), None))
+            requests = [LoadRequest(self.shard, self.known, str(item), None) for item in self.items]
+            loads = await load_likers(io, requests, unlimited, take_over=take_over, sizes=TINY)
+            raise_script_errors([load.reply for load in loads])
 
         return work
 
-    def page(self, user: int = 1) -> Protocol:
+    def status(self, user: int = 1, tries: int = 1) -> Protocol:
+        """One reader of item 1 that opens the shard, flushes and loads likers until it has a hit."""
+
+        async def work(io: SimPort) -> None:
+            await retried(tries, read_through, io, self.shard, self.known, "1", str(user))
+
+        return work if self.format == "2" else self.lookup(user, tries=tries)
+
+    async def read_page(
+        self, io: SimPort, shard: Shard, user: int | None, *others: misses.Lookup
+    ) -> list[Any]:
+        """Return each item's (liked, count) or None. ``others`` share the probe and the statement."""
+
+        async def look_up(lookup: misses.Lookup) -> Any:
+            return (await reader.look_up(io, [*others, lookup]))[-1]
+
+        shared = Misses(look_up, partial(load_many, io), lambda *_: None)
+        reader = PageReader([shard], [self.known], shared, False)
+        found = await reader.read(io, [*map(str, self.items)], None if user is None else str(user))
+        return [status and (status.liked, status.count) for status in found]
+
+    def page(self, user: int | None = 1, *others: misses.Lookup, tries: int = 1) -> Protocol:
         """One reader of all items, which answers misses from SQL. A scenario can have only one."""
 
-        def begin() -> None:
-            self.truth.state = self.truth.state._replace(seen=frozenset({self.truth.state.likes}))
+        def asks() -> tuple[bool, bool]:
+            truth = self.truth.state
+            self.truth.state = truth._replace(seen=frozenset({truth.likes}))
+            return truth.exempt, truth.forgotten
 
-        def end(*answers: Any) -> None:
+        def answers(excused: bool, forgotten: bool, *found: Any) -> None:
             truth = self.truth.state
             always, ever = frozenset.intersection(*truth.seen), frozenset.union(*truth.seen)
             self.truth.state = truth._replace(seen=frozenset())
-            for item, answer in zip(self.items, answers, strict=True):
+            for item, answer in zip(self.items, found, strict=True):
                 low, high = (sum(pair[0] == item for pair in pairs) for pairs in (always, ever))
                 if answer is None:
                     possible = truth.deleted
                 else:
                     states = {(item, user) in always, (item, user) in ever}
-                    possible = truth.exempt or (answer[0] in states and low <= answer[1] <= high)
+                    right = answer[0] in states and low <= answer[1] <= high
+                    possible = not forgotten and (right or excused or truth.lost or truth.deleted)
                 if not possible:
-                    violation = f"read {answer} of item {item}, truth {sorted(truth.likes)}"
-                    self.truth.state = truth._replace(violation=violation)
+                    self.fail(f"read {answer} of item {item}, truth {sorted(truth.likes)}")
 
         async def work(io: SimPort) -> None:
-            async def look_up(lookup: misses.Lookup) -> Any:
-                return (await reader.look_up(io, [lookup]))[0]
-
-            shared = Misses(look_up, partial(load_many, io), lambda *_: None)
-            reader = PageReader([self.shard], [self.known], shared, False)
-            reader._packed.update(map(str, self.items))  # Use the script, as a longer page does.
-            await io.call(begin)
-            found = await reader.read(io, [str(item) for item in self.items], str(user))
-            await io.call(end, *(status and (status.liked, status.count) for status in found))
+            before = await io.call(asks)
+            found = await retried(tries, self.read_page, io, self.shard, user, *others)
+            await io.call(answers, *before, *found)
 
         return work
 
-    def flush(self, times: int = 1, items: Sequence[int] = (), tries: int = 1) -> Protocol:
+    def flush(self, times: int = 1, tries: int = 1) -> Protocol:
         """A flusher that makes ``times`` passes over the items."""
-        names = [str(item) for item in items or self.items]
+        names = [str(item) for item in self.items]
 
-        async def work(io: SimPort) -> tuple[int, ...]:
-            epoch, entries = self.known, []
+        async def work(io: SimPort) -> None:
+            epoch = self.known
             for _ in range(times):
-                for left in reversed(range(tries)):
-                    try:
-                        report, epoch = await protocol.flush_items(io, self.shard, epoch, names)
-                    except (OutcomeUnknown, Unavailable):
-                        if not left:
-                            raise
-                        continue
-                    entries.append(report.entries)
-                    break
-            return tuple(entries)
+                epoch = (await retried(tries, protocol.flush_items, io, self.shard, epoch, names))[
+                    1
+                ]
 
         return work
 
     def flush_due(self, times: int = 1, tries: int = 1) -> Protocol:
         """A flusher that polls for due items ``times`` times."""
 
-        async def work(io: SimPort) -> int:
-            epoch, entries = self.known, 0
+        async def work(io: SimPort) -> None:
+            epoch = self.known
             for _ in range(times):
-                for left in reversed(range(tries)):
-                    try:
-                        report, _, epoch = await protocol.flush_due(io, self.shard, epoch)
-                    except (OutcomeUnknown, Unavailable):
-                        if not left:
-                            raise
-                        continue
-                    entries += report.entries
-                    break
-            return entries
+                epoch = (await retried(tries, protocol.flush_due, io, self.shard, epoch))[2]
 
         return work
 
-    def audits(self, item: int = 1, tries: int = 1) -> Protocol:
-        """An audit, which must find no differences."""
+    def audits(self, tries: int = 1) -> Protocol:
+        """An audit of item 1, which must find no differences."""
 
-        def alarm() -> None:
-            self.truth.state = self.truth.state._replace(violation="an audit gave a false alarm")
-
-        async def work(io: SimPort) -> int:
-            for left in reversed(range(tries)):
-                try:
-                    found, _ = await audit.audit_item(io, self.shard, self.known, str(item))
-                except (OutcomeUnknown, Unavailable):
-                    if not left:
-                        raise
-                    continue
-                if found:
-                    await io.call(alarm)
-                return len(found)
-            return 0
+        async def work(io: SimPort) -> None:
+            if (await retried(tries, audit.audit_item, io, self.shard, self.known, "1"))[0]:
+                await io.call(self.fail, "an audit gave a false alarm")
 
         return work
 
@@ -422,19 +437,6 @@ class LikesWorld:
 
         return work
 
-    def late_opener(self, user: int = 1, item: int = 1) -> Protocol:
-        """A caller that writes its epoch record after others have started a later epoch."""
-
-        async def work(io: SimPort) -> Any:
-            await io.run(
-                self.shard.scripts.open((self.keys.epoch_record,), ("", 0, IDENTITY), IDENTITY)
-            )
-            older = ShardEpoch("0", IDENTITY)
-            result, _ = await read_through(io, self.shard, older, str(item), str(user))
-            return (result.liked, result.count)
-
-        return work
-
     def delete_item(self, item: int = 1) -> Protocol:
         """The application deletes an item in SQL."""
 
@@ -448,176 +450,92 @@ class LikesWorld:
 
         return work
 
-    def forget(self, item: int = 1, tries: int = 1, rejected: bool = False) -> Protocol:
+    def forget(self, tries: int = 1, rejected: bool = False) -> Protocol:
         """The application calls ``forget_item``. With ``rejected``, the SQL deletion fails."""
 
-        def delete() -> None:
+        def remove() -> None:
             if rejected:
                 raise Unavailable("the database rejected the deletion")
-            self.store.put_item(item, None)
+            self.store.put_item(1, None)
             self.truth.state = self.truth.state._replace(deleted=True)
 
         def forgotten() -> None:
             self.truth.state = self.truth.state._replace(forgotten=True)
 
         async def work(io: SimPort) -> None:
-            for left in reversed(range(tries)):
-                try:
-                    await lifecycle.forget_item(io, self.shard, self.known, str(item), delete)
-                except (OutcomeUnknown, Unavailable):
-                    if not left:
-                        raise
-                    continue
-                await io.call(forgotten)
-                break
+            await retried(tries, lifecycle.forget_item, io, self.shard, self.known, "1", remove)
+            await io.call(forgotten)
 
         return work
 
-    def evict(self, user: int = 1, item: int = 1, tries: int = 1) -> Protocol:
-        """A process drops a clean state to bound the header's memory."""
+    def insert(self, user: int) -> None:
+        """Insert a like of item 1 directly in SQL, unless the item is deleted."""
+        if (row := self.store.state.item(1)) is not None:
+            self.store.put_item(1, ItemRow(row.count + 1, row.likers | {user}, row.version))
+            truth = self.truth.state
+            self.truth.state = truth.with_likes(truth.likes | {(1, user)}, outside=True)
 
-        async def work(io: SimPort) -> None:
-            keys = (self.keys.header(str(item)), self.keys.journal(str(item)))
-            for left in reversed(range(tries)):
-                try:
-                    await io.run(self.shard.scripts.evict(keys, [f"u{user}"]))
-                except (OutcomeUnknown, Unavailable):
-                    if not left:
-                        raise
-                    continue
-                break
-
-        return work
-
-    def outside(self, user: int = 9, item: int = 1, tries: int = 1) -> Protocol:
+    def outside(self, user: int = 9, tries: int = 1) -> Protocol:
         """The application inserts a row directly and then invalidates the item."""
 
-        def insert() -> None:
-            row = self.store.state.item(item)
-            if row is None:  # it was deleted before
-                return
-            self.store.put_item(item, ItemRow(row.count + 1, row.likers | {user}, row.version))
-            truth = self.truth.state
-            self.truth.state = truth._replace(likes=truth.likes | {(item, user)}, outside=True)
-
         async def work(io: SimPort) -> None:
-            await io.call(insert)
-            for left in reversed(range(tries)):
-                try:
-                    await lifecycle.invalidate(io, self.shard, str(item))
-                except (OutcomeUnknown, Unavailable):
-                    if not left:
-                        raise
-                    continue
-                break
+            await io.call(self.insert, user)
+            await retried(tries, lifecycle.invalidate, io, self.shard, "1")
 
         return work
 
-    # -- the truth
+    # The truth
 
-    def _on_invalidate(self, name: str, call: Any, answer: Any) -> None:
+    def fail(self, violation: str) -> None:
+        self.truth.state = self.truth.state._replace(violation=violation)
+
+    def on_invalidate(self, *_: Any) -> None:
         self.truth.state = self.truth.state._replace(outside=False)
 
-    def _on_commit(self, name: str, call: Any, done: Any) -> None:
+    def on_commit(self, name: str, call: Any, done: Any) -> None:
         """Remove dead-lettered likes from the truth. The cache is invalidated next."""
-        if done.poison:
-            truth, gone = self.truth.state, {(letter.item, letter.user) for letter in done.poison}
-            self.truth.state = truth._replace(likes=truth.likes - gone, outside=True)
+        truth, gone = self.truth.state, {(letter.item, letter.user) for letter in done.poison}
+        if truth.likes & gone or (gone and truth.lost):
+            self.truth.state = truth.with_likes(truth.likes - gone, outside=True)
 
-    def on_set(self, name: str, call: Any, answer: Any) -> None:
-        self._was_set(int(call.args[1]), int(call.args[2][1:]), call.args[3][0] == "1", answer)
+    def on_set(self, name: str, call: Any, answers: Any) -> None:
+        changes = zip(call.args[5::3], call.args[6::3], strict=True)
+        for (user_field, want), answer in zip(changes, answers, strict=False):
+            self.was_set(int(call.args[1]), int(user_field[1:]), want[0] == "1", answer)
 
-    def _on_set_many(self, name: str, call: Any, answers: Any) -> None:
-        changes = list(zip(call.args[3::2], call.args[4::2], strict=True))
-        answers = answers if len(answers) == len(changes) else answers * len(changes)
-        for (user_field, want), answer in zip(changes, answers, strict=True):
-            self._was_set(int(call.args[1]), int(user_field[1:]), want[0] == "1", answer)
-
-    def _was_set(self, item: int, user: int, liked: bool, answer: Any) -> None:
-        truth = self.truth.state
-        pair = (item, user)
+    def was_set(self, item: int, user: int, liked: bool, answer: Any) -> None:
+        if not isinstance(answer, Done | Same):
+            return
+        truth, pair = self.truth.state, (item, user)
+        if not truth.exempt and isinstance(answer, Same) != ((pair in truth.likes) == liked):
+            truth = truth._replace(violation=f"{answer} for {pair}, truth {sorted(truth.likes)}")
         if isinstance(answer, Done):
-            likes = truth.likes | {pair} if liked else truth.likes - {pair}
             committed = tuple(entry for entry in truth.committed if entry[0] != pair)
-            seen = truth.seen and truth.seen | {likes}
-            truth = truth._replace(likes=likes, committed=committed, seen=seen)
-        elif isinstance(answer, Same) and not truth.exempt and (pair in truth.likes) != liked:
-            truth = truth._replace(
-                violation=f"replied that {pair} was already {liked}, truth {sorted(truth.likes)}"
-            )
-        if isinstance(answer, (Done, Same)) and truth.lost:
-            truth = truth._replace(
-                acknowledged=tuple(sorted({**dict(truth.acknowledged), pair: liked}.items()))
-            )
-        if isinstance(answer, (Done, Same)) and not truth.exempt:
-            count = sum(liked_item == item for liked_item, _ in truth.likes)
-            if answer.count != count:
-                truth = truth._replace(
-                    violation=f"returned a count of {answer.count}, truth {sorted(truth.likes)}"
-                )
+            likes = truth.likes | {pair} if liked else truth.likes - {pair}
+            truth = truth.with_likes(likes, committed=committed)
+        if truth.lost:
+            acknowledged = {**dict(truth.acknowledged), pair: liked}
+            truth = truth._replace(acknowledged=tuple(sorted(acknowledged.items())))
         self.truth.state = truth
+        if not truth.exempt and answer.count != sum(other == item for other, _ in truth.likes):
+            self.fail(f"returned a count of {answer.count}, truth {sorted(truth.likes)}")
 
-    def _on_read(self, name: str, call: Any, fields: Any) -> None:
-        truth = self.truth.state
-        if truth.exempt:
-            return
-        if fields[2] is not None:  # a tombstone
-            return
-        item, user_fields = int(call.args[1].rpartition(":")[2]), call.args[6:]
-        reply = protocol.read_header(fields, ShardEpoch("1", IDENTITY))
-        self._was_read(name, item, user_fields, reply)
-
-    def _on_page(self, name: str, call: Any, words: Any) -> None:
-        for key, word in zip(call.keys, words, strict=True):
-            item = int(key.rpartition(":")[2])
-            self._was_read(name, item, json.loads(call.args[1])[0], protocol.read_answer(word))
-
-    def _was_read(self, name: str, item: int, user_fields: Sequence[str], reply: Any) -> None:
-        truth = self.truth.state
-        if truth.exempt or not isinstance(reply, protocol.LikeStatus):
-            return
-        liked = bool(user_fields) and (item, int(user_fields[0][1:])) in truth.likes
-        count = sum(liked_item == item for liked_item, _ in truth.likes)
-        if (reply.liked, reply.count) != (liked, count):
-            self.truth.state = truth._replace(
-                violation=f"{name} read {reply}, truth {sorted(truth.likes)}"
-            )
-
-    def on_journal_lost(self, name: str, call: Any, answer: Any) -> None:
-        """After a journal is lost, the header shows changes that will never reach SQL."""
+    def on_journal_lost(self, *_: Any) -> None:
+        """After a journal is lost, the head shows changes that will never reach SQL."""
         self.truth.state = self.truth.state._replace(lost=True, outside=True, acknowledged=())
 
-    def on_loss(self, name: str, call: Any, answer: Any) -> None:
+    def on_loss(self, *_: Any) -> None:
         self.truth.state = self.truth.state._replace(lost=True, acknowledged=())
 
     # Invariants
 
-    def headers(self, view: View, likes: frozenset[tuple[int, int]]) -> str | None:
-        """Describe how a valid header contradicts ``likes``, or return None."""
+    def contradiction(self, view: View, likes: Likes) -> str | None:
+        """Describe how the cached state of the current epoch contradicts ``likes``, or return None."""
         record = view.value(self.keys.epoch_record, {})
-        for item in self.items:
-            header = view.value(self.keys.header(str(item)))
-            if header is not None and header.get("#e", "").endswith("p"):
-                header = unpacked(header)
-            if header is None or header.get("#e") != record.get("e") or "#gone" in header:
-                continue
-            if record.get("id") != view.server.identity:
-                continue
+        for item in self.items if record.get("id") == view.server.identity else ():
             likers = {user for liked_item, user in likes if liked_item == item}
-            if "#n" not in header:
-                return f"a header without a count: {header}"
-            if int(header["#n"]) != len(likers):
-                return f"count of item {item} is {header['#n']}, likers are {sorted(likers)}"
-            known = {
-                int(name[1:]): state == "1" for name, state in header.items() if name[0] == "u"
-            }
-            for user, liked in known.items():
-                if liked != (user in likers):
-                    return f"item {item} says {user}={liked}, likers are {sorted(likers)}"
-            if "#full" in header and (
-                missing := likers - {user for user, liked in known.items() if liked}
-            ):
-                return f"item {item} is full and lacks {sorted(missing)}"
+            if wrong := cached.contradiction(view, self.keys, str(item), record["e"], likers):
+                return f"item {item} {wrong}, likers are {sorted(likers)}"
         return None
 
     def expected_likes(self, view: View) -> frozenset[tuple[int, int]]:
@@ -634,41 +552,45 @@ class LikesWorld:
         truth = self.truth.state
         if truth.violation or self.order_violation.state:
             return truth.violation or self.order_violation.state
+        if truth.forgotten and cached.has_count(view, self.keys, "1"):
+            return "a forgotten item is cached"
+        if truth.forgotten and self.keys.journal("1") in view.keys:
+            return "a forgotten item has pending changes"
         if truth.deleted or truth.outside:
             return None
-        if violation := self.headers(view, self.expected_likes(view)):
+        expected = self.expected_likes(view) - {pair for pair, _ in self.store.state.aside}
+        if violation := self.contradiction(view, expected):
             return f"cache against SQL and journal: {violation}"
         if truth.lost:
             return None
-        if violation := self.headers(view, truth.likes):
+        if violation := self.contradiction(view, truth.likes):
             return f"cache: {violation}"
-        for item in self.items:
-            header = view.keys.get(self.keys.header(str(item)))
-            journal = view.keys.get(self.keys.journal(str(item)))
-            if journal is None:
-                if header is not None and not header.volatile:
-                    return f"item {item} is clean and its header never expires: {header.value}"
+        for item in map(str, self.items):
+            if wrong := cached.wrong_lifetime(view, self.keys, item):
+                return f"item {item}: {wrong}"
+            if self.keys.journal(item) not in view.keys:
                 continue
-            if journal.volatile:
-                return f"the journal of item {item} can expire"
-            if header is not None and header.volatile and header.value.get("#n"):
-                return f"item {item} is dirty and its header can expire"
-            if str(item) not in view.value(self.keys.due, {}):
+            if item not in view.value(self.keys.due, {}):
                 return f"item {item} is dirty and not due: nobody would flush it"
-            if str(item) not in view.value(self.keys.since, {}):
+            if item not in view.value(self.keys.since, {}):
                 return f"item {item} is dirty and has no dirty time"
         record = view.keys.get(self.keys.epoch_record)
         if record is not None and record.volatile:
             return "the epoch record can expire"
         return None
 
+    def misleads_an_idle_reader(self, view: View) -> str | None:
+        """Check item 1 as a process sees it that has not noticed the end of the first epoch."""
+        likers = {user for _, user in self.truth.state.likes}
+        wrong = next(cached.in_head(view, self.keys, "1", str(self.epoch), likers), None)
+        return wrong and f"at the first epoch, item 1 {wrong}, likers are {sorted(likers)}"
+
     def no_rejected_like_is_cached(self, view: View) -> str | None:
         """Check that the cache no longer shows a rejected like."""
-        if self.truth.state.outside and view.value(self.keys.header("1")):
-            return f"the cache still shows what SQL refused: {view.value(self.keys.header('1'))}"
-        return None
+        shown = self.truth.state.outside and cached.has_count(view, self.keys, "1")
+        return "the cache still shows what SQL refused" if shown else None
 
-    async def heal(self, io: SimPort) -> tuple[Any, ...]:
+    async def heal(self, io: SimPort) -> Any:
         """Recover as the next process would: drain, read and audit."""
         shard, epoch = self.recovery_shard, self.known
         for _ in range(12):
@@ -676,18 +598,13 @@ class LikesWorld:
             if not items:
                 break
             _, epoch = await protocol.flush_items(io, shard, epoch, items)
-        seen, epoch = [], self.known
-        for item in self.items:
-            try:
-                result, epoch = await read_through(io, shard, epoch, str(item), "1")
-            except LookupError:
-                seen.append((item, None, 0))
-            else:
-                seen.append((item, result.liked, result.count))
-            found, _ = await audit.audit_item(io, shard, self.known, str(item))
+        answers = await self.read_page(io, shard, 1)
+        for item in map(str, self.items):
+            found, _ = await audit.audit_item(io, shard, self.known, item)
             if found and not self.truth.state.exempt:
                 return found
-        return tuple(seen)
+        pairs = zip(self.items, answers, strict=True)
+        return tuple((item, *(answer or (None, 0))) for item, answer in pairs)
 
     def healed(self, view: View) -> str | None:
         truth, tables = self.truth.state, self.store.state
@@ -701,11 +618,9 @@ class LikesWorld:
             if row.count != len(row.likers):
                 return f"like_count of item {item} is {row.count}, rows are {sorted(row.likers)}"
         if truth.deleted:
-            # A direct deletion stays cached until the header expires, but no row may return.
-            if tables.item(1) is not None and truth.forgotten:
-                return f"rows of a deleted item: {sorted(rows)}"
-            shown = "#n" in view.value(self.keys.header("1"), {})
-            return "a forgotten item is shown" if truth.forgotten and shown else None
+            # A direct deletion stays cached until the head expires, but no row may return.
+            returned = tables.item(1) is not None and truth.forgotten
+            return f"rows of a deleted item: {sorted(rows)}" if returned else None
         expected_likes = truth.likes - {pair for pair, _ in tables.aside}
         if not truth.lost and rows != expected_likes:
             return f"SQL has {sorted(rows)}, truth is {sorted(expected_likes)}"
@@ -721,7 +636,7 @@ class LikesWorld:
                 )
         if truth.outside:
             return None
-        if violation := self.headers(view, rows):
+        if violation := self.contradiction(view, rows):
             return f"cache: {violation}"
         if isinstance(view.results["heal"], list):
             return f"audit {view.results['heal']}"
@@ -732,6 +647,16 @@ class LikesWorld:
                 return f"a reader saw {liked}, {count}; SQL has {sorted(rows)}"
         return None
 
+    def _setup(self) -> list[Sequence[Any]]:
+        if self.known is None:
+            return []
+        record = ("e", self.epoch, "f", FENCE, "s", 0, "id", IDENTITY, "v", self.format)
+        commands: list[Sequence[Any]] = [("HSET", self.keys.epoch_record, *record)]
+        buckets = {"counted": 0, "large": 0, "warm": 1, "split": 2}.get(self.start)
+        for item, likers in self.items.items() if buckets is not None else ():
+            commands += cached.commands(self.keys, str(item), self.epoch, likers, buckets)
+        return commands
+
     def scenario(
         self,
         environment: Mapping[str, Move] | None = None,
@@ -739,39 +664,38 @@ class LikesWorld:
         faults: Faults | None = None,
         crashes: Sequence[str] = (),
         setup: Sequence[Sequence[Any]] = (),
-        preemptions: int | None = None,
         **actors: Protocol,
     ) -> Scenario:
         """Build a scenario with all the invariants of this world."""
-        epoch_record = (
-            [("HSET", self.keys.epoch_record, "e", 1, "f", FENCE, "s", 0, "id", IDENTITY)]
-            if self.opened
-            else []
-        )
         return Scenario(
             actors=actors,
             environment=environment or {},
             cells=[self.store, self.truth, self.applied, self.order_violation],
-            setup=[*epoch_record, *setup],
+            setup=[*self._setup(), *setup],
             faults=faults or Faults(times=0),
             crashes=frozenset(crashes),
-            preemptions=preemptions,
             invariant=self.invariant,
             heal=self.heal,
             healed=self.healed,
             observe={
                 "set": self.on_set,
-                "set_many": self._on_set_many,
-                "commit": self._on_commit,
-                "read": self._on_page,
-                "hmget": self._on_read,
-                "invalidate": self._on_invalidate,
-                "flushall": self.on_loss,
-                "restart": self.on_loss,
-                "failover": self.on_loss,
-                "delete": self.on_loss,
+                "commit": self.on_commit,
+                "invalidate": self.on_invalidate,
+                **dict.fromkeys(("flushall", "restart", "failover", "delete"), self.on_loss),
             },
         )
+
+
+def with_invariant(
+    scenario: Scenario, check: Check | None = None, *cells: Cell[Any], **observe: Observer
+) -> Scenario:
+    """Add an invariant and its cells to a scenario. The observers replace those of their steps."""
+    before = scenario.invariant
+    if check is not None:
+        scenario.invariant = lambda view: before(view) or check(view)
+    scenario.cells = [*scenario.cells, *cells]
+    scenario.observe = {**scenario.observe, **observe}
+    return scenario
 
 
 def without(verbs: str, *cuts: tuple[str, str]) -> Scripts:
@@ -787,6 +711,3 @@ def without(verbs: str, *cuts: tuple[str, str]) -> Scripts:
         scripts = replace(scripts, **{verb: script.with_text(text)})
     assert not left, f"{verbs} do not hold {left}"
     return scripts
-
-
-__all__ = ["IDENTITY", "SCOPE", "SCRIPTS", "LikesWorld", "Truth", "without"]
