@@ -24,14 +24,18 @@ USERS = ("u1", "u2", "u3")
 
 
 def like_step(likers: Likers, request: tuple[Any, ...], answer: Any) -> Likers | None:
-    """A set of users: ``set`` answers (changed, count), ``status`` (liked, count)."""
+    """A set of users: ``set`` answers (changed, count), ``status`` (liked, count).
+
+    A status may leave out one of its two parts.
+    """
     verb, user, *rest = request
     if verb == "set":
         after = likers | {user} if rest[0] else likers - {user}
         if answer is UNKNOWN or answer == (after != likers, len(after)):
             return after
         return None
-    return likers if answer is UNKNOWN or answer == (user in likers, len(likers)) else None
+    liked, count = (None, None) if answer is UNKNOWN else answer
+    return likers if liked in (None, user in likers) and count in (None, len(likers)) else None
 
 
 def model(*users: str) -> Model[Likers]:
@@ -51,9 +55,16 @@ async def click(
                         result = await likes.set(item, user, liked=liked)
                     call.answered((result.changed, result.count))
             else:
-                with history.call(item, ("status", user)) as call:
-                    status = await likes.status(item, user)
-                    call.answered((status.liked, status.count))
+                await read(likes, history, item, user)
+
+
+async def read(likes: Any, history: History, item: int, user: str) -> None:
+    """A hit is one read. A miss may take the count from Redis, and the user's state later from SQL."""
+    request, misses = ("status", user), likes.stats()["misses"]
+    with history.call(item, request) as whole, history.call(item, request) as count:
+        status = await likes.status(item, user)
+        whole.answered((status.liked, status.count if likes.stats()["misses"] == misses else None))
+        count.answered((None, status.count))
 
 
 async def record(
@@ -97,7 +108,7 @@ async def test_concurrent_likes_are_linearizable(
     for name in ("BATCH_DELAY", "_LOAD"):
         monkeypatch.setattr(loader, name, 0)
     history = await record(server_url, namespace, tmp_path / "db", seed, full, SCRIPTS)
-    assert len(history.calls) == 4 * 2 * 12
+    assert sum(1 if call.request[0] == "set" else 0.5 for call in history.calls) == 4 * 2 * 12
     violation = check(history.calls, model("u1"))
     assert violation is None, str(violation)
 
