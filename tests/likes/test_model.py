@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -30,7 +31,7 @@ from fencepost.likes.protocol.likers import Sizes
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from likes.races.schedules import BEGIN_DIRTY, FILL_DIRTY, LOGGING, REPLAY
-from support.worlds.likes import TABLES, Lab, count_of, drifted, metadata, without
+from support.worlds.likes import TABLES, Lab, count_of, drifted, metadata, must_fail, without
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -81,7 +82,7 @@ class Machine(RuleBasedStateMachine):
     def start_flusher(self, steps: int) -> None:
         self.start(self.lab.flush(self.item), steps)
 
-    @rule(user=users, steps=st.integers(0, 3))
+    @rule(user=users, steps=st.integers(0, 4))
     def start_reader(self, user: str, steps: int) -> None:
         self.start(self.lab.status(self.item, user), steps)
 
@@ -126,7 +127,7 @@ class Machine(RuleBasedStateMachine):
         assert self.lab.drain() == 0
         assert self.lab.rows(self.item) == self.truth
 
-    @rule(user=users, steps=st.integers(1, 3))
+    @rule(user=users, steps=st.integers(1, 4))
     def read_around_a_change(self, user: str, steps: int) -> None:
         self.start_reader(user, steps)
         self.toggle(user)
@@ -240,8 +241,15 @@ def run(
     variants: list[dict[str, Any]],
     scripts: Scripts = SCRIPTS,
     engine: Engine | None = None,
+    only: str | None = None,
     **bounds: Any,
 ) -> None:
+    """Run the machine. ``only`` names the one rule to use beside ``expire``."""
+    unused = {
+        name: functools.partialmethod(method)  # Hypothesis does not take this for a rule.
+        for name, method in vars(Machine).items()
+        if only and hasattr(method, "hypothesis_stateful_rule") and name not in (only, "expire")
+    }
     common: dict[str, Any] = {
         "deadline": None,
         "derandomize": True,
@@ -252,7 +260,7 @@ def run(
     for number, options in enumerate(variants):
         name = f"{namespace}-{number}"
         with Unreliable(url, name, home, scripts=scripts, engine=engine, **options) as lab:
-            machine = type("LikesMachine", (Machine,), {"lab": lab})
+            machine = type("LikesMachine", (Machine,), {"lab": lab, **unused})
             run_state_machine_as_test(machine, settings=settings(**{**common, **bounds}))
 
 
@@ -307,29 +315,30 @@ def test_likes_are_sets_in_long_runs(
 
 
 @pytest.mark.parametrize(
-    ("verb", "guard", "instead"),
+    ("verb", "guard", "instead", "only"),
     [
-        ("ack", "stored[n] == entries[first + n][2]", "true"),
-        ("begin", BEGIN_DIRTY, "false"),
-        ("set", LOGGING, ""),
-        ("store", REPLAY, ""),
+        ("ack", "stored[n] == entries[first + n][2]", "true", "undo_a_change_during_its_flush"),
+        ("begin", BEGIN_DIRTY, "false", "toggle"),
+        ("set", LOGGING, "", "read_around_a_change"),
+        ("store", REPLAY, "", "read_around_a_change"),
     ],
     ids=["exact ack", "dirty", "log", "replay"],
 )
 @pytest.mark.extended
 def test_control_model_detects_each_missing_guard(
-    server_url: str, namespace: str, tmp_path: Path, verb: str, guard: str, instead: str
+    server_url: str, namespace: str, tmp_path: Path, verb: str, guard: str, instead: str, only: str
 ) -> None:
     scripts = without(verb, guard, instead)
     if verb == "begin":
         scripts = dataclasses.replace(scripts, fill=without("fill", FILL_DIRTY).fill)
-    with pytest.raises(AssertionError):
+    with must_fail():
         run(
             server_url,
             namespace,
             tmp_path,
             VARIANTS[:1],
             scripts,
+            only=only,
             max_examples=150,
             stateful_step_count=20,
             phases=[Phase.generate],
