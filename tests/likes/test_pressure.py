@@ -314,7 +314,7 @@ def test_audit_ignores_a_change_being_dead_lettered(strict_lab: Lab, done: str) 
 def test_item_with_a_stuck_change_stays_usable(
     strict_lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The header is kept, because the item could not be loaded again."""
+    """The head is kept, because the item could not be loaded again."""
     lab = strict_lab
     monkeypatch.setattr(dead_letters, "KEPT_MAX", 1)
     for user in ("nobody", "no one", "u1"):
