@@ -292,8 +292,8 @@ def test_finishing_and_undoing_under_traffic_loses_nothing(site, old):
 
 
 def test_finished_upgrade_rejects_the_old_release_until_it_is_undone(site, old, release):
+    site.take_turns([old], 10)
     new = site.start()
-    site.take_turns([old, new], 10)
     new.finish_upgrade()
     new.preload(ITEMS)
     site.set(new, HOT, "dee", True)
