@@ -14,7 +14,7 @@ from fencepost._core.keys import shard_number
 from fencepost._core.port import Port
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.layout import drop, read_heads
-from fencepost.likes.protocol.shard import KnownEpochs, Shard
+from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.scripts import HEADROOM
 
 _SERVER_SHARE: Final = 0.8  # Loads leave the rest of maxmemory to likes and other writes.
@@ -30,8 +30,8 @@ class MemoryBudget:
         refusals: The number of items for which this process found no room.
     """
 
-    def __init__(self, shards: Sequence[Shard], epochs: KnownEpochs) -> None:
-        self._shards, self._epochs = shards, epochs
+    def __init__(self, shards: Sequence[Shard]) -> None:
+        self._shards = shards
         self._cursor, self._next_sweep = b"0", 0.0
         self.refusals = self._reserved = 0
 
@@ -94,7 +94,7 @@ class MemoryBudget:
         await self._set(io, {item: 0 for item, loading, head in states if not (loading or head)})
 
     def _server_of(self, shard: Shard) -> str:
-        known = self._epochs[shard.shard_id.shard]
+        known = shard.known
         return known.server if known else shard.keys.tag
 
     def _shard_of(self, item: str) -> Shard:

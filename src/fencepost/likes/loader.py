@@ -18,7 +18,6 @@ from fencepost._core.forks import PerProcess
 from fencepost._core.keys import shard_number
 from fencepost._core.port import Port
 from fencepost.errors import ClientClosed, UnknownItem
-from fencepost.journal.protocol import ensure_open
 from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.budget import MemoryBudget
@@ -26,7 +25,7 @@ from fencepost.likes.protocol.layout import read_buckets, read_heads
 from fencepost.likes.protocol.likers import load_likers
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
 from fencepost.likes.protocol.rows import RowQuery, read_rows
-from fencepost.likes.protocol.shard import OLD_FORMAT, KnownEpochs, LoadRequest, Shard
+from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard
 from fencepost.likes.store import batch_method
 
 log = logging.getLogger("fencepost.likes")
@@ -53,9 +52,9 @@ class Loader(PerProcess):
         large: The number of items above ``full_max`` that this process has loaded.
     """
 
-    def __init__(self, shards: Sequence[Shard], epochs: KnownEpochs) -> None:
-        self._shards, self._epochs, self._options = shards, epochs, shards[0].options
-        self.budget = MemoryBudget(shards, epochs)
+    def __init__(self, shards: Sequence[Shard]) -> None:
+        self._shards, self._options = shards, shards[0].options
+        self.budget = MemoryBudget(shards)
         self.misses = self.large = 0
         self._explained = False
         self._counts_rows: bool = getattr(shards[0].store, "counts_rows", False)
@@ -150,14 +149,14 @@ class Loader(PerProcess):
         loads = await load_likers(io, usable, reserve, scan=scan and can_scan, take_over=take_over)
         done, again, dirty = 0, [], []
         for load in loads:
-            shard, _, item, _ = load.request
+            shard, known, item, _ = load.request
             if (load.count or 0) > self._options.full_max:
                 self._charged[item] = _LOOKUP, load.count or 0
                 self._explain()
             if isinstance(load.reply, s.Filled):
                 done, self.large = done + 1, self.large + load.scanned
             elif isinstance(load.reply, Closed):
-                self._epochs[shard.shard_id.shard] = None
+                shard.forget(known)
             elif isinstance(load.reply, s.Dirty):
                 dirty.append(item)
             elif isinstance(load.reply, Exception):
@@ -169,13 +168,9 @@ class Loader(PerProcess):
 
     async def _load_counts(self, io: Port, items: Sequence[str]) -> None:
         requests = [await self._request(io, item) for item in items]
-        results = await load_many(io, requests, wait=False) if requests else []
-        for request, result in zip(requests, results, strict=True):
-            if result is None:
-                self._epochs[request.shard.shard_id.shard] = None
-        for result in results:
-            if isinstance(result, Exception) and not isinstance(result, UnknownItem):
-                raise result
+        for error in await load_many(io, requests, wait=False) if requests else ():
+            if error is not None and not isinstance(error, UnknownItem):
+                raise error
 
     async def _incomplete(self, io: Port, items: Sequence[str]) -> list[str]:
         """Return the items whose likers are not all cached. Another process may have loaded some."""
@@ -205,11 +200,7 @@ class Loader(PerProcess):
 
     async def _request(self, io: Port, item: str) -> LoadRequest:
         shard = self._shard_of(item)
-        number = shard.shard_id.shard
-        known = self._epochs[number]
-        if known is None:
-            known = self._epochs[number] = await ensure_open(io, shard)
-        return LoadRequest(shard, known, item, None)
+        return LoadRequest(shard, await shard.open(io), item, None)
 
     def _shard_of(self, item: str) -> Shard:
         return self._shards[shard_number(item, len(self._shards))]

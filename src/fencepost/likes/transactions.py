@@ -240,8 +240,8 @@ class TransactionLikes(Likes):
         return await load_many(io, requests, self._rows_for_likes)
 
     async def _set_under_pressure(
-        self, io: Port, number: int, known: ShardEpoch | None, request: ChangeRequest
-    ) -> tuple[LikeResult | None, ShardEpoch | None]:
+        self, io: Port, number: int, request: ChangeRequest
+    ) -> LikeResult | None:
         if self.caller.may_hold_locks([self._store.item_id(request.item)]):
             raise WouldBlock
-        return await super()._set_under_pressure(io, number, known, request)
+        return await super()._set_under_pressure(io, number, request)

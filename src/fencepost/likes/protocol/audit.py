@@ -24,11 +24,9 @@ from fencepost._core.keys import field_of, shard_number, user_of
 from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
 from fencepost.journal.protocol import (
-    ShardEpoch,
     all_dirty,
     dirty_items,
     max_items,
-    open_shard,
     retries_exhausted,
 )
 from fencepost.likes import scripts as s
@@ -36,10 +34,10 @@ from fencepost.likes.protocol import layout
 from fencepost.likes.protocol.compare import Difference, ItemState, compare, outdated_entries
 from fencepost.likes.protocol.likers import join_ids, scan_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows_and_likers
-from fencepost.likes.protocol.shard import KnownEpochs, Shard
+from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.store import MAX_DEAD_LETTERS, Inspected, batch_method
 
-__all__ = ["AuditReport", "Difference", "audit_all", "audit_item"]
+__all__ = ["AuditReport", "Difference", "audit_all", "audit_items"]
 
 _PAGE_SIZE: Final = 1_000
 _SUSPECTS_PER_READ: Final = 500
@@ -57,7 +55,6 @@ class AuditReport:
 async def audit_all(
     io: Port,
     shards: Sequence[Shard],
-    epochs: KnownEpochs,
     sample: int | None,
     repair: bool,
     progress: Callable[[int], None] | None,
@@ -77,8 +74,7 @@ async def audit_all(
             shard = shards[number]
             sizes = await io.all([commands.read("HLEN", shard.keys.journal(i)) for i in members])
             for batch in _batches(shard, members, sizes):
-                result, epochs[number] = await audit_items(io, shard, epochs[number], batch, repair)
-                results |= result
+                results |= await audit_items(io, shard, batch, repair)
                 for _ in batch:
                     compared += 1
                     if progress is not None:
@@ -118,18 +114,10 @@ def _batches(shard: Shard, items: Sequence[str], sizes: Sequence[int]) -> Iterat
     yield batch
 
 
-async def audit_item(
-    io: Port, shard: Shard, known: ShardEpoch | None, item: str, *, repair: bool = False
-) -> tuple[list[Difference], ShardEpoch | None]:
-    """Audit one item. Return its differences and the shard's epoch."""
-    differences, known = await audit_items(io, shard, known, [item], repair)
-    return differences[item], known
-
-
 async def audit_items(
-    io: Port, shard: Shard, known: ShardEpoch | None, items: Sequence[str], repair: bool
-) -> tuple[dict[str, list[Difference]], ShardEpoch | None]:
-    """Audit items of one shard. Return the differences by item, and the shard's epoch.
+    io: Port, shard: Shard, items: Sequence[str], repair: bool
+) -> dict[str, list[Difference]]:
+    """Audit items of one shard. Return the differences by item.
 
     ``repair`` sets each count to the number of rows, in the transaction that read it, and drops
     wrong cached state. In either mode, pending changes are kept and scheduled for a flush.
@@ -139,35 +127,35 @@ async def audit_items(
     """
     results: dict[str, list[Difference]] = {}
     while len(results) < len(items):
-        states, known = await _read_states(io, shard, known, items[len(results) :], repair)
-        suspects = await _suspects(io, shard, known, states)
+        states = await _read_states(io, shard, items[len(results) :], repair)
+        suspects = await _suspects(io, shard, states)
         for item, state in states.items():
             current = state
             if state.sql.count is None:  # It may have been deleted after its head was read.
-                again, known = await _read_states(io, shard, known, [item], repair)
+                again = await _read_states(io, shard, [item], repair)
                 current = again[item]
             results[item] = await _compare(io, shard, item, current)
             mask, users = suspects.get(item, (0, []))
             for start in range(0, len(users), _SUSPECTS_PER_READ):
                 part = users[start : start + _SUSPECTS_PER_READ]
-                again, known = await _read_states(io, shard, known, [item], False, mask, part)
+                again = await _read_states(io, shard, [item], False, mask, part)
                 found = await _compare(io, shard, item, again[item])
                 results[item] += [wrong for wrong in found if wrong.kind == "heart"]
             # "rows" is included because a load in progress may have read the wrong count.
             if repair and any(found.kind in ("rows", "count", "heart") for found in results[item]):
                 await layout.drop(io, [(shard, item)])
-    return results, known
+    return results
 
 
 async def _suspects(
-    io: Port, shard: Shard, known: ShardEpoch, states: dict[str, ItemState]
+    io: Port, shard: Shard, states: dict[str, ItemState]
 ) -> dict[str, tuple[int, list[str]]]:
     """Return each loaded item's mask, and the users for whom its buckets and rows seem to disagree.
 
     The two are read at different times, so the result includes users who changed meanwhile.
     """
     items = [item for item, state in states.items() if None not in (state.count, state.sql.count)]
-    heads = await layout.read_heads(io, [(shard, known, item) for item in items])
+    heads = await layout.read_heads(io, [(shard, shard.known, item) for item in items])
     loaded = {item: head for item, head in zip(items, heads, strict=True) if head}
     if not loaded:
         return {}
@@ -199,17 +187,15 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
 async def _read_states(
     io: Port,
     shard: Shard,
-    known: ShardEpoch | None,
     items: Sequence[str],
     repair: bool,
     mask: int = 0,
     users: Sequence[str] = (),
-) -> tuple[dict[str, ItemState], ShardEpoch]:
+) -> dict[str, ItemState]:
     """Read both systems for a prefix of ``items``. The prefix shrinks after each conflict."""
     keys = shard.keys
     for _ in range(shard.options.rounds):
-        if known is None:
-            known = await open_shard(io, shard)
+        if (known := await shard.try_open(io)) is None:
             continue
         calls = [
             shard.scripts.inspect(
@@ -227,7 +213,7 @@ async def _read_states(
         except OtherServer:
             cached = []
         if len(cached) < len(items):
-            known = None
+            shard.forget(known)
             continue
         rows = await _inspect_sql(io, shard, int(known.epoch), items, cached, repair)
         if not rows[0].refused:
@@ -236,9 +222,9 @@ async def _read_states(
                     reply.count, dict(reply.states), dict(reply.journal), reply.listed, sql
                 )
                 for item, reply, sql in zip(items, cached, rows, strict=True)
-            }, known
+            }
         if rows[0].refused == "epoch":
-            known = None
+            shard.forget(known)
         items = items[: max(1, len(items) // 4)]
     raise retries_exhausted(shard, "an audit")
 

@@ -21,7 +21,7 @@ import msgspec
 from fencepost._core.keys import shard_number
 from fencepost._core.port import Port, Waiter
 from fencepost.errors import FencepostError
-from fencepost.journal.protocol import ShardEpoch, ensure_open, max_changes, max_items
+from fencepost.journal.protocol import ShardEpoch, max_changes, max_items
 from fencepost.journal.scripts import Claimed
 from fencepost.likes import scripts as s
 from fencepost.likes.protocol import durable
@@ -33,7 +33,7 @@ from fencepost.likes.protocol.flush import (
     read_batch,
 )
 from fencepost.likes.protocol.rows import read_pairs
-from fencepost.likes.protocol.shard import KnownEpochs, Shard
+from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import LikeResult, SendChange, set_like
 from fencepost.likes.store import CommitRequest, Committed, LikeStore, batch_method
 from fencepost.observe import Flushed, FlushRefused
@@ -86,7 +86,6 @@ class Committer:
     """
 
     shards: Sequence[Shard]
-    epochs: KnownEpochs
     make_waiter: Callable[[str, str], Waiter]
     on_outcomes: Callable[[Sequence[str]], None] = lambda _: None
     on_flush: Callable[[FlushReport], None] = lambda _: None
@@ -139,7 +138,7 @@ class Committer:
                 changes += _decode(request)
                 spans[other] = slice(start, len(changes))
         try:
-            outcomes, commits = await commit_together(io, self.shards, self.epochs, changes)
+            outcomes, commits = await commit_together(io, self.shards, changes)
         except (
             Exception
         ):  # Repeating a batch is harmless, and each caller's commit reports the error.
@@ -164,15 +163,14 @@ class Committer:
 async def set_shared(
     io: Port,
     shard: Shard,
-    known: ShardEpoch | None,
     request: durable.ChangeRequest,
     send: SendChange,
     share: Callable[[AppliedChange], Awaitable[str]],
     join: durable.Join,
-) -> tuple[LikeResult, ShardEpoch | None]:
+) -> LikeResult:
     """Do what ``durable.set_committed`` does, but try ``share`` first. It runs ``Committer.commit``."""
     pair = request.item, request.user, request.liked
-    result, known = await set_like(io, shard, known, *pair, send, reads_row=True)
+    result = await set_like(io, shard, *pair, send, reads_row=True)
     for _ in range(_MAX_TURNS):
         try:
             outcome = await share(AppliedChange(*pair, result.version))
@@ -180,14 +178,14 @@ async def set_shared(
             unknown = durable.ChangeResult(durable.Outcome.UNKNOWN, str(timeout), result)
             raise durable.not_confirmed(unknown) from None
         if outcome == CONFIRMED:
-            return result, known
+            return result
         if outcome != AGAIN:
             break
-    return await durable.set_committed(io, shard, known, *pair, join, result)
+    return await durable.set_committed(io, shard, *pair, join, result)
 
 
 async def commit_together(
-    io: Port, shards: Sequence[Shard], epochs: KnownEpochs, changes: Sequence[AppliedChange]
+    io: Port, shards: Sequence[Shard], changes: Sequence[AppliedChange]
 ) -> tuple[str, list[ShardCommit]]:
     """Claim and commit the changes' items. Return the outcomes and what must be acknowledged."""
     numbers = [shard_number(change.item, len(shards)) for change in changes]
@@ -195,9 +193,7 @@ async def commit_together(
     for number, change in zip(numbers, changes, strict=True):
         if change.version:
             items.setdefault(number, {})[change.item] = None
-    known = {}
-    for number in sorted(set(numbers)):
-        known[number] = epochs[number] = epochs[number] or await ensure_open(io, shards[number])
+    known = {number: await shards[number].open(io) for number in sorted(set(numbers))}
     wanted = {n: (shards[n], known[n], [*items[n]][: max_items(shards[n])]) for n in items}
     results = dict(zip(wanted, await _claim_and_commit(io, [*wanted.values()]), strict=True))
     outcomes = [
@@ -212,13 +208,15 @@ async def commit_together(
 
 
 async def flush_together(
-    io: Port, shards: Sequence[Shard], epochs: KnownEpochs, due: Mapping[int, Sequence[str]]
+    io: Port, shards: Sequence[Shard], due: Mapping[int, Sequence[str]]
 ) -> dict[int, FlushReport]:
     """Flush the due items of several shards in one transaction. Return the finished shards' totals.
 
     The other shards need a flush of their own, which handles and reports whatever is unusual.
     """
-    wanted = [(shards[n], known, [*items]) for n, items in due.items() if (known := epochs[n])]
+    wanted = [
+        (shards[n], known, [*items]) for n, items in due.items() if (known := shards[n].known)
+    ]
     limit = max(1, max_changes(shards[0]) // len(due))
     commits = [c for c in await _claim_and_commit(io, wanted, limit) if isinstance(c, ShardCommit)]
     await acknowledge_all(io, commits)

@@ -28,9 +28,7 @@ from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused
 from fencepost.journal.protocol import (
     TRANSIENT_ERRORS,
     ShardEpoch,
-    ensure_open,
     max_items,
-    open_shard,
     retries_exhausted,
 )
 from fencepost.journal.scripts import Claimed, Closed
@@ -107,12 +105,11 @@ _DONE: Final = Outcome.DONE
 DONE: Final = ChangeResult(_DONE)
 COLD: Final = ChangeResult(Outcome.COLD)
 _RETRIES: Final = 4
+Claim = tuple[ShardEpoch, Claimed]
 Join = Callable[[ChangeRequest], Awaitable[ChangeResult]]
 
 
-async def set_in_group(
-    io: Port, shard: Shard, known: ShardEpoch | None, request: ChangeRequest, join: Join
-) -> tuple[ChangeResult, ShardEpoch | None]:
+async def set_in_group(io: Port, shard: Shard, request: ChangeRequest, join: Join) -> ChangeResult:
     """Submit a change to a group commit through ``join``, loading the item if necessary.
 
     Raises:
@@ -127,31 +124,29 @@ async def set_in_group(
                 raise Overloaded(
                     f"the database is busy and {timeout}. Nothing was applied, try again"
                 ) from None
-            return ChangeResult(Outcome.UNKNOWN, str(timeout), request.cache_result), known
+            return ChangeResult(Outcome.UNKNOWN, str(timeout), request.cache_result)
         if change.outcome is _DONE:
-            return change, known
+            return change
         if change.error is not None:
             raise copy_error(change.error)
         if change.outcome is Outcome.GONE:
             raise unknown_item(request.item)
         if change.outcome is not Outcome.COLD:
-            return change, known
+            return change
         # Load outside the group, so that its other callers do not wait for this read.
-        known = known or await ensure_open(io, shard)
-        known = await load(io, LoadRequest(shard, known, request.item, request.user))
+        await load(io, LoadRequest(shard, await shard.open(io), request.item, request.user))
     raise retries_exhausted(shard, "a like")
 
 
 async def set_committed(
     io: Port,
     shard: Shard,
-    known: ShardEpoch | None,
     item: str,
     user: str,
     liked: bool,
     join: Join,
     applied: LikeResult | None = None,
-) -> tuple[LikeResult, ShardEpoch | None]:
+) -> LikeResult:
     """Like or unlike an item, and return once the change is in SQL.
 
     ``applied`` is the reply from Redis, if the caller has already applied the change there.
@@ -164,14 +159,14 @@ async def set_committed(
     """
     request = ChangeRequest(item, user, liked, cache_result=applied, applied=applied)
     for _ in range(3):
-        change, known = await set_in_group(io, shard, known, request, join)
+        change = await set_in_group(io, shard, request, join)
         if change.outcome is Outcome.LOCKED:
             change = await _wait_for_lock(io, shard, request, change, join)
         result = change.result
         if change.outcome is Outcome.RETRY:
-            change, known = await _retry_rejected(io, shard, known, request, join)
+            change = await _retry_rejected(io, shard, request, join)
         if change.outcome is _DONE and result is not None:
-            return result, known
+            return result
         match change.outcome:
             case Outcome.REFUSED:
                 raise Refused(
@@ -196,19 +191,19 @@ def not_confirmed(change: ChangeResult) -> OutcomeUnknown:
 
 
 async def _retry_rejected(
-    io: Port, shard: Shard, known: ShardEpoch | None, request: ChangeRequest, join: Join
-) -> tuple[ChangeResult, ShardEpoch | None]:
+    io: Port, shard: Shard, request: ChangeRequest, join: Join
+) -> ChangeResult:
     """Repeat a rejected change for up to a second. The row that it refers to may be about to commit."""
     for retries_left in reversed(range(_RETRIES)):
         await io.sleep(min(shard.options.dead_letter_after, 1.0) / _RETRIES)
         request.urgent = not retries_left
         try:
-            change, known = await set_in_group(io, shard, known, request, join)
+            change = await set_in_group(io, shard, request, join)
         except TRANSIENT_ERRORS as error:  # The first attempt is still in the journal.
-            return ChangeResult(Outcome.UNKNOWN, str(error), request.cache_result), known
+            return ChangeResult(Outcome.UNKNOWN, str(error), request.cache_result)
         if change.outcome is not Outcome.RETRY:
             break
-    return change, known
+    return change
 
 
 async def _wait_for_lock(
@@ -227,12 +222,12 @@ async def _wait_for_lock(
 
 
 async def set_all(
-    io: Port, shard: Shard, known: ShardEpoch | None, requests: Sequence[ChangeRequest]
-) -> tuple[list[ChangeResult], Claimed | None, ShardEpoch | None]:
+    io: Port, shard: Shard, requests: Sequence[ChangeRequest]
+) -> tuple[list[ChangeResult], Claim | None]:
     """Apply a group's changes in Redis and claim their items, in one round trip.
 
     Returns:
-        A result per request (``COLD``, ``APPLIED`` or an error), the claim, and the shard's epoch.
+        A result per request (``COLD``, ``APPLIED`` or an error), and the claim with its epoch.
         The claim is None if it failed or if no request has ``must_commit``.
     """
     by_item: dict[str, list[int]] = {}
@@ -249,17 +244,16 @@ async def set_all(
         any(request.must_commit for request in requests),
         claimable(shard, requests),
     )
-    claimed: Claimed | None = None
+    claimed: Claim | None = None
     open_error: FencepostError | None = None
     masks: dict[str, int] = {}
     for _ in range(shard.options.rounds):
-        if known is None:
-            try:
-                known = await open_shard(io, shard)
-            except FencepostError as error:  # This fails only the requests that remain.
-                open_error = error
-                break
-            continue
+        try:
+            if (known := await shard.try_open(io)) is None:
+                continue
+        except FencepostError as error:  # This fails only the requests that remain.
+            open_error = error
+            break
         calls: list[Call[Any]] = [
             set_call(shard, known, item, [_wanted(requests[n]) for n in indexes], masks.get(item))
             for item, indexes in parts
@@ -268,8 +262,8 @@ async def set_all(
             calls.append(claim_call(shard, known, items))
         replies: list[Any] = await io.all(calls, return_exceptions=True)
         claim_reply = replies.pop() if needs_claim else None
-        claimed = claim_reply if isinstance(claim_reply, Claimed) else None
-        again, closed = [], False
+        claimed = (known, claim_reply) if isinstance(claim_reply, Claimed) else None
+        again = []
         for part, response in zip(parts, replies, strict=True):
             item_replies = response if isinstance(response, list) else [response]
             if isinstance(first := item_replies[0], Closed | OtherServer | s.Moved):
@@ -278,7 +272,7 @@ async def set_all(
                     masks[part[0]] = first.mask
                     shard.masks.remember(part[0], first.mask)
                 else:
-                    closed = True
+                    shard.forget(known)
                 continue
             if isinstance(response, Exception):
                 _fail(results, part[1], response)
@@ -294,11 +288,11 @@ async def set_all(
                     results[n] = ChangeResult(_APPLIED, result=result)
                     requests[n].cache_result = result
         if not again:
-            return results, claimed, known
-        parts, known = again, None if closed else known
+            return results, claimed
+        parts = again
     for _, indexes in parts:
         _fail(results, indexes, open_error or retries_exhausted(shard, "a like"))
-    return results, claimed, known
+    return results, claimed
 
 
 def claimable(shard: Shard, requests: Sequence[ChangeRequest]) -> list[str]:
@@ -318,24 +312,22 @@ def _wanted(request: ChangeRequest) -> tuple[str, str]:
 async def commit_group(
     io: Port,
     shard: Shard,
-    known: ShardEpoch | None,
     requests: Sequence[ChangeRequest],
     on_commit: Callable[[Sequence[ChangeResult | None]], None] = lambda _: None,
-) -> tuple[list[ChangeResult], FlushReport, ShardEpoch | None]:
+) -> tuple[list[ChangeResult], FlushReport]:
     """Apply and commit a group's changes in as few transactions as possible.
 
     Args:
         io: The port.
         shard: The shard that holds the items.
-        known: The shard's last known epoch.
         requests: A change per caller.
         on_commit: Called after each COMMIT, before the changes leave the journal. It receives a
             result for each confirmed request and None for the others.
 
     Returns:
-        A result per request, the flush totals, and the shard's epoch.
+        A result per request, and the flush totals.
     """
-    results, claimed, known = await set_all(io, shard, known, requests)
+    results, claimed = await set_all(io, shard, requests)
     applied = {
         n: change.result
         for n, change in enumerate(results)
@@ -371,9 +363,7 @@ async def commit_group(
         if not items:
             break
         try:
-            flush, known = await flush_batch(
-                io, shard, known, items, record_commit, claimed, urgent
-            )
+            flush = await flush_batch(io, shard, items, record_commit, claimed, urgent)
         except Exception as error:
             # Whether or not it committed, the journal is intact and a later flush repeats it.
             reason = f"the commit failed and the next flush will retry it: {error}"
@@ -387,22 +377,22 @@ async def commit_group(
             continue
         decision = await read_row(io, shard, requests[n], result.version)
         results[n] = ChangeResult(decision.outcome, decision.reason, result)
-    return results, report, known
+    return results, report
 
 
 def _trim_claim(
-    items: Sequence[str], claimed: Claimed | None, awaited: Container[str]
-) -> tuple[list[str], Claimed | None]:
+    items: Sequence[str], claim: Claim | None, awaited: Container[str]
+) -> tuple[list[str], Claim | None]:
     """Drop the items that have no entries and no waiting caller from a claim."""
-    if claimed is None:
+    if claim is None:
         return [], None
+    known, claimed = claim
     pairs = zip(items, claimed.journals, strict=True)
     kept = [(item, journal) for item, journal in pairs if journal.entries or item in awaited]
     if not kept:
         return [], None
-    return [item for item, _ in kept], replace(
-        claimed, journals=tuple(journal for _, journal in kept)
-    )
+    names, journals = zip(*kept, strict=True)
+    return [*names], (known, replace(claimed, journals=journals))
 
 
 class NextStep(Enum):

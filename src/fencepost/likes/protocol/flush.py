@@ -15,7 +15,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost._core.text import printable
 from fencepost.journal import protocol as journals
-from fencepost.journal.protocol import ShardEpoch, open_shard, read_due, retries_exhausted
+from fencepost.journal.protocol import ShardEpoch, retries_exhausted
 from fencepost.journal.scripts import Claimed, Closed, Journal
 from fencepost.journal.stalls import record_stall
 from fencepost.likes import scripts as s
@@ -94,48 +94,27 @@ class ItemAck(NamedTuple):
     entries: Sequence[tuple[str, str]]
 
 
-async def flush_items(
-    io: Port, shard: Shard, known: ShardEpoch | None, items: Sequence[str]
-) -> tuple[FlushReport, ShardEpoch | None]:
-    """Flush one batch of the items' changes. Return its totals and the shard's epoch."""
-    flush, known = await flush_batch(io, shard, known, items)
-    return flush.report, known
-
-
-async def flush_due(
-    io: Port, shard: Shard, known: ShardEpoch | None
-) -> tuple[FlushReport, float | None, ShardEpoch | None]:
-    """Flush one batch of due items.
-
-    Returns:
-        The totals, the seconds until more is due (None if nothing is pending), and the epoch.
-    """
-    due = await io.run(read_due(shard))
-    wait = None if due.wait_ms < 0 else due.wait_ms / 1000
-    if not due.items:
-        return FlushReport(), wait, known
-    report, known = await flush_items(io, shard, known, due.items)
-    return report, 0.0 if len(due.items) == journals.max_items(shard) else wait, known
+async def flush_items(io: Port, shard: Shard, items: Sequence[str]) -> FlushReport:
+    """Flush one batch of the items' changes, and return its totals."""
+    return (await flush_batch(io, shard, items)).report
 
 
 async def flush_batch(
     io: Port,
     shard: Shard,
-    known: ShardEpoch | None,
     items: Sequence[str],
     on_commit: Callable[[FlushedBatch], None] = lambda _: None,
-    claimed: Closed | Claimed | None = None,
+    claim: tuple[ShardEpoch, Claimed] | None = None,
     urgent: Container[str] = (),
-) -> tuple[FlushedBatch, ShardEpoch | None]:
+) -> FlushedBatch:
     """Flush up to ``batch_changes`` changes of the items in one transaction.
 
     Args:
         io: The port.
         shard: The shard that holds the items.
-        known: The shard's last known epoch.
         items: The items to flush.
         on_commit: Called after COMMIT, before the changes leave the journal.
-        claimed: The reply to ``claim_call``, if the caller has already sent it.
+        claim: The epoch of a ``claim_call`` and its reply, if the caller has already sent it.
         urgent: Items for which a caller is waiting. Their rejected changes get no grace period.
 
     Raises:
@@ -143,19 +122,11 @@ async def flush_batch(
     """
     store, listener = shard.store, shard.hook.listener
     for _ in range(shard.options.rounds):
-        if known is None:
-            known, claimed = await open_shard(io, shard), None
-            continue
         started = io.now()
-        if claimed is None:
-            try:
-                claimed = await io.run(claim_call(shard, known, items))
-            except OtherServer:
-                known = None
-                continue
-        if isinstance(claimed, Closed):
-            known = None
+        claim = claim or await shard.try_run(io, lambda known: claim_call(shard, known, items))
+        if claim is None:
             continue
+        (known, claimed), claim = claim, None
         by_item = dict(zip(items, claimed.journals, strict=True))
         entries = sum(len(journal.entries) for journal in claimed.journals)
         done = Committed()
@@ -171,7 +142,8 @@ async def flush_batch(
         if done.refused:
             if listener is not None:
                 listener(FlushRefused(shard.name, shard.shard_id.shard, done.refused))
-            known, claimed = None if done.refused == "epoch" else known, None
+            if done.refused == "epoch":
+                shard.forget(known)
             continue
         locked = 0
         for item in map(store.item_key, done.locked):  # Its claim makes it due again later.
@@ -194,11 +166,11 @@ async def flush_batch(
         try:
             await io.all(ack_calls(shard, known, claimed, flush))
         except OtherServer:
-            known = None  # The batch is committed. Flushing it again will change nothing.
+            shard.forget(known)  # The batch is committed. Flushing it again will change nothing.
         if listener is not None:
             totals = (len(items), entries, report.changed, report.orphans)
             listener(Flushed(shard.name, shard.shard_id.shard, *totals, io.now() - started))
-        return flush, known
+        return flush
     raise retries_exhausted(shard, "a flush")
 
 

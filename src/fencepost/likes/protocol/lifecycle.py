@@ -17,10 +17,9 @@ from typing import Any
 
 from fencepost._core import commands
 from fencepost._core.port import Port
-from fencepost._core.script import Call, OtherServer
+from fencepost._core.script import Call
 from fencepost.errors import FencepostError, OutcomeUnknown
-from fencepost.journal.protocol import ShardEpoch, open_shard, retries_exhausted
-from fencepost.journal.scripts import Closed
+from fencepost.journal.protocol import ShardEpoch, retries_exhausted
 from fencepost.likes.protocol.flush import claim_call
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.shard import Shard
@@ -52,9 +51,7 @@ async def invalidate_all(io: Port, shards: Sequence[Shard]) -> None:
                 break
 
 
-async def forget_item(
-    io: Port, shard: Shard, known: ShardEpoch | None, item: str, remove: Callable[[], Any] | None
-) -> ShardEpoch:
+async def forget_item(io: Port, shard: Shard, item: str, remove: Callable[[], Any] | None) -> None:
     """Delete an item from SQL, and then drop its cached state and its pending changes.
 
     An error from the deletion in SQL propagates unchanged.
@@ -66,7 +63,7 @@ async def forget_item(
     store, item_id = shard.store, shard.store.item_id(item)
     # The claim removes nothing. It fails early if the server is down, and it postpones the item's
     # flush, which could otherwise insert rows between the statements of `remove`.
-    known = await _run_when_open(io, shard, known, lambda epoch: claim_call(shard, epoch, [item]))
+    await _run_when_open(io, shard, lambda known: claim_call(shard, known, [item]))
     try:
         if remove is None:
             await io.call(store.remove_item, shard.shard_id, item_id)
@@ -74,10 +71,10 @@ async def forget_item(
             await io.call(remove)
     except Exception:
         with contextlib.suppress(Exception):  # The caller needs the original error.
-            await _recover_from_failed_delete(io, shard, known, item)
+            await _recover_from_failed_delete(io, shard, item)
         raise
     try:
-        return await discard(io, shard, known, item)
+        await discard(io, shard, item)
     except FencepostError as error:
         raise OutcomeUnknown(
             f"item {item!r} is deleted, but it may still be cached. It is safe to call "
@@ -85,26 +82,24 @@ async def forget_item(
         ) from error
 
 
-async def _recover_from_failed_delete(io: Port, shard: Shard, known: ShardEpoch, item: str) -> None:
+async def _recover_from_failed_delete(io: Port, shard: Shard, item: str) -> None:
     """Let flushes resume. If the deletion was committed despite its error, complete it."""
     await io.run(commands.raw("ZADD", shard.keys.due, "XX", 0, item))
     snapshot = await io.call(
         shard.store.snapshot, shard.shard_id, shard.store.item_id(item), None, 0
     )
     if snapshot.count is None:
-        await discard(io, shard, known, item)
+        await discard(io, shard, item)
 
 
-async def discard(io: Port, shard: Shard, known: ShardEpoch | None, item: str) -> ShardEpoch:
+async def discard(io: Port, shard: Shard, item: str) -> None:
     """Drop an item's cached state and its pending changes."""
     await drop(io, [(shard, item)])
     keys = shard.keys
     names = (keys.epoch_record, keys.journal(item), keys.due, keys.since, *shard.cached_keys(item))
-
-    def forget(current: ShardEpoch) -> Call[Any]:
-        return shard.scripts.forget(names, (current.epoch, item), current.server)
-
-    return await _run_when_open(io, shard, known, forget)
+    await _run_when_open(
+        io, shard, lambda known: shard.scripts.forget(names, (known.epoch, item), known.server)
+    )
 
 
 async def forget_dead_letters(io: Port, shard: Shard, item: str) -> None:
@@ -119,17 +114,9 @@ async def forget_dead_letters(io: Port, shard: Shard, item: str) -> None:
 
 
 async def _run_when_open(
-    io: Port, shard: Shard, known: ShardEpoch | None, make_call: Callable[[ShardEpoch], Call[Any]]
-) -> ShardEpoch:
-    """Run a script at the current epoch, opening the shard as needed. Return that epoch."""
+    io: Port, shard: Shard, make_call: Callable[[ShardEpoch], Call[Any]]
+) -> None:
     for _ in range(shard.options.rounds):
-        if known is None:
-            known = await open_shard(io, shard)
-            continue
-        try:
-            if not isinstance(await io.run(make_call(known)), Closed):
-                return known
-        except OtherServer:
-            pass
-        known = None
+        if await shard.try_run(io, make_call):
+            return
     raise retries_exhausted(shard, "deleting an item")

@@ -35,9 +35,6 @@ from fencepost.observe import ColdLoad, DirtyDrain
 
 MAX_LOAD_BATCH: Final = 400
 """The number of requests that callers should pass to ``load_many`` at most."""
-_VERDICTS: Final[dict[type, str]] = {
-    s.Revoked: "refused"
-}  # Other replies appear in events by their class name.
 
 ReadRows = Callable[[Port, RowQuery], Awaitable[Rows]]
 
@@ -67,8 +64,8 @@ def group_by_item(requests: Iterable[LoadRequest]) -> list[ItemLoad]:
     return list(loads.values())
 
 
-async def load(io: Port, request: LoadRequest) -> ShardEpoch | None:
-    """Try once to load what a like needs. Return the shard's epoch, or None if it is not open.
+async def load(io: Port, request: LoadRequest) -> None:
+    """Try once to load what a like needs.
 
     The fill may be rejected, so the caller must try the cache again and bound its retries.
 
@@ -76,17 +73,15 @@ async def load(io: Port, request: LoadRequest) -> ShardEpoch | None:
         UnknownItem: The item does not exist.
         Overloaded: The item has a pending change that cannot be flushed.
     """
-    shard, known, item, _ = request
-    result: LoadResult
+    shard, _, item, _ = request
     if shard.shared_load is None:
         (result,) = await load_many(io, [request])
     else:
         result = await shard.shared_load(io, request)
     if isinstance(result, ItemLocked):  # Wait alone, so that a shared load can go on.
-        result = (await _flush_dirty(io, shard, known, [item]))[item]
-    if isinstance(result, Exception):
+        result = (await _flush_dirty(io, shard, [item])).get(item)
+    if result is not None:
         raise result
-    return result
 
 
 async def load_many(
@@ -195,7 +190,7 @@ async def _fill(io: Port, loads: Sequence[tuple[ItemLoad, s.Token]], rows: Rows)
 def report_load(shard: Shard, item: str, reply: object) -> None:
     """Emit the event for the last reply to a load."""
     if shard.hook.listener is not None and not isinstance(reply, Exception):
-        verdict = _VERDICTS.get(type(reply)) or type(reply).__name__.lower()
+        verdict = "refused" if isinstance(reply, s.Revoked) else type(reply).__name__.lower()
         shard.hook.listener(ColdLoad(shard.name, item, verdict))
 
 
@@ -228,42 +223,34 @@ async def _finish(
     for request, reply in zip(requests, replies, strict=True):
         if isinstance(reply, s.Dirty):
             dirty.setdefault(request.shard.shard_id.shard, {})[request.item] = request
-    flushed: dict[str, LoadResult] = {}
+    errors: dict[str, Exception] = {}
     for group in dirty.values():
-        shard, known, *_ = next(iter(group.values()))
+        shard = next(iter(group.values())).shard
         if not wait:
             shard = replace(shard, commit=commit_unlocked)
         items, size = list(group), max_items(shard)
         for start in range(0, len(items), size):
-            flushed |= await _flush_dirty(io, shard, known, items[start : start + size])
-    results: list[LoadResult] = []
+            errors |= await _flush_dirty(io, shard, items[start : start + size])
     for request, reply in zip(requests, replies, strict=True):
-        match reply:
-            case Closed() | OtherServer():
-                results.append(None)
-            case Exception():
-                results.append(reply)
-            case s.Gone():
-                results.append(unknown_item(request.item))
-            case s.Dirty():
-                results.append(flushed[request.item])
-            case _:
-                results.append(request.known)
-    return results
+        if isinstance(reply, Closed | OtherServer):
+            request.shard.forget(request.known)
+        elif isinstance(reply, Exception | s.Gone):
+            errors[request.item] = (
+                reply if isinstance(reply, Exception) else unknown_item(request.item)
+            )
+    return [errors.get(request.item) for request in requests]
 
 
-async def _flush_dirty(
-    io: Port, shard: Shard, known: ShardEpoch, items: Sequence[str]
-) -> dict[str, LoadResult]:
-    """Flush uncached items that have pending changes, so that the next attempt can load them."""
+async def _flush_dirty(io: Port, shard: Shard, items: Sequence[str]) -> dict[str, Exception]:
+    """Flush uncached items, so that the next attempt can load them. Return the errors by item."""
     if shard.hook.listener is not None:
         for item in items:
             shard.hook.listener(DirtyDrain(shard.name, item))
     try:
-        flush, epoch = await flush_batch(io, shard, known, items, urgent=items)
+        flush = await flush_batch(io, shard, items, urgent=items)
     except Exception as error:
         return dict.fromkeys(items, error)
-    results: dict[str, LoadResult] = dict.fromkeys(items, epoch)
+    results: dict[str, Exception] = {}
     for item in map(shard.store.item_key, flush.done.locked):
         results[item] = ItemLocked(
             f"item {item!r} cannot be loaded: another transaction holds a lock that its pending "

@@ -26,7 +26,7 @@ from fencepost._core.script import OtherServer
 from fencepost.errors import Unavailable
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.protocol.rows import Pair, RowQuery, Rows, read_rows
-from fencepost.likes.protocol.shard import KnownEpochs, Shard
+from fencepost.likes.protocol.shard import Shard
 
 _MAX_ITEMS: Final = 1_000  # Bounds the probe and the statement.
 
@@ -57,9 +57,7 @@ class Found:
     errors: dict[str, Exception] = field(default_factory=dict)
 
 
-async def look_up(
-    io: Port, epochs: KnownEpochs, per_shard: bool, lookups: Sequence[Lookup]
-) -> list[Found | Exception]:
+async def look_up(io: Port, per_shard: bool, lookups: Sequence[Lookup]) -> list[Found | Exception]:
     """Probe and read for several callers at once. Return a result per lookup.
 
     ``per_shard`` means that the keys of a request must share a hash slot.
@@ -76,10 +74,10 @@ async def look_up(
                 for item, user in own.pairs:
                     if item not in own.counted:
                         viewers.setdefault(item, []).append(user)
-    again = partial(look_up, io, epochs, per_shard)
+    again = partial(look_up, io, per_shard)
     if len(query.shards) > _MAX_ITEMS and (half := len(lookups) // 2):
         return await again(lookups[:half]) + await again(lookups[half:])
-    known = [*epochs]
+    known = [*next(iter(query.shards.values())).epochs]
     closed = await _probe(io, known, per_shard, probed, viewers, found) if probed else set()
     if query.counted or len(found.pending) < len(query.pairs) or not all(p for _, p in lookups):
         try:
@@ -91,11 +89,11 @@ async def look_up(
     for number, stored in found.rows.epochs.items() if probed else ():
         if (epoch := known[number]) is not None and stored != int(epoch.epoch):
             closed.add(number)
-    for number in closed:
-        if epochs[number] is known[number]:
-            epochs[number] = None
-    if closed:
-        found.closed = {item for item, shard in probed.items() if shard.shard_id.shard in closed}
+    for item, shard in probed.items() if closed else ():
+        if (number := shard.shard_id.shard) in closed:
+            found.closed.add(item)
+            if (epoch := known[number]) is not None:
+                shard.forget(epoch)
     return [found] * len(lookups)
 
 

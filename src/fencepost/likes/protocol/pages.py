@@ -12,7 +12,7 @@ from fencepost._core.group_commit import copy_error
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import Refused, ServerError, UnknownItem
-from fencepost.journal.protocol import ShardEpoch, ensure_open, retries_exhausted
+from fencepost.journal.protocol import ShardEpoch, retries_exhausted
 from fencepost.likes.protocol.layout import (
     Cached,
     LikeStatus,
@@ -24,7 +24,7 @@ from fencepost.likes.protocol.layout import (
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH
 from fencepost.likes.protocol.misses import Found, Lookup, look_up
 from fencepost.likes.protocol.rows import RowQuery
-from fencepost.likes.protocol.shard import OLD_FORMAT, KnownEpochs, LoadRequest, LoadResult, Shard
+from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, LoadResult, Shard
 from fencepost.likes.protocol.upgrade import old_count
 from fencepost.likes.scripts import Moved
 
@@ -72,15 +72,12 @@ class PageReader:
 
     Args:
         shards: All shards of the like cache.
-        epochs: Their last known epochs.
         misses: Serves the items that are not cached.
         per_shard: Whether the keys of a request must share a hash slot.
     """
 
-    def __init__(
-        self, shards: Sequence[Shard], epochs: KnownEpochs, misses: Misses, per_shard: bool
-    ) -> None:
-        self._shards, self._epochs, self._misses = shards, epochs, misses
+    def __init__(self, shards: Sequence[Shard], misses: Misses, per_shard: bool) -> None:
+        self._shards, self._epochs, self._misses = shards, shards[0].epochs, misses
         self.per_shard = per_shard
         self.send_split: Callable[[Port, Page], Awaitable[Answers]] = self.read_split
         self._masks = shards[0].masks
@@ -100,7 +97,7 @@ class PageReader:
         for _ in range(self._shards[0].options.rounds):
             if not all(self._epochs):
                 for number in set(self._numbers(pending)):
-                    await self._open(io, number)
+                    await self._shards[number].open(io)
             answers = await self._read_cached(io, Page.of(pending, masks, viewer)) if items else []
             if pending is items and {LikeStatus}.issuperset(map(type, answers)):
                 return cast("list[LikeStatus | None]", answers)
@@ -121,6 +118,7 @@ class PageReader:
                 # At first, an item is likely to be dirty because a like has just cached it.
                 again += await self._answer_misses(io, batch, user, statuses, dirty_before, charge)
             pending, dirty_before = [*masks, *again], dirty_before or bool(again)
+            masks |= {item: self._masks.by_item.get(item, 0) for item in again}
             if not pending:
                 return [*map(statuses.get, items)]
         raise retries_exhausted(self._shards[0], "a status read")
@@ -163,7 +161,7 @@ class PageReader:
 
     def look_up(self, io: Port, lookups: Sequence[Lookup]) -> Awaitable[list[Found | Exception]]:
         """Serve the misses of several callers with one probe and one statement."""
-        return look_up(io, self._epochs, self.per_shard, lookups)
+        return look_up(io, self.per_shard, lookups)
 
     async def _read_cached(self, io: Port, page: Page) -> Answers:
         """Return what is cached, with one MGET if the keys allow that."""
@@ -251,25 +249,12 @@ class PageReader:
         count = len(self._shards)
         return [crc % count for crc in map(zlib.crc32, map(str.encode, items))]
 
-    async def _open(self, io: Port, number: int) -> ShardEpoch:
-        known = self._epochs[number]
-        if known is None:
-            known = self._epochs[number] = await ensure_open(io, self._shards[number])
-        return known
-
     async def _flush(self, io: Port, items: Sequence[str]) -> list[str]:
         """Try once to flush uncached items that have pending changes. Return those that exist."""
-        existing, requests = [], []
-        for item, number in zip(items, self._numbers(items), strict=True):
-            requests.append(
-                LoadRequest(self._shards[number], await self._open(io, number), item, None)
-            )
-        for request, result in zip(requests, await self._misses.load(requests), strict=True):
-            if isinstance(result, UnknownItem):
-                continue
-            if isinstance(result, Exception):
-                raise copy_error(result)
-            existing.append(request.item)
-            if result != request.known:
-                self._epochs[request.shard.shard_id.shard] = result
-        return existing
+        shards = zip(items, map(self._shards.__getitem__, self._numbers(items)), strict=True)
+        requests = [LoadRequest(shard, await shard.open(io), item, None) for item, shard in shards]
+        errors = await self._misses.load(requests)
+        for error in errors:
+            if error is not None and not isinstance(error, UnknownItem):
+                raise copy_error(error)
+        return [item for item, error in zip(items, errors, strict=True) if error is None]

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Awaitable, Callable, MutableSequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from fencepost._core.keys import LikeShard
 from fencepost._core.port import Port
+from fencepost._core.script import Call, OtherServer
 from fencepost.errors import UnknownItem
-from fencepost.journal.protocol import ShardEpoch, ShardId
+from fencepost.journal.protocol import ShardEpoch, ShardId, ensure_open, open_shard
+from fencepost.journal.scripts import Closed
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.likes.store import CommitRequest, Committed, LikeStore, batch_method
@@ -19,10 +22,9 @@ OLD_FORMAT: Final = "1"
 NEW_FORMAT: Final = "2"
 """The journal format in which likers are cached. ``upgrade.py`` describes the other one."""
 
-KnownEpochs = MutableSequence[ShardEpoch | None]
-"""The last known epoch of each shard, by shard number. None means that it must be opened."""
-LoadResult = ShardEpoch | Exception | None
-"""The shard's epoch after a load, the load's error, or None if the shard must be opened again."""
+T = TypeVar("T")
+LoadResult = Exception | None
+"""The error of a load, if it has failed."""
 SharedLoad = Callable[[Port, "LoadRequest"], Awaitable[LoadResult]]
 
 
@@ -56,6 +58,8 @@ class Shard:
     """The keys, options and collaborators of one shard of a like cache.
 
     Attributes:
+        epochs: The last known epoch of every shard of the like cache, by number. A shard that must be
+            opened has None. Each actor of the explorer needs a table of its own.
         masks: What this process knows about the number of each item's buckets.
         rejection_log: Limits warnings about changes that the database rejects.
         stall_log: Limits warnings about rejected changes that stay in the journal.
@@ -73,6 +77,7 @@ class Shard:
     options: LikeOptions
     hook: Hook = field(default_factory=Hook, compare=False, repr=False)
     scripts: Scripts = field(default=SCRIPTS, compare=False, repr=False)
+    epochs: MutableSequence[ShardEpoch | None] = field(default_factory=lambda: [None], repr=False)
     masks: Masks = field(default_factory=Masks, compare=False, repr=False)
     rejection_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     stall_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
@@ -86,6 +91,45 @@ class Shard:
     )
     feature: str = field(default="likes", init=False, compare=False, repr=False)
     formats: tuple[str, ...] = field(default=(OLD_FORMAT, NEW_FORMAT), init=False, repr=False)
+
+    @property
+    def known(self) -> ShardEpoch | None:
+        """The shard's last known epoch, or None if it must be opened."""
+        return self.epochs[self.shard_id.shard]
+
+    def remember(self, opened: ShardEpoch | None) -> ShardEpoch | None:
+        """Store an epoch, unless a concurrent call has stored a newer one. Return the stored one."""
+        known = self.known
+        if opened is not None and (known is None or int(known.epoch) <= int(opened.epoch)):
+            self.epochs[self.shard_id.shard] = opened
+        return self.known
+
+    def forget(self, known: ShardEpoch) -> None:
+        """Note that an epoch has ended."""
+        if self.known == known:
+            self.epochs[self.shard_id.shard] = None
+
+    async def open(self, io: Port, *, verify: bool = False) -> ShardEpoch:
+        """Return the last known epoch. Ask the servers if there is none, or with ``verify``."""
+        if (known := self.known) is not None and not verify:
+            return known
+        opened = await ensure_open(io, self)
+        return self.remember(opened) or opened
+
+    async def try_open(self, io: Port) -> ShardEpoch | None:
+        """Return the last known epoch, or make one attempt to open the shard."""
+        return self.known or self.remember(await open_shard(io, self))
+
+    async def try_run(
+        self, io: Port, make_call: Callable[[ShardEpoch], Call[Closed | T]]
+    ) -> tuple[ShardEpoch, T] | None:
+        """Run a script at the current epoch. Return that and the reply, or None if it has ended."""
+        if (known := await self.try_open(io)) is not None:
+            with contextlib.suppress(OtherServer):
+                if not isinstance(reply := await io.run(make_call(known)), Closed):
+                    return known, reply
+            self.forget(known)
+        return None
 
     @property
     def reservations(self) -> str:

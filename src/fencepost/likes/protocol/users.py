@@ -16,13 +16,13 @@ from fencepost._core.keys import field_of, shard_number
 from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
 from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable, UnknownItem
-from fencepost.journal.protocol import all_dirty, ensure_open, max_items, retries_exhausted
+from fencepost.journal.protocol import all_dirty, max_items, retries_exhausted
 from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.protocol.flush import flush_batch
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
-from fencepost.likes.protocol.shard import OLD_FORMAT, KnownEpochs, LoadRequest, Shard
+from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard
 from fencepost.likes.protocol.state import set_call, wanted_state
 from fencepost.likes.store import MAX_DEAD_LETTERS
 
@@ -30,7 +30,7 @@ _PAGE_SIZE: Final = 5_000
 _PIPELINE_SIZE: Final = 1_000
 
 
-async def forget_user(io: Port, shards: Sequence[Shard], epochs: KnownEpochs, user: str) -> int:
+async def forget_user(io: Port, shards: Sequence[Shard], user: str) -> int:
     """Remove a user's likes and dead letters. Return the number of likes removed.
 
     Raises:
@@ -39,7 +39,7 @@ async def forget_user(io: Port, shards: Sequence[Shard], epochs: KnownEpochs, us
         Refused: The database rejected some deletions. All other likes were removed.
     """
     store, shard_id = shards[0].store, shards[0].shard_id
-    user_id, removal = store.user_id(user), UserRemoval(shards, epochs, user)
+    user_id, removal = store.user_id(user), UserRemoval(shards, user)
     # Read the journals before the rows. A like that is flushed in between is then in the rows.
     items = []
     for shard in shards:
@@ -90,7 +90,6 @@ class UserRemoval:
     """
 
     shards: Sequence[Shard]
-    epochs: KnownEpochs
     user: str
     started: bool = False
     unliked: dict[str, s.Done | s.Same] = field(default_factory=dict)
@@ -109,18 +108,17 @@ class UserRemoval:
                 loaded = await self._unlike(io, shard, batch)
                 await self._flush(io, shard, batch)
                 # An unlike removes the id from its bucket. A load, or format 1, keeps it elsewhere.
-                known = self.epochs[number]
-                if known is None or known.format == OLD_FORMAT:
+                if (known := shard.known) is None or known.format == OLD_FORMAT:
                     loaded.update(batch)
                 gone = (loaded & self.unliked.keys()) - self.rejected.keys()
                 await drop(io, [(shard, item) for item in sorted(gone)])
 
     async def _unlike(self, io: Port, shard: Shard, items: Sequence[str]) -> set[str]:
         """Unlike the items in the cache. Return those that had to be loaded."""
-        number, loaded = shard.shard_id.shard, set[str]()
+        loaded = set[str]()
         unlike, masks = [(self.user, wanted_state(False, reads_row=True))], dict[str, int]()
         for _ in range(shard.options.rounds):
-            known = self.epochs[number] = self.epochs[number] or await ensure_open(io, shard)
+            known = await shard.open(io)
             calls = [set_call(shard, known, item, unlike, masks.get(item)) for item in items]
             lists: list[Any] = await io.all(calls, return_exceptions=True)
             replies = [each if isinstance(each, Exception) else each[0] for each in lists]
@@ -148,22 +146,18 @@ class UserRemoval:
             for request, result in zip(requests, results, strict=True):
                 if isinstance(result, UnknownItem):
                     continue
-                if isinstance(result, Exception):
+                if result is not None:
                     raise result
                 items.append(request.item)
-                if result is not None:
+                if shard.known == known:
                     loaded.add(request.item)
-                if result != known:
-                    self.epochs[number] = result
         raise retries_exhausted(shard, "removing a user's likes")
 
     async def _flush(self, io: Port, shard: Shard, items: Sequence[str]) -> None:
         """Flush until the user's entries are gone. One flush may take only other users' entries."""
-        store, number = shard.store, shard.shard_id.shard
+        store = shard.store
         while items := await _still_pending(io, shard, items, self.user):
-            flush, self.epochs[number] = await flush_batch(
-                io, shard, self.epochs[number], items, urgent=items
-            )
+            flush = await flush_batch(io, shard, items, urgent=items)
             no_progress = flush.report.stuck == flush.report.entries
             for change in flush.done.poison:
                 if not change.kept and (no_progress or store.user_key(change.user) == self.user):

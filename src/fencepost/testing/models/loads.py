@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
-from fencepost.journal.protocol import ShardEpoch, open_shard, retries_exhausted
+from fencepost.journal.protocol import retries_exhausted
 from fencepost.journal.scripts import Closed
 from fencepost.likes.protocol.layout import LikeStatus, interpret, viewer_of
 from fencepost.likes.protocol.likers import SIZES, Sizes, load_likers
@@ -20,48 +20,43 @@ async def _unlimited(sizes: Mapping[str, int]) -> Sequence[str]:
     return ()
 
 
-async def load_with_likers(
-    io: Port, request: LoadRequest, sizes: Sizes = SIZES
-) -> ShardEpoch | None:
-    """Try once to load an item with its likers. Return the epoch, or None if it has ended."""
+async def load_with_likers(io: Port, request: LoadRequest, sizes: Sizes = SIZES) -> None:
+    """Try once to load an item with its likers."""
     (loaded,) = await load_likers(io, [request], _unlimited, take_over=True, sizes=sizes)
     match loaded.reply:
         case Exception():
             raise loaded.reply
         case Closed():
-            return None
+            request.shard.forget(request.known)
         case Dirty():
-            return await load(io, request)  # This flushes the item.
+            await load(io, request)  # This flushes the item.
         case Watching() if loaded.count is None:
             raise unknown_item(request.item)
-    return request.known
 
 
 async def read_through(
     io: Port,
     shard: Shard,
-    known: ShardEpoch | None,
     item: str,
     user: str | None,
     sizes: Sizes = SIZES,
-) -> tuple[LikeStatus, ShardEpoch]:
-    """Load an item until the cache has the user's status. Return that and the shard's epoch."""
+) -> LikeStatus:
+    """Load an item until the cache has the user's status, and return that."""
     viewer, mask = None if user is None else viewer_of(user), 0
     for _ in range(shard.options.rounds):
-        if known is None:
-            known = await open_shard(io, shard)
+        if (known := await shard.try_open(io)) is None:
             continue
         keys = shard.keys.head(item), shard.keys.bucket(item, viewer.hash & mask if viewer else 0)
         try:
             head, bucket = await io.run(commands.mget(keys, known.server))
         except OtherServer:
-            known = None
+            shard.forget(known)
             continue
         (cached,) = interpret([head], [bucket], [known.epoch], [mask], [viewer])
         if isinstance(cached, LikeStatus):
-            return cached, known
+            return cached
         if isinstance(cached, Moved):
             mask = cached.mask
         else:
-            known = await load_with_likers(io, LoadRequest(shard, known, item, None), sizes)
+            await load_with_likers(io, LoadRequest(shard, known, item, None), sizes)
     raise retries_exhausted(shard, "a status read")

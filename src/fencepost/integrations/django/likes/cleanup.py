@@ -107,10 +107,7 @@ class Cleanup:
         if gone := [item for item in items if item in deleted]:
             calls = [commands.read("EXISTS", shards[item].keys.journal(item)) for item in gone]
             for item in compress(gone, await io.all(calls)):
-                number = shards[item].shard_id.shard
-                likes._known[number] = await lifecycle.discard(
-                    io, shards[item], likes._known[number], item
-                )
+                await lifecycle.discard(io, shards[item], item)
         await layout.drop(io, [(shard, item) for item, shard in shards.items()])
 
 

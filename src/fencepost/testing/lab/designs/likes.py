@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fencepost._core import commands
@@ -12,7 +13,7 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes import LikeOptions
 from fencepost.likes.protocol import state
 from fencepost.likes.protocol.layout import parse_head
-from fencepost.likes.protocol.state import Shard, ShardEpoch
+from fencepost.likes.protocol.state import Shard
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.stage import Stage
 from fencepost.testing.lab.story import Scene, Verdict
@@ -50,21 +51,24 @@ class FencepostLikes(Design):
         self.keys = like_shard(stage.namespace, "likes", 0)
         shard_id = ShardId("likes:likes", 0, 1)
         self.shard = Shard("likes", self.keys, shard_id, stage.store, options)
-        self.epoch: ShardEpoch | None = None
-        while opened and self.epoch is None:
-            self.epoch = run_sync(state.open_shard(stage.port, self.shard))
+        if opened:
+            run_sync(self.shard.open(stage.port))
         if opened and warm:
-            run_sync(read_through(stage.port, self.shard, self.epoch, str(self.item), None))
+            run_sync(read_through(stage.port, self.shard, str(self.item), None))
+
+    def _own_shard(self) -> Shard:
+        """Return the shard as a separate process knows it."""
+        return replace(self.shard, epochs=[self.shard.known])
 
     def click(self, user: str, liked: bool) -> Actor:
         """Return an actor that likes or unlikes the item."""
-        return lambda io: state.set_like(io, self.shard, self.epoch, str(self.item), user, liked)
+        return lambda io: state.set_like(io, self._own_shard(), str(self.item), user, liked)
 
     def page(self, user: str) -> Actor:
         """Return an actor that reads a user's like state and the count."""
 
         async def work(io: SimPort) -> tuple[bool, int]:
-            status, _ = await read_through(io, self.shard, self.epoch, str(self.item), user)
+            status = await read_through(io, self._own_shard(), str(self.item), user)
             return status.liked, status.count
 
         return work
@@ -73,7 +77,7 @@ class FencepostLikes(Design):
         """Return an actor that flushes the item's journal to SQL."""
 
         def start(io: SimPort) -> Coroutine[Any, Any, Any]:
-            return state.flush_items(io, self.shard, self.epoch, [str(self.item)])
+            return state.flush_items(io, self._own_shard(), [str(self.item)])
 
         return start
 
