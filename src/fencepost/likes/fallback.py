@@ -26,7 +26,6 @@ from fencepost.likes.protocol.rows import RowQuery
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import read_version
-from fencepost.likes.store import batch_method
 from fencepost.observe import OnceAMinute
 from fencepost.wire.retry import from_server, with_fallback
 
@@ -65,7 +64,7 @@ class ReadFallback:
         check_format: Callable[[Port, int], Awaitable[None]],
     ) -> None:
         self._check_format = check_format
-        self._shards, self._store = shards, shards[0].store
+        self._shards = shards
         self._loads = shards[0].options.on_down == "load"
         self._log = OnceAMinute()
         self._server_of_key, self._read_rows = server_of, read_rows
@@ -134,7 +133,7 @@ class ReadFallback:
 
     def _can_help(self, items: Sequence[str], pending: Pending, error: Exception) -> bool:
         """Return whether a snapshot and the journal can do better than the load that failed."""
-        if pending and batch_method(self._store, "snapshot") is None:
+        if pending and "snapshot_many" not in self._shards[0].extensions:
             return False  # A flush between separate transactions would be counted twice.
         # Opening a shard writes to SQL too. Without any write, the snapshot itself has failed.
         closed = any(self._shard(item).shard_id.shard in self.unopened for item in items)

@@ -26,7 +26,6 @@ from fencepost.likes.protocol.likers import load_likers
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
 from fencepost.likes.protocol.rows import RowQuery, read_rows
 from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard
-from fencepost.likes.store import batch_method
 
 log = logging.getLogger("fencepost.likes")
 
@@ -57,7 +56,7 @@ class Loader(PerProcess):
         self.budget = MemoryBudget(shards)
         self.misses = self.large = 0
         self._explained = False
-        self._counts_rows: bool = getattr(shards[0].store, "counts_rows", False)
+        self._counts_rows = "counts_rows" in shards[0].extensions
         super().__init__()
 
     def _init_process_state(self) -> None:
@@ -145,8 +144,9 @@ class Loader(PerProcess):
         await self._load_counts(io, [r.item for r in requests if r.known.format == OLD_FORMAT])
         if not usable or not self._options.memory_budget:
             return 0, []
-        reserve, can_scan = partial(self.budget.reserve, io), self._can_scan()
-        loads = await load_likers(io, usable, reserve, scan=scan and can_scan, take_over=take_over)
+        scan &= self._options.loads_large_items and "scan_likers" in self._shards[0].extensions
+        reserve = partial(self.budget.reserve, io)
+        loads = await load_likers(io, usable, reserve, scan=scan, take_over=take_over)
         done, again, dirty = 0, [], []
         for load in loads:
             shard, known, item, _ = load.request
@@ -180,12 +180,6 @@ class Loader(PerProcess):
             for (shard, _, item), head in zip(places, await read_heads(io, places), strict=True)
             if head is None or len(await read_buckets(io, shard, item, head)) <= head.mask
         ]
-
-    def _can_scan(self) -> bool:
-        store = self._shards[0].store
-        return self._options.loads_large_items and bool(
-            batch_method(store, "snapshot", "scan_likers")
-        )
 
     def _explain(self) -> None:
         options = self._options

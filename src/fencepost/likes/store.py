@@ -7,7 +7,8 @@ applied, and ``OutcomeUnknown`` if the reply to COMMIT was lost.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import math
+from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple, Protocol
 from uuid import UUID
@@ -392,20 +393,34 @@ class LikeStoreExtensions(Protocol):
         ...
 
 
-def batch_method(store: LikeStore, name: str, variant: str = "") -> Callable[..., Any] | None:
-    """Return a method's optional variant, by default ``_many``, or None if it cannot be used.
+# Each optional method, and the methods whose work it takes over.
+_REPLACES: Final = {
+    "snapshot_many": ("snapshot",),
+    "statuses": ("snapshot", "snapshot_many"),
+    "scan_likers": ("snapshot",),
+    "commit_many": ("commit",),
+    "commit_unlocked": ("commit",),
+    "inspect_many": ("inspect",),
+}
+
+
+def usable_extensions(store: LikeStore) -> frozenset[str]:
+    """Return the names of the ``LikeStoreExtensions`` that a like cache may use.
 
     A subclass that overrides ``snapshot`` must not be bypassed by an inherited ``snapshot_many``.
     """
-    variant = variant or f"{name}_many"
-    for owner in (store, *type(store).__mro__):
-        members = getattr(owner, "__dict__", ())
-        if variant in members:
-            method: Callable[..., Any] = getattr(store, variant)
-            return method
-        if name in members:
-            break
-    return None
+    owners = [getattr(owner, "__dict__", ()) for owner in (store, *type(store).__mro__)]
+
+    def depth(name: str) -> float:
+        return next((n for n, members in enumerate(owners) if name in members), math.inf)
+
+    methods = {
+        name
+        for name, replaced in _REPLACES.items()
+        if depth(name) < math.inf and all(depth(name) <= depth(other) for other in replaced)
+    }
+    others = ("counts_rows", "write_problems", "replay_dead_letters", "committed_fence")
+    return frozenset(methods).union(name for name in others if getattr(store, name, False))
 
 
 Poisoned = DeadLetter  # The name in earlier releases.

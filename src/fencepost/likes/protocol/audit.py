@@ -35,7 +35,7 @@ from fencepost.likes.protocol.compare import Difference, ItemState, compare, out
 from fencepost.likes.protocol.likers import join_ids, scan_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows_and_likers
 from fencepost.likes.protocol.shard import Shard
-from fencepost.likes.store import MAX_DEAD_LETTERS, Inspected, batch_method
+from fencepost.likes.store import MAX_DEAD_LETTERS, Inspected
 
 __all__ = ["AuditReport", "Difference", "audit_all", "audit_items"]
 
@@ -102,7 +102,7 @@ async def audit_all(
 
 
 def _batches(shard: Shard, items: Sequence[str], sizes: Sequence[int]) -> Iterator[list[str]]:
-    limit = max_items(shard) if batch_method(shard.store, "inspect") else 1
+    limit = max_items(shard) if "inspect_many" in shard.extensions else 1
     batch: list[str] = []
     fields = 0
     for item, size in zip(items, sizes, strict=True):
@@ -167,7 +167,7 @@ async def _suspects(
         slices = None  # If the store cannot list the rows, every cached liker is a suspect.
         if item in rows.likers:
             slices = [join_ids(shard.store, rows.likers[item])]
-        elif batch_method(shard.store, "snapshot", "scan_likers"):
+        elif "scan_likers" in shard.extensions:
             slices = await scan_likers(io, shard.store, item, states[item].sql.rows)
         for ids in slices or ():
             users = ids.split(b" ")[:-1]
@@ -244,7 +244,7 @@ async def _inspect_sql(
         ]
         for item, reply in zip(items, cached, strict=True)
     }
-    if len(items) > 1 and (inspect_many := batch_method(store, "inspect")):
+    if len(items) > 1 and (inspect_many := shard.optional("inspect_many")):
         return list(await io.call(inspect_many, shard.shard_id, epoch, fence, users, repair))
     ((item_id, user_ids),) = users.items()
     return [await io.call(store.inspect, shard.shard_id, epoch, fence, item_id, user_ids, repair)]

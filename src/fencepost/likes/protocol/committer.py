@@ -35,7 +35,7 @@ from fencepost.likes.protocol.flush import (
 from fencepost.likes.protocol.rows import read_pairs
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import LikeResult, SendChange, set_like
-from fencepost.likes.store import CommitRequest, Committed, LikeStore, batch_method
+from fencepost.likes.store import CommitRequest, Committed
 from fencepost.observe import Flushed, FlushRefused
 
 # The outcomes of a change. A receipt has one character per change.
@@ -58,11 +58,6 @@ class AppliedChange(NamedTuple):
 
 
 _decode: Final = msgspec.json.Decoder(list[AppliedChange]).decode
-
-
-def can_share_commits(store: LikeStore) -> bool:
-    """Return whether the store has the methods that a committer needs."""
-    return all(batch_method(store, name) for name in ("commit", "snapshot"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,7 +234,7 @@ async def _claim_and_commit(
             requests[index] = CommitRequest(
                 shard.shard_id, int(known.epoch), claimed.fence, batches
             )
-    commit_many: Any = batch_method(store, "commit")
+    commit_many = wanted[0][0].optional("commit_many")
     replies = await io.call(commit_many, [*requests.values()]) if requests else ()
     committed = dict(zip(requests, replies, strict=True))
     return [

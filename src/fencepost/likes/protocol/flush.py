@@ -23,7 +23,7 @@ from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.marks import add_marks
 from fencepost.likes.protocol.shard import Shard
-from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, ItemBatch, LikeStore
+from fencepost.likes.store import Change, Committed, DeadLetter, ItemBatch, LikeStore
 from fencepost.observe import Flushed, FlushRefused, SetAside
 
 log = logging.getLogger("fencepost.likes")
@@ -136,9 +136,9 @@ async def flush_batch(
                 read_batch(store, item, journal, 0.0 if item in urgent else grace)
                 for item, journal in by_item.items()
             ]
-            done = await shard.commit(
-                io, store, CommitRequest(shard.shard_id, int(known.epoch), claimed.fence, batches)
-            )
+            unlocked = None if shard.waits_for_locks else shard.optional("commit_unlocked")
+            fencing = shard.shard_id, int(known.epoch), claimed.fence
+            done = await io.call(unlocked or store.commit, *fencing, batches)
         if done.refused:
             if listener is not None:
                 listener(FlushRefused(shard.name, shard.shard_id.shard, done.refused))
@@ -202,7 +202,7 @@ def ack_calls(
     """Return the calls that remove exactly the committed versions from the journals."""
     store, options = shard.store, shard.options
     # An empty claim was not sent to SQL, so its fencing token must not be recorded as committed.
-    fence = claimed.fence if flush.report.entries and hasattr(store, "committed_fence") else 0
+    fence = claimed.fence if flush.report.entries and "committed_fence" in shard.extensions else 0
     # An item with a rejected change keeps its age, and its retries are spaced out.
     retried = {store.item_key(change.item) for change in flush.done.poison if not change.kept}
     delay_ms = milliseconds(options.flush_delay)

@@ -28,7 +28,6 @@ from fencepost.likes.protocol.shard import (
     LoadRequest,
     LoadResult,
     Shard,
-    commit_unlocked,
     unknown_item,
 )
 from fencepost.observe import ColdLoad, DirtyDrain
@@ -227,7 +226,7 @@ async def _finish(
     for group in dirty.values():
         shard = next(iter(group.values())).shard
         if not wait:
-            shard = replace(shard, commit=commit_unlocked)
+            shard = replace(shard, waits_for_locks=False)
         items, size = list(group), max_items(shard)
         for start in range(0, len(items), size):
             errors |= await _flush_dirty(io, shard, items[start : start + size])

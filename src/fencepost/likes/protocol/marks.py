@@ -22,6 +22,7 @@ from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.scripts import MARK
 from fencepost.likes.store import MAX_DEAD_LETTERS, DeadLetter, LikeStore
 
+REPLAY: Final = "replay_dead_letters"  # A store without this method needs no marks.
 _PREFIX: Final = "x:"
 _SYNCED_EPOCH: Final = "m"  # The field that holds the last epoch whose marks were read from SQL.
 _PER_CALL: Final = 500
@@ -37,11 +38,6 @@ class Mark(NamedTuple):
     reason: str
 
 
-def can_replay(store: LikeStore) -> bool:
-    """Return whether a store implements the replay of dead letters."""
-    return hasattr(store, "replay_dead_letters")
-
-
 async def all_dead_letters(io: Port, shard: Shard) -> Sequence[DeadLetter]:
     """Read the dead letters of all shards from the store."""
     # Concurrent flushes can exceed the limit by a batch each.
@@ -50,7 +46,7 @@ async def all_dead_letters(io: Port, shard: Shard) -> Sequence[DeadLetter]:
 
 async def add_marks(io: Port, shard: Shard, letters: Sequence[DeadLetter]) -> None:
     """Mark new dead letters. Call this before their changes are undone in the cache."""
-    if can_replay(shard.store):
+    if REPLAY in shard.extensions:
         marks = _encode(shard.store, letters)
         await _write(io, shard, [(field, "*", value) for field, value in marks.items()])
 
@@ -68,7 +64,9 @@ async def read_marks(io: Port, keys: LikeShard) -> list[Mark]:
 async def restore_marks(io: Port, shard: Shard, epoch: str) -> None:
     """Read the marks from SQL once per epoch, because the server may have lost them."""
     record = shard.keys.epoch_record
-    if can_replay(shard.store) and await io.run(commands.hmget(record, _SYNCED_EPOCH)) != [epoch]:
+    if REPLAY in shard.extensions and await io.run(commands.hmget(record, _SYNCED_EPOCH)) != [
+        epoch
+    ]:
         await sync_marks(io, [shard])
         await _write(io, shard, [(_SYNCED_EPOCH, "*", epoch)])
 
@@ -85,7 +83,7 @@ async def remove_obsolete(io: Port, shards: Sequence[Shard]) -> None:
 async def sync_marks(io: Port, shards: Sequence[Shard]) -> None:
     """Make the shards' marks match the dead letters in SQL."""
     store, count = shards[0].store, shards[0].shard_id.shards
-    if not can_replay(store):
+    if REPLAY not in shards[0].extensions:
         return
     # Read the marks first. A mark is written after its row, so a missing row was really deleted.
     stored = [await _read(io, shard.keys) for shard in shards]

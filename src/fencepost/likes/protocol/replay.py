@@ -52,7 +52,7 @@ async def discard(io: Port, shards: Sequence[Shard], item: Id | None, user: Id |
 
 async def _select(io: Port, shard: Shard, item: Id | None, user: Id | None) -> list[DeadLetter]:
     store = shard.store
-    if not marks.can_replay(store):
+    if marks.REPLAY not in shard.extensions:
         raise Refused(
             f"{type(store).__name__} does not implement replay_dead_letters and "
             "discard_dead_letters; see LikeStoreExtensions"

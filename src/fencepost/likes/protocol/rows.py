@@ -10,12 +10,10 @@ from fencepost._core.port import Port
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.store import (
     Id,
-    LikeStore,
     Snapshot,
     SnapshotRequest,
     Statuses,
     StatusRequest,
-    batch_method,
 )
 
 Pair = tuple[str, str]
@@ -62,9 +60,8 @@ async def read_rows(io: Port, query: RowQuery, *, exact: bool = True) -> Rows:
     first = next(iter(query.shards.values()))
     store, options = first.store, first.options
     exact_up_to = None if options.trust_count or not exact else int(options.full_max)
-    statuses = batch_method(store, "snapshot", "statuses")
-    if statuses is None or batch_method(store, "snapshot_many", "statuses") is None:
-        rows = await _read_snapshots(io, store, query, exact_up_to or 0)
+    if (statuses := first.optional("statuses")) is None:
+        rows = await _read_snapshots(io, first, query, exact_up_to or 0)
         rows.likers.clear()
         return rows
     shard_ids = {shard.shard_id.shard: shard.shard_id for shard in query.shards.values()}
@@ -88,18 +85,18 @@ async def read_rows(io: Port, query: RowQuery, *, exact: bool = True) -> Rows:
 
 async def read_pairs(io: Port, shards: dict[str, Shard], pairs: set[Pair]) -> Rows:
     """Look up rows. The counts show which items exist, unless reading them would mean counting."""
-    store = next(iter(shards.values())).store
-    counted = set() if getattr(store, "counts_rows", False) else set(shards)
+    counted = set() if "counts_rows" in next(iter(shards.values())).extensions else set(shards)
     return await read_rows(io, RowQuery(shards, counted, pairs), exact=False)
 
 
 async def read_rows_and_likers(io: Port, query: RowQuery) -> Rows:
     """Do what ``read_rows`` does, and read all likers of the counted items up to ``full_max``."""
     first = next(iter(query.shards.values()))
-    return await _read_snapshots(io, first.store, query, int(first.options.full_max))
+    return await _read_snapshots(io, first, query, int(first.options.full_max))
 
 
-async def _read_snapshots(io: Port, store: LikeStore, query: RowQuery, full_max: int) -> Rows:
+async def _read_snapshots(io: Port, first: Shard, query: RowQuery, full_max: int) -> Rows:
+    store = first.store
     users: dict[str, list[str]] = {item: [] for item in query.shards}
     for item, user in sorted(query.pairs):
         users[item].append(user)
@@ -113,7 +110,7 @@ async def _read_snapshots(io: Port, store: LikeStore, query: RowQuery, full_max:
         for item, shard in query.shards.items()
     }
     rows = Rows(len(requests))
-    for item, snapshots in (await _snapshots(io, store, requests)).items():
+    for item, snapshots in (await _snapshots(io, first, requests)).items():
         number, last = query.shards[item].shard_id.shard, snapshots[-1]
         for snapshot in snapshots:
             if rows.epochs.setdefault(number, snapshot.epoch) != snapshot.epoch:
@@ -134,17 +131,17 @@ async def _read_snapshots(io: Port, store: LikeStore, query: RowQuery, full_max:
 
 
 async def _snapshots(
-    io: Port, store: LikeStore, requests: Mapping[str, Sequence[SnapshotRequest]]
+    io: Port, first: Shard, requests: Mapping[str, Sequence[SnapshotRequest]]
 ) -> dict[str, list[Snapshot]]:
     """Return each item's snapshots. They end early if one of them answers for all users."""
     flat = [request for of_item in requests.values() for request in of_item]
-    if len(flat) > 1 and (read_all := batch_method(store, "snapshot")):
+    if len(flat) > 1 and (read_all := first.optional("snapshot_many")):
         snapshots = iter(await io.call(read_all, flat))
         return {item: [next(snapshots) for _ in of_item] for item, of_item in requests.items()}
     found: dict[str, list[Snapshot]] = {item: [] for item in requests}
     for item, of_item in requests.items():
         for request in of_item:
-            snapshot: Snapshot = await io.call(store.snapshot, *request)
+            snapshot: Snapshot = await io.call(first.store.snapshot, *request)
             found[item].append(snapshot)
             if snapshot.count is None or snapshot.likers is not None:
                 break

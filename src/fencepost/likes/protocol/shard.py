@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable, MutableSequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from fencepost._core.keys import LikeShard
 from fencepost._core.port import Port
@@ -15,7 +15,7 @@ from fencepost.journal.protocol import ShardEpoch, ShardId, ensure_open, open_sh
 from fencepost.journal.scripts import Closed
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.scripts import SCRIPTS, Scripts
-from fencepost.likes.store import CommitRequest, Committed, LikeStore, batch_method
+from fencepost.likes.store import LikeStore, usable_extensions
 from fencepost.observe import Hook, OnceAMinute
 
 OLD_FORMAT: Final = "1"
@@ -26,16 +26,6 @@ T = TypeVar("T")
 LoadResult = Exception | None
 """The error of a load, if it has failed."""
 SharedLoad = Callable[[Port, "LoadRequest"], Awaitable[LoadResult]]
-
-
-def commit_directly(io: Port, store: LikeStore, request: CommitRequest) -> Awaitable[Committed]:
-    """Commit a batch in a transaction of its own, which waits for locked rows."""
-    return io.call(store.commit, *request)
-
-
-def commit_unlocked(io: Port, store: LikeStore, request: CommitRequest) -> Awaitable[Committed]:
-    """Commit a batch, without waiting long for a locked item if the store can do that."""
-    return io.call(batch_method(store, "commit", "commit_unlocked") or store.commit, *request)
 
 
 @dataclass(slots=True)
@@ -67,7 +57,8 @@ class Shard:
         shared_load: Runs a load in a batch with concurrent callers. If None, each caller loads
             separately.
         shared_open: Opens the shard once for concurrent callers. If None, each caller opens it.
-        commit: Passes a claimed batch to the store. The alternative is ``commit_unlocked``.
+        waits_for_locks: Whether a flush waits for a locked row, instead of leaving its item out.
+        extensions: The names of the store's optional members that may be used.
     """
 
     name: str
@@ -86,11 +77,17 @@ class Shard:
     shared_open: Callable[[], Awaitable[ShardEpoch | None]] | None = field(
         default=None, compare=False, repr=False
     )
-    commit: Callable[[Port, LikeStore, CommitRequest], Awaitable[Committed]] = field(
-        default=commit_directly, compare=False, repr=False
-    )
+    waits_for_locks: bool = field(default=True, compare=False, repr=False)
+    extensions: frozenset[str] = field(init=False, compare=False, repr=False)
     feature: str = field(default="likes", init=False, compare=False, repr=False)
     formats: tuple[str, ...] = field(default=(OLD_FORMAT, NEW_FORMAT), init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "extensions", usable_extensions(self.store))
+
+    def optional(self, name: str) -> Any:
+        """Return a method of ``LikeStoreExtensions``, or None if it may not be used."""
+        return getattr(self.store, name) if name in self.extensions else None
 
     @property
     def known(self) -> ShardEpoch | None:
