@@ -13,7 +13,7 @@ from fencepost import Client
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import lifecycle
-from fencepost.likes.protocol.audit import Difference, audit_item
+from fencepost.likes.protocol.audit import Difference, audit_items
 from fencepost.likes.store import Id, Inspected, ShardId
 from support.worlds.likes import (
     NEVER,
@@ -31,7 +31,7 @@ from support.worlds.likes import (
 
 def auditor(lab: Lab, item: int, *, repair: bool = False) -> Actor:
     async def actor(io: Any) -> list[Difference]:
-        found, _ = await audit_item(io, lab.shard, lab.known, str(item), repair=repair)
+        found = (await audit_items(io, lab.own(), [str(item)], repair))[str(item)]
         return found
 
     return actor
@@ -148,7 +148,7 @@ def test_item_deleted_during_the_audit_is_not_a_difference(lab: Lab, pending: bo
     if pending:
         lab.like(item, "u2")
     play = lab.run("a.inspect", a=auditor(lab, item))
-    lab.do(lambda io: lifecycle.forget_item(io, lab.shard, lab.known, str(item), None))
+    lab.do(lambda io: lifecycle.forget_item(io, lab.own(), str(item), None))
     play.run("a.*")
     assert play.result("a") == []
 

@@ -546,13 +546,13 @@ def test_statement_timeout_applies_nothing(
     limited = create_engine(postgres_url, connect_args={"options": "-c statement_timeout=100ms"})
     lab = make_lab(engine=engine)
     # Only the blocked flush gets the timeout, because any statement can exceed it on a busy machine.
-    shard = replace(lab.shard, store=SqlLikes(limited, **TABLES))
+    shard = replace(lab.own(), store=SqlLikes(limited, **TABLES))
     item = lab.item()
     lab.like(item, "u")
     with engine.begin() as other:
         other.execute(select(activities.c.id).with_for_update())
         with pytest.raises(Unavailable, match="statement timeout"):
-            lab.do(lambda io: flush_items(io, shard, lab.known, [str(item)]))
+            lab.do(lambda io: flush_items(io, shard, [str(item)]))
     assert set(lab.journal(item)) == {"uu"}
     lab.assert_likers(item, {"u"})
     limited.dispose()

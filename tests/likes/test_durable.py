@@ -67,10 +67,10 @@ def committed(lab: Lab, item: int, user: str, liked: bool) -> Actor:
 
     async def actor(io: Port) -> Any:
         async def join(request: ChangeRequest) -> ChangeResult:
-            results, _, _ = await commit_group(io, lab.shard, lab.known, [request])
+            results, _ = await commit_group(io, lab.own(), [request])
             return results[0]
 
-        result, _ = await set_committed(io, lab.shard, lab.known, str(item), user, liked, join)
+        result = await set_committed(io, lab.own(), str(item), user, liked, join)
         return result
 
     return actor
@@ -111,7 +111,7 @@ def test_repeated_like_under_backpressure_does_not_read_sql(lab: Lab) -> None:
             ChangeRequest(str(item), user, True, must_commit)
             for user in ("u", "v")[: 2 - must_commit]
         ]
-        return lambda io: commit_group(io, lab.shard, lab.known, requests)
+        return lambda io: commit_group(io, lab.own(), requests)
 
     play = lab.play(must_commit=group(True), no_wait=group(False))
     play.run("must_commit.set no_wait.set")
@@ -129,12 +129,12 @@ def test_control_repeated_like_that_does_not_wait_is_not_in_sql(lab: Lab) -> Non
 
     def no_wait(io: Port) -> Any:
         async def join(request: ChangeRequest) -> ChangeResult:
-            (applied,), _, _ = await set_all(
-                io, lab.shard, lab.known, [dataclasses.replace(request, must_commit=False)]
+            (applied,), _ = await set_all(
+                io, lab.own(), [dataclasses.replace(request, must_commit=False)]
             )
             return dataclasses.replace(DONE, result=applied.result)
 
-        return set_committed(io, lab.shard, lab.known, str(item), "u", True, join)
+        return set_committed(io, lab.own(), str(item), "u", True, join)
 
     play = lab.run("b.set", b=no_wait)
     assert play.result("b")[0].liked
@@ -274,8 +274,8 @@ def test_script_resent_after_the_claim_is_not_mistaken_for_a_loss(lab: Lab) -> N
     requests = [ChangeRequest(str(item), user, True) for user in ("u1", "u2")]
     lab.command("SCRIPT", "FLUSH")
     # Only the claim script is cached.
-    lab.do(lambda io: protocol.flush_items(io, lab.shard, lab.known, ["404"]))
-    results, _, _ = lab.do(lambda io: commit_group(io, lab.shard, lab.known, requests))
+    lab.do(lambda io: protocol.flush_items(io, lab.own(), ["404"]))
+    results, _ = lab.do(lambda io: commit_group(io, lab.own(), requests))
     assert [result.outcome for result in results] == [Outcome.DONE] * 2
     assert lab.rows(item) == {"u1", "u2", "v"}
 
@@ -317,9 +317,9 @@ def test_rejected_caller_waits_until_the_cache_is_invalidated(lab: Lab) -> None:
     item = warm(lab)
     released: list[list[Any]] = []
     requests = [ChangeRequest(str(item), user, True) for user in ("nobody", "u")]
-    results, _, _ = lab.do(
+    results, _ = lab.do(
         lambda io: commit_group(
-            io, lab.shard, lab.known, requests, lambda early: released.append([*map(bool, early)])
+            io, lab.own(), requests, lambda early: released.append([*map(bool, early)])
         )
     )
     assert [result.outcome for result in results] == [Outcome.REFUSED, Outcome.DONE]
@@ -339,7 +339,7 @@ def test_more_items_than_a_transaction_holds(make_lab: LabMaker) -> None:
     lab = make_lab(batch_items=2)
     items = [warm(lab) for _ in range(5)]
     requests = [ChangeRequest(str(item), "u", True) for item in items]
-    results, report, _ = lab.do(lambda io: commit_group(io, lab.shard, lab.known, requests))
+    results, report = lab.do(lambda io: commit_group(io, lab.own(), requests))
     assert ([result.outcome for result in results], report.changed) == ([Outcome.DONE] * 5, 5)
 
 
@@ -824,7 +824,7 @@ def test_group_makes_one_call_per_item(lab: Lab) -> None:
             calls.append(len(sent))
             return await port.all(sent, return_exceptions)
 
-    results, _, _ = run_sync(set_all(Counting(), lab.shard, lab.known, requests))  # type: ignore[arg-type]
+    results, _ = run_sync(set_all(Counting(), lab.own(), requests))  # type: ignore[arg-type]
     assert calls == [6]  # One pipeline. 300 users need two calls, and the claim is last.
     assert [result.result.count for result in results if result.result] == [*range(31, 331), 1, 0]
     assert [result.outcome for result in results[-2:]] == [Outcome.COLD, Outcome.COLD]
@@ -860,9 +860,9 @@ async def test_group_commit_reopens_the_shard_after_a_server_change(
 ) -> None:
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=1))
     await likes.preload([1])
-    known = likes._known[0]
+    known = likes._shards[0].epochs[0]
     assert known is not None
-    likes._known[0] = dataclasses.replace(known, server="the previous server")
+    likes._shards[0].epochs[0] = dataclasses.replace(known, server="the previous server")
     requests = [likes.like(1, user, durability="committed") for user in ("bob", "cid")]
     assert all(result.changed for result in await asyncio.gather(*requests))
 

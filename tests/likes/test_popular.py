@@ -209,7 +209,7 @@ def test_load_catches_up_with_a_long_log(lab, monkeypatch):
     play = lab.run("a.watch a.snapshot a.lrange", a=lab.load_likers(item))
     for start in range(0, len(users), 200):
         part = users[start : start + 200]
-        requests = [LoadRequest(lab.shard, lab.known, str(item), user) for user in part]
+        requests = [LoadRequest(lab.own(), lab.known, str(item), user) for user in part]
         run_sync(load_many(lab.port, requests))
         run_sync(send_changes(lab.port, lab.shard, lab.known, str(item), [(u, "1") for u in part]))
     play.run("a.store a.lrange a.lrange a.lrange a.store")

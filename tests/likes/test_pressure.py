@@ -34,7 +34,7 @@ from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable
 from fencepost.journal import backpressure as pressure
 from fencepost.journal.backpressure import Backpressure, Level
 from fencepost.likes import LikeOptions, LikeResult, SqlLikes
-from fencepost.likes.protocol.audit import audit_item
+from fencepost.likes.protocol.audit import audit_items
 from fencepost.likes.scripts import SCRIPTS
 from fencepost.likes.sql import dead_letters
 from fencepost.likes.store import Change, Committed, ItemBatch, ShardId
@@ -307,7 +307,7 @@ def test_audit_ignores_a_change_being_dead_lettered(strict_lab: Lab, done: str) 
     lab = strict_lab
     lab.like(1, "nobody")
     lab.run(done, f=lab.flush(1))
-    found, _ = lab.do(lambda io: audit_item(io, lab.shard, lab.known, "1"))
+    found = lab.do(lambda io: audit_items(io, lab.own(), ["1"], False))["1"]
     assert found == []
 
 
@@ -663,7 +663,7 @@ def test_full_server_rejects_likes_atomically_and_still_drains(
             with pytest.raises(Overloaded):
                 lab.do(lab.set(item, "late" if liked else "u1", liked))
         assert lab.dump() == before, "all or nothing"
-        assert lab.do(lambda io: audit_item(io, lab.shard, lab.known, str(item)))[0] == []
+        assert lab.do(lambda io: audit_items(io, lab.own(), [str(item)], False)) == {str(item): []}
         # A full server must also allow a new epoch.
         lab.command("HDEL", lab.keys.epoch_record, "id")
         lab.open()

@@ -18,7 +18,7 @@ from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.testing import Play, SimPort
 from likes.races.schedules import BEGIN_DIRTY, FILL_DIRTY
-from support.worlds.likes import Actor, Lab, LabMaker, drifted, field, must_fail, without
+from support.worlds.likes import Actor, Lab, LabMaker, drifted, field, flush_due, must_fail, without
 
 FAULTS = ("lost", "cut", "crash")
 Scene = Callable[[Lab], tuple[int, Actor]]
@@ -100,7 +100,7 @@ def draining(lab: Lab) -> tuple[int, Actor]:
 
 def due_flush(lab: Lab) -> tuple[int, Actor]:
     item, _ = flushing(lab)
-    return item, lambda io: protocol.flush_due(io, lab.shard, lab.known)
+    return item, lambda io: flush_due(io, lab.own())
 
 
 OTHERS: list[Scene] = [

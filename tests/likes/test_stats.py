@@ -86,7 +86,7 @@ async def test_a_refused_flush_is_counted(likes: AsyncLikes, events: list[Event]
     """Another flusher has committed a greater fencing token."""
     await likes.like(1, "bob")
     shard = likes._shards[0]
-    epoch = int(likes._known[0].epoch)  # type: ignore[union-attr]
+    epoch = int(likes._shards[0].epochs[0].epoch)  # type: ignore[union-attr]
     shard.store.commit(shard.shard_id, epoch, 3, [])  # type: ignore[unused-coroutine]
     assert await likes.drain() == 0
     assert likes.stats()["flush_refused"] == 2  # Tokens 1 and 2 were rejected.

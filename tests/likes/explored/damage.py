@@ -39,6 +39,7 @@ from likes.explored.world import (
     explored,
     with_invariant,
 )
+from support.worlds.likes import knowing
 
 OVER = ShardEpoch(str(EPOCH - 1), IDENTITY, "2")
 
@@ -75,7 +76,7 @@ def clicks_again(w: LikesWorld) -> Callable[[SimPort], Any]:
 
     async def heal(io: SimPort) -> Any:
         ((liked, _),) = await w.read_page(io, w.recovery_shard, 1)
-        await protocol.set_like(io, w.recovery_shard, w.known, "1", "1", liked)
+        await protocol.set_like(io, w.own(w.recovery_shard), "1", "1", liked)
         return await w.heal(io)
 
     return heal
@@ -263,9 +264,9 @@ def another_server(**options: Any) -> Scenario:
 
     async def heal(io: SimPort) -> None:
         if items := await protocol.dirty_items(io, w.shard):
-            await protocol.flush_items(io, w.recovery_shard, w.known, items)
+            await protocol.flush_items(io, w.own(w.recovery_shard), items)
         else:
-            await protocol.set_like(io, w.recovery_shard, w.known, "1", "3", LIKE)
+            await protocol.set_like(io, w.own(w.recovery_shard), "1", "3", LIKE)
 
     def healed(view: View) -> str | None:
         noticed = view.server.greeted == view.server.identity
@@ -297,7 +298,7 @@ def overtaken_opener(**options: Any) -> Scenario:
 
     async def opens(io: SimPort) -> None:
         await io.run(open_call(w, OVER.epoch))
-        await protocol.set_like(io, late, OVER, "1", "2", UNLIKE)
+        await protocol.set_like(io, knowing(late, OVER), "1", "2", UNLIKE)
 
     return w.scenario(o=opens, s=w.sets((1, 2, LIKE)), f=w.flush())
 
@@ -309,7 +310,7 @@ def late_opener(**options: Any) -> Scenario:
 
     async def opens(io: SimPort) -> None:
         await io.run(open_call(w, OVER.epoch))
-        await protocol.set_like(io, w.shard, OVER, "1", "1", UNLIKE)
+        await protocol.set_like(io, knowing(w.shard, OVER), "1", "1", UNLIKE)
 
     return w.scenario({"x": flush_all()}, o=opens, s=w.sets((1, 2, LIKE)), f=w.flush())
 
@@ -321,7 +322,7 @@ def late_opener_loads_likers(**options: Any) -> Scenario:
 
     async def opens(io: SimPort) -> None:
         await io.run(open_call(w, OVER.epoch))
-        await read_through(io, w.shard, OVER, "1", "1")
+        await read_through(io, knowing(w.shard, OVER), "1", "1")
 
     return w.scenario({"x": flush_all()}, o=opens, s=w.sets((1, 2, LIKE)), f=w.flush())
 

@@ -26,7 +26,7 @@ from fencepost.testing import Cell, Scenario, ScratchServer, SimPort, View, expl
 from fencepost.testing.models.likes import ModelLikes
 from likes.explored import cached
 from likes.explored.world import EPOCH, SCRIPTS, without
-from support.worlds.likes import TABLES, activities, likes_table, metadata
+from support.worlds.likes import TABLES, activities, knowing, likes_table, metadata
 
 KEYS = like_shard("t", "n", 0)
 SCOPE = "likes:n:000"
@@ -86,21 +86,21 @@ class World:
 
     def sets(self, user: str, *wanted: bool) -> Any:
         async def work(io: SimPort) -> tuple[bool, ...]:
-            changed, epoch = [], self.known
+            changed, shard = [], knowing(self.shard, self.known)
             for liked in wanted:
-                result, epoch = await protocol.set_like(io, self.shard, epoch, "1", user, liked)
+                result = await protocol.set_like(io, shard, "1", user, liked)
                 changed.append(result.changed)
             return tuple(changed)
 
         return work
 
     async def flush(self, io: SimPort) -> int:
-        report, _ = await protocol.flush_items(io, self.shard, self.known, ["1"])
+        report = await protocol.flush_items(io, knowing(self.shard, self.known), ["1"])
         return report.entries
 
     async def heal(self, io: SimPort) -> None:
         while await protocol.dirty_items(io, self.shard):
-            await protocol.flush_items(io, self.shard, self.known, ["1"])
+            await protocol.flush_items(io, knowing(self.shard, self.known), ["1"])
 
     def _on_set(self, name: str, call: Any, replies: Any) -> None:
         if isinstance(replies[0], Done):

@@ -68,9 +68,9 @@ def scenario(bind=BIND, attempts=2, **options):
         for _ in range(attempts):
             known = known or await open_shard(io, shard)
         known = known or await give_up()
-        stopped = dataclasses.replace(shard, shared_open=give_up)
-        _, known = await state.set_like(io, stopped, known, "post", name, True)
-        await flush.flush_items(io, stopped, known, ["post"])
+        stopped = dataclasses.replace(shard, shared_open=give_up, epochs=[known])
+        await state.set_like(io, stopped, "post", name, True)
+        await flush.flush_items(io, stopped, ["post"])
         return "saved"
 
     def invariant(view):

@@ -91,13 +91,13 @@ def scenario(*, expires, store_type=Store, check=rival):
         )
         # A shard is opened only here, which keeps the search small.
         known = await open_shard(io, shard) or await give_up()
-        stopped = dataclasses.replace(shard, shared_open=give_up)
-        _, known = await state.set_like(io, stopped, known, "post", server, True)
+        stopped = dataclasses.replace(shard, shared_open=give_up, epochs=[known])
+        await state.set_like(io, stopped, "post", server, True)
         if expires and server == "old":  # It pauses, and returns once the other lease has ended.
             await io.call(table.expire)
             await io.call(table.expire)
-            known = await open_shard(io, shard) or await give_up()
-        await flush.flush_items(io, stopped, known, ["post"])
+            stopped.epochs[0] = await open_shard(io, shard) or await give_up()
+        await flush.flush_items(io, stopped, ["post"])
         return "saved"
 
     def final(view):

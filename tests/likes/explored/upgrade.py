@@ -22,6 +22,7 @@ from likes.explored.world import (
     explored,
     with_invariant,
 )
+from support.worlds.likes import knowing
 
 
 class MixedWorld(LikesWorld):
@@ -47,7 +48,7 @@ class MixedWorld(LikesWorld):
 
         async def work(io: SimPort) -> None:
             with contextlib.suppress(Overloaded):  # The final check needs the switch's own result.
-                await read_through(io, self.shard, None, "1", "1")
+                await read_through(io, knowing(self.shard, None), "1", "1")
 
         return work
 

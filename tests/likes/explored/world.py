@@ -31,6 +31,7 @@ from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow
 from fencepost.testing.models.loads import read_through
 from fencepost.testing.sim.scenario import Check, Observer
 from likes.explored import cached
+from support.worlds.likes import flush_due, knowing
 
 Protocol = Callable[[SimPort], Coroutine[Any, Any, Any]]
 Likes = frozenset[tuple[int, int]]
@@ -263,16 +264,20 @@ class LikesWorld:
             Truth(frozenset((item, user) for item, users in self.items.items() for user in users))
         )
 
+    def own(self, shard: Shard | None = None) -> Shard:
+        """Return the shard with a table of epochs for one run of one actor."""
+        return knowing(shard or self.shard, self.known)
+
     # Actors
 
     def sets(self, *wanted: tuple[int, int, bool], tries: int = 1) -> Protocol:
         """One client that likes and unlikes, one after the other."""
 
         async def work(io: SimPort) -> None:
-            epoch = self.known
+            shard = self.own()
             for item, user, liked in wanted:
                 change = str(item), str(user), liked
-                epoch = (await retried(tries, protocol.set_like, io, self.shard, epoch, *change))[1]
+                await retried(tries, protocol.set_like, io, shard, *change)
 
         return work
 
@@ -281,11 +286,13 @@ class LikesWorld:
         changes = [(str(user), protocol.wanted_state(liked)) for user, liked in wanted]
 
         async def work(io: SimPort) -> None:
-            shared = io, self.shard, self.known, "1"
-            answers = await retried(tries, protocol.send_changes, *shared, changes)
+            shard = self.own()
+            answers = await retried(
+                tries, protocol.send_changes, io, shard, self.known, "1", changes
+            )
             for (user, liked), answer in zip(wanted, answers, strict=True):
                 if not isinstance(answer, Done | Same):
-                    await retried(tries, protocol.set_like, *shared, str(user), liked)
+                    await retried(tries, protocol.set_like, io, shard, "1", str(user), liked)
 
         return work
 
@@ -293,7 +300,8 @@ class LikesWorld:
         """The load that precedes cold likes of item 1: the count and these users' rows."""
 
         async def work(io: SimPort) -> None:
-            requests = [LoadRequest(self.shard, self.known, "1", str(user)) for user in users]
+            shard = self.own()
+            requests = [LoadRequest(shard, self.known, "1", str(user)) for user in users]
             raise_script_errors(await retried(tries, load_many, io, requests))
 
         return work
@@ -302,7 +310,8 @@ class LikesWorld:
         """One background load of all items, in the smallest steps and with unlimited memory."""
 
         async def work(io: SimPort) -> None:
-            requests = [LoadRequest(self.shard, self.known, str(item), None) for item in self.items]
+            shard = self.own()
+            requests = [LoadRequest(shard, self.known, str(item), None) for item in self.items]
             loads = await load_likers(io, requests, unlimited, take_over=take_over, sizes=TINY)
             raise_script_errors([load.reply for load in loads])
 
@@ -312,7 +321,7 @@ class LikesWorld:
         """One reader of item 1 that opens the shard, flushes and loads likers until it has a hit."""
 
         async def work(io: SimPort) -> None:
-            await retried(tries, read_through, io, self.shard, self.known, "1", str(user))
+            await retried(tries, read_through, io, self.own(), "1", str(user))
 
         return work if self.format == "2" else self.lookup(user, tries=tries)
 
@@ -322,10 +331,15 @@ class LikesWorld:
         """Return each item's (liked, count) or None. ``others`` share the probe and the statement."""
 
         async def look_up(lookup: misses.Lookup) -> Any:
-            return (await reader.look_up(io, [*others, lookup]))[-1]
+            own = [replace(o.query, shards=dict.fromkeys(o.query.shards, shard)) for o in others]
+            sharing = [
+                other._replace(query=query) for other, query in zip(others, own, strict=True)
+            ]
+            return (await reader.look_up(io, [*sharing, lookup]))[-1]
 
+        shard = self.own(shard)
         shared = Misses(look_up, partial(load_many, io), lambda *_: None)
-        reader = PageReader([shard], [self.known], shared, False)
+        reader = PageReader([shard], shared, False)
         found = await reader.read(io, [*map(str, self.items)], None if user is None else str(user))
         return [status and (status.liked, status.count) for status in found]
 
@@ -364,11 +378,9 @@ class LikesWorld:
         names = [str(item) for item in self.items]
 
         async def work(io: SimPort) -> None:
-            epoch = self.known
+            shard = self.own()
             for _ in range(times):
-                epoch = (await retried(tries, protocol.flush_items, io, self.shard, epoch, names))[
-                    1
-                ]
+                await retried(tries, protocol.flush_items, io, shard, names)
 
         return work
 
@@ -376,9 +388,9 @@ class LikesWorld:
         """A flusher that polls for due items ``times`` times."""
 
         async def work(io: SimPort) -> None:
-            epoch = self.known
+            shard = self.own()
             for _ in range(times):
-                epoch = (await retried(tries, protocol.flush_due, io, self.shard, epoch))[2]
+                await retried(tries, flush_due, io, shard)
 
         return work
 
@@ -386,7 +398,7 @@ class LikesWorld:
         """An audit of item 1, which must find no differences."""
 
         async def work(io: SimPort) -> None:
-            if (await retried(tries, audit.audit_item, io, self.shard, self.known, "1"))[0]:
+            if (await retried(tries, audit.audit_items, io, self.own(), ["1"], False))["1"]:
                 await io.call(self.fail, "an audit gave a false alarm")
 
         return work
@@ -413,25 +425,23 @@ class LikesWorld:
             self.truth.state = truth
 
         async def work(io: SimPort) -> bool:
+            shard = self.own()
+
             async def join(request: durable.ChangeRequest) -> durable.ChangeResult:
-                results, _, _ = await durable.commit_group(io, self.shard, self.known, [request])
+                results, _ = await durable.commit_group(io, shard, [request])
                 return results[0]
 
             async def share(change: committer.AppliedChange) -> str:
-                outcome, done = await committer.commit_together(
-                    io, [self.shard], [self.known], [change]
-                )
+                outcome, done = await committer.commit_together(io, [shard], [change])
                 await committer.acknowledge_all(io, done)
                 return outcome
 
             change = str(item), str(user), liked
             if isinstance(self.store, Grouping):
                 request, send = durable.ChangeRequest(*change), protocol.send_change
-                result, _ = await committer.set_shared(
-                    io, self.shard, self.known, request, send, share, join
-                )
+                result = await committer.set_shared(io, shard, request, send, share, join)
             else:
-                result, _ = await durable.set_committed(io, self.shard, self.known, *change, join)
+                result = await durable.set_committed(io, shard, *change, join)
             await io.call(acknowledged)
             return result.changed
 
@@ -463,7 +473,7 @@ class LikesWorld:
             self.truth.state = self.truth.state._replace(forgotten=True)
 
         async def work(io: SimPort) -> None:
-            await retried(tries, lifecycle.forget_item, io, self.shard, self.known, "1", remove)
+            await retried(tries, lifecycle.forget_item, io, self.own(), "1", remove)
             await io.call(forgotten)
 
         return work
@@ -592,15 +602,15 @@ class LikesWorld:
 
     async def heal(self, io: SimPort) -> Any:
         """Recover as the next process would: drain, read and audit."""
-        shard, epoch = self.recovery_shard, self.known
+        shard = self.own(self.recovery_shard)
         for _ in range(12):
             items = await protocol.dirty_items(io, shard)
             if not items:
                 break
-            _, epoch = await protocol.flush_items(io, shard, epoch, items)
+            await protocol.flush_items(io, shard, items)
         answers = await self.read_page(io, shard, 1)
         for item in map(str, self.items):
-            found, _ = await audit.audit_item(io, shard, self.known, item)
+            found = (await audit.audit_items(io, shard, [item], False))[item]
             if found and not self.truth.state.exempt:
                 return found
         pairs = zip(self.items, answers, strict=True)

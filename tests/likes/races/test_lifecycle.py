@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 def forget(lab: Lab, item: int) -> Actor:
-    return lambda io: lifecycle.forget_item(io, lab.shard, lab.known, str(item), None)
+    return lambda io: lifecycle.forget_item(io, lab.own(), str(item), None)
 
 
 def item_deleted(lab: Lab) -> None:
@@ -197,8 +197,8 @@ def test_control_retried_toggle_undoes_the_like(lab: Lab) -> None:
 
     def toggle(io: SimPort) -> Any:
         async def protocol() -> None:
-            now, known = await status(io, lab.shard, lab.known, str(item), "u2")
-            await set_like(io, lab.shard, known, str(item), "u2", not now.liked)
+            now = await status(io, lab.own(), str(item), "u2")
+            await set_like(io, lab.own(), str(item), "u2", not now.liked)
 
         return protocol()
 

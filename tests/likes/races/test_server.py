@@ -225,8 +225,7 @@ def test_surviving_old_primary_writes_nothing(pair: Pair, namespace: str, tmp_pa
         pair.caught_up()
         pair.fall_behind()
         with Client.from_url(pair.primary.unix_url, namespace=namespace) as left:
-            shard, known = lab.shard, lab.known
-            result, _ = run_sync(protocol.set_like(left.port, shard, known, str(item), "bob", True))
+            result = run_sync(protocol.set_like(left.port, lab.own(), str(item), "bob", True))
             assert result.changed
             pair.promote()
             lab.client.close()
@@ -470,8 +469,8 @@ def test_user_index_in_another_slot(engine: Engine, server_url: str, namespace: 
         likes = client.likes("likes", store=SqlLikes(engine, **TABLES), options=options)
         likes.like(1, "bob")
         likes.preload([2])
-        shard, known = likes._shards[0], likes._known[0]
-        run_sync(protocol.set_like(client.port, shard, known, "2", "bob", True))  # No hint follows.
+        shard = likes._shards[0]
+        run_sync(protocol.set_like(client.port, shard, "2", "bob", True))  # No hint follows.
         assert likes.liked_by("bob").items == [1]  # at worst it is missing until its flush
         assert likes.status(2, "bob").liked
         assert likes.drain() == 0

@@ -35,6 +35,7 @@ from fencepost._core.keys import field_of, like_shard
 from fencepost._core.port import run_sync
 from fencepost._core.script import Script
 from fencepost.journal.flusher import FlushStats, drain_all
+from fencepost.journal.protocol import read_due
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.layout import Head, parse_head, read_buckets
@@ -43,6 +44,7 @@ from fencepost.likes.protocol.shard import LoadRequest
 from fencepost.likes.protocol.state import FlushReport, LikeStatus, Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.likes.store import LikeStore, ShardId
+from fencepost.port import Port
 from fencepost.sql.types import TIMESTAMP, exact_string
 from fencepost.testing import Play, PlayError, SimPort
 from fencepost.testing.models.loads import load_with_likers, read_through
@@ -172,6 +174,17 @@ def must_fail() -> Iterator[None]:
     raise AssertionError("the negative control passed although its guard was removed")
 
 
+def knowing(shard: Shard, known: ShardEpoch | None) -> Shard:
+    """Return the shard of a separate process, whose last known epoch is ``known``."""
+    return dataclasses.replace(shard, epochs=[known])
+
+
+async def flush_due(io: Port, shard: Shard) -> FlushReport:
+    """Flush one batch of the items that are due."""
+    due = await io.run(read_due(shard))
+    return await protocol.flush_items(io, shard, due.items) if due.items else FlushReport()
+
+
 class Lab:
     """One open shard of a like cache. Each miss of a read runs the load that caches the likers.
 
@@ -251,35 +264,31 @@ class Lab:
 
     # Actors, which start from the epoch of the last open()
 
+    def own(self) -> Shard:
+        """Return the shard with a table of epochs for one actor."""
+        return knowing(self.shard, self.known)
+
     def set(self, item: int, user: str, liked: bool) -> Actor:
-        return lambda io: self._result(
-            protocol.set_like(io, self.shard, self.known, str(item), user, liked)
-        )
+        return lambda io: protocol.set_like(io, self.own(), str(item), user, liked)
 
     def status(self, item: int, user: str | None) -> Actor:
-        return lambda io: self._result(read_through(io, self.shard, self.known, str(item), user))
+        return lambda io: read_through(io, self.own(), str(item), user)
 
     def load(self, item: int, user: str | None = None) -> Actor:
         """Return an actor that tries once to cache the count and the user's state, as a like does."""
-        return lambda io: protocol.load(io, LoadRequest(self.shard, self.known, str(item), user))
+        return lambda io: protocol.load(io, LoadRequest(self.own(), self.known, str(item), user))
 
     def load_likers(self, item: int, sizes: Sizes = SIZES) -> Actor:
         """Return an actor that tries once to cache all likers."""
         return lambda io: load_with_likers(
-            io, LoadRequest(self.shard, self.known, str(item), None), sizes
+            io, LoadRequest(self.own(), self.known, str(item), None), sizes
         )
 
     def flush(self, *items: int) -> Actor:
-        return lambda io: self._result(
-            protocol.flush_items(io, self.shard, self.known, [str(item) for item in items])
-        )
+        return lambda io: protocol.flush_items(io, self.own(), [str(item) for item in items])
 
     def opener(self) -> Actor:
         return lambda io: protocol.open_shard(io, self.shard)
-
-    async def _result(self, work: Coroutine[Any, Any, tuple[Any, Any]]) -> Any:
-        result, _ = await work
-        return result
 
     # Operations that run to completion
 
@@ -304,17 +313,15 @@ class Lab:
         """Return an actor that drains the shard and returns the number of items left."""
 
         async def work(io: Any) -> int:
-            known: ShardEpoch | None = self.known
+            shard = self.own()
 
-            async def flush(number: int, items: Any) -> Any:
-                nonlocal known
-                report, known = await protocol.flush_items(io, self.shard, known, items)
-                return report
+            def flush(number: int, items: Any) -> Any:
+                return protocol.flush_items(io, shard, items)
 
             left = await drain_all(
                 io, [self.shard], flush, FlushStats(FlushReport()), until - io.now()
             )
-            self.known = known or self.open()
+            self.known = shard.known or self.open()
             return left
 
         return work
