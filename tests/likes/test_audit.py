@@ -31,8 +31,7 @@ from support.worlds.likes import (
 
 def auditor(lab: Lab, item: int, *, repair: bool = False) -> Actor:
     async def actor(io: Any) -> list[Difference]:
-        found = (await audit_items(io, lab.own(), [str(item)], repair))[str(item)]
-        return found
+        return (await audit_items(io, lab.own(), [str(item)], repair))[str(item)]
 
     return actor
 

@@ -70,8 +70,7 @@ def committed(lab: Lab, item: int, user: str, liked: bool) -> Actor:
             results, _ = await commit_group(io, lab.own(), [request])
             return results[0]
 
-        result = await set_committed(io, lab.own(), str(item), user, liked, join)
-        return result
+        return await set_committed(io, lab.own(), str(item), user, liked, join)
 
     return actor
 

@@ -11,7 +11,7 @@ from fencepost._core import option
 from fencepost._core.option import Seconds
 from fencepost.errors import Refused
 
-MAX_CHANGES_PER_CALL: Final = 256
+MAX_CHANGES_PER_CALL: Final = 128
 """The limit on likes in one script call, during which the server does nothing else."""
 
 _YEAR: Final = 366 * 86_400

@@ -175,7 +175,10 @@ class TransactionLikes(Likes):
                 self.caller.on_commit(partial(self._warm, wanted, user))
         if len(cached) == len(wanted) and not deferred:
             return cached
-        ids: dict[Any, Id] = {item: self._item_id(item) for item in wanted}
+        ids: dict[Any, Id] = {}
+        for item in wanted:
+            with contextlib.suppress(UnknownItem):  # Its column cannot store this id.
+                ids[item] = self._item_id(item)
         found: dict[Id, LikeStatus] = {
             ids[item]: status for item, status in cached.items() if ids[item] not in deferred
         }

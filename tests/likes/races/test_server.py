@@ -225,7 +225,8 @@ def test_surviving_old_primary_writes_nothing(pair: Pair, namespace: str, tmp_pa
         pair.caught_up()
         pair.fall_behind()
         with Client.from_url(pair.primary.unix_url, namespace=namespace) as left:
-            result = run_sync(protocol.set_like(left.port, lab.own(), str(item), "bob", True))
+            shard, known = lab.own(), lab.known
+            result = run_sync(protocol.set_like(left.port, shard, str(item), "bob", True))
             assert result.changed
             pair.promote()
             lab.client.close()

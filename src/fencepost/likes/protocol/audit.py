@@ -163,7 +163,8 @@ async def _suspects(
     suspects = {}
     for item, head in loaded.items():
         buckets = await layout.read_buckets(io, shard, item, head)
-        differing = {user for ids in buckets.values() for user in ids.split(b" ")[:-1]}
+        cached = {user for ids in buckets.values() for user in ids.split(b" ")[:-1]}
+        differing = set(cached)
         slices = None  # If the store cannot list the rows, every cached liker is a suspect.
         if item in rows.likers:
             slices = [join_ids(shard.store, rows.likers[item])]
@@ -172,8 +173,12 @@ async def _suspects(
         for ids in slices or ():
             users = ids.split(b" ")[:-1]
             differing ^= {user for user in users if zlib.crc32(user) & head.mask in buckets}
-        keys = {user.replace(b"\1", b" ").decode() for user in differing}
-        suspects[item] = head.mask, sorted(keys.union(map(user_of, states[item].journal)))
+        for field, entry in states[item].journal.items():  # A pending change overrides its row.
+            user = layout.stored_id(user_of(field))
+            differing.discard(user)
+            if s.read_version(entry)[0] != (user in cached):
+                differing.add(user)
+        suspects[item] = head.mask, sorted(u.replace(b"\1", b" ").decode() for u in differing)
     return suspects
 
 
