@@ -37,7 +37,9 @@ def test_transaction_that_has_changed_the_item():
             assert likes.like(post.pk, eve.pk, durability=durability) == LikeResult(True, 3, True)
             assert likes.like(post.pk, eve.pk) == LikeResult(True, 3, False)
             assert likes.unlike(post.pk, ann.pk) == LikeResult(False, 2, True)
-            assert likes.status_many([post.pk, 999], eve.pk) == {post.pk: LikeStatus(True, 2)}
+            assert likes.status_many([post.pk, 999, 10**30], eve.pk) == {
+                post.pk: LikeStatus(True, 2)
+            }
             with pytest.raises(UnknownItem):
                 likes.like(999, ann.pk)
         assert post.fans.contains(eve) == (durability == "committed")
