@@ -136,7 +136,7 @@ def test_control_repeated_like_that_does_not_wait_is_not_in_sql(lab: Lab) -> Non
         return set_committed(io, lab.own(), str(item), "u", True, join)
 
     play = lab.run("b.set", b=no_wait)
-    assert play.result("b")[0].liked
+    assert play.result("b").liked
     assert lab.rows(item) == set()
 
 
@@ -824,7 +824,7 @@ def test_group_makes_one_call_per_item(lab: Lab) -> None:
             return await port.all(sent, return_exceptions)
 
     results, _ = run_sync(set_all(Counting(), lab.own(), requests))  # type: ignore[arg-type]
-    assert calls == [6]  # One pipeline. 300 users need two calls, and the claim is last.
+    assert calls == [7]  # One pipeline. 300 users need three calls, and the claim is last.
     assert [result.result.count for result in results if result.result] == [*range(31, 331), 1, 0]
     assert [result.outcome for result in results[-2:]] == [Outcome.COLD, Outcome.COLD]
 

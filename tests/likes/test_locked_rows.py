@@ -123,7 +123,7 @@ async def test_reader_waits_for_the_lock_if_too_many_changes_are_pending(
 ):
     monkeypatch.setattr(fallback, "_MAX_PENDING", 1)
     monkeypatch.setattr(fallback, "_LOCK_WAIT", 600)
-    likes = open_likes(store, shards=1)
+    likes = open_likes(store, shards=1, memory=0)  # A background load would flush item 1 too early.
     await change_items_1_and_2(likes)
     await likes.invalidate_all()
     with store.engine.begin() as connection:

@@ -394,7 +394,7 @@ class LikeStoreExtensions(Protocol):
 
 
 # Each optional method, and the methods whose work it takes over.
-_REPLACES: Final = {
+REPLACES: Final = {
     "snapshot_many": ("snapshot",),
     "statuses": ("snapshot", "snapshot_many"),
     "scan_likers": ("snapshot",),
@@ -416,7 +416,7 @@ def usable_extensions(store: LikeStore) -> frozenset[str]:
 
     methods = {
         name
-        for name, replaced in _REPLACES.items()
+        for name, replaced in REPLACES.items()
         if depth(name) < math.inf and all(depth(name) <= depth(other) for other in replaced)
     }
     others = ("counts_rows", "write_problems", "replay_dead_letters", "committed_fence")

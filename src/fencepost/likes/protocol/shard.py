@@ -15,7 +15,7 @@ from fencepost.journal.protocol import ShardEpoch, ShardId, ensure_open, open_sh
 from fencepost.journal.scripts import Closed
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.scripts import SCRIPTS, Scripts
-from fencepost.likes.store import LikeStore, usable_extensions
+from fencepost.likes.store import REPLACES, LikeStore, usable_extensions
 from fencepost.observe import Hook, OnceAMinute
 
 OLD_FORMAT: Final = "1"
@@ -87,7 +87,9 @@ class Shard:
 
     def optional(self, name: str) -> Any:
         """Return a method of ``LikeStoreExtensions``, or None if it may not be used."""
-        return getattr(self.store, name) if name in self.extensions else None
+        own = getattr(self.store, "__dict__", {}).keys()  # A method can be wrapped at any time.
+        usable = name in self.extensions and (name in own or own.isdisjoint(REPLACES.get(name, ())))
+        return getattr(self.store, name) if usable else None
 
     @property
     def known(self) -> ShardEpoch | None:
