@@ -177,6 +177,7 @@ async def survive(failure, likes, admin, post):
     for user in everyone:
         await likes.set(post, user, liked=not failure.liked)
     assert await likes.drain(60) == 0
+    assert await likes.preload([post]) == 1  # Otherwise each like must read its row.
     await asyncio.to_thread(run, admin, *failure.cause)
     if not failure.whole:  # On a quiet site, no other change shows that the database works.
         await likes.set(post, BAD, liked=failure.liked)
