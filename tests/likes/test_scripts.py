@@ -62,7 +62,7 @@ class Calls:
         args = (self.epoch, self.server, self.item, field(user), token, 250, 20_000)
         return SCRIPTS.begin(keys, args)
 
-    def fill(self, token: str = "t1", count: str = "1", epoch: str | None = None) -> Call[Any]:
+    def fill(self, token: str = "t1.1", count: str = "1", epoch: str | None = None) -> Call[Any]:
         keys = (self.epoch_record, self.head, self.journal, self.tokens)
         args = (epoch or self.epoch, token, "#", count, 60_000, 90_000, field("u1"), 1)
         return SCRIPTS.fill(keys, args)
@@ -196,7 +196,8 @@ def turn_ended(lab: Lab) -> Calls:
 
 def begun(lab: Lab) -> Calls:
     calls = cold(lab)
-    assert calls.run(calls.begin()) == s.Token("t1", "#")
+    lab.command("HDEL", calls.epoch_record, "t")  # The counter starts again for each item.
+    assert calls.run(calls.begin()) == s.Token("t1.1", "#")
     return calls
 
 
@@ -291,9 +292,9 @@ CASES: list[Case] = [
     ("end_turn", "1", in_turn, lambda c: c.end_turn(), equals(1)),
     ("begin", "CLOSED", closed_shard(warm), lambda c: c.begin(), kind(s.Closed)),
     ("begin", "DIRTY", headless, lambda c: c.begin(), kind(s.Dirty)),
-    ("begin", "TOKEN", cold, lambda c: c.begin(), equals(s.Token("t1", "#"))),
-    ("begin", "TOKEN", warm, lambda c: c.begin("u7"), equals(s.Token("t1", field("u7")))),
-    ("begin", "TOKEN", begun, lambda c: c.begin(token="t2"), equals(s.Token("t1", "#"))),
+    ("begin", "TOKEN", cold, lambda c: c.begin(), equals(s.Token("t1.1", "#"))),
+    ("begin", "TOKEN", warm, lambda c: c.begin("u7"), equals(s.Token("t1.1", field("u7")))),
+    ("begin", "TOKEN", begun, lambda c: c.begin(token="t2"), equals(s.Token("t1.1", "#"))),
     ("fill", "CLOSED", begun, lambda c: c.fill(epoch="7"), kind(s.Closed)),
     ("fill", "REFUSED", begun, lambda c: c.fill(token="t2"), kind(s.Revoked)),
     ("fill", "REFUSED", cold, lambda c: c.fill(), kind(s.Revoked)),
@@ -768,7 +769,6 @@ def test_claim_of_a_clean_item_schedules_nothing(lab: Lab) -> None:
 @pytest.mark.parametrize(
     ("prepare", "make"),
     [
-        pytest.param(cold, lambda c: c.begin(), id="begin"),
         pytest.param(headless, lambda c: c.begin(), id="begin-dirty"),
         pytest.param(begun, lambda c: c.fill(), id="fill"),
         pytest.param(begun, lambda c: c.fill(count=""), id="fill-gone"),
@@ -791,6 +791,15 @@ def test_resending_changes_nothing(
     once = lab.dump()
     calls.run(call)
     assert lab.dump() == once
+
+
+def test_resent_begin_gets_the_stored_token_but_never_a_revoked_one(lab: Lab) -> None:
+    calls = cold(lab)
+    first = calls.run(calls.begin())
+    assert calls.begin().resend
+    assert calls.run(calls.begin()) == first
+    calls.run(calls.invalidate())
+    assert calls.run(calls.begin()).token != first.token
 
 
 def test_set_is_not_resent(lab: Lab) -> None:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 NOTES = {
     "epoch": "SELECT the shard's epoch before reading from Redis.",
     "snapshot": "SELECT rows, like_count and epoch in one snapshot",
+    "statuses": "SELECT like_count, this user's row and the epoch in one snapshot",
     "commit": "Check the fencing token, write the rows and update like_count in one transaction.",
     "mget": "MGET the item's count and the bucket that holds this user's like.",
     "lrange": "LRANGE the likes that arrived during the load.",

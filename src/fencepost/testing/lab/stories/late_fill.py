@@ -47,7 +47,7 @@ STORY = Story(
         plain=_SCHEDULE,
         fixed=_SCHEDULE,
         ours=(
-            "slow.mget slow.watch slow.snapshot ben.set ben.begin ben.snapshot ben.fill ben.set "
+            "slow.mget slow.watch slow.snapshot ben.set ben.begin ben.statuses ben.fill ben.set "
             "slow.lrange slow.store slow.mget page.mget"
         ),
         title="a load applies the likes that it missed",
