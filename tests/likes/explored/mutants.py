@@ -409,7 +409,7 @@ MUTANTS = [
         "a resent begin restores a revoked token",
         "count_load_and_direct_write",
         "begin",
-        "token = token .. '.' .. redis.call('HINCRBY', epoch_record, 't', 1)",
+        "token = string.format('%s.%.0f', token, redis.call('HINCRBY', epoch_record, 't', 1))",
     ),
     cut("loads do not share a token", "cold_like_succeeds", "begin", "issued[n] or token", "token"),
     cut(

@@ -27,7 +27,7 @@ end
 -- Failed loads leave their tokens behind. Revoking tokens is always safe.
 if redis.call('HLEN', tokens) > 10000 then redis.call('UNLINK', tokens) end
 -- A resent call must not restore a revoked token, because another load may share it.
-token = token .. '.' .. redis.call('HINCRBY', epoch_record, 't', 1)
+token = string.format('%s.%.0f', token, redis.call('HINCRBY', epoch_record, 't', 1))
 local issued, flat = redis.call('HMGET', tokens, unpack(fields)), {}
 for n, field in ipairs(fields) do
   issued[n] = issued[n] or token -- Concurrent loads share a token, so that one of them succeeds.
