@@ -711,7 +711,7 @@ MUTANTS = [
         "a read uses a bucket of another load",
         "load_over_old_buckets",
         "layout.interpret",
-        " and bucket.startswith(prefix)",
+        ' and bucket.startswith(fields[1] + b" ")',
     ),
     cut(
         "a read treats a missing bucket as empty",

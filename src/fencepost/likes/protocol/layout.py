@@ -77,16 +77,21 @@ def status_of(liked: bool, count: int) -> LikeStatus:
     return LikeStatus(liked, max(count, int(liked)))
 
 
-@lru_cache(maxsize=32_768)  # Most heads are read many times between their changes.
+@lru_cache(maxsize=8192)  # Many items share an epoch, a count and a mask.
+def _parse_front(front: bytes) -> tuple[str, int, LikeStatus, LikeStatus]:
+    try:
+        epoch, count, mask = front.split(b" ")
+        return epoch.decode(), int(mask), status_of(False, int(count)), status_of(True, int(count))
+    except ValueError:
+        return "malformed", 0, status_of(False, 0), status_of(True, 0)
+
+
 def parse_head(stored: bytes) -> Head:
     """Parse a head. A malformed one gets an epoch that no shard has."""
-    try:
-        epoch, count, mask, generation, _, _ = stored.split(b" ")
-        statuses = status_of(False, int(count)), status_of(True, int(count))
-        prefix = b"" if generation == _COUNT_ONLY else generation + b" "
-        return Head(epoch.decode(), int(mask), prefix, *statuses)
-    except ValueError:
-        return Head("malformed", 0, b"", status_of(False, 0), status_of(True, 0))
+    front, *rest = stored.rsplit(b" ", 3)
+    epoch, mask, not_liked, liked = _parse_front(front)
+    prefix = rest[0] + b" " if rest and rest[0] != _COUNT_ONLY else b""
+    return Head(epoch, mask, prefix, not_liked, liked)
 
 
 def interpret(
@@ -105,14 +110,15 @@ def interpret(
         if stored is None:
             add(None)
             continue
-        epoch, mask, prefix, not_liked, liked = parse_head(stored)
+        fields = stored.rsplit(b" ", 3)  # This is parse_head, without a call per item.
+        epoch, mask, not_liked, liked = _parse_front(fields[0])
         if epoch != current:
             add(None)
         elif viewer is None:
             add(not_liked)
-        elif prefix and mask != assumed:
+        elif mask != assumed and fields[1] != _COUNT_ONLY:
             add(Moved(mask))
-        elif prefix and bucket is not None and bucket.startswith(prefix):
+        elif bucket is not None and bucket.startswith(fields[1] + b" "):
             add(liked if viewer[1] in bucket else not_liked)
         else:
             add(not_liked.count)
