@@ -55,7 +55,7 @@ def contradiction(
             return f"has the loaded state {field}={state}"
     wrong = [
         *in_head(view, keys, item, epoch, likers),
-        *_in_old_hash(view.value(keys.old_head(item), {}), epoch, likers),
+        *_in_old_hash(old.value if (old := _old_hash(view, keys, item)) else {}, epoch, likers),
     ]
     return wrong[0] if wrong else None
 
@@ -73,6 +73,16 @@ def in_head(view: View, keys: LikeShard, item: str, epoch: str, likers: Set[int]
         expected = [user for user in likers if bucket_of(user, int(mask)) == number]
         if own == generation and sorted(map(int, ids)) != sorted(expected):
             yield f"has {ids} in bucket {number} of mask {mask}"
+
+
+def _old_hash(view: View, keys: LikeShard, item: str) -> Any:
+    """Return the item's hash, unless the journal has format 2.
+
+    A late fill of release 0.4.0 can stamp the hash with an epoch of format 2. That release cannot
+    open such an epoch, so no process reads the hash.
+    """
+    in_use = view.value(keys.epoch_record, {}).get("v") != "2"
+    return view.keys.get(keys.old_head(item)) if in_use else None
 
 
 def _in_old_hash(fields: Mapping[str, str], epoch: str, likers: Set[int]) -> Iterator[str]:
@@ -95,7 +105,7 @@ def wrong_lifetime(view: View, keys: LikeShard, item: str) -> str | None:
     for key in (keys.head(item), keys.tokens(item), keys.log(item), *buckets(view, keys)):
         if key in view.keys and not view.keys[key].volatile:
             return f"{key} never expires"
-    journal, old = view.keys.get(keys.journal(item)), view.keys.get(keys.old_head(item))
+    journal, old = view.keys.get(keys.journal(item)), _old_hash(view, keys, item)
     if journal is not None and journal.volatile:
         return "the journal can expire"
     record = view.value(keys.epoch_record, {})
