@@ -30,16 +30,18 @@ from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard
 log = logging.getLogger("fencepost.likes")
 
 # CPU time in microseconds, of the client and the servers together. Only the ratios matter.
-_STATEMENT: Final = 500.0
-_CALLER: Final = 60.0
-_LOOKUP: Final = 15.0
-_LOAD: Final = 300.0
-_LIKER: Final = 2.5
+_STATEMENT: Final = 1200.0
+_CALLER: Final = 80.0
+_LOOKUP: Final = 20.0
+_LOAD: Final = 200.0
+_LIKER: Final = 2.0
 
 _COUNT_AT_ONCE: Final = 500  # If the store counts rows, a larger count is cached at once.
 _MAX_CHARGED: Final = 100_000
 _MAX_QUEUED: Final = 10_000  # A later miss asks again.
 _LIKERS_PER_BATCH: Final = 20_000
+_FULL_BATCH: Final = 50
+_MAX_DELAYS: Final = 4
 BATCH_DELAY = 0.05
 
 
@@ -96,7 +98,10 @@ class Loader(PerProcess):
         """Load one batch of items. This is a step of a background task or thread."""
         if not len(self):
             return None
-        await io.sleep(BATCH_DELAY)  # More items arrive meanwhile.
+        for _ in range(_MAX_DELAYS):  # More items arrive meanwhile, and share the statements.
+            await io.sleep(BATCH_DELAY)
+            if len(self) >= _FULL_BATCH:
+                break
         with contextlib.suppress(ClientClosed):
             await self.load_next(io)
             return 0.0

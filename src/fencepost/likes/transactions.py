@@ -175,10 +175,7 @@ class TransactionLikes(Likes):
                 self.caller.on_commit(partial(self._warm, wanted, user))
         if len(cached) == len(wanted) and not deferred:
             return cached
-        ids: dict[Any, Id] = {}
-        for item in wanted:
-            with contextlib.suppress(UnknownItem):  # Its column cannot store this id.
-                ids[item] = self._item_id(item)
+        ids: dict[Any, Id] = {i: self._item_id(i) for i in filter(self._is_possible, wanted)}
         found: dict[Id, LikeStatus] = {
             ids[item]: status for item, status in cached.items() if ids[item] not in deferred
         }

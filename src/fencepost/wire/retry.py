@@ -7,8 +7,6 @@ claim that nothing was, so the call ends with that attempt's ``OutcomeUnknown``.
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
 from contextvars import ContextVar
 from enum import Enum, auto
 from time import monotonic
@@ -34,17 +32,19 @@ MIN_ATTEMPT_SECONDS: Final = 0.01
 _has_fallback: Final = ContextVar("fencepost_has_fallback", default=False)
 
 
-@contextlib.contextmanager
-def with_fallback() -> Iterator[None]:
+class with_fallback:
     """Make the calls of this block fail at once if their server is down.
 
     Do not run the user's code in the block, because its calls may have no fallback.
     """
-    token = _has_fallback.set(True)
-    try:
-        yield
-    finally:
-        _has_fallback.reset(token)
+
+    __slots__ = ("_token",)
+
+    def __enter__(self) -> None:
+        self._token = _has_fallback.set(True)
+
+    def __exit__(self, *exception: object) -> None:
+        _has_fallback.reset(self._token)
 
 
 def has_fallback(call: Call[Any]) -> bool:

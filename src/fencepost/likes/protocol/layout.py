@@ -119,7 +119,7 @@ def interpret(
         elif mask != assumed and fields[1] != _COUNT_ONLY:
             add(Moved(mask))
         elif bucket is not None and bucket.startswith(fields[1] + b" "):
-            add(liked if viewer[1] in bucket else not_liked)
+            add(not_liked if bucket.find(viewer[1]) < 0 else liked)
         else:
             add(not_liked.count)
     return found

@@ -49,7 +49,7 @@ class Sizes:
     """The sizes of a load's steps: rows per query, bytes per bucket and buckets per script call."""
 
     page: int = 10_000
-    bucket: int = 400
+    bucket: int = 256
     piece: int = 128
 
 

@@ -6,6 +6,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import islice, repeat
+from operator import add
 from typing import Any, Final, NamedTuple, cast
 
 from fencepost._core.group_commit import copy_error
@@ -81,7 +82,8 @@ class PageReader:
         self.per_shard = per_shard
         self.send_split: Callable[[Port, Page], Awaitable[Answers]] = self.read_split
         self._masks = shards[0].masks
-        self._tags = [shard.keys.tag for shard in shards]
+        self._heads = [shard.keys.head("") for shard in shards]
+        self._buckets = [f"{shard.keys.tag}:L:" for shard in shards]
         self._route = _Route([], [], None)
 
     async def read(
@@ -92,22 +94,30 @@ class PageReader:
         Misses count towards a background load of their items if ``charge`` is true.
         """
         viewer = None if user is None else viewer_of(user)
+        if not all(self._epochs):
+            await self._open(io, items)
+        first = await self._read_cached(io, Page.of(items, self._masks.by_item, viewer))
+        missing = [n for n, cached in enumerate(first) if type(cached) is not LikeStatus]
+        if missing:
+            found = await self._resolve(io, {items[n]: first[n] for n in missing}, user, charge)
+            for n in missing:
+                first[n] = found.get(items[n])
+        return cast("list[LikeStatus | None]", first)
+
+    async def _resolve(
+        self, io: Port, answers: dict[str, Cached | Exception], user: str | None, charge: bool
+    ) -> dict[str, LikeStatus]:
+        """Return the statuses of the existing items for which the cache gave other answers."""
         statuses: dict[str, LikeStatus] = {}
-        pending, masks, dirty_before = items, self._masks.by_item, False
+        dirty_before = False
         for _ in range(self._shards[0].options.rounds):
-            if not all(self._epochs):
-                for number in set(self._numbers(pending)):
-                    await self._shards[number].open(io)
-            answers = await self._read_cached(io, Page.of(pending, masks, viewer)) if items else []
-            if pending is items and {LikeStatus}.issuperset(map(type, answers)):
-                return cast("list[LikeStatus | None]", answers)
             missed: dict[str, int | None] = {}
             masks = {}
-            for item, cached in zip(pending, answers, strict=True):
-                if type(cached) is LikeStatus:
-                    statuses[item] = cached
-                elif cached is None or type(cached) is int:
+            for item, cached in answers.items():
+                if cached is None or type(cached) is int:
                     missed[item] = cached
+                elif type(cached) is LikeStatus:
+                    statuses[item] = cached
                 elif isinstance(cached, Moved):
                     masks[item] = cached.mask
                     self._masks.remember(item, cached.mask)
@@ -117,11 +127,18 @@ class PageReader:
             while batch := dict(islice(rest, MAX_LOAD_BATCH)):
                 # At first, an item is likely to be dirty because a like has just cached it.
                 again += await self._answer_misses(io, batch, user, statuses, dirty_before, charge)
-            pending, dirty_before = [*masks, *again], dirty_before or bool(again)
+            if not masks and not again:
+                return statuses
             masks |= {item: self._masks.by_item.get(item, 0) for item in again}
-            if not pending:
-                return [*map(statuses.get, items)]
+            dirty_before = dirty_before or bool(again)
+            await self._open(io, again)
+            page = Page.of([*masks], masks, None if user is None else viewer_of(user))
+            answers = dict(zip(masks, await self._read_cached(io, page), strict=True))
         raise retries_exhausted(self._shards[0], "a status read")
+
+    async def _open(self, io: Port, items: Sequence[str]) -> None:
+        for number in set(self._numbers(items)):
+            await self._shards[number].open(io)
 
     async def _answer_misses(
         self,
@@ -171,7 +188,7 @@ class PageReader:
             servers = {None if k.format == OLD_FORMAT else k.server for k in known if k}
             server = servers.pop() if len(servers) == 1 else None
             route = self._route = _Route(known, [k.epoch if k else "" for k in known], server)
-        if route.server is not None and not self.per_shard and len(page.items) <= _ITEMS_PER_READ:
+        if route.server is not None and not self.per_shard and 0 < len(page.items) <= _ITEMS_PER_READ:
             numbers = self._numbers(page.items)
             try:
                 return await io.run(self._read_call(page, numbers, route.epochs, route.server))
@@ -184,13 +201,13 @@ class PageReader:
     ) -> Call[Any]:
         """Return the MGET of a page's heads and buckets. Its result has an answer per item."""
         items, masks, viewers = page
-        tags = [*map(self._tags.__getitem__, numbers)]
         # These are LikeShard.head and LikeShard.bucket, without a Python call per key.
-        keys = [f"{tag}:N:{item}" for tag, item in zip(tags, items, strict=True)]
+        keys = [*map(add, map(self._heads.__getitem__, numbers), items)]
         if any(viewers):
+            prefixes = map(self._buckets.__getitem__, numbers)
             keys += [
-                f"{tag}:L:{viewer[0] & mask if viewer else 0}:{item}"
-                for tag, item, mask, viewer in zip(tags, items, masks, viewers, strict=True)
+                f"{prefix}{viewer[0] & mask if mask and viewer else '0'}:{item}"
+                for prefix, item, mask, viewer in zip(prefixes, items, masks, viewers, strict=True)
             ]
 
         def parse(reply: list[bytes | None]) -> list[Cached]:
