@@ -98,8 +98,11 @@ class ReadFallback:
             try:
                 if not self._loads:
                     return await read(items)
-                return await self._unless_down(io, partial(read, items))
+                with with_fallback():
+                    return await read(items)
             except _FAILURES as error:
+                if self._loads and self._is_down(io, error):
+                    return None
                 if isinstance(error, ClientClosed) or (from_server(error) and _is_outage(error)):
                     raise
                 with contextlib.suppress(*_FAILURES):  # The first error names the cause.
@@ -118,12 +121,16 @@ class ReadFallback:
             with with_fallback():
                 return await read()
         except _FAILURES as error:
-            if not (_is_outage(error) and from_server(error)):
+            if not self._is_down(io, error):
                 raise
-            if self._log.due(io.now()):
-                message = "likes %r: reading SQL without the pending changes; the server failed: %s"
-                log.warning(message, self._shards[0].name, printable(error))
             return None
+
+    def _is_down(self, io: Port, error: Exception) -> bool:
+        down = _is_outage(error) and from_server(error)
+        if down and self._log.due(io.now()):
+            message = "likes %r: reading SQL without the pending changes; the server failed: %s"
+            log.warning(message, self._shards[0].name, printable(error))
+        return down
 
     def _by_server(self, items: Sequence[str]) -> list[list[str]]:
         groups: dict[object, list[str]] = {}
