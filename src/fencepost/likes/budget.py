@@ -87,11 +87,17 @@ class MemoryBudget:
         scan = commands.read("HSCAN", self._shards[0].reservations, self._cursor, "COUNT", _PAGE)
         self._cursor, flat = await io.run(scan)
         items = _items(flat[::2])
-        # The logs come first, because a load removes its log only after it has stored the head.
-        logs = await io.all([commands.read("EXISTS", self._shard_of(i).keys.log(i)) for i in items])
+        unloaded = await self._without_buckets(io, items)
+        logs = await io.all(
+            [commands.read("EXISTS", self._shard_of(i).keys.log(i)) for i in unloaded]
+        )
+        # A load removes its log only after it has stored the head, so the heads are read again.
+        idle = [item for item, loading in zip(unloaded, logs, strict=True) if not loading]
+        await self._set(io, dict.fromkeys(await self._without_buckets(io, idle), 0))
+
+    async def _without_buckets(self, io: Port, items: Sequence[str]) -> list[str]:
         heads = await read_heads(io, [(self._shard_of(item), None, item) for item in items])
-        states = zip(items, logs, heads, strict=True)
-        await self._set(io, {item: 0 for item, loading, head in states if not (loading or head)})
+        return [item for item, head in zip(items, heads, strict=True) if head is None]
 
     def _server_of(self, shard: Shard) -> str:
         known = shard.known

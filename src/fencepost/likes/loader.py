@@ -33,7 +33,7 @@ log = logging.getLogger("fencepost.likes")
 _STATEMENT: Final = 1200.0
 _CALLER: Final = 80.0
 _LOOKUP: Final = 20.0
-_LOAD: Final = 200.0
+_LOAD: Final = 300.0
 _LIKER: Final = 2.0
 
 _COUNT_AT_ONCE: Final = 500  # If the store counts rows, a larger count is cached at once.

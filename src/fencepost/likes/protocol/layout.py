@@ -129,8 +129,12 @@ async def read_heads(
     io: Port, items: Sequence[tuple[Shard, ShardEpoch | None, str]]
 ) -> list[Head | None]:
     """Return each item's head if it has buckets, and otherwise None. A None epoch matches any."""
-    replies = await io.all([commands.mget([shard.keys.head(item)]) for shard, _, item in items])
-    heads = [stored and parse_head(stored) for (stored,) in replies]
+    by_tag: dict[str, list[str]] = {}
+    for shard, _, item in items:
+        by_tag.setdefault(shard.keys.tag, []).append(shard.keys.head(item))
+    replies = await io.all([*map(commands.mget, by_tag.values())])
+    stored = {tag: iter(reply) for tag, reply in zip(by_tag, replies, strict=True)}
+    heads = [(text := next(stored[shard.keys.tag])) and parse_head(text) for shard, _, _ in items]
     return [
         head if head and head.prefix and (known is None or head.epoch == known.epoch) else None
         for head, (_, known, _) in zip(heads, items, strict=True)

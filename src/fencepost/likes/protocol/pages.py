@@ -188,7 +188,11 @@ class PageReader:
             servers = {None if k.format == OLD_FORMAT else k.server for k in known if k}
             server = servers.pop() if len(servers) == 1 else None
             route = self._route = _Route(known, [k.epoch if k else "" for k in known], server)
-        if route.server is not None and not self.per_shard and 0 < len(page.items) <= _ITEMS_PER_READ:
+        if (
+            route.server is not None
+            and not self.per_shard
+            and 0 < len(page.items) <= _ITEMS_PER_READ
+        ):
             numbers = self._numbers(page.items)
             try:
                 return await io.run(self._read_call(page, numbers, route.epochs, route.server))
