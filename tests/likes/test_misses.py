@@ -101,7 +101,10 @@ def test_explicit_options_override_the_defaults(server_url, engine):
             assert (options.on_down, options.trust_count) == expected
 
 
-async def test_item_is_loaded_once_its_misses_have_paid_for_it(open_likes, engine, cached):
+async def test_item_is_loaded_once_its_misses_have_paid_for_it(
+    open_likes, engine, cached, monkeypatch
+):
+    monkeypatch.setattr(loader, "_LIKER", 6.0)  # A thousand likers then cost several misses.
     add_item(engine, 2, "ann")
     add_item(engine, 3, *LIKERS)
     likes, misses = open_likes(), {}

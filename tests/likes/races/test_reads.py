@@ -106,12 +106,13 @@ def test_control_ack_keeps_the_users_token(make_lab: LabMaker) -> None:
 @pytest.mark.race(number=37)
 def test_metadata_is_never_a_liker(lab: Lab) -> None:
     """User ids that look like a bucket's generation, a token's field or a sentinel are ordinary users."""
-    item = warmed(lab)
-    generation = lab.command("GET", lab.keys.bucket(str(item), 0)).decode().strip()
-    odd = (generation, "#", "#n", SENTINEL, "u", "0")
+    item = lab.item()
     store = lab.store
     with Client.from_url(lab.client_url, namespace=lab.client.namespace) as client:
         likes = client.likes("likes", store=store, options=SLOW)
+        assert likes.preload([item]) == 1
+        generation = lab.command("GET", lab.keys.bucket(str(item), 0)).decode().strip()
+        odd = (generation, "#", "#n", SENTINEL, "u", "0")
         assert {likes.status(item, user) for user in odd} == {LikeStatus(False, 0)}
         assert likes.likers(item).items == []
         for number, user in enumerate(odd, 1):
