@@ -136,6 +136,23 @@ def test_many_to_many_generic_vote_and_soft_deleted_models(site):
     assert not site.Favorite.objects.exists()
 
 
+@on_every_database
+def test_plain_field_can_hold_the_item(site, configure):
+    hearts = {"MODEL": "legacy.Heart", "ITEM": "image_id", "ITEM_MODEL": "legacy.Image"}
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": {"hearts": {**hearts, "USER": "username"}}})
+    likes, image = get_likes("hearts"), site.Image.objects.create()
+    site.Heart.objects.create(image_id=str(image.pk), username="ann")
+    assert likes.like(image.pk, "bob", durability="committed").count == 2
+    assert likes.attach([image], "ann")[0].like_status == LikeStatus(True, 2)
+    with transaction.atomic():
+        image.save()
+        assert likes.unlike(image.pk, "ann", durability="committed").count == 1
+    assert [*site.Heart.objects.values_list("image_id", "username")] == [(str(image.pk), "bob")]
+    item = image.pk
+    likes.forget_item(item)
+    assert (site.Heart.objects.count(), likes.status_many([item])) == (0, {})
+
+
 @on_sqlite
 def test_the_test_helper_follows_the_same_settings(site):
     class Case(FencepostTestMixin, test.TestCase):

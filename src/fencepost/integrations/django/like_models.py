@@ -57,17 +57,16 @@ class LikeModels:
         self.content_type = None
         if isinstance(self.item, models.ForeignKey):
             self.item_model, self.target = self.item.related_model, self.item.target_field
-        elif hasattr(self.item, "ct_field") and "ITEM_MODEL" in config:
-            self.content_type = _field(model, self.item.ct_field)
-            self.item, self.item_model = (
-                _field(model, self.item.fk_field),
-                _model(name, "ITEM_MODEL"),
-            )
+        elif "ITEM_MODEL" in config:
+            if hasattr(self.item, "ct_field"):
+                self.content_type = _field(model, self.item.ct_field)
+                self.item = _field(model, self.item.fk_field)
+            self.item_model = _model(name, "ITEM_MODEL")
             self.target = self.item_model._meta.pk
         else:
             raise ImproperlyConfigured(
-                "ITEM must name a ForeignKey, or a GenericForeignKey together with ITEM_MODEL, "
-                f"got {self.item}"
+                f"ITEM names {self.item}, which is not a ForeignKey, so ITEM_MODEL must name the "
+                "model whose primary keys it holds"
             )
         usual = any(field.name == "like_count" for field in self.item_model._meta.concrete_fields)
         count = config.get("COUNT", "like_count" if usual else None)

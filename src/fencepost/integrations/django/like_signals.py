@@ -124,7 +124,7 @@ def _report_cascade(schema: LikeModels, rows: Any) -> None:
 def _before_item_delete(schema: LikeModels, instance: Any, **_: object) -> None:
     # Otherwise a flush could insert a like between the deletion of the likes and that of the item.
     schema.lock_items([_item(schema, instance)])
-    if schema.content_type is None:
+    if schema.item.is_relation:
         cascades = schema.item.remote_field.on_delete in _CASCADES
     else:  # Only a GenericRelation makes Django delete them.
         cascades = any(f.related_model is schema.model for f in instance._meta.private_fields)

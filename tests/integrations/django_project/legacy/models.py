@@ -36,6 +36,13 @@ class Image(models.Model):
     favorites = GenericRelation(Favorite)
 
 
+class Heart(models.Model):
+    """A like without any key, which holds the image's id and the user's name as text."""
+
+    image_id = models.CharField(max_length=40)
+    username = models.CharField(max_length=40)
+
+
 class Vote(models.Model):
     story = models.ForeignKey(Story, models.CASCADE)
     user = models.ForeignKey(Person, models.CASCADE)

@@ -120,7 +120,7 @@ class ModelStore(SqlLikes):
             schema.lock_items([item])
             removed = schema.pairs(schema.likes([item]))
             _, deleted = schema.likes([item]).delete()
-            if schema.where and schema.content_type is None:  # Its downvotes cannot outlive it.
+            if schema.where and schema.item.is_relation:  # Its downvotes cannot outlive it.
                 schema.objects(schema.model).filter((schema.item.attname, item)).delete()
             schema.call_hook([], removed)
             schema.objects(schema.item_model).filter((schema.target.attname, item)).delete()
