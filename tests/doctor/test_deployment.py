@@ -9,10 +9,11 @@ import redis
 from click.testing import CliRunner
 from sqlalchemy import create_engine
 
+from fencepost.cli.db import db
 from fencepost.cli.doctor import doctor
 from fencepost.doctor import server as checks
 from fencepost.server import start
-from fencepost.sql import guards
+from fencepost.sql import fence, guards
 from support.require import require
 from support.servers.valkey import MATRIX, ServerProcess, find_binary
 
@@ -154,6 +155,27 @@ def test_embedded_installation_is_found_by_default(tmp_path):
     assert result.exit_code == 0, result.output
     (tmp_path / ".data" / "format").write_text("2")
     assert run().problems == {("danger", "data folder")}
+
+
+def test_missing_lease_table_is_reported_and_its_creation_is_named(database_url):
+    def warnings():
+        return [
+            found["text"]
+            for found in run("--database", database_url).findings
+            if "lease" in found["text"]
+        ]
+
+    def upgrade():
+        return CliRunner().invoke(db, ["upgrade", "--database", database_url]).output
+
+    assert "fencepost_lease" not in upgrade()
+    assert warnings() == []
+    engine = create_engine(database_url)
+    fence.leases.drop(engine)
+    engine.dispose()
+    assert "lack fencepost_lease" in warnings()[0]
+    assert "fence: added fencepost_lease" in upgrade()
+    assert warnings() == []
 
 
 def test_schema_versions_are_reported(database_url):

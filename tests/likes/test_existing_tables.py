@@ -245,6 +245,15 @@ def test_check_warns_unless_an_index_finds_the_likes_of_an_item(
     assert caplog.text.count("create an index on (post_id, user_id)") == warns
 
 
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+@pytest.mark.parametrize("actual", ["bigint", "text"])
+def test_check_warns_if_the_item_columns_cannot_be_compared(site, attach, actual, caplog):
+    site.create(sa.UniqueConstraint("post_id", "user_id"), reference=sa.Integer)
+    site.run(sa.text(f"ALTER TABLE reactions ALTER post_id TYPE {actual}"))
+    attach()
+    assert ("every read will fail" in caplog.text) == (actual == "text")
+
+
 @everywhere
 def test_item_id_beyond_its_column_is_an_unknown_item(site, attach):
     site.create(unique())

@@ -72,6 +72,8 @@ def _upgrade(engine: Engine, names: tuple[str, ...], campus: bool, sql: bool) ->
     migrations.upgrade(engine, *schemas, strict=True)
     for status in statuses:
         action = "up to date" if status.current else "upgraded" if status.installed else "created"
+        if status.installed and status.absent:
+            action = f"added {', '.join(status.absent)}, on which the application needs privileges"
         echo(f"{status.name}: {action} (revision {status.head})")
 
 

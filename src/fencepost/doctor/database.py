@@ -113,6 +113,9 @@ def _check_schema(status: SchemaStatus) -> Finding:
     if not status.current:
         text = f"{tables} have not been upgraded to revision {status.head}."
         return Finding("warning", "schema", text, _UPGRADE, features)
+    if status.absent:
+        text = f"{tables} lack {', '.join(status.absent)}, so some checks are turned off."
+        return Finding("warning", "schema", text, _UPGRADE, features)
     return Finding("ok", "schema", f"{tables} are at revision {status.head}.", features=features)
 
 

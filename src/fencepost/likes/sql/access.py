@@ -16,11 +16,12 @@ from fencepost.likes.sql.lookup import rows_in
 from fencepost.likes.sql.maintenance import count_rows
 from fencepost.likes.sql.schema import SCHEMA
 from fencepost.likes.sql.tables import LikeTables
-from fencepost.sql import controls, fence
+from fencepost.sql import controls, failures, fence
 from fencepost.sql.roles import Access, check_access, check_writable, schema_access
 from fencepost.sql.types import exact_collation
 
 log = logging.getLogger("fencepost.likes")
+_UNDEFINED_OPERATOR: Final = "42883"
 _SAMPLE: Final = 10
 _MAX_SAMPLED_COUNT: Final = 10_000
 
@@ -63,11 +64,25 @@ def write_problems(connection: Connection, tables: LikeTables) -> list[str]:
         return [f"Its role could not be checked: {error.orig}"]
     if not problems:
         try:  # These are only warnings, so a table that cannot be read yet is no error.
-            for examine in (_examine_tables, _examine_indexes):
+            for examine in (_examine_join, _examine_tables, _examine_indexes):
                 controls.attempt(connection, partial(examine, connection, tables))
         except controls.TransactionLost as lost:
             raise lost.error from None
     return [f"{problem.text} {problem.fix}" for problem in problems]
+
+
+def _examine_join(connection: Connection, tables: LikeTables) -> None:
+    """Warn if the declared types of the item columns are not those in the database."""
+    try:
+        connection.execute(select(tables.item).where(tables.of_item).limit(0))
+    except DBAPIError as error:
+        if failures.sqlstate(error) == _UNDEFINED_OPERATOR:
+            log.warning(
+                "every read will fail, because the database cannot compare %s with %s; declare both "
+                "with the types that their columns have. %s",
+                *(tables.like_item, tables.item, failures.message(error)),
+            )
+        raise
 
 
 def _examine_tables(connection: Connection, tables: LikeTables) -> None:

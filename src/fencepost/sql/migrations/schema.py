@@ -23,6 +23,7 @@ class SchemaStatus:
         installed: Whether any of the schema's tables exists.
         missing: Missing tables and columns, as ``table`` and ``table.column``.
         too_new: Whether the recorded revision is unknown to this version of fencepost.
+        absent: The optional tables that the database lacks.
     """
 
     name: str
@@ -31,6 +32,7 @@ class SchemaStatus:
     installed: bool
     missing: tuple[str, ...]
     too_new: bool
+    absent: tuple[str, ...] = ()
 
     @property
     def current(self) -> bool:
@@ -82,7 +84,9 @@ class Schema:
         missing = self.missing(connection)
         installed = any(table.name not in missing for table in self.tables)
         too_new = revision is not None and revision not in self.revisions
-        return SchemaStatus(self.name, revision, self.revisions[-1], installed, missing, too_new)
+        absent = tuple(t.name for t in self.optional if not inspector.has_table(t.name, db_schema))
+        head = self.revisions[-1]
+        return SchemaStatus(self.name, revision, head, installed, missing, too_new, absent)
 
     def missing(self, connection: Connection) -> tuple[str, ...]:
         """Return the tables and columns that the database lacks."""
