@@ -56,6 +56,7 @@ def app(server_url: str, namespace: str, tmp_path: Path, monkeypatch: pytest.Mon
     store.create_tables()
     with Client.from_url(server_url, namespace=namespace) as client:
         likes: Likes = client.likes("activities", store=store)
+        likes.preload([1, 2])
         for item, user in ((1, "ann"), (1, "bob"), (2, "ann")):
             likes.like(item, user)
     engine.dispose()

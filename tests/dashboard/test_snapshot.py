@@ -56,7 +56,7 @@ def test_large_keyspace_is_scanned_over_several_snapshots(scratch, monkeypatch):
         while not discovery.complete:
             take(client, discovery)
         assert all(take(client, discovery).queues for _ in range(10))
-        client.command("DEL", *job_keys(client.namespace, "mail").turn)
+        client.command("DEL", *job_keys(client.namespace, "mail").all)
         assert not all(take(client, discovery).queues for _ in range(20))
 
 
