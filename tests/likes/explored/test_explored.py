@@ -28,7 +28,7 @@ COUNTEREXAMPLES = json.loads(Path(__file__).with_name("counterexamples.json").re
 """A failing schedule per mutant. The search for each mutant prints a current one."""
 
 QUICK = ("delete_rejected warm", "load_and_unlike counted", "read_and_last_unlike counted")
-SMALL = 5_000  # An ordinary test run exhausts the scenarios with at most this many states.
+SMALL = 20_000  # An ordinary test run exhausts the scenarios with at most this many states.
 STATES = int(os.environ.get("EXPLORE_STATES", "2000000"))  # each, for `make explore`
 WALKS = min(5_000, STATES // 100)
 PREEMPTIONS = 3  # The bound for scenarios that are too large to explore completely.
