@@ -7,6 +7,7 @@ import pytest
 
 from campus.running import campus, command, open_app
 from fencepost.server import start
+from fencepost.server.launcher import keep_stopped
 from support.releases import RECENT_RELEASES, release_env
 
 
@@ -20,6 +21,9 @@ async def test_start_finishes_the_upgrade_only_on_an_unused_embedded_server(sett
     async with open_app(settings) as api:
         assert not await needs_upgrade(api)
         await campus(api).likes.finish_upgrade(undo=True)
+    if kind == "own":
+        with keep_stopped(settings.server_dir):  # This waits until every handle is closed.
+            pass
     caplog.clear()
     with start(settings.server_dir) if kind == "shared" else nullcontext():
         async with open_app(settings) as api:

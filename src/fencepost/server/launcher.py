@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
@@ -111,10 +111,9 @@ def start(data: str | os.PathLike[str] | None = None) -> EmbeddedServer:
     check_format(data)  # Do not even create lock files in a folder of a newer format.
     with _start_lock(data) as start_lock:
         ensure_format(data)
-        was_unused = _is_free(data / "users.lock")
         users_lock = open_private(data / "users.lock")
         try:
-            fcntl.flock(users_lock, fcntl.LOCK_SH)
+            was_unused = _become_user(users_lock)
             if not _join(data):
                 _launch(find_binary(data), data, start_lock)
             pid, path = _read_running(data)
@@ -122,6 +121,17 @@ def start(data: str | os.PathLike[str] | None = None) -> EmbeddedServer:
         except BaseException:
             os.close(users_lock)
             raise
+
+
+def _become_user(users_lock: int) -> bool:
+    """Take the shared lock, and return whether nobody else has it. The caller holds start.lock."""
+    fcntl.flock(users_lock, fcntl.LOCK_SH)  # This waits out the supervisor's check for users.
+    alone = False
+    with suppress(BlockingIOError):
+        fcntl.flock(users_lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        alone = True
+    fcntl.flock(users_lock, fcntl.LOCK_SH)  # Even a failed conversion can release the lock.
+    return alone
 
 
 @contextmanager
