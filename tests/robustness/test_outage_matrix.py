@@ -180,7 +180,7 @@ def outage(fault: str, seconds: float, **options: Any) -> Iterator[list[Site]]:
             "database_stopped": (postgres.kill, postgres.start),
         }[fault]
         begin()
-        time.sleep(seconds)
+        time.sleep(seconds)  # The length of the outage is the fault.
         end()
         yield sites
 

@@ -62,9 +62,9 @@ class LikeOptions:
         batch_items: The maximum number of items per transaction. At most 1,900 are used.
         batch_changes: The maximum number of changes per transaction. At most 1,900 are used.
         load_timeout: The timeout for a load from SQL. The sync API waits as long as the driver does.
-        on_down: What reads do while Redis is unreachable. ``"raise"`` raises ``Unavailable``.
-            ``"load"`` answers from SQL, without the changes that are still pending. Likes always raise.
-            ``defaults="0.5"`` selects ``"load"``.
+        on_down: The behaviour of reads while Redis is unreachable. ``"raise"`` raises
+            ``Unavailable``. ``"load"`` answers from SQL, without the changes that are still pending.
+            Likes always raise. ``defaults="0.5"`` selects ``"load"``.
         retry_invalidations: Whether ``invalidate`` succeeds while Redis is unreachable, and is applied
             when it returns. The default is False, or True with ``defaults="0.5"``.
         max_loads: The maximum number of concurrent reads of SQL for cache misses, per process. Callers

@@ -100,7 +100,7 @@ async def disrupt(
                 server.pause()
                 await asyncio.sleep(rng.random() * TTL)  # The length of the outage is the fault.
                 server.resume()
-        # Let renewals and quarantines make progress.
+        # The pause sets the rate of faults. Renewals and quarantines advance only with time.
         await asyncio.sleep(rng.random() * 0.3)
     return times
 

@@ -47,7 +47,7 @@ class Page(NamedTuple):
 
 
 class _Route(NamedTuple):
-    """What follows from the shards' ``known`` epochs. ``server`` is None unless one read serves all."""
+    """The shards' epochs, and their common server. That is None if one MGET cannot serve a page."""
 
     known: list[ShardEpoch | None]
     epochs: list[str]

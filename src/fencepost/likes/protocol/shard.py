@@ -50,7 +50,7 @@ class Shard:
     Attributes:
         epochs: The last known epoch of every shard of the like cache, by number. A shard that must be
             opened has None. Each actor of the explorer needs a table of its own.
-        masks: What this process knows about the number of each item's buckets.
+        masks: The last known bucket mask of each item that has several buckets.
         rejection_log: Limits warnings about changes that the database rejects.
         stall_log: Limits warnings about rejected changes that stay in the journal.
         orphan_log: Limits warnings about changes to items that no longer exist.
