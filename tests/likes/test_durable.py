@@ -32,7 +32,6 @@ from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import durable
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.durable import (
-    DONE,
     ChangeRequest,
     ChangeResult,
     Outcome,
@@ -128,10 +127,8 @@ def test_control_repeated_like_that_does_not_wait_is_not_in_sql(lab: Lab) -> Non
 
     def no_wait(io: Port) -> Any:
         async def join(request: ChangeRequest) -> ChangeResult:
-            (applied,), _ = await set_all(
-                io, lab.own(), [dataclasses.replace(request, must_commit=False)]
-            )
-            return dataclasses.replace(DONE, result=applied.result)
+            (applied,), _ = await set_all(io, lab.own(), [request])
+            return ChangeResult(Outcome.DONE, result=applied.result)
 
         return set_committed(io, lab.own(), str(item), "u", True, join)
 
@@ -168,7 +165,7 @@ def test_missing_entry_is_unknown_if_the_row_differs(lab: Lab) -> None:
 def test_control_treating_a_missing_entry_as_committed_loses_the_like(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(durable, "classify", lambda shard, request, version, flush: DONE)
+    monkeypatch.setattr(durable, "classify", lambda *_: (Outcome.DONE, ""))
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
@@ -823,7 +820,8 @@ def test_group_makes_one_call_per_item(lab: Lab) -> None:
             calls.append(len(sent))
             return await port.all(sent, return_exceptions)
 
-    results, _ = run_sync(set_all(Counting(), lab.own(), requests))  # type: ignore[arg-type]
+    to_claim = [*map(str, items)]
+    results, _ = run_sync(set_all(Counting(), lab.own(), requests, to_claim))  # type: ignore[arg-type]
     assert calls == [7]  # One pipeline. 300 users need three calls, and the claim is last.
     assert [result.result.count for result in results if result.result] == [*range(31, 331), 1, 0]
     assert [result.outcome for result in results[-2:]] == [Outcome.COLD, Outcome.COLD]

@@ -17,7 +17,7 @@ import pytest
 
 from fencepost._core.keys import field_of
 from fencepost.likes.protocol import committer, durable
-from fencepost.likes.protocol.durable import DONE, ChangeRequest, classify
+from fencepost.likes.protocol.durable import Outcome, classify
 from fencepost.likes.protocol.flush import FlushedBatch
 from fencepost.testing import PlayError, ScratchServer, explore, replay
 from likes.explored.catalogue import CASES, SCENARIOS
@@ -112,27 +112,18 @@ def test_counterexample_fails_only_with_its_mutant(mutant: Mutant, scratch: Scra
 # Mutants of committed likes
 
 
-def _assumes_absent_is_committed(
-    shard: Any, request: ChangeRequest, version: str, flush: FlushedBatch
-) -> Any:
-    result = classify(shard, request, version, flush)
-    absent = field_of(request.user) not in dict(flush.journals[request.item].entries)
-    return DONE if result is not None and absent else result
+def _assumes_absent_is_committed(flush: FlushedBatch, item: str, user: str, version: str) -> Any:
+    absent = field_of(user) not in flush.versions[item]
+    return (Outcome.DONE, "") if absent else classify(flush, item, user, version)
 
 
-def _ignores_entry_version(
-    shard: Any, request: ChangeRequest, version: str, flush: FlushedBatch
-) -> Any:
-    in_journal = field_of(request.user) in dict(flush.journals[request.item].entries)
-    return (
-        DONE if in_journal and not flush.done.orphans else classify(shard, request, version, flush)
-    )
+def _ignores_entry_version(flush: FlushedBatch, item: str, user: str, version: str) -> Any:
+    committed = field_of(user) in flush.versions[item] and not flush.done.orphans
+    return (Outcome.DONE, "") if committed else classify(flush, item, user, version)
 
 
-def _ignores_dead_letters(
-    shard: Any, request: ChangeRequest, version: str, flush: FlushedBatch
-) -> Any:
-    return classify(shard, request, version, replace(flush, done=replace(flush.done, poison=())))
+def _ignores_dead_letters(flush: FlushedBatch, *change: str) -> Any:
+    return classify(replace(flush, done=replace(flush.done, poison=())), *change)
 
 
 @pytest.mark.parametrize(

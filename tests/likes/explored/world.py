@@ -19,6 +19,7 @@ from fencepost.journal.protocol import ERA
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import audit, committer, durable, lifecycle, misses
 from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.flush import acknowledge
 from fencepost.likes.protocol.likers import Sizes, load_likers
 from fencepost.likes.protocol.load import load_many
 from fencepost.likes.protocol.pages import Misses, PageReader
@@ -433,7 +434,7 @@ class LikesWorld:
 
             async def share(change: committer.AppliedChange) -> str:
                 outcome, done = await committer.commit_together(io, [shard], [change])
-                await committer.acknowledge_all(io, done)
+                await acknowledge(io, done)
                 return outcome
 
             change = str(item), str(user), liked

@@ -25,10 +25,12 @@ from fencepost.journal.protocol import ShardEpoch, max_changes, max_items
 from fencepost.journal.scripts import Claimed
 from fencepost.likes import scripts as s
 from fencepost.likes.protocol import durable
+from fencepost.likes.protocol.durable import Outcome
 from fencepost.likes.protocol.flush import (
+    Claim,
     FlushedBatch,
     FlushReport,
-    ack_calls,
+    acknowledge,
     claim_call,
     read_batch,
 )
@@ -36,13 +38,18 @@ from fencepost.likes.protocol.rows import read_pairs
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import LikeResult, SendChange, set_like
 from fencepost.likes.store import CommitRequest, Committed
-from fencepost.observe import Flushed, FlushRefused
 
 # The outcomes of a change. A receipt has one character per change.
 CONFIRMED: Final = "c"
 AGAIN: Final = "a"  # Another flusher was ahead, or the batch was full. A later turn may succeed.
 SEPARATELY: Final = "s"  # The caller must commit the change itself.
 _READ: Final = "r"
+_NEXT_STEP: Final = {
+    Outcome.DONE: CONFIRMED,
+    Outcome.LATER: AGAIN,
+    Outcome.ABSENT: _READ,
+    Outcome.READ: _READ,
+}
 _MAX_TURNS: Final = 3
 TURN_MS = 1_000  # A committer that crashes or pauses delays the others by this much.
 POLL = 0.1  # Seconds after which a waiting process asks again without a notification.
@@ -58,16 +65,6 @@ class AppliedChange(NamedTuple):
 
 
 _decode: Final = msgspec.json.Decoder(list[AppliedChange]).decode
-
-
-@dataclass(frozen=True, slots=True)
-class ShardCommit:
-    """One shard's part of a transaction."""
-
-    shard: Shard
-    known: ShardEpoch
-    claimed: Claimed
-    flush: FlushedBatch
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,9 +131,8 @@ class Committer:
                 spans[other] = slice(start, len(changes))
         try:
             outcomes, commits = await commit_together(io, self.shards, changes)
-        except (
-            Exception
-        ):  # Repeating a batch is harmless, and each caller's commit reports the error.
+        except Exception:
+            # Repeating a batch is harmless, and each caller's commit reports the error.
             outcomes, commits = SEPARATELY * len(changes), []
         self.on_outcomes(outcomes[: len(own)])
         receipts = [part for other, span in spans.items() for part in (other, outcomes[span])]
@@ -144,10 +140,10 @@ class Committer:
         if receipts:
             await self._end_turn(io, token, False, receipts)
         with contextlib.suppress(FencepostError):  # A flusher removes what is left in the journal.
-            await acknowledge_all(io, commits)
+            await acknowledge(io, commits)
         await self._end_turn(io, token, True, ())
         for commit in commits:
-            self.on_flush(commit.flush.report)
+            self.on_flush(commit.report)
         return outcomes[: len(own)]
 
     async def _end_turn(self, io: Port, token: str, release: bool, receipts: Sequence[str]) -> None:
@@ -170,7 +166,7 @@ async def set_shared(
         try:
             outcome = await share(AppliedChange(*pair, result.version))
         except TimeoutError as timeout:
-            unknown = durable.ChangeResult(durable.Outcome.UNKNOWN, str(timeout), result)
+            unknown = durable.ChangeResult(Outcome.UNKNOWN, str(timeout), result)
             raise durable.not_confirmed(unknown) from None
         if outcome == CONFIRMED:
             return result
@@ -181,7 +177,7 @@ async def set_shared(
 
 async def commit_together(
     io: Port, shards: Sequence[Shard], changes: Sequence[AppliedChange]
-) -> tuple[str, list[ShardCommit]]:
+) -> tuple[str, list[FlushedBatch]]:
     """Claim and commit the changes' items. Return the outcomes and what must be acknowledged."""
     numbers = [shard_number(change.item, len(shards)) for change in changes]
     items: dict[int, dict[str, None]] = {}
@@ -199,7 +195,7 @@ async def commit_together(
         rows = [(shards[numbers[i]], known[numbers[i]], changes[i]) for i in to_read]
         for index, matches in zip(to_read, await _rows_match(io, rows), strict=True):
             outcomes[index] = CONFIRMED if matches else SEPARATELY
-    return "".join(outcomes), [r for r in results.values() if isinstance(r, ShardCommit)]
+    return "".join(outcomes), [r for r in results.values() if isinstance(r, FlushedBatch)]
 
 
 async def flush_together(
@@ -213,69 +209,48 @@ async def flush_together(
         (shards[n], known, [*items]) for n, items in due.items() if (known := shards[n].known)
     ]
     limit = max(1, max_changes(shards[0]) // len(due))
-    commits = [c for c in await _claim_and_commit(io, wanted, limit) if isinstance(c, ShardCommit)]
-    await acknowledge_all(io, commits)
-    return {commit.shard.shard_id.shard: commit.flush.report for commit in commits}
+    commits = [c for c in await _claim_and_commit(io, wanted, limit) if isinstance(c, FlushedBatch)]
+    await acknowledge(io, commits)
+    return {commit.claim.shard.shard_id.shard: commit.report for commit in commits}
 
 
 async def _claim_and_commit(
     io: Port, wanted: Sequence[tuple[Shard, ShardEpoch, list[str]]], limit: int | None = None
-) -> list[ShardCommit | str]:
+) -> list[FlushedBatch | str]:
     """Return each shard's commit, or else the outcome of all its changes."""
     if not wanted:
         return []
     started, store = io.now(), wanted[0][0].store
     calls = [claim_call(*part, limit) for part in wanted]
-    claims: list[Any] = await io.all(calls, return_exceptions=True)
+    replies: list[Any] = await io.all(calls, return_exceptions=True)
+    claims = {n: Claim(*wanted[n], r) for n, r in enumerate(replies) if type(r) is Claimed}
     requests = {}
-    for index, ((shard, known, items), claimed) in enumerate(zip(wanted, claims, strict=True)):
-        journals = zip(items, claimed.journals, strict=True) if type(claimed) is Claimed else ()
+    for index, claim in claims.items():
+        journals = claim.journals.items()
         if batches := [read_batch(store, *pair) for pair in journals if pair[1].entries]:
-            requests[index] = CommitRequest(
-                shard.shard_id, int(known.epoch), claimed.fence, batches
-            )
+            fencing = claim.shard.shard_id, int(claim.known.epoch), claim.claimed.fence
+            requests[index] = CommitRequest(*fencing, batches)
     commit_many = wanted[0][0].optional("commit_many")
-    replies = await io.call(commit_many, [*requests.values()]) if requests else ()
+    replies = await io.call(commit_many, [*requests.values()]) if requests else []
     committed = dict(zip(requests, replies, strict=True))
-    return [
-        _shard_result(*part, claimed, committed.get(index, Committed()), io.now() - started)
-        if type(claimed) is Claimed
-        else SEPARATELY
-        for index, (part, claimed) in enumerate(zip(wanted, claims, strict=True))
-    ]
+    results: list[FlushedBatch | str] = [SEPARATELY] * len(wanted)
+    for index, claim in claims.items():
+        done = committed.get(index, Committed())
+        if done is None or done.poison or done.orphans or done.locked:
+            continue
+        if (flush := claim.settle(done)) is not None:
+            flush.emit(io.now() - started)
+            results[index] = flush
+        elif done.refused == "fence":
+            results[index] = AGAIN
+    return results
 
 
-def _shard_result(
-    shard: Shard,
-    known: ShardEpoch,
-    items: Sequence[str],
-    claimed: Claimed,
-    done: Committed | None,
-    seconds: float,
-) -> ShardCommit | str:
-    listener, number = shard.hook.listener, shard.shard_id.shard
-    if done is None or done.poison or done.orphans or done.locked:
-        return SEPARATELY
-    if done.refused:
-        if listener is not None:
-            listener(FlushRefused(shard.name, number, done.refused))
-        return AGAIN if done.refused == "fence" else SEPARATELY
-    entries = sum(len(journal.entries) for journal in claimed.journals)
-    if listener is not None:
-        listener(Flushed(shard.name, number, len(items), entries, done.changed, 0, seconds))
-    journals = dict(zip(items, claimed.journals, strict=True))
-    flush = FlushedBatch(FlushReport(entries, done.changed), journals, done)
-    return ShardCommit(shard, known, claimed, flush)
-
-
-def _outcome(change: AppliedChange, result: ShardCommit | str) -> str:
+def _outcome(change: AppliedChange, result: FlushedBatch | str) -> str:
     if isinstance(result, str):
         return result
-    request = durable.ChangeRequest(change.item, change.user, change.liked)
-    decision = durable.classify(result.shard, request, change.version, result.flush)
-    if isinstance(decision, durable.ChangeResult):
-        return CONFIRMED if decision.outcome is durable.Outcome.DONE else SEPARATELY
-    return AGAIN if decision is durable.NextStep.LATER else _READ
+    outcome, _ = durable.classify(result, change.item, change.user, change.version)
+    return _NEXT_STEP.get(outcome, SEPARATELY)
 
 
 async def _rows_match(
@@ -290,10 +265,3 @@ async def _rows_match(
         and found.epochs[shard.shard_id.shard] == int(known.epoch)
         for shard, known, change in rows
     ]
-
-
-async def acknowledge_all(io: Port, commits: Sequence[ShardCommit]) -> None:
-    """Remove the committed versions from the journals, in one round trip."""
-    await io.all(
-        [call for c in commits for call in ack_calls(c.shard, c.known, c.claimed, c.flush)]
-    )

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
+from itertools import cycle
 from typing import Any, Final
 
 from fencepost._core.group_commit import NotStarted, copy_error
@@ -25,12 +26,7 @@ from fencepost._core.keys import field_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused
-from fencepost.journal.protocol import (
-    TRANSIENT_ERRORS,
-    ShardEpoch,
-    max_items,
-    retries_exhausted,
-)
+from fencepost.journal.protocol import TRANSIENT_ERRORS, ShardEpoch, max_items, retries_exhausted
 from fencepost.journal.scripts import Claimed, Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.options import MAX_CHANGES_PER_CALL
@@ -39,13 +35,8 @@ from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.load import load
 from fencepost.likes.protocol.rows import read_pairs
 from fencepost.likes.protocol.shard import LoadRequest, Shard, unknown_item
-from fencepost.likes.protocol.state import (
-    LikeResult,
-    set_call,
-    wanted_state,
-)
+from fencepost.likes.protocol.state import LikeResult, set_call, wanted_state
 from fencepost.likes.scripts import read_version
-from fencepost.likes.store import DeadLetter
 
 
 class Outcome(Enum):
@@ -60,6 +51,10 @@ class Outcome(Enum):
     LOCKED = "a lock timeout on a row that the change needs"
     MISMATCH = "the row differs, so the change was superseded, or lost"
     UNKNOWN = "unknown"
+    # These name the group's next step. Only a caller without ``must_commit`` can receive ``READ``.
+    LATER = "the change may be in the unclaimed part of the journal"
+    ABSENT = "the change is not in the journal"
+    READ = "the row must be read"
 
 
 @dataclass(slots=True)
@@ -100,12 +95,12 @@ class ChangeResult:
 
 
 # These are used for every like, and looking up an enum member is slow.
-_APPLIED: Final = Outcome.APPLIED
-_DONE: Final = Outcome.DONE
-DONE: Final = ChangeResult(_DONE)
-COLD: Final = ChangeResult(Outcome.COLD)
+_APPLIED, _LATER, _DONE = Outcome.APPLIED, Outcome.LATER, Outcome.DONE
+_ABSENT, _READ = Outcome.ABSENT, Outcome.READ
 _RETRIES: Final = 4
-Claim = tuple[ShardEpoch, Claimed]
+Decision = tuple[Outcome, str]
+"""The ``outcome`` and the ``reason`` of a ``ChangeResult``."""
+SentClaim = tuple[ShardEpoch, Claimed]
 Join = Callable[[ChangeRequest], Awaitable[ChangeResult]]
 
 
@@ -167,17 +162,15 @@ async def set_committed(
             change = await _retry_rejected(io, shard, request, join)
         if change.outcome is _DONE and result is not None:
             return result
-        match change.outcome:
-            case Outcome.REFUSED:
-                raise Refused(
-                    f"the database rejected the change, so it was dead-lettered: {change.reason}"
-                )
-            case Outcome.MISMATCH if result is not None and not result.version:
-                # The cache saw nothing to change, but the row was modified directly in SQL.
-                await drop(io, [(shard, item)])
-                request.applied = None
-            case _:
-                break
+        if change.outcome is Outcome.REFUSED:
+            raise Refused(
+                f"the database rejected the change, so it was dead-lettered: {change.reason}"
+            )
+        if change.outcome is not Outcome.MISMATCH or result is None or result.version:
+            break
+        # The cache saw nothing to change, but the row was modified directly in SQL.
+        await drop(io, [(shard, item)])
+        request.applied = None
     raise not_confirmed(change)
 
 
@@ -222,13 +215,13 @@ async def _wait_for_lock(
 
 
 async def set_all(
-    io: Port, shard: Shard, requests: Sequence[ChangeRequest]
-) -> tuple[list[ChangeResult], Claim | None]:
-    """Apply a group's changes in Redis and claim their items, in one round trip.
+    io: Port, shard: Shard, requests: Sequence[ChangeRequest], to_claim: Sequence[str] = ()
+) -> tuple[list[ChangeResult], SentClaim | None]:
+    """Apply changes in Redis and claim the items in ``to_claim``, in one round trip.
 
     Returns:
         A result per request (``COLD``, ``APPLIED`` or an error), and the claim with its epoch.
-        The claim is None if it failed or if no request has ``must_commit``.
+        The claim is None if it failed or if there is nothing to claim.
     """
     by_item: dict[str, list[int]] = {}
     for n, request in enumerate(requests):
@@ -239,12 +232,11 @@ async def set_all(
         for item, indexes in by_item.items()
         for start in range(0, len(indexes), MAX_CHANGES_PER_CALL)
     ]
-    results = [ChangeResult(_APPLIED, result=r.applied) if r.applied else COLD for r in requests]
-    needs_claim, items = (
-        any(request.must_commit for request in requests),
-        claimable(shard, requests),
-    )
-    claimed: Claim | None = None
+    results = [
+        ChangeResult(_APPLIED if r.applied else Outcome.COLD, "", r.applied) for r in requests
+    ]
+    wanted = [(r.user, wanted_state(r.liked, reads_row=r.must_commit)) for r in requests]
+    claimed: SentClaim | None = None
     open_error: FencepostError | None = None
     masks: dict[str, int] = {}
     for _ in range(shard.options.rounds):
@@ -255,47 +247,41 @@ async def set_all(
             open_error = error
             break
         calls: list[Call[Any]] = [
-            set_call(shard, known, item, [_wanted(requests[n]) for n in indexes], masks.get(item))
+            set_call(shard, known, item, [wanted[n] for n in indexes], masks.get(item))
             for item, indexes in parts
         ]
-        if needs_claim:  # The claim goes last, so that it reads the changes.
-            calls.append(claim_call(shard, known, items))
+        if to_claim:  # The claim goes last, so that it reads the changes.
+            calls.append(claim_call(shard, known, to_claim))
         replies: list[Any] = await io.all(calls, return_exceptions=True)
-        claim_reply = replies.pop() if needs_claim else None
-        claimed = (known, claim_reply) if isinstance(claim_reply, Claimed) else None
-        again = []
-        for part, response in zip(parts, replies, strict=True):
-            item_replies = response if isinstance(response, list) else [response]
-            if isinstance(first := item_replies[0], Closed | OtherServer | s.Moved):
-                again.append(part)
-                if isinstance(first, s.Moved):
-                    masks[part[0]] = first.mask
-                    shard.masks.remember(part[0], first.mask)
-                else:
-                    shard.forget(known)
-                continue
-            if isinstance(response, Exception):
-                _fail(results, part[1], response)
-                continue
-            item_replies = (
-                item_replies if len(item_replies) == len(part[1]) else item_replies * len(part[1])
-            )
-            for n, reply in zip(part[1], item_replies, strict=True):
-                kind = type(reply)
-                if kind is s.Done or kind is s.Same:
-                    changed = kind is s.Done
-                    result = LikeResult(requests[n].liked, reply.count, changed, reply.version)
-                    results[n] = ChangeResult(_APPLIED, result=result)
-                    requests[n].cache_result = result
-        if not again:
-            return results, claimed
-        parts = again
+        claimed = (known, replies[-1]) if to_claim and isinstance(replies[-1], Claimed) else None
+        sent, parts = parts, []
+        for (item, indexes), reply in zip(sent, replies, strict=False):
+            first = reply[0] if isinstance(reply, list) else reply
+            if isinstance(first, s.Moved):
+                masks[item] = first.mask
+                shard.masks.remember(item, first.mask)
+                parts.append((item, indexes))
+            elif isinstance(first, Closed | OtherServer):
+                shard.forget(known)
+                parts.append((item, indexes))
+            elif isinstance(first, Exception):
+                _fail(results, indexes, first)
+            else:
+                for n, answer in zip(indexes, cycle(reply)):  # One reply may cover all changes.
+                    if (changed := type(answer) is s.Done) or type(answer) is s.Same:
+                        result = LikeResult(
+                            requests[n].liked, answer.count, changed, answer.version
+                        )
+                        results[n].outcome = _APPLIED
+                        results[n].result = requests[n].cache_result = result
+        if not parts:
+            break
     for _, indexes in parts:
         _fail(results, indexes, open_error or retries_exhausted(shard, "a like"))
     return results, claimed
 
 
-def claimable(shard: Shard, requests: Sequence[ChangeRequest]) -> list[str]:
+def _claimable(shard: Shard, requests: Sequence[ChangeRequest]) -> list[str]:
     """Return the requested items, up to the limit for one transaction."""
     return list(dict.fromkeys([request.item for request in requests]))[: max_items(shard)]
 
@@ -303,10 +289,6 @@ def claimable(shard: Shard, requests: Sequence[ChangeRequest]) -> list[str]:
 def _fail(results: list[ChangeResult], indexes: Sequence[int], error: Exception) -> None:
     for n in indexes:
         results[n] = ChangeResult(Outcome.UNKNOWN, str(error), error=error)
-
-
-def _wanted(request: ChangeRequest) -> tuple[str, str]:
-    return request.user, wanted_state(request.liked, reads_row=request.must_commit)
 
 
 async def commit_group(
@@ -327,129 +309,99 @@ async def commit_group(
     Returns:
         A result per request, and the flush totals.
     """
-    results, claimed = await set_all(io, shard, requests)
-    applied = {
-        n: change.result
-        for n, change in enumerate(results)
-        if change.result is not None and (requests[n].must_commit or change.result.changed)
-    }
-    waiting = {n: result for n, result in applied.items() if result.version}
-    to_read = {n: result for n, result in applied.items() if not result.version}
-    report = FlushReport()
+    items = _claimable(shard, requests) if any(r.must_commit for r in requests) else []
+    results, claimed = await set_all(io, shard, requests, items)
+    applied = [
+        (request, change.result.version, change)
+        for request, change in zip(requests, results, strict=True)
+        if change.result is not None and (request.must_commit or change.result.changed)
+    ]
+    for _, version, change in applied:
+        change.outcome = _LATER if version else _READ
+
+    def waiting() -> list[ChangeRequest]:
+        return [request for request, _, change in applied if change.outcome is _LATER]
 
     def record_commit(flush: FlushedBatch) -> None:
-        awaited = [*waiting.items()]
-        waiting.clear()
-        for n, result in awaited:
-            decision = classify(shard, requests[n], result.version, flush)
-            if isinstance(decision, ChangeResult):
-                results[n] = ChangeResult(decision.outcome, decision.reason, result)
-            elif decision is _READ or (decision is _ABSENT and claimed is None):
-                to_read[n] = result
-            else:
-                # A pipelined claim can overtake the changes when their script is resent after
-                # NOSCRIPT. Claim again before concluding that a change is absent.
-                waiting[n] = result
+        for request, version, change in applied:
+            if change.outcome is _LATER:
+                change.outcome, change.reason = classify(flush, request.item, request.user, version)
+            # A pipelined claim can overtake the changes when their script is resent after
+            # NOSCRIPT. Claim again before concluding that a change is absent.
+            if change.outcome is _ABSENT:
+                change.outcome = _READ if claimed is None else _LATER
         # A rejected caller keeps waiting until its change has been undone in the cache.
         on_commit([change if change.outcome is _DONE else None for change in results])
 
-    reason = "too many earlier changes are pending"
-    # Flush other writers' claimed changes too, because the claim postponed their flush.
-    awaited = {requests[n].item for n in waiting}
+    report, reason = FlushReport(), "too many earlier changes are pending"
     urgent = {request.item for request in requests if request.urgent}
-    items, claimed = _trim_claim(claimable(shard, requests), claimed, awaited)
+    # Flush other writers' claimed changes too, because the claim postponed their flush.
+    items, claimed = _trim_claim(items, claimed, {request.item for request in waiting()})
     for _ in range(shard.options.rounds):
-        items = items or claimable(shard, [requests[n] for n in waiting])
-        if not items:
+        if not (items := items or _claimable(shard, waiting())):
             break
         try:
-            flush = await flush_batch(io, shard, items, record_commit, claimed, urgent)
+            report += (await flush_batch(io, shard, items, record_commit, claimed, urgent)).report
         except Exception as error:
             # Whether or not it committed, the journal is intact and a later flush repeats it.
             reason = f"the commit failed and the next flush will retry it: {error}"
             break
-        report += flush.report
         items, claimed = [], None
-    for n, result in waiting.items():
-        results[n] = ChangeResult(Outcome.UNKNOWN, reason, result)
-    for n, result in sorted(to_read.items()):
-        if not requests[n].must_commit:
-            continue
-        decision = await read_row(io, shard, requests[n], result.version)
-        results[n] = ChangeResult(decision.outcome, decision.reason, result)
+    for request, version, change in applied:
+        if change.outcome is _LATER:
+            change.outcome, change.reason = Outcome.UNKNOWN, reason
+        elif change.outcome is _READ and request.must_commit:
+            change.outcome, change.reason = await read_row(io, shard, request, version)
     return results, report
 
 
 def _trim_claim(
-    items: Sequence[str], claim: Claim | None, awaited: Container[str]
-) -> tuple[list[str], Claim | None]:
+    items: Sequence[str], claim: SentClaim | None, awaited: Container[str]
+) -> tuple[list[str], SentClaim | None]:
     """Drop the items that have no entries and no waiting caller from a claim."""
     if claim is None:
         return [], None
     known, claimed = claim
     pairs = zip(items, claimed.journals, strict=True)
-    kept = [(item, journal) for item, journal in pairs if journal.entries or item in awaited]
-    if not kept:
-        return [], None
-    names, journals = zip(*kept, strict=True)
-    return [*names], (known, replace(claimed, journals=journals))
+    kept = {item: journal for item, journal in pairs if journal.entries or item in awaited}
+    return [*kept], (known, replace(claimed, journals=tuple(kept.values()))) if kept else None
 
 
-class NextStep(Enum):
-    """Why a committed batch does not settle a change."""
-
-    ABSENT = "the change is not in the journal"
-    READ = "the row must be read"
-    LATER = "the change may be in the unclaimed part of the journal"
-
-
-_ABSENT: Final = NextStep.ABSENT
-_READ: Final = NextStep.READ
-_LATER: Final = NextStep.LATER
-
-
-def classify(
-    shard: Shard, request: ChangeRequest, version: str, flush: FlushedBatch
-) -> ChangeResult | NextStep:
-    """Return what a committed batch proves about the change ``version``, or the next step."""
-    if request.item not in flush.journals:
-        return _LATER
-    store, done, journal = shard.store, flush.done, flush.journals[request.item]
-    entry = flush.versions[request.item].get(field_of(request.user))
-    if done.orphans and request.item in map(store.item_key, done.orphans):
-        return ChangeResult(Outcome.GONE)
-    if done.locked and request.item in map(store.item_key, done.locked):
-        return ChangeResult(Outcome.LOCKED)
+def classify(flush: FlushedBatch, item: str, user: str, version: str) -> Decision:
+    """Return what a committed batch proves about a user's change ``version``, or the next step."""
+    if item not in flush.journals:
+        return _LATER, ""
+    store, done = flush.claim.shard.store, flush.done
+    entry = flush.versions[item].get(field_of(user))
+    if done.orphans and item in map(store.item_key, done.orphans):
+        return Outcome.GONE, ""
+    if done.locked and item in map(store.item_key, done.locked):
+        return Outcome.LOCKED, ""
     if entry is None:
-        return _ABSENT if journal.whole else _LATER
+        return _ABSENT if flush.journals[item].whole else _LATER, ""
     if entry != version and read_version(entry)[1] < read_version(version)[1]:
-        return _ABSENT  # The entry is older, so the caller's change was lost.
+        return _ABSENT, ""  # The entry is older, so the caller's change was lost.
     for poison in done.poison:
-        if (
-            store.item_key(poison.item) == request.item
-            and store.user_key(poison.user) == request.user
-        ):
+        if store.item_key(poison.item) == item and store.user_key(poison.user) == user:
             waiting = Outcome.RETRY if done.retry == "grace" else Outcome.UNKNOWN
-            return ChangeResult(Outcome.REFUSED if poison.kept else waiting, poison.reason)
-    return _READ if done.skipped else DONE
+            return Outcome.REFUSED if poison.kept else waiting, poison.reason
+    return _READ if done.skipped else _DONE, ""
 
 
-async def read_row(io: Port, shard: Shard, request: ChangeRequest, version: str) -> ChangeResult:
+async def read_row(io: Port, shard: Shard, request: ChangeRequest, version: str) -> Decision:
     """Determine from SQL the outcome of a change that is not in the journal."""
     store = shard.store
-    item, user = store.item_id(request.item), store.user_id(request.user)
+    pair = store.item_id(request.item), store.user_id(request.user)
     try:
         rows = await read_pairs(io, {request.item: shard}, {(request.item, request.user)})
         if rows.counts.get(request.item, 0) is None:
-            return ChangeResult(Outcome.GONE)
+            return Outcome.GONE, ""
         if bool(rows.liked) == request.liked:
-            return DONE
+            return _DONE, ""
         # Another flusher may have dead-lettered the change.
-        dead_letters: Sequence[DeadLetter] = (
-            await io.call(store.poison, shard.shard_id, 1, (item, user)) if version else ()
-        )
+        dead_letters = await io.call(store.poison, shard.shard_id, 1, pair) if version else ()
     except FencepostError as error:
-        return ChangeResult(Outcome.UNKNOWN, str(error))
+        return Outcome.UNKNOWN, str(error)
     if dead_letters and dead_letters[0].version >= read_version(version)[1]:
-        return ChangeResult(Outcome.REFUSED, dead_letters[0].reason)
-    return ChangeResult(Outcome.MISMATCH)
+        return Outcome.REFUSED, dead_letters[0].reason
+    return Outcome.MISMATCH, ""

@@ -23,7 +23,7 @@ from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.marks import add_marks
 from fencepost.likes.protocol.shard import Shard
-from fencepost.likes.store import Change, Committed, DeadLetter, ItemBatch, LikeStore
+from fencepost.likes.store import Change, Committed, ItemBatch, LikeStore
 from fencepost.observe import Flushed, FlushRefused, SetAside
 
 log = logging.getLogger("fencepost.likes")
@@ -65,10 +65,41 @@ class FlushReport:
         )
 
 
+class Claim(NamedTuple):
+    """The reply to a ``claim_call``, with the arguments of that call."""
+
+    shard: Shard
+    known: ShardEpoch
+    items: Sequence[str]
+    claimed: Claimed
+
+    @property
+    def journals(self) -> dict[str, Journal]:
+        """The claimed entries by item."""
+        return dict(zip(self.items, self.claimed.journals, strict=True))
+
+    def settle(self, done: Committed) -> FlushedBatch | None:
+        """Return the batch that the store has committed, or None if it has refused the claim."""
+        shard, by_item = self.shard, self.journals
+        if done.refused:
+            if shard.hook.listener is not None:
+                shard.hook.listener(FlushRefused(shard.name, shard.shard_id.shard, done.refused))
+            return None
+        entries = sum(len(journal.entries) for journal in by_item.values())
+        kept = sum(rejected.kept for rejected in done.poison)
+        stuck = len(done.poison) - kept
+        for item in map(shard.store.item_key, done.locked):  # Its claim makes it due again later.
+            stuck += len(by_item[item].entries)
+            by_item[item] = Journal(False, ())
+        report = FlushReport(entries, done.changed, len(done.orphans), kept, stuck)
+        return FlushedBatch(self, report, by_item, done)
+
+
 @dataclass(frozen=True)
 class FlushedBatch:
-    """A committed batch: its totals, the entries claimed per item, and the store's result."""
+    """A committed claim: its totals, the entries of each item, and the store's result."""
 
+    claim: Claim
     report: FlushReport
     journals: dict[str, Journal]
     done: Committed
@@ -77,6 +108,13 @@ class FlushedBatch:
     def versions(self) -> dict[str, dict[str, str]]:
         """The claimed entries by item and user field."""
         return {item: dict(journal.entries) for item, journal in self.journals.items()}
+
+    def emit(self, seconds: float) -> None:
+        """Emit the ``Flushed`` event."""
+        shard, report = self.claim.shard, self.report
+        if shard.hook.listener is not None:
+            totals = (len(self.journals), report.entries, report.changed, report.orphans)
+            shard.hook.listener(Flushed(shard.name, shard.shard_id.shard, *totals, seconds))
 
 
 class ItemAck(NamedTuple):
@@ -104,7 +142,7 @@ async def flush_batch(
     shard: Shard,
     items: Sequence[str],
     on_commit: Callable[[FlushedBatch], None] = lambda _: None,
-    claim: tuple[ShardEpoch, Claimed] | None = None,
+    sent: tuple[ShardEpoch, Claimed] | None = None,
     urgent: Container[str] = (),
 ) -> FlushedBatch:
     """Flush up to ``batch_changes`` changes of the items in one transaction.
@@ -114,46 +152,32 @@ async def flush_batch(
         shard: The shard that holds the items.
         items: The items to flush.
         on_commit: Called after COMMIT, before the changes leave the journal.
-        claim: The epoch of a ``claim_call`` and its reply, if the caller has already sent it.
+        sent: The epoch of a ``claim_call`` and its reply, if the caller has already sent it.
         urgent: Items for which a caller is waiting. Their rejected changes get no grace period.
 
     Raises:
         Overloaded: Every attempt lost to another flusher or a new epoch.
     """
-    store, listener = shard.store, shard.hook.listener
+    store, grace = shard.store, shard.options.dead_letter_after
     for _ in range(shard.options.rounds):
         started = io.now()
-        claim = claim or await shard.try_run(io, lambda known: claim_call(shard, known, items))
-        if claim is None:
+        sent = sent or await shard.try_run(io, lambda known: claim_call(shard, known, items))
+        if sent is None:
             continue
-        (known, claimed), claim = claim, None
-        by_item = dict(zip(items, claimed.journals, strict=True))
-        entries = sum(len(journal.entries) for journal in claimed.journals)
-        done = Committed()
-        if entries:
-            grace = shard.options.dead_letter_after
+        (known, claimed), sent = sent, None
+        claim, done = Claim(shard, known, items, claimed), Committed()
+        if any(journal.entries for journal in claimed.journals):
             batches = [
                 read_batch(store, item, journal, 0.0 if item in urgent else grace)
-                for item, journal in by_item.items()
+                for item, journal in claim.journals.items()
             ]
             unlocked = None if shard.waits_for_locks else shard.optional("commit_unlocked")
             fencing = shard.shard_id, int(known.epoch), claimed.fence
             done = await io.call(unlocked or store.commit, *fencing, batches)
-        if done.refused:
-            if listener is not None:
-                listener(FlushRefused(shard.name, shard.shard_id.shard, done.refused))
+        if (flush := claim.settle(done)) is None:
             if done.refused == "epoch":
                 shard.forget(known)
             continue
-        locked = 0
-        for item in map(store.item_key, done.locked):  # Its claim makes it due again later.
-            locked += len(by_item[item].entries)
-            by_item[item] = Journal(False, ())
-        kept = sum(rejected.kept for rejected in done.poison)
-        report = FlushReport(
-            entries, done.changed, len(done.orphans), kept, len(done.poison) - kept + locked
-        )
-        flush = FlushedBatch(report, by_item, done)
         on_commit(flush)
         if done.locked:  # This also keeps their age from limiting the likes of other items.
             reason = f"another transaction holds a lock that item {done.locked[0]!r} needs"
@@ -164,12 +188,10 @@ async def flush_batch(
         if done.orphans:  # The same holds here, because their entries are dropped too.
             await _drop_orphans(io, shard, flush)
         try:
-            await io.all(ack_calls(shard, known, claimed, flush))
+            await acknowledge(io, [flush])
         except OtherServer:
             shard.forget(known)  # The batch is committed. Flushing it again will change nothing.
-        if listener is not None:
-            totals = (len(items), entries, report.changed, report.orphans)
-            listener(Flushed(shard.name, shard.shard_id.shard, *totals, io.now() - started))
+        flush.emit(io.now() - started)
         return flush
     raise retries_exhausted(shard, "a flush")
 
@@ -196,15 +218,23 @@ def read_batch(store: LikeStore, item: str, journal: Journal, grace: float = 0.0
     return ItemBatch(store.item_id(item), journal.whole, tuple(changes), grace)
 
 
-def ack_calls(
-    shard: Shard, known: ShardEpoch, claimed: Claimed, flush: FlushedBatch
-) -> list[Call[Closed | s.Acknowledged]]:
-    """Return the calls that remove exactly the committed versions from the journals."""
+async def acknowledge(io: Port, flushes: Sequence[FlushedBatch]) -> None:
+    """Remove exactly the committed versions from the journals, in one round trip."""
+    await io.all([call for flush in flushes for call in _ack_calls(flush)])
+
+
+def _ack_calls(flush: FlushedBatch) -> list[Call[Closed | s.Acknowledged]]:
+    shard, known, _, claimed = flush.claim
     store, options = shard.store, shard.options
     # An empty claim was not sent to SQL, so its fencing token must not be recorded as committed.
     fence = claimed.fence if flush.report.entries and "committed_fence" in shard.extensions else 0
-    # An item with a rejected change keeps its age, and its retries are spaced out.
-    retried = {store.item_key(change.item) for change in flush.done.poison if not change.kept}
+    # A rejected change that was not dead-lettered stays. Its item keeps its age and is retried later.
+    stuck = {
+        (store.item_key(change.item), field_of(store.user_key(change.user)))
+        for change in flush.done.poison
+        if not change.kept
+    }
+    retried = {item for item, _ in stuck}
     delay_ms = milliseconds(options.flush_delay)
     acks = [
         ItemAck(
@@ -212,7 +242,9 @@ def ack_calls(
             str(claimed.at_ms) if journal.whole and item not in retried else "",
             # The unclaimed rest of a journal is overdue.
             str(max(delay_ms, _RETRY_MS) if item in retried else delay_ms * journal.whole),
-            _settled_entries(store, item, journal, flush.done.poison),
+            [entry for entry in journal.entries if (item, entry[0]) not in stuck]
+            if item in retried
+            else journal.entries,
         )
         for item, journal in flush.journals.items()
         if journal.whole or journal.entries
@@ -232,20 +264,6 @@ def ack_call(
     limits = milliseconds(options.ttl), milliseconds(options.max_age), int(options.pairs_max)
     return shard.scripts.ack(
         names, (known.epoch, *limits, fence, encode(acks).decode()), known.server
-    )
-
-
-def _settled_entries(
-    store: LikeStore, item: str, journal: Journal, poison: Sequence[DeadLetter]
-) -> Sequence[tuple[str, str]]:
-    """Return the entries that were committed or dead-lettered. The rest stay in the journal."""
-    stuck = {
-        field_of(store.user_key(rejected.user))
-        for rejected in poison
-        if not rejected.kept and store.item_key(rejected.item) == item
-    }
-    return (
-        [entry for entry in journal.entries if entry[0] not in stuck] if stuck else journal.entries
     )
 
 

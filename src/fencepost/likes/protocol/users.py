@@ -9,21 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 from fencepost._core import commands
 from fencepost._core.keys import field_of, shard_number
 from fencepost._core.port import Port
-from fencepost._core.script import OtherServer
 from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable, UnknownItem
 from fencepost.journal.protocol import all_dirty, max_items, retries_exhausted
-from fencepost.journal.scripts import Closed
-from fencepost.likes import scripts as s
+from fencepost.likes.protocol.durable import ChangeRequest, set_all
 from fencepost.likes.protocol.flush import flush_batch
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
 from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard
-from fencepost.likes.protocol.state import set_call, wanted_state
+from fencepost.likes.protocol.state import LikeResult
+from fencepost.likes.scripts import read_version
 from fencepost.likes.store import MAX_DEAD_LETTERS
 
 _PAGE_SIZE: Final = 5_000
@@ -92,7 +91,7 @@ class UserRemoval:
     shards: Sequence[Shard]
     user: str
     started: bool = False
-    unliked: dict[str, s.Done | s.Same] = field(default_factory=dict)
+    unliked: dict[str, LikeResult] = field(default_factory=dict)
     rejected: dict[str, str] = field(default_factory=dict)
 
     async def remove(self, io: Port, items: Iterable[str]) -> None:
@@ -116,34 +115,32 @@ class UserRemoval:
     async def _unlike(self, io: Port, shard: Shard, items: Sequence[str]) -> set[str]:
         """Unlike the items in the cache. Return those that had to be loaded."""
         loaded = set[str]()
-        unlike, masks = [(self.user, wanted_state(False, reads_row=True))], dict[str, int]()
         for _ in range(shard.options.rounds):
-            known = await shard.open(io)
-            calls = [set_call(shard, known, item, unlike, masks.get(item)) for item in items]
-            lists: list[Any] = await io.all(calls, return_exceptions=True)
-            replies = [each if isinstance(each, Exception) else each[0] for each in lists]
-            self.started |= any(isinstance(reply, s.Done | OutcomeUnknown) for reply in replies)
-            retry, stale, moved = [], [], []
-            for item, reply in zip(items, replies, strict=True):
-                if isinstance(reply, s.Cold | Closed | OtherServer):
-                    retry.append(item)
-                elif isinstance(reply, s.Moved):
-                    masks[item] = reply.mask
-                    moved.append(item)
-                elif isinstance(reply, Exception):
-                    raise reply
-                elif reply.version or item in loaded:
-                    self.unliked.setdefault(item, reply)
+            changes, _ = await set_all(
+                io, shard, [ChangeRequest(i, self.user, False) for i in items]
+            )
+            self.started |= any(
+                isinstance(change.error, OutcomeUnknown)
+                or (change.result and change.result.changed)
+                for change in changes
+            )
+            cold, stale = [], []
+            for item, change in zip(items, changes, strict=True):
+                if change.error is not None:
+                    raise change.error
+                if change.result is None:
+                    cold.append(item)
+                elif change.result.version or item in loaded:
+                    self.unliked.setdefault(item, change.result)
                 else:  # The cache has no such like. The row may have been written directly in SQL.
                     stale.append(item)
+            if not cold and not stale:
+                return loaded
             if stale:
                 await drop(io, [(shard, item) for item in stale])
-            requests = [LoadRequest(shard, known, item, self.user) for item in retry + stale]
-            if not requests and not moved:
-                return loaded
-            items = moved
-            results = await load_many(io, requests) if requests else []
-            for request, result in zip(requests, results, strict=True):
+            known, items = await shard.open(io), []
+            requests = [LoadRequest(shard, known, item, self.user) for item in cold + stale]
+            for request, result in zip(requests, await load_many(io, requests), strict=True):
                 if isinstance(result, UnknownItem):
                     continue
                 if result is not None:
@@ -173,9 +170,9 @@ class UserRemoval:
             reply = self.unliked.get(item)
             if reply is None or not reply.version or store.user_key(change.user) != self.user:
                 continue
-            if not change.liked and change.version >= s.read_version(reply.version)[1]:
+            if not change.liked and change.version >= read_version(reply.version)[1]:
                 self.rejected[item] = change.reason
-        changed = {item for item, reply in self.unliked.items() if isinstance(reply, s.Done)}
+        changed = {item for item, reply in self.unliked.items() if reply.changed}
         removed = len(changed - self.rejected.keys())
         if self.rejected:
             item, reason = next(iter(self.rejected.items()))
