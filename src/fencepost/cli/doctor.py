@@ -70,8 +70,8 @@ def doctor(
     """Check a deployment's server and database without changing their data.
 
     The checks cover version, eviction, memory, persistence, replication, Sentinel failover,
-    permissions, clock offset, schema versions and the database role. Pass the URLs that the
-    application uses. Without --url, the server of the data folder is checked.
+    permissions, clock offset, schema versions, unfinished upgrades of likes and the database role.
+    Pass the URLs that the application uses. Without --url, the server of the data folder is checked.
 
     The exit status is 1 if any finding is a danger, 2 for a usage error, and 0 otherwise.
     """

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import re
 import warnings
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from sqlalchemy import Column, Connection, Engine, MetaData, Table, inspect
+from sqlalchemy import Column, Connection, Engine, MetaData, Table, inspect, select
 from sqlalchemy.exc import DBAPIError, NoSuchTableError
 
+from fencepost._core.keys import unescape
 from fencepost.doctor.findings import Finding, Level
 from fencepost.doctor.schemas import installed_schemas, load_schema
 from fencepost.errors import FencepostError
+from fencepost.journal.protocol import ERA
 from fencepost.sql import dialects, roles, urls
+from fencepost.sql.fence import fences
 from fencepost.sql.migrations import SchemaStatus
 
 _JOURNALS: Final = ("likes", "write-behind")
@@ -51,7 +55,9 @@ def _check(engine: Engine, tables: Sequence[str]) -> list[Finding]:
             problems = hidden + roles.check_access(connection, roles.schema_access(schema))
             findings += [_danger(problem, _SCHEMA_FEATURES[name]) for problem in problems]
             if not hidden:
-                findings.append(_check_schema(schema.status(connection)))
+                findings.append(status := _check_schema(schema.status(connection)))
+                if name == "fence" and not problems and status.level != "danger":
+                    findings += _check_like_formats(connection)
         if not names:
             text = "The database has no fencepost tables that this role can see."
             findings.append(Finding("danger", "schema", text, _UPGRADE, _SQL_FEATURES))
@@ -117,6 +123,28 @@ def _check_schema(status: SchemaStatus) -> Finding:
         text = f"{tables} lack {', '.join(status.absent)}, so some checks are turned off."
         return Finding("warning", "schema", text, _UPGRADE, features)
     return Finding("ok", "schema", f"{tables} are at revision {status.head}.", features=features)
+
+
+def _check_like_formats(connection: Connection) -> Iterator[Finding]:
+    """Name the like caches that have a shard in format 1. A shard's epoch shows its format."""
+    rows = {row.scope: row for row in connection.execute(select(fences))}
+    for scope, row in sorted(rows.items()):
+        if not row.shards or not (match := re.fullmatch("likes:([^:]+):([^:]+)", scope)):
+            continue
+        shards = filter(None, (rows.get(f"{scope}:{number:03d}") for number in range(row.shards)))
+        # The two formats take turns, as journal.protocol.format_at describes.
+        if not any(shard.epoch and shard.epoch // ERA % 2 == 0 for shard in shards):
+            continue
+        namespace, name = map(unescape, match.groups())
+        text = (
+            f"The like cache {name!r} in the namespace {namespace!r} reads from SQL, because "
+            "processes of release 0.5 or earlier may share its journal (format 1)."
+        )
+        fix = (
+            "Once they have stopped, run `fencepost likes finish-upgrade`. In Django, run "
+            "`manage.py fencepost_likes finish-upgrade`."
+        )
+        yield Finding("note", "upgrade", text, fix, ("likes",))
 
 
 def _check_settings(connection: Connection) -> Iterator[Finding]:
