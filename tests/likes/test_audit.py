@@ -12,7 +12,7 @@ from sqlalchemy import Engine, delete, insert, update
 from fencepost import Client
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, SqlLikes
-from fencepost.likes.protocol import lifecycle
+from fencepost.likes.protocol import audit, lifecycle
 from fencepost.likes.protocol.audit import Difference, audit_items
 from fencepost.likes.store import Id, Inspected, ShardId
 from support.worlds.likes import (
@@ -26,6 +26,7 @@ from support.worlds.likes import (
     delete_item,
     likes_table,
     open_database,
+    without,
 )
 
 
@@ -109,6 +110,73 @@ def test_changes_at_any_step_are_not_differences(
             lab.flush_now(item)
         play.run("a.*")
         assert play.result("a") == [], play
+
+
+def long_journal(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> int:
+    """Return an item whose journal is too long for one call."""
+    monkeypatch.setattr(audit, "_ENTRIES_PER_CALL", 2)
+    item = warmed(lab, "u1", "u2")
+    lab.unlike(item, "u1")
+    for user in ("u3", "u4", "u5"):
+        lab.like(item, user)
+    return item
+
+
+def test_long_journal_is_read_outside_the_script_and_compared_exactly(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    item = long_journal(lab, monkeypatch)
+    with lab.engine.begin() as connection:
+        connection.execute(delete(likes_table).where(likes_table.c.user_id == "u2"))
+    play = lab.run("a.inspect a.hscan", a=auditor(lab, item))
+    play.run("a.*")
+    assert kinds(play.result("a")) == ["rows", "count", "heart"]
+    assert [(each.expected, each.found) for each in play.result("a")][1] == ("3", "4")
+
+
+def changes_during_the_scan(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> list[Difference]:
+    """Add entries and replace others before each step of an audit in turn."""
+    found: list[Difference] = []
+    steps = lab.run("a.*", a=auditor(lab, long_journal(lab, monkeypatch))).steps
+    for moment in range(len(steps)):
+        item = long_journal(lab, monkeypatch)
+        play = lab.run(" ".join(steps[:moment]), a=auditor(lab, item))
+        lab.unlike(item, "u3")
+        for user in ("u6", "u7", "u8"):
+            lab.like(item, user)
+        play.run("a.*")
+        found += play.result("a")
+    return found
+
+
+def test_changes_to_a_long_journal_are_not_differences(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert changes_during_the_scan(lab, monkeypatch) == []
+
+
+def test_control_scan_that_includes_later_entries_reports_a_false_difference(
+    make_lab: LabMaker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lab = make_lab(scripts=without("inspect", "tonumber(seq) or 0", "1000000"))
+    assert "count" in kinds(changes_during_the_scan(lab, monkeypatch))
+
+
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+def test_entry_of_a_suspect_is_read_with_its_bucket(
+    make_lab: LabMaker, monkeypatch: pytest.MonkeyPatch, control: bool
+) -> None:
+    lab = make_lab(
+        scripts=without("inspect", "if entry then", f"if {'false' if control else 'entry'} then")
+    )
+    item = long_journal(lab, monkeypatch)
+    play = lab.run("a.inspect", a=auditor(lab, item))
+    lab.like(item, "u6")  # The audit finds this user only in a bucket.
+    while play.steps.count("a.inspect") < 3:  # The second step of this name reads SQL.
+        play.run(f"a.{play.waits_at('a')}")
+    lab.unlike(item, "u6")
+    play.run("a.*")
+    assert kinds(play.result("a")) == (["heart"] if control else [])
 
 
 def test_pending_changes_are_not_differences(lab: Lab) -> None:

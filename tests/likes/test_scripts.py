@@ -109,7 +109,7 @@ class Calls:
 
     def inspect(self) -> Call[Any]:
         keys = (self.epoch_record, self.head, self.journal, self.due_list, self.bucket, self.bucket)
-        return SCRIPTS.inspect(keys, (self.epoch, self.item, 0, field("u1"), field("u7")))
+        return SCRIPTS.inspect(keys, (self.epoch, self.item, 0, 100, field("u1"), field("u7")))
 
     def forget(self) -> Call[Any]:
         keys = (self.epoch_record, self.journal, self.due_list, self.since)
@@ -333,11 +333,7 @@ CASES: list[Case] = [
         lambda c: c.inspect(),
         equals(
             s.Inspection(
-                1,
-                True,
-                2,
-                ((field("u1"), "1"), (field("u7"), "0")),
-                ((field("u2"), version(1, 1)),),
+                1, True, 2, 1, 1, {field("u1"): "1", field("u7"): "0"}, {field("u2"): version(1, 1)}
             )
         ),
     ),

@@ -893,7 +893,7 @@ NO_GUARD = {
         ("due", "local wait_ms ="),
         ("fill", "local user, own ="),
         ("fill", "and 'FILLED' or 'REFUSED'"),
-        ("inspect", "local listed, pending ="),
+        ("inspect", "local listed, size ="),
         ("inspect", "cached.count or -1"),
         ("inspect", "find_user(bucket, user) and '1' or '0'"),
         ("invalidate", "local mask ="),
@@ -939,6 +939,10 @@ NO_GUARD = {
     ],
     "restore detection, whose control is in test_recovery.py": [
         ("ack", "tonumber(committed or 0)")
+    ],
+    "a long journal is read in pieces; test_audit.py has the controls": [
+        ("inspect", "size <= tonumber(limit)"),
+        ("inspect", "if entry then"),
     ],
     "recovers from a lost due list; see test_audit.py": [("inspect", "listed == 0")],
 }

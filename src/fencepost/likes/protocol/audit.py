@@ -10,6 +10,9 @@ A batch uses the lowest token of its items, which makes that argument hold for e
 
 An item's buckets can be too large to read at one instant. They are compared with the rows in pieces.
 The users who seem to differ are then compared as above.
+
+A long journal is also read in pieces, after the script. Entries that are later than the script are left
+out. An entry that was replaced or flushed meanwhile is unknown, so each lets the count differ by one.
 """
 
 from __future__ import annotations
@@ -17,31 +20,47 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from fencepost._core import commands
-from fencepost._core.keys import field_of, shard_number, user_of
+from fencepost._core.keys import field_of, user_of
 from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
-from fencepost.journal.protocol import (
-    all_dirty,
-    dirty_items,
-    max_items,
-    retries_exhausted,
-)
+from fencepost.journal.protocol import all_dirty, dirty_items, retries_exhausted
 from fencepost.likes import scripts as s
 from fencepost.likes.protocol import layout
-from fencepost.likes.protocol.compare import Difference, ItemState, compare, outdated_entries
+from fencepost.likes.protocol.flush import shard_batches
 from fencepost.likes.protocol.likers import join_ids, scan_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows_and_likers
 from fencepost.likes.protocol.shard import Shard
-from fencepost.likes.store import MAX_DEAD_LETTERS, Inspected
-
-__all__ = ["AuditReport", "Difference", "audit_all", "audit_items"]
+from fencepost.likes.store import MAX_DEAD_LETTERS, Id, Inspected
 
 _PAGE_SIZE: Final = 1_000
 _SUSPECTS_PER_READ: Final = 500
+_ENTRIES_PER_CALL = 2_000  # This keeps a read of a journal within a few milliseconds.
 _FIELDS_PER_BATCH: Final = 5_000  # Bounds the time for which a batch blocks the shard's flushes.
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """An inconsistency found by an audit.
+
+    Args:
+        item: The item id.
+        kind: ``rows``: the count column differs from the number of rows. ``count``: the cached
+            count is wrong. ``heart``: a user's cached state is wrong. ``orphan``: a deleted item
+            has pending changes. ``superseded``: the journal holds changes older than SQL's state.
+            ``stranded``: pending changes were not scheduled for a flush.
+        expected: The correct value.
+        found: The actual value.
+        explanation: The likely cause.
+    """
+
+    item: Id
+    kind: str
+    expected: str
+    found: str
+    explanation: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +69,13 @@ class AuditReport:
 
     items: int
     differences: tuple[Difference, ...]
+
+
+class ItemState(NamedTuple):
+    """One item in Redis and in SQL at one instant."""
+
+    cached: s.Inspection
+    sql: Inspected
 
 
 async def audit_all(
@@ -66,12 +92,8 @@ async def audit_all(
 
     async def audit_page(items: Sequence[str]) -> None:
         nonlocal compared
-        by_shard: dict[int, list[str]] = {}
-        for item in items:
-            by_shard.setdefault(shard_number(item, len(shards)), []).append(item)
         results: dict[str, list[Difference]] = {}
-        for number, members in by_shard.items():
-            shard = shards[number]
+        for shard, members in shard_batches(shards, items):
             sizes = await io.all([commands.read("HLEN", shard.keys.journal(i)) for i in members])
             for batch in _batches(shard, members, sizes):
                 results |= await audit_items(io, shard, batch, repair)
@@ -102,11 +124,11 @@ async def audit_all(
 
 
 def _batches(shard: Shard, items: Sequence[str], sizes: Sequence[int]) -> Iterator[list[str]]:
-    limit = max_items(shard) if "inspect_many" in shard.extensions else 1
+    singly = "inspect_many" not in shard.extensions
     batch: list[str] = []
     fields = 0
     for item, size in zip(items, sizes, strict=True):
-        if batch and (len(batch) == limit or fields + size > _FIELDS_PER_BATCH):
+        if batch and (singly or fields + size > _FIELDS_PER_BATCH):
             yield batch
             batch, fields = [], 0
         batch.append(item)
@@ -154,7 +176,9 @@ async def _suspects(
 
     The two are read at different times, so the result includes users who changed meanwhile.
     """
-    items = [item for item, state in states.items() if None not in (state.count, state.sql.count)]
+    items = [
+        item for item, (cached, sql) in states.items() if None not in (cached.count, sql.count)
+    ]
     heads = await layout.read_heads(io, [(shard, shard.known, item) for item in items])
     loaded = {item: head for item, head in zip(items, heads, strict=True) if head}
     if not loaded:
@@ -173,7 +197,7 @@ async def _suspects(
         for ids in slices or ():
             users = ids.split(b" ")[:-1]
             differing ^= {user for user in users if zlib.crc32(user) & head.mask in buckets}
-        for field, entry in states[item].journal.items():  # A pending change overrides its row.
+        for field, entry in states[item].cached.journal.items():  # An entry overrides its row.
             user = layout.stored_id(user_of(field))
             differing.discard(user)
             if s.read_version(entry)[0] != (user in cached):
@@ -183,10 +207,61 @@ async def _suspects(
 
 
 async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[Difference]:
-    superseded = outdated_entries(shard.store, state)
+    """Return the differences between an item's cached state, its journal and its rows."""
+    store, (cached, sql) = shard.store, state
+    differences: list[Difference] = []
+
+    def report(kind: str, expected: object, found: object, cause: str) -> None:
+        differences.append(Difference(store.item_id(item), kind, str(expected), str(found), cause))
+
+    if cached.size and not cached.listed:
+        cause = "the server lost the list of due items; the changes are now scheduled"
+        report("stranded", "a scheduled flush", f"{cached.size} unscheduled changes", cause)
+    if sql.count is None:
+        cause = "the item was deleted directly in SQL, or forget_item() has not finished"
+        if cached.size:
+            report("orphan", "no changes", f"{cached.size} changes", cause)
+        if cached.count is not None:
+            report("count", "no such item", cached.count, cause)
+        return differences
+    if sql.count != sql.rows:
+        report("rows", sql.rows, sql.count, "rows or the count column were changed directly in SQL")
+    has_row = {field_of(store.user_key(user)) for user in sql.liked}
+    changes = {field: s.read_version(entry) for field, entry in cached.journal.items()}
+    # A flush would skip these. An entry that awaits its acknowledgement is old too, but it either
+    # agrees with its row or is a dead letter.
+    superseded = {
+        field
+        for field, (liked, version) in changes.items()
+        if version <= sql.version and liked != (field in has_row)
+    }
+    for letter in (
+        await io.call(store.poison, shard.shard_id, MAX_DEAD_LETTERS) if superseded else ()
+    ):
+        field = field_of(store.user_key(letter.user))
+        if store.item_key(letter.item) == item and changes.get(field) == (
+            letter.liked,
+            letter.version,
+        ):
+            superseded.discard(field)
     if superseded:
-        superseded -= await _dead_lettered(io, shard, item, state)
-    return compare(shard.store, item, state, superseded)
+        cause = "the server came back with an older journal; a flush skips these changes"
+        report("superseded", "newer changes only", f"{len(superseded)} outdated changes", cause)
+    if cached.count is None:
+        return differences
+
+    pending = {field: liked for field, (liked, _) in changes.items() if field not in superseded}
+    true_count = sql.rows + sum(liked - (field in has_row) for field, liked in pending.items())
+    cause = "rows were changed directly in SQL; call invalidate() after such writes"
+    if cached.listed and not cached.size:
+        cause = "the server lost the item's journal, so these changes never reached SQL"
+    if abs(cached.count - true_count) > cached.size - len(changes):
+        report("count", true_count, cached.count, cause)
+    for field, value in sorted(cached.states.items()):
+        shown, liked = value == "1", pending.get(field, field in has_row)
+        if shown != liked:
+            report("heart", f"{store.user_id(user_of(field))}: {liked}", shown, cause)
+    return differences
 
 
 async def _read_states(
@@ -208,7 +283,7 @@ async def _read_states(
                     *(keys.epoch_record, shard.head(known, item), keys.journal(item), keys.due),
                     *(keys.bucket(item, layout.viewer_of(user).hash & mask) for user in users),
                 ),
-                (known.epoch, item, mask, *map(field_of, users)),
+                (known.epoch, item, mask, _ENTRIES_PER_CALL, *map(field_of, users)),
                 known.server,
             )
             for item in items
@@ -220,18 +295,27 @@ async def _read_states(
         if len(cached) < len(items):
             shard.forget(known)
             continue
+        for item, reply in zip(items, cached, strict=True):
+            await _complete_journal(io, keys.journal(item), int(known.epoch), reply)
         rows = await _inspect_sql(io, shard, int(known.epoch), items, cached, repair)
         if not rows[0].refused:
-            return {
-                item: ItemState(
-                    reply.count, dict(reply.states), dict(reply.journal), reply.listed, sql
-                )
-                for item, reply, sql in zip(items, cached, rows, strict=True)
-            }
+            return dict(zip(items, map(ItemState, cached, rows), strict=True))
         if rows[0].refused == "epoch":
             shard.forget(known)
         items = items[: max(1, len(items) // 4)]
     raise retries_exhausted(shard, "an audit")
+
+
+async def _complete_journal(io: Port, key: str, epoch: int, cached: s.Inspection) -> None:
+    """Add the entries of a long journal that have not changed since its inspection."""
+    cursor = b"0"
+    while len(cached.journal) < cached.size:
+        cursor, flat = await io.run(commands.read("HSCAN", key, cursor, "COUNT", _ENTRIES_PER_CALL))
+        for field, entry in zip(flat[::2], flat[1::2], strict=True):
+            if s.read_version(entry.decode())[1] <= (epoch, cached.seq):
+                cached.journal[field.decode()] = entry.decode()
+        if not int(cursor):
+            break
 
 
 async def _inspect_sql(
@@ -244,27 +328,10 @@ async def _inspect_sql(
 ) -> Sequence[Inspected]:
     store, fence = shard.store, min(reply.fence for reply in cached)
     users = {
-        store.item_id(item): [
-            store.user_id(user_of(field)) for field in dict(reply.states + reply.journal)
-        ]
+        store.item_id(item): [store.user_id(user_of(f)) for f in reply.states | reply.journal]
         for item, reply in zip(items, cached, strict=True)
     }
     if len(items) > 1 and (inspect_many := shard.optional("inspect_many")):
         return list(await io.call(inspect_many, shard.shard_id, epoch, fence, users, repair))
     ((item_id, user_ids),) = users.items()
     return [await io.call(store.inspect, shard.shard_id, epoch, fence, item_id, user_ids, repair)]
-
-
-async def _dead_lettered(io: Port, shard: Shard, item: str, state: ItemState) -> set[str]:
-    """Return the journal fields that were just dead-lettered and await their acknowledgement."""
-    store = shard.store
-    versions = {
-        field_of(store.user_key(change.user)): change.version
-        for change in await io.call(store.poison, shard.shard_id, MAX_DEAD_LETTERS)
-        if store.item_key(change.item) == item
-    }
-    return {
-        field
-        for field, entry in state.journal.items()
-        if versions.get(field) == s.read_version(entry)[1]
-    }

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec.json import encode
 
-from fencepost._core.keys import field_of, user_of
+from fencepost._core.keys import field_of, shard_number, user_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost._core.text import printable
@@ -26,6 +26,7 @@ from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.store import Change, Committed, ItemBatch, LikeStore
 from fencepost.observe import Flushed, FlushRefused, SetAside
 
+T = TypeVar("T")
 log = logging.getLogger("fencepost.likes")
 _RETRY_MS: Final = 250
 _ITEMS_PER_ACK: Final = 128  # This keeps the script within a few milliseconds.
@@ -130,6 +131,22 @@ class ItemAck(NamedTuple):
     claimed_ms: str
     delay_ms: str
     entries: Sequence[tuple[str, str]]
+
+
+def shard_batches(
+    shards: Sequence[Shard],
+    values: Iterable[T],
+    item_of: Callable[[T], str] = str,
+    limit: int = journals.MAX_BATCH,
+) -> Iterator[tuple[Shard, list[T]]]:
+    """Divide values into batches that have one shard, fit one transaction, and keep their order."""
+    by_shard: dict[int, list[T]] = {}
+    for value in values:
+        by_shard.setdefault(shard_number(item_of(value), len(shards)), []).append(value)
+    size = min(journals.max_items(shards[0]), limit)
+    for number, members in by_shard.items():
+        for start in range(0, len(members), size):
+            yield shards[number], members[start : start + size]
 
 
 async def flush_items(io: Port, shard: Shard, items: Sequence[str]) -> FlushReport:

@@ -18,6 +18,7 @@ import binascii
 import reprlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -35,6 +36,7 @@ T = TypeVar("T")
 MAX_PAGE: Final = 1_000
 HINT_MS: Final = 60_000
 _MAX_PENDING: Final = 2_000  # The pending changes, or dirty items, that one page examines.
+_PIPELINE_SIZE: Final = 2_500
 _END_OF_TIME_US: Final = 253_402_300_800_000_000  # The start of year 10000.
 
 
@@ -117,13 +119,19 @@ async def pending_likes(
     io: Port, shards: Sequence[Shard], items: Sequence[str], user: str
 ) -> list[Id]:
     """Return those of ``items`` for which the journal holds a like by the user."""
-    journals = [shards[shard_number(item, len(shards))].keys.journal(item) for item in items]
-    entries = await io.all([commands.hmget(journal, field_of(user)) for journal in journals])
-    return [
-        shards[0].store.item_id(item)
-        for item, (entry,) in zip(items, entries, strict=True)
-        if entry is not None and read_version(entry)[0]
-    ]
+    pairs = [(shards[shard_number(item, len(shards))], item, user) for item in items]
+    return [*map(shards[0].store.item_id, compress(items, await pending_states(io, pairs)))]
+
+
+async def pending_states(io: Port, pairs: Sequence[tuple[Shard, str, str]]) -> list[bool | None]:
+    """Return the state that the journal holds for each item and user, or None if it holds none."""
+    entries = []
+    for start in range(0, len(pairs), _PIPELINE_SIZE):
+        part = pairs[start : start + _PIPELINE_SIZE]
+        entries += await io.all(
+            [commands.hmget(shard.keys.journal(item), field_of(user)) for shard, item, user in part]
+        )
+    return [read_version(entry)[0] if entry else None for (entry,) in entries]
 
 
 async def recently_dirty(io: Port, shards: Sequence[Shard]) -> list[str]:

@@ -13,30 +13,25 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from fencepost._core import commands
-from fencepost._core.keys import field_of, shard_number
 from fencepost._core.port import Port
 from fencepost.errors import Refused
-from fencepost.journal.protocol import claim, ensure_open, max_items, retries_exhausted
+from fencepost.journal.protocol import claim, ensure_open, retries_exhausted
 from fencepost.likes.protocol import marks
+from fencepost.likes.protocol.flush import shard_batches
 from fencepost.likes.protocol.layout import drop
+from fencepost.likes.protocol.lists import pending_states
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.store import Change, Committed, DeadLetter, Id, ItemBatch
 
 
 async def replay(io: Port, shards: Sequence[Shard], item: Id | None, user: Id | None) -> int:
     """Save the dead letters of an item, a user or both. Return how many were saved."""
-    by_shard: dict[int, list[DeadLetter]] = {}
-    for letter in await _select(io, shards[0], item, user):
-        number = shard_number(shards[0].store.item_key(letter.item), len(shards))
-        by_shard.setdefault(number, []).append(letter)
+    store, letters = shards[0].store, await _select(io, shards[0], item, user)
     # If this process dies after a commit, a mark without a row makes a flusher invalidate the item.
     await marks.sync_marks(io, shards)
     saved = 0
-    for number, letters in by_shard.items():
-        size = max_items(shards[number])
-        for start in range(0, len(letters), size):
-            saved += await _replay_batch(io, shards[number], letters[start : start + size])
+    for shard, batch in shard_batches(shards, letters, lambda letter: store.item_key(letter.item)):
+        saved += await _replay_batch(io, shard, batch)
     await marks.sync_marks(io, shards)
     return saved
 
@@ -70,19 +65,10 @@ async def _select(io: Port, shard: Shard, item: Id | None, user: Id | None) -> l
 
 async def _replay_batch(io: Port, shard: Shard, letters: Sequence[DeadLetter]) -> int:
     store: Any = shard.store
-    pending = await io.all(
-        [
-            commands.read(
-                "HEXISTS",
-                shard.keys.journal(store.item_key(letter.item)),
-                field_of(store.user_key(letter.user)),
-            )
-            for letter in letters
-        ]
-    )
+    pairs = [(shard, store.item_key(each.item), store.user_key(each.user)) for each in letters]
     changes: dict[Id, list[Change]] = {}
-    for letter, is_pending in zip(letters, pending, strict=True):
-        if not is_pending:
+    for letter, pending in zip(letters, await pending_states(io, pairs), strict=True):
+        if pending is None:
             change = Change(letter.user, letter.liked, letter.version)
             changes.setdefault(letter.item, []).append(change)
     if not changes:

@@ -11,14 +11,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from fencepost._core import commands
-from fencepost._core.keys import field_of, shard_number
 from fencepost._core.port import Port
 from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable, UnknownItem
-from fencepost.journal.protocol import all_dirty, max_items, retries_exhausted
+from fencepost.journal.protocol import all_dirty, retries_exhausted
 from fencepost.likes.protocol.durable import ChangeRequest, set_all
-from fencepost.likes.protocol.flush import flush_batch
+from fencepost.likes.protocol.flush import flush_batch, shard_batches
 from fencepost.likes.protocol.layout import drop
+from fencepost.likes.protocol.lists import pending_states
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
 from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard
 from fencepost.likes.protocol.state import LikeResult
@@ -26,7 +25,6 @@ from fencepost.likes.scripts import read_version
 from fencepost.likes.store import MAX_DEAD_LETTERS
 
 _PAGE_SIZE: Final = 5_000
-_PIPELINE_SIZE: Final = 1_000
 
 
 async def forget_user(io: Port, shards: Sequence[Shard], user: str) -> int:
@@ -68,14 +66,8 @@ async def pending_items(io: Port, shard: Shard, user: str) -> list[str]:
 
 
 async def _still_pending(io: Port, shard: Shard, items: Sequence[str], user: str) -> list[str]:
-    pending = []
-    for start in range(0, len(items), _PIPELINE_SIZE):
-        chunk = items[start : start + _PIPELINE_SIZE]
-        replies = await io.all(
-            [commands.read("HEXISTS", shard.keys.journal(item), field_of(user)) for item in chunk]
-        )
-        pending += [item for item, exists in zip(chunk, replies, strict=True) if exists]
-    return pending
+    states = await pending_states(io, [(shard, item, user) for item in items])
+    return [item for item, state in zip(items, states, strict=True) if state is not None]
 
 
 @dataclass(slots=True)
@@ -96,21 +88,14 @@ class UserRemoval:
 
     async def remove(self, io: Port, items: Iterable[str]) -> None:
         """Unlike and flush the items, and remove the user's id from the cache."""
-        by_shard: dict[int, list[str]] = {}
-        for item in dict.fromkeys(items):
-            by_shard.setdefault(shard_number(item, len(self.shards)), []).append(item)
-        for number, members in by_shard.items():
-            shard = self.shards[number]
-            size = min(max_items(shard), MAX_LOAD_BATCH)
-            for start in range(0, len(members), size):
-                batch = members[start : start + size]
-                loaded = await self._unlike(io, shard, batch)
-                await self._flush(io, shard, batch)
-                # An unlike removes the id from its bucket. A load, or format 1, keeps it elsewhere.
-                if (known := shard.known) is None or known.format == OLD_FORMAT:
-                    loaded.update(batch)
-                gone = (loaded & self.unliked.keys()) - self.rejected.keys()
-                await drop(io, [(shard, item) for item in sorted(gone)])
+        for shard, batch in shard_batches(self.shards, dict.fromkeys(items), limit=MAX_LOAD_BATCH):
+            loaded = await self._unlike(io, shard, batch)
+            await self._flush(io, shard, batch)
+            # An unlike removes the id from its bucket. A load, or format 1, keeps it elsewhere.
+            if (known := shard.known) is None or known.format == OLD_FORMAT:
+                loaded.update(batch)
+            gone = (loaded & self.unliked.keys()) - self.rejected.keys()
+            await drop(io, [(shard, item) for item in sorted(gone)])
 
     async def _unlike(self, io: Port, shard: Shard, items: Sequence[str]) -> set[str]:
         """Unlike the items in the cache. Return those that had to be loaded."""
