@@ -57,12 +57,12 @@ nav:
   - index.md
   - tutorial.md
   - concepts.md
-  - Likes: [likes.md, adopting-likes.md, campus.md]
+  - Likes: [adopting-likes.md, likes.md, campus.md]
   - Caching: [cache.md, cached-functions.md, cache-writes.md, near-cache.md, hotkeys.md, eviction.md]
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, cron.md]
   - Integrations: [django.md, django-likes.md, fastapi.md, flask.md, sqlalchemy.md, migrating.md]
-  - Production: [defaults.md, deployment.md, operations.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
+  - Production: [defaults.md, deployment.md, embedded.md, operations.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
   - Testing: [testing.md, explorer.md]
   - Guarantees:
       - guarantees/client.md
