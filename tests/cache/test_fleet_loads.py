@@ -56,6 +56,30 @@ async def test_max_loads_total_applies_across_clients(
 
 
 @both_apis
+async def test_overlapping_loads_keep_no_permit_until_it_expires(make: Make, kind: str) -> None:
+    """A permit that outlived every load would reach ``max_hold``, and the total would be exceeded."""
+    api = make(max_loads_total=2)
+    semaphore = api.client.semaphore("cache:products", permits=2)
+
+    async def fences() -> list[int]:
+        found = semaphore.holders()
+        return sorted(holder.fence for holder in (await found if kind == "async" else found))
+
+    loaders, callers = [Loader(kind, held=True) for _ in range(2)], []
+    for number, loader in enumerate(loaders):
+        callers.append(asyncio.ensure_future(api.get(f"k{number}", loader.load)))
+        await until(loader.began.is_set)
+    _, newer = await fences()
+    loaders[0].go.set()
+    await callers[0]
+    while len(remaining := await fences()) > 1:
+        pass
+    loaders[1].go.set()
+    await callers[1]
+    assert remaining == [newer]
+
+
+@both_apis
 async def test_bulk_load_uses_one_permit(make: Make, kind: str) -> None:
     api = make(max_loads_total=1)
     seen: list[int] = []

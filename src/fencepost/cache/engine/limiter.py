@@ -31,7 +31,7 @@ S = TypeVar("S")
 P = TypeVar("P")
 L = TypeVar("L", "AsyncLimiter", "SyncLimiter")
 _MAX_HOLD: Final = 3600.0
-"""Seconds after which a load that never returns loses its permit."""
+"""Seconds after which a process in which no load returns loses its permits."""
 _RELEASE_WAIT: Final = 0.1
 """Seconds that a thread waits for the release of its permit."""
 _NO_PERMIT: Final = (LockTimeout, *UNREACHABLE, Overloaded, ServerError)
@@ -184,9 +184,8 @@ class _Permits(PerProcess, Generic[L, S, P]):
         super().__init__()
 
     def _init_process_state(self) -> None:
-        self._permits: list[P] = []
-        self._loads_without_permit = 0
-        self._lock = threading.Lock()
+        # The next to be released is on the right. None stands for a load without a permit.
+        self._permits: deque[P | None] = deque()
 
     @abstractmethod
     async def _take(self, timeout: float) -> P:
@@ -203,10 +202,12 @@ class _Permits(PerProcess, Generic[L, S, P]):
         except _NO_PERMIT as error:
             admitted = self._may_load_after(error, wait)
         finally:
-            if admitted:
-                self._push(permit)
-            else:
+            if not admitted:
                 self._local.release()
+            elif permit is None:
+                self._permits.append(None)
+            else:
+                self._permits.appendleft(permit)
         return admitted
 
     def _may_load_after(self, error: Exception, wait: bool) -> bool:
@@ -222,20 +223,13 @@ class _Permits(PerProcess, Generic[L, S, P]):
             raise error
         return True
 
-    def _push(self, permit: P | None) -> None:
-        with self._lock:
-            if permit is None:
-                self._loads_without_permit += 1
-            else:
-                self._permits.append(permit)
-
     def _pop(self) -> P | None:
-        """Return a permit to release. Loads without a permit are counted as finishing first."""
-        with self._lock:
-            if self._loads_without_permit:
-                self._loads_without_permit -= 1
-                return None
-            return self._permits.pop() if self._permits else None
+        """Return a permit to release. Loads without a permit are counted as finishing first.
+
+        The oldest permit is next. While loads keep overlapping, it would otherwise reach
+        ``_MAX_HOLD`` and expire, and another load could take its place.
+        """
+        return self._permits.pop() if self._permits else None
 
 
 class AsyncFleetLimiter(_Permits[AsyncLimiter, AsyncSemaphore, AsyncLease]):
