@@ -6,10 +6,11 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from fencepost import AsyncClient, Client, Unavailable
+from fencepost import AsyncClient, Client, OutcomeUnknown, Unavailable
 from fencepost.cache import CacheBypassed
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
+from fencepost.port import command, run_sync
 from fencepost.wire import retry
 from fencepost.wire.cluster.slots import slot_of
 from support.servers.cluster import ClusterProcess
@@ -151,4 +152,20 @@ async def test_failed_cluster_node_affects_only_its_own_keys(kind, fault):
             cluster.nodes[1].resume()
             await until(lambda: not client.health.failing)
             assert await call(cache.peek, lost) is None
+        await call(client.aclose if kind is AsyncClient else client.close)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+async def test_cluster_command_without_an_obvious_key_keeps_its_fallback(kind):
+    with ClusterProcess(1, timeout=HOUR * 1000) as cluster:
+        client = kind.from_url(cluster.url, timeout=HOUR)
+        await call(client.command, "GET", "k")
+        cluster.nodes[0].kill()
+        for words in [("SCAN", 0), ("SMISMEMBER", "k", "member")]:
+            request = command(*words, resend=True)
+            request.fallback = True
+            work = client.port.run(request)
+            with pytest.raises((Unavailable, OutcomeUnknown)):
+                await (asyncio.to_thread(run_sync, work) if kind is Client else work)
         await call(client.aclose if kind is AsyncClient else client.close)

@@ -6,19 +6,12 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any, TypeVar
 
+from fencepost._core.aio import AsyncPort
 from fencepost._core.script import Call
-from fencepost.errors import FencepostError, ServerError
+from fencepost.errors import FencepostError
 from fencepost.observe import Hook
 from fencepost.wire.aio.server import AsyncServer
-from fencepost.wire.cluster.nodes import (
-    Nodes,
-    Special,
-    cluster_scan,
-    get_keys,
-    migration_safe,
-    routing_key,
-    with_key,
-)
+from fencepost.wire.cluster.nodes import Nodes, Special, migration_safe, routable, routing_key
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
@@ -51,15 +44,10 @@ class AsyncCluster(AsyncTransport):
 
     async def _run_special(self, call: Call[T], kind: Special) -> T:
         """Find a routing key for a command that has no obvious one, then run it."""
-        if kind is Special.SCAN:
-            if not self.endpoint.ready:
-                await asyncio.to_thread(self.endpoint)
-            return await self.run(cluster_scan(self.endpoint, call))
-        try:
-            keys = await self.run(get_keys(call))
-        except ServerError:  # The command has no keys, or is invalid and will fail by itself.
-            keys = None
-        return await self.run(with_key(call, keys))
+        if kind is Special.SCAN and not self.endpoint.ready:
+            await asyncio.to_thread(self.endpoint)
+        io = AsyncPort(self.run, self.all, self.server_ms)
+        return await self.run(await routable(io, self.endpoint, call, kind))
 
     def try_send(self, call: Call[T], shared: bool = False) -> asyncio.Future[Any] | None:
         key = routing_key(call)

@@ -14,8 +14,9 @@ from functools import lru_cache
 from typing import Any, Final, Generic, TypeVar
 
 from fencepost._core import commands
+from fencepost._core.port import Port
 from fencepost._core.script import Call, Script
-from fencepost.errors import FencepostError, Refused
+from fencepost.errors import FencepostError, Refused, ServerError
 from fencepost.wire.address import Address
 from fencepost.wire.base import BaseServer
 from fencepost.wire.cluster.slots import SLOTS, Slots, slot_of, tag_of
@@ -173,11 +174,20 @@ def migration_safe(call: Call[T]) -> Call[T]:
     if "}" in tag:  # No hash tag can select the slot of such a user-supplied key.
         return call
     keys, script = (*call.keys, f"{{{tag}}}:never"), _ignoring_last_key(call.script)
-    safe = Call(
-        call.verb, call.args, call.parse, keys, script, call.resend, call.stamped, call.only
-    )
-    safe.fallback = call.fallback
-    return safe
+    return _derived(call, call.args, call.parse, keys, script)
+
+
+def _derived(
+    call: Call[Any],
+    args: tuple[Any, ...],
+    parse: Callable[[Any], T],
+    keys: tuple[str, ...],
+    script: Script[Any] | None = None,
+) -> Call[T]:
+    """Return a call that is sent in place of ``call``, under the same rules."""
+    derived = Call(call.verb, args, parse, keys, script, call.resend, call.stamped, call.only)
+    derived.fallback = call.fallback
+    return derived
 
 
 @lru_cache(1024)
@@ -185,7 +195,21 @@ def _ignoring_last_key(script: Script[Any]) -> Script[Any]:
     return script.with_text(f"KEYS[#KEYS] = nil\n{script.plain}")
 
 
-def cluster_scan(slots: Slots, call: Call[T]) -> Call[T]:
+async def routable(io: Port, slots: Slots, call: Call[T], kind: Special) -> Call[T]:
+    """Give a command a routing key. For ``SCAN``, the slot map must have been loaded."""
+    if kind is Special.SCAN:
+        return _cluster_scan(slots, call)
+    query = commands.read("COMMAND", "GETKEYS", *call.args)
+    query.fallback = call.fallback
+    try:
+        keys = await io.run(query)
+    except ServerError:  # The command has no keys, or is invalid and will fail by itself.
+        keys = None
+    key = keys[0] if keys else str(random.randrange(SLOTS))
+    return _derived(call, call.args, call.parse, (key,))
+
+
+def _cluster_scan(slots: Slots, call: Call[T]) -> Call[T]:
     """Make SCAN visit each primary in turn, by encoding the primary's index in the cursor."""
     node_cursor, index = divmod(int(call.args[1]), _MAX_PRIMARIES)
     tags = list(slots.primaries().values())
@@ -196,16 +220,4 @@ def cluster_scan(slots: Slots, call: Call[T]) -> Call[T]:
         next_cursor = cursor * _MAX_PRIMARIES + index if cursor else (index + 1) % len(tags)
         return call.parse([b"%d" % next_cursor, keys])
 
-    args = ("SCAN", node_cursor, *call.args[2:])
-    return Call(call.verb, args, parse, (tags[index],), None, call.resend)
-
-
-def get_keys(call: Call[Any]) -> Call[Any]:
-    """Return a call that asks a node for the keys of a command."""
-    return commands.read("COMMAND", "GETKEYS", *call.args)
-
-
-def with_key(call: Call[T], keys: Any) -> Call[T]:
-    """Return the command routed by the first of ``keys``, or at random if there is none."""
-    key = keys[0] if keys else str(random.randrange(SLOTS))
-    return Call(call.verb, call.args, call.parse, (key,), None, call.resend, False, call.only)
+    return _derived(call, ("SCAN", node_cursor, *call.args[2:]), parse, (tags[index],))

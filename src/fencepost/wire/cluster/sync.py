@@ -7,18 +7,12 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import Any, NamedTuple, TypeVar
 
+from fencepost._core.port import run_sync
 from fencepost._core.script import Call
-from fencepost.errors import FencepostError, ServerError
+from fencepost._core.sync import SyncPort
+from fencepost.errors import FencepostError
 from fencepost.observe import Hook
-from fencepost.wire.cluster.nodes import (
-    Nodes,
-    Special,
-    cluster_scan,
-    get_keys,
-    migration_safe,
-    routing_key,
-    with_key,
-)
+from fencepost.wire.cluster.nodes import Nodes, Special, migration_safe, routable, routing_key
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.failures import no_connection
 from fencepost.wire.health import Health
@@ -68,12 +62,9 @@ class SyncCluster(Transport):
             return self.nodes.for_key(key), migration_safe(call)
         if key is Special.SCAN:
             self.endpoint()  # Loads the slot map.
-            return self._route(cluster_scan(self.endpoint, call))
-        try:
-            keys = self.run(get_keys(call))
-        except ServerError:  # The command has no keys, or is invalid and will fail by itself.
-            keys = None
-        return self._route(with_key(call, keys))
+
+        io = SyncPort(self.run, self.all, self.server_ms)
+        return self._route(run_sync(routable(io, self.endpoint, call, key)))
 
     def outcomes(self, calls: Sequence[Call[Any]], within: float | None = None) -> list[Any]:
         start = monotonic()
