@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import BigInteger, Column, Connection, Engine, Table, select, update
 
+from fencepost._core.iterables import batches
 from fencepost._core.keys import shorten
 from fencepost.errors import Superseded
 from fencepost.journal.policy import Control
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 
     from fencepost.journal.protocol import ShardId
 
-_KEYS_PER_QUERY: Final = 500
+
 _SEQUENCE_BITS: Final = 32  # The bits of a version below its epoch.
 
 saved = Table(
@@ -94,9 +95,8 @@ def _saved_versions(
         rows = [{"scope": scope, "key": key, "version": -1} for key in sorted(keys)]
         connection.execute(dialects.insert_ignoring(connection, saved), rows)
     query = select(saved.c.key, saved.c.version).where(saved.c.scope == scope)
-    for start in range(0, len(keys), _KEYS_PER_QUERY):
-        chunk = saved.c.key.in_(keys[start : start + _KEYS_PER_QUERY])
-        yield from dialects.read_latest(connection, query.where(chunk))
+    for batch in batches(keys):
+        yield from dialects.read_latest(connection, query.where(saved.c.key.in_(batch)))
 
 
 def _scope(shard: ShardId) -> str:

@@ -129,15 +129,14 @@ def test_replies_are_lost_at_any_point(run: Explorer) -> None:
 @pytest.mark.parametrize("acknowledge_failures", [False, True], ids=["real", "control"])
 def test_sql_fails_at_any_step(run, monkeypatch, acknowledge_failures):
     """Each call to the gate or to ``save_many`` may fail before or after it commits."""
-    save = flush._save
+    save = flush.BatchSave.run
 
-    async def ignore_failure(*args):
-        outcome = await save(*args)
-        outcome.saved = [Unsaved("k", None, 0)]
-        return outcome
+    async def ignore_failure(outcome, journals):
+        await save(outcome, journals)
+        outcome.result.saved = [Unsaved("k", None, 0)]
 
     if acknowledge_failures:
-        monkeypatch.setattr(flush, "_save", ignore_failure)
+        monkeypatch.setattr(flush.BatchSave, "run", ignore_failure)
     world = BehindWorld(opened=False)
     actors = {"w": world.writes(2), "f": world.flushes()}
     report = run(world, actors, faults=Faults(on=frozenset({"epoch", "raise_epoch", "save"})))

@@ -153,6 +153,16 @@ class JournalShard:
     def scope(self) -> str:
         return f"{self.shard_id.scope}/{self.shard_id.shard}"
 
+    def keys_to_write(self, key: str) -> tuple[str, ...]:
+        """Return the Redis keys with which a script adds a value to the cache and the journal."""
+        own, shared = self.ctx.keys(key), self.keys
+        return *own.all, own.journal, shared.due, shared.since, shared.dead_letters
+
+    def keys_to_finish(self, key: str) -> tuple[str, ...]:
+        """Return the Redis keys with which a script removes a value from the journal."""
+        own, shared = self.ctx.keys(key), self.keys
+        return shared.epoch_record, own.entry, own.journal, shared.due, shared.since
+
 
 def minimum_epoch(io: Port) -> int:
     """Return the lowest epoch that may start now. Adding a gate later then keeps versions in order."""
@@ -173,36 +183,17 @@ async def put(
         OutcomeUnknown: The reply was lost. Resending could overwrite a newer value.
         Overloaded: The shard's epoch kept changing.
     """
-    ctx, keys, options = shard.ctx, shard.ctx.keys(key), shard.options
+    ctx, options = shard.ctx, shard.options
+    keys = (shard.keys.epoch_record, *shard.keys_to_write(key))
     entry, cached, fresh_ms, ttl_ms = await _encode_unsaved(io, ctx, key, value, read)
+    delay_ms = int(options.flush_delay * 1000)
+    arguments = (key, entry, fresh_ms, ttl_ms, delay_ms, ctx.remember_ms, cached)
     for _ in range(options.rounds):
         if opened is None:
             opened = await open_shard(io, shard)
             continue
         try:
-            reply = await io.run(
-                shard.scripts.put(
-                    (
-                        shard.keys.epoch_record,
-                        *keys.all,
-                        keys.journal,
-                        shard.keys.due,
-                        shard.keys.since,
-                        shard.keys.dead_letters,
-                    ),
-                    (
-                        opened.epoch,
-                        key,
-                        entry,
-                        fresh_ms,
-                        ttl_ms,
-                        int(options.flush_delay * 1000),
-                        ctx.remember_ms,
-                        cached,
-                    ),
-                    opened.server,
-                )
-            )
+            reply = await io.run(shard.scripts.put(keys, (opened.epoch, *arguments), opened.server))
         except OtherServer:
             opened = None
             continue

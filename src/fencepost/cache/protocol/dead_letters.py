@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.keys import shard_number
 from fencepost._core.port import Port
 from fencepost.cache.format import Unreadable, decode
@@ -55,11 +56,7 @@ async def replay(io: Port, shards: Sequence[JournalShard], keys: Sequence[str]) 
     """Move the dead letters of these keys back to the journal, and return their number."""
 
     def call(shard: JournalShard, key: str) -> Any:
-        own, shared = shard.ctx.keys(key), shard.keys
-        return shard.scripts.replay(
-            (*own.all, own.journal, shared.due, shared.since, shared.dead_letters),
-            (key, shard.ctx.remember_ms),
-        )
+        return shard.scripts.replay(shard.keys_to_write(key), (key, shard.ctx.remember_ms))
 
     return sum(isinstance(reply, Put) for reply in await _run_each(io, shards, keys, call))
 
@@ -94,8 +91,7 @@ async def _run_each(
     call: Callable[[JournalShard, str], Any],
 ) -> list[Any]:
     replies: list[Any] = []
-    for start in range(0, len(keys), _PAGE):
-        page = keys[start : start + _PAGE]
+    for page in batches(keys, _PAGE):
         replies += await io.all([call(shards[shard_number(key, len(shards))], key) for key in page])
     return replies
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from typing import Any, Final, NamedTuple
 
 from fencepost._core.backoff import Backoff
+from fencepost._core.iterables import causes
 from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
 from fencepost._core.text import printable
@@ -56,29 +58,12 @@ class SaveReport:
     aside: int = 0
 
     def __add__(self, other: SaveReport) -> SaveReport:
-        return SaveReport(
-            self.entries + other.entries,
-            self.saved + other.saved,
-            self.deferred + other.deferred,
-            self.aside + other.aside,
-        )
+        return SaveReport(*map(operator.add, astuple(self), astuple(other)))
 
     @property
     def stuck(self) -> int:
         """Number of values that remain in the journal."""
         return self.entries - self.saved - self.aside
-
-
-@dataclass(slots=True)
-class _Outcome:
-    """The result of saving a batch. ``refused`` names the fencing check that failed, if any."""
-
-    saved: list[Unsaved[Any]] = field(default_factory=list)
-    failed: list[Rejection] = field(default_factory=list)
-    untried: list[Unsaved[Any]] = field(default_factory=list)
-    source_may_work: bool = False
-    refused: str = ""
-    error: Exception | None = None
 
 
 async def flush_keys(
@@ -117,10 +102,10 @@ async def flush_keys(
         versions = {
             name: journal.get("version", b"").decode() for name, journal in journals.items()
         }
-        outcome = await _save(io, shard, int(opened.epoch), claimed.fence, journals)
+        outcome = BatchSave(io, shard, int(opened.epoch), claimed.fence)
+        await outcome.run(journals)
         if outcome.refused:
-            if shard.hook.listener is not None:
-                shard.hook.listener(FlushRefused(shard.name, shard.shard_id.shard, outcome.refused))
+            ctx.recorder.emit(FlushRefused(shard.name, shard.shard_id.shard, outcome.refused))
             if outcome.refused == "epoch":
                 if isinstance(shard.store, NoGate):
                     raise Refused(
@@ -131,7 +116,7 @@ async def flush_keys(
             continue
         # Acknowledge only after the save, and only the saved versions. A due key whose journal was
         # lost has nothing to save, so it is acknowledged too.
-        done = [entry.key for entry in outcome.saved]
+        done = [entry.key for entry in outcome.result.saved]
         done += [name for name, version in versions.items() if not version]
         try:
             acks = await io.all([_ack(shard, opened, key, versions[key], claimed) for key in done])
@@ -140,19 +125,11 @@ async def flush_keys(
                 opened = None  # The values were saved, and the next flush acknowledges them.
         except OtherServer:
             opened, deferred, aside = None, 0, 0
-        report = SaveReport(len(journals), len(outcome.saved), deferred, aside)
-        if shard.hook.listener is not None:
-            shard.hook.listener(
-                WritesSaved(
-                    shard.name,
-                    shard.shard_id.shard,
-                    report.entries,
-                    report.saved,
-                    report.deferred,
-                    report.aside,
-                    io.now() - started,
-                )
-            )
+        report = SaveReport(len(journals), len(outcome.result.saved), deferred, aside)
+        counts = report.entries, report.saved, report.deferred, report.aside
+        ctx.recorder.emit(
+            WritesSaved(shard.name, shard.shard_id.shard, *counts, io.now() - started)
+        )
         if outcome.error is not None:
             raise outcome.error
         return report, opened
@@ -160,58 +137,14 @@ async def flush_keys(
 
 
 def _ack(shard: JournalShard, opened: ShardEpoch, key: str, version: str, claimed: Claimed) -> Any:
-    keys = shard.ctx.keys(key)
-    return shard.scripts.ack(
-        (
-            shard.keys.epoch_record,
-            keys.entry,
-            keys.journal,
-            shard.keys.due,
-            shard.keys.since,
-            keys.meta,
-        ),
-        (
-            opened.epoch,
-            key,
-            version,
-            claimed.at_ms,
-            int(shard.options.flush_delay * 1000),
-            shard.ctx.remember_ms,
-        ),
-        opened.server,
-    )
-
-
-async def _save(
-    io: Port, shard: JournalShard, epoch: int, fence: int, journals: dict[str, dict[str, bytes]]
-) -> _Outcome:
-    """Decode and save the claimed values."""
-    outcome, entries = _Outcome(), []
-    for key, journal in journals.items():
-        if "version" not in journal:
-            continue
-        version = parse_version(journal["version"].decode())
-        try:
-            stored = decode(journal["entry"], key, shard.ctx.codec)
-        except Unreadable as error:
-            reason = Unsaveable(f"the value cannot be decoded with this cache's codec: {error}")
-            outcome.failed.append(Rejection(key, reason, counts=True))
-            continue
-        entries.append(Unsaved(key, stored.value, version))
-    attempt = BatchSave(io, shard, epoch, fence)
-    try:
-        outcome.failed += await attempt.run(entries)
-    except FenceRefused as error:
-        outcome.refused = error.by if isinstance(error, Superseded) else "fence"
-    except Exception as error:
-        outcome.error = error
-    outcome.saved, outcome.untried = attempt.result.saved, attempt.result.untried
-    outcome.source_may_work = attempt.source_may_work
-    return outcome
+    keys = (*shard.keys_to_finish(key), shard.ctx.keys(key).meta)
+    delay_ms = int(shard.options.flush_delay * 1000)
+    arguments = (opened.epoch, key, version, claimed.at_ms, delay_ms, shard.ctx.remember_ms)
+    return shard.scripts.ack(keys, arguments, opened.server)
 
 
 async def _handle_failed_values(
-    io: Port, shard: JournalShard, opened: ShardEpoch, versions: dict[str, str], outcome: _Outcome
+    io: Port, shard: JournalShard, opened: ShardEpoch, versions: dict[str, str], outcome: BatchSave
 ) -> tuple[int, int]:
     """Defer or dead-letter the values that failed individually, and return both counts."""
     options = shard.options
@@ -225,7 +158,7 @@ async def _handle_failed_values(
         )
 
     deferred = dead = 0
-    for key, error, counts in outcome.failed:
+    for key, error, counts in outcome.rejections:
         if not isinstance(error, Unsaveable):
             seconds = _RETRY_BACKOFF.delay(1, io.chance()) if counts else _WAIT_SECONDS
             reply: Any = await io.run(defer(key, seconds, counts=counts))
@@ -238,13 +171,13 @@ async def _handle_failed_values(
         dead += isinstance(reply, Aside)
         if isinstance(reply, Full):
             await io.run(defer(key, options.claim_time))
-    if outcome.untried:
-        await io.all([defer(entry.key, 0.0) for entry in outcome.untried])
-    waiting = next((each for each in outcome.failed if not each.counts), None)
+    if outcome.result.untried:
+        await io.all([defer(entry.key, 0.0) for entry in outcome.result.untried])
+    waiting = next((each for each in outcome.rejections if not each.counts), None)
     if waiting is not None:
         reason = describe(waiting.error)
         await record_stall(io, shard.keys, reason, rejected=outcome.source_may_work)
-        if outcome.saved:
+        if outcome.result.saved:
             _log_rejection(io, shard, waiting.key, "will be retried", reason)
         else:
             outcome.error = waiting.error  # The flusher logs it and backs off.
@@ -255,29 +188,17 @@ async def _dead_letter(
     io: Port, shard: JournalShard, opened: ShardEpoch, key: str, version: str, reason: str
 ) -> object:
     """Move a value to the dead letters if there is room, and return the script's reply."""
-    keys = shard.ctx.keys(key)
-    reply = await io.run(
-        shard.scripts.set_aside(
-            (
-                shard.keys.epoch_record,
-                keys.entry,
-                keys.journal,
-                shard.keys.due,
-                shard.keys.since,
-                shard.keys.dead_letters,
-            ),
-            (opened.epoch, key, version, reason, shard.options.dead_letter_limit),
-            opened.server,
-        )
-    )
+    keys = (*shard.keys_to_finish(key), shard.keys.dead_letters)
+    arguments = (opened.epoch, key, version, reason, shard.options.dead_letter_limit)
+    reply = await io.run(shard.scripts.set_aside(keys, arguments, opened.server))
     if isinstance(reply, Aside):
         _log_rejection(io, shard, key, "is a dead letter; see dead_letters()", reason)
     elif isinstance(reply, Full):
         failure = f"max_dead_letters is reached, so replay or discard some. {reason}"
         _log_rejection(io, shard, key, "stays in the journal", failure)
         await record_stall(io, shard.keys, failure, rejected=True)
-    if shard.hook.listener is not None and isinstance(reply, Aside | Full):
-        shard.hook.listener(WriteSetAside(shard.name, key, reason, isinstance(reply, Aside)))
+    if isinstance(reply, Aside | Full):
+        shard.ctx.recorder.emit(WriteSetAside(shard.name, key, reason, isinstance(reply, Aside)))
     return reply
 
 
@@ -311,6 +232,7 @@ class _WatchedBatch(Batch[Any]):
         return object.__getattribute__(self, name)
 
 
+@dataclass(slots=True)
 class BatchSave:
     """One flush's attempt to save its claimed values.
 
@@ -321,12 +243,20 @@ class BatchSave:
 
     Attributes:
         result: The values that were saved, that failed alone, and that were not tried.
+        rejections: The values that could not be decoded or that failed alone.
+        refused: The fencing check that failed, or an empty string.
+        error: The error of ``save_many``, if the source accepts no writes.
     """
 
-    def __init__(self, io: Port, shard: JournalShard, epoch: int, fence: int) -> None:
-        self.result: Isolated[Unsaved[Any]] = Isolated()
-        self._io, self._shard, self._epoch, self._fence = io, shard, epoch, fence
-        self._controls: dict[str, Control] = {}
+    io: Port
+    shard: JournalShard
+    epoch: int
+    fence: int
+    result: Isolated[Unsaved[Any]] = field(default_factory=Isolated)
+    rejections: list[Rejection] = field(default_factory=list)
+    refused: str = ""
+    error: Exception | None = None
+    _controls: dict[str, Control] = field(default_factory=dict)
 
     @property
     def source_may_work(self) -> bool:
@@ -334,21 +264,36 @@ class BatchSave:
         controls = self._controls.values()
         return bool(self.result.saved) or any(each is not Control.FAILED for each in controls)
 
-    async def run(self, entries: Sequence[Unsaved[Any]]) -> list[Rejection]:
-        """Save what can be saved, and return the values that failed alone.
+    async def run(self, journals: dict[str, dict[str, bytes]]) -> None:
+        """Decode the claimed values and save those that can be saved."""
+        entries = []
+        for key, journal in journals.items():
+            if "version" not in journal:
+                continue
+            try:
+                stored = decode(journal["entry"], key, self.shard.ctx.codec)
+            except Unreadable as error:
+                reason = Unsaveable(f"the value cannot be decoded with this cache's codec: {error}")
+                self.rejections.append(Rejection(key, reason, counts=True))
+                continue
+            entries.append(Unsaved(key, stored.value, parse_version(journal["version"].decode())))
+        try:
+            self.rejections += await self._isolate(entries)
+        except FenceRefused as error:
+            self.refused = error.by if isinstance(error, Superseded) else "fence"
+        except Exception as error:
+            self.error = error
 
-        Raises:
-            FenceRefused: Another flusher or a new epoch has superseded this flush.
-            Exception: The error of ``save_many``, if the source accepts no writes.
-        """
-        policy, result = self._shard.policy, self.result
+    async def _isolate(self, entries: Sequence[Unsaved[Any]]) -> list[Rejection]:
+        """Save the values in ever smaller groups, and return those that failed alone."""
+        policy, result = self.shard.policy, self.result
         groups = policy.groups(entries, _identify)
         await isolate(groups, self._save, result, lambda: bool(result.saved))
         if result.saved:
             policy.record_success()
         failures = [self._failure(entry, error) for entry, error in result.failed]
         # The journal counts up to the option `tries`, so that all flushers share the count.
-        decisions = policy.decide(failures, self._io.now())
+        decisions = policy.decide(failures, self.io.now())
         return [
             Rejection(entry.key, error, decision is Decision.DEAD_LETTER)
             for (entry, error), decision in zip(result.failed, decisions, strict=True)
@@ -362,12 +307,12 @@ class BatchSave:
         return Failure(_identify(entry), entry.key, control, grace=grace)
 
     async def _save(self, entries: Sequence[Unsaved[Any]]) -> Exception | None:
-        shard = self._shard
-        batch = _WatchedBatch(shard.scope, self._epoch, self._fence, tuple(entries))
+        shard = self.shard
+        batch = _WatchedBatch(shard.scope, self.epoch, self.fence, tuple(entries))
         watch = shard.watch(len(entries))
         try:
             with watch:
-                await self._io.call(shard.save, batch)
+                await self.io.call(shard.save, batch)
         except (FenceRefused, Unavailable, OutcomeUnknown):
             raise
         except Exception as error:
@@ -388,7 +333,7 @@ class BatchSave:
             control = Control.FAILED if _resembles_outage(error) else Control.INCONCLUSIVE
         else:
             try:
-                control = await self._io.call(probe, self._shard.shard_id, error)
+                control = await self.io.call(probe, self.shard.shard_id, error)
             except Exception:
                 raise error from error.__cause__
         return control if was_read else Control.FAILED
@@ -408,23 +353,16 @@ def _resembles_outage(error: BaseException) -> bool:
         isinstance(link, OSError)
         or getattr(link, "connection_invalidated", False)
         or any(base.__name__ in _OUTAGE_NAMES for base in type(link).__mro__)
-        for link in _causes(error)
+        for link in causes(error)
     )
 
 
 def _sqlstate(error: BaseException) -> str:
     """Return the SQLSTATE of an error or of its causes, or an empty string."""
-    for link in _causes(error):
+    for link in causes(error):
         state = getattr(link, "sqlstate", None) or getattr(link, "pgcode", None)
         if not state and link.args and isinstance(link.args[0], dict):
             state = link.args[0].get("C")  # pg8000
         if isinstance(state, str) and state != "HY000":  # HY000 is MySQL's "general error".
             return state
     return ""
-
-
-def _causes(error: BaseException) -> list[BaseException]:
-    chain = [error]
-    while (cause := chain[-1].__cause__) is not None and cause not in chain:
-        chain.append(cause)
-    return chain

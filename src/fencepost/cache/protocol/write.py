@@ -17,9 +17,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.keys import CacheKeys
 from fencepost._core.port import Port
 from fencepost._core.script import Call
@@ -31,8 +32,6 @@ from fencepost.cache.protocol.lookup import GONE, Result, lookup
 from fencepost.cache.protocol.publish import Candidate, tag_versions
 from fencepost.cache.scripts import Invalidated, Older, Published, Touched
 from fencepost.errors import FencepostError, RefreshRejected, Refused
-
-_PIPELINE_KEYS: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,8 +88,8 @@ async def set_values(
     for key, candidate, expiry in prepared:
         arguments = candidate.script_arguments(ctx, key, new_token(io), expiry, versions)
         calls.append(ctx.scripts.set(ctx.keys(key).all, arguments))
-    for start in range(0, len(calls), _PIPELINE_KEYS):
-        replies += await io.all(calls[start : start + _PIPELINE_KEYS])
+    for batch in batches(calls):
+        replies += await io.all(batch)
     for key, reply in zip(values, replies, strict=True):
         if isinstance(reply, Older):
             raise _outdated(key, reply)

@@ -5,10 +5,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from functools import cached_property
 from inspect import iscoroutinefunction
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.apps import apps
 from django.core.exceptions import FieldDoesNotExist, ImproperlyConfigured
@@ -18,17 +18,16 @@ from django.db.models.functions import Coalesce, Concat, Replace, Substr
 from django.utils.module_loading import import_string
 
 from fencepost._core.defaults import Defaults
+from fencepost._core.iterables import batches as batches
 from fencepost.integrations.django.clients import project_settings, reject_unknown
 from fencepost.integrations.django.fields import LikeCountField
 from fencepost.integrations.django.transactions import open_transaction
 
-T = TypeVar("T")
 Pairs = list[tuple[Any, Any]]
 _SETTINGS: Final = (
     *("MODEL", "ITEM", "ITEM_MODEL", "USER", "COUNT", "LIKED_AT"),
     *("WHERE", "VALUES", "ON_UNLIKE", "ON_FLUSH", "PRESERVE_ONUPDATE", "RECOUNT", "OPTIONS"),
 )
-_BATCH: Final = 500
 
 
 class LikeModels:
@@ -273,12 +272,6 @@ def _as_text(item: Any, target: Any) -> Any:
             spelled, models.Value("-"), Substr(digits, start, length), output_field=text
         )
     return spelled
-
-
-def batches(values: Iterable[T]) -> Iterator[list[T]]:
-    """Split values into lists that fit in one query or pipeline."""
-    listed = list(values)
-    return (listed[start : start + _BATCH] for start in range(0, len(listed), _BATCH))
 
 
 def database_of(name: str) -> str:

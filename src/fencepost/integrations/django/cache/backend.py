@@ -13,13 +13,14 @@ from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.core.exceptions import SynchronousOnlyOperation
 
+from fencepost.cache.protocol.context import Loader
 from fencepost.errors import Refused
 from fencepost.integrations.django import errors, transactions
 from fencepost.integrations.django.cache import missed, protocol, serializer, sessions
 from fencepost.integrations.django.cache.base import SERVER_FAILURES, Timeout
 from fencepost.integrations.django.cache.extras import ContainerMethods, ExtraMethods
-from fencepost.integrations.django.cache.protocol import MISSING
-from fencepost.port import Cancelled, run_sync
+from fencepost.integrations.django.cache.protocol import MISSING, Expiry
+from fencepost.port import Cancelled, Port, run_sync
 
 # Any other default may contain a lazy queryset, so storing it counts as a load.
 _CONSTANTS: Final = (str, bytes, int, float, type(None))
@@ -65,18 +66,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
             return value
         name, load = self._key(key, version), _Load(default)
         try:
-            return run_sync(
-                protocol.get_or_load(
-                    self._io,
-                    name,
-                    load.run,
-                    expiry,
-                    self._options.lease,
-                    Cancelled,
-                    transactions.LoaderView(),
-                    self._compressor,
-                )
-            )
+            return run_sync(self._get_or_load(self._io, name, load.run, expiry, Cancelled))
         except SERVER_FAILURES as error:
             if load.failed or not self._ignores(error):
                 raise
@@ -98,15 +88,8 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         if (expiry := self._expiry(timeout)) == 0:
             return await load.arun()
         try:
-            return await protocol.get_or_load(
-                self._aio,
-                name,
-                load.arun,
-                expiry,
-                self._options.lease,
-                asyncio.CancelledError,
-                transactions.LoaderView(),
-                self._compressor,
+            return await self._get_or_load(
+                self._aio, name, load.arun, expiry, asyncio.CancelledError
             )
         except SERVER_FAILURES as error:
             if load.failed or not self._ignores(error):
@@ -286,6 +269,12 @@ class FencepostCache(ExtraMethods, ContainerMethods):
     async def aclear(self) -> None:
         """Delete all Django cache entries in the namespace. Jobs, locks and other data are kept."""
         await self._arun(0, protocol.delete_matching, f"{self._prefix}*")
+
+    def _get_or_load(
+        self, io: Port, name: str, load: Loader, expiry: Expiry, cancelled: type[BaseException]
+    ) -> Coroutine[Any, Any, Any]:
+        lease, view, compressor = self._options.lease, transactions.LoaderView(), self._compressor
+        return protocol.get_or_load(io, name, load, expiry, lease, cancelled, view, compressor)
 
     def _set_operation(
         self, key: Any, value: Any, version: int | None, nx: bool, xx: bool

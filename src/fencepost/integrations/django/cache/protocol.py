@@ -21,10 +21,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from importlib.resources import files
 from typing import Any, Final, Literal, TypeAlias, TypeVar
 
+from fencepost._core.iterables import batches
 from fencepost.cache.protocol.lease import SHARED_LOADS
 from fencepost.cache.view import SourceView
 from fencepost.errors import FencepostError, Refused, ServerError
@@ -45,7 +46,7 @@ MISSING: Final = object()
 _GRACE_MS: Final = 3_600_000  # A load can still publish for this long after its lease.
 _FIRST_POLL: Final = 0.005
 _LONGEST_POLL: Final = 0.1
-_BATCH: Final = 500
+_SCAN_PAGE: Final = 500
 _MAX_UNSTORED: Final = 1024
 _unstored: Final[set[str]] = set()
 """The keys whose last load in this process was not stored, because its transaction had written."""
@@ -63,7 +64,7 @@ def _get(key: str) -> Call[bytes | None]:
 async def get_many(io: Port, keys: Mapping[str, T]) -> dict[T, Any]:
     """Return the values that exist. ``keys`` maps each Redis key to its name in the result."""
     found = {}
-    for batch in _batches(list(keys)):
+    for batch in batches(keys):
         try:
             replies = await io.run(command("MGET", *batch, resend=True))
         except Refused:  # In a cluster, the keys are in different slots.
@@ -159,7 +160,7 @@ async def delete(io: Port, keys: Sequence[str], only_loaded: bool = False) -> in
     One script deletes many keys, so that none is built again from the old value of another.
     """
     try:
-        calls = [_remove(*batch, only_loaded=only_loaded) for batch in _batches(keys)]
+        calls = [_remove(*batch, only_loaded=only_loaded) for batch in batches(keys)]
         deleted: int = sum([await io.run(call) for call in calls])
     except (Refused, ServerError) as error:  # In a cluster, the keys are in different slots.
         if isinstance(error, ServerError) and error.code != "CROSSSLOT":
@@ -194,7 +195,7 @@ async def list_keys(io: Port, cursor: int, pattern: str, size: int | None) -> tu
 
 
 async def _scan(io: Port, cursor: int, pattern: str, size: int | None) -> tuple[int, list[str]]:
-    scan = command("SCAN", cursor, "MATCH", pattern, "COUNT", size or _BATCH, resend=True)
+    scan = command("SCAN", cursor, "MATCH", pattern, "COUNT", size or _SCAN_PAGE, resend=True)
     following, keys = await io.run(scan)
     return int(following), [key.decode() for key in keys]
 
@@ -319,8 +320,4 @@ async def _swap(
 async def _run_all(io: Port, calls: Sequence[Call[T]]) -> list[T]:
     if len(calls) == 1:
         return [await io.run(calls[0])]
-    return [reply for batch in _batches(calls) for reply in await io.all(batch)]
-
-
-def _batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
-    return (items[start : start + _BATCH] for start in range(0, len(items), _BATCH))
+    return [reply for batch in batches(calls) for reply in await io.all(batch)]

@@ -24,6 +24,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from redis.exceptions import RedisError, ResponseError
 
+from fencepost._core.iterables import batches
 from fencepost.errors import Refused
 from fencepost.integrations.django.cache import protocol, sessions
 from fencepost.integrations.django.cache.backend import FencepostCache
@@ -98,8 +99,8 @@ class TransitionCache(BaseCache):
         missing = [name for name, key in old_keys.items() if key not in keys]
         free = self._free_memory() if check_memory else math.inf
         if free < math.inf:
-            batches = (missing[start : start + 1000] for start in range(0, len(missing), 1000))
-            if (size := sum(map(source.size, batches)) + _OVERHEAD * len(missing)) > max(free, 0):
+            size = sum(map(source.size, batches(missing, 1000))) + _OVERHEAD * len(missing)
+            if size > max(free, 0):
                 raise _no_room(f"needs about {size / 2**20:.1f} MB", free)
         for key, version in filter(None, keys | {*old_keys.values()}):
             # A copy can be larger than its compressed original, and the site keeps writing.
@@ -283,12 +284,8 @@ def _in_thread(name: str) -> Any:
 for _name in (*_READS, *_WRITES):
     _method = TransitionCache._read if _name in _READS else TransitionCache._write
     setattr(TransitionCache, _name, partialmethod(_method, _name))
-for _name in (
-    "set",
-    "incr",
-    "ttl",
-    "delete_pattern",
-):  # BaseCache provides the other async methods.
+# BaseCache provides the other async methods.
+for _name in ("set", "incr", "ttl", "delete_pattern"):
     setattr(TransitionCache, f"a{_name}", _in_thread(_name))
 
 

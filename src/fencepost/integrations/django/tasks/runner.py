@@ -20,6 +20,7 @@ from django.db import reset_queries
 
 from fencepost import FencepostError
 from fencepost._core.hints import lazy_signature
+from fencepost._core.iterables import causes
 from fencepost._core.text import printable
 from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Unavailable
 from fencepost.integrations.django.clients import get_client
@@ -147,12 +148,12 @@ def is_outage(error: BaseException) -> bool:
     A task can break its own connection, for example by leaving it idle or by a slow request. A lost
     connection is therefore an outage only if a new one fails too.
     """
-    causes = list(_causes(error))
-    if any(isinstance(cause, db.OperationalError | db.InterfaceError) for cause in causes):
+
+    if any(isinstance(cause, db.OperationalError | db.InterfaceError) for cause in causes(error)):
         used = db.connections.all(initialized_only=True)
         aliases = [connection.alias for connection in used if connection.errors_occurred]
         return not all(map(_database_is_up, aliases or db.connections))
-    for cause in causes:
+    for cause in causes(error):
         if isinstance(cause, OutcomeUnknown):
             return not _server_is_up()
         if isinstance(cause, Unavailable):
@@ -172,14 +173,6 @@ def outage_delay(earlier: Sequence[Attempt], now: float, limit: float) -> float 
     postponed = takewhile(lambda attempt: attempt.postponed, reversed(earlier))
     waited = max((now - attempt.started_at for attempt in postponed), default=0.0)
     return min(max(waited / 4, _MIN_DELAY), _MAX_DELAY) if waited < limit else None
-
-
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    seen = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        yield error
-        error = error.__cause__
 
 
 def _database_is_up(alias: str) -> bool:
