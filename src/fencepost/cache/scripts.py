@@ -2,151 +2,129 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import Any, Final
+
+from msgspec import Struct
 
 from fencepost._core.script import Script, load_script
 from fencepost.journal import scripts as journal
 from fencepost.journal.scripts import Claimed, Closed, Due, EpochConflict, EpochRecord, Opened
 
 
-@dataclass(frozen=True, slots=True)
-class Won:
+class _Reply(Struct, frozen=True):
+    """A parsed reply. Defining a subclass registers its reply code."""
+
+
+class Won(_Reply, frozen=True):
     """The lease was granted."""
 
 
-@dataclass(frozen=True, slots=True)
-class Value:
+class Value(_Reply, frozen=True):
     """The entry has changed since the caller read it."""
 
     entry: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Wait:
+class Wait(_Reply, frozen=True):
     """The load with the token ``owner`` has the lease, which expires in ``left_ms``."""
 
     left_ms: int
     owner: str
 
 
-@dataclass(frozen=True, slots=True)
-class Renewed:
+class Renewed(_Reply, frozen=True):
     """The lease was renewed."""
 
 
-@dataclass(frozen=True, slots=True)
-class Released:
+class Released(_Reply, frozen=True):
     """The lease was released."""
 
 
-@dataclass(frozen=True, slots=True)
-class Lost:
+class Lost(_Reply, frozen=True):
     """The caller no longer owns the lease. Only ``renew`` gives a reason."""
 
     reason: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Published:
+class Published(_Reply, frozen=True):
     """The entry was stored."""
 
 
-@dataclass(frozen=True, slots=True)
-class Rejected:
+class Rejected(_Reply, frozen=True):
     """The entry was not stored: ``invalidated``, ``expired``, ``successor`` or ``writing``."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class Older:
+class Older(_Reply, frozen=True):
     """The entry was not stored, because the cache has seen this newer revision."""
 
     revision: str
 
 
-@dataclass(frozen=True, slots=True)
-class Invalidated:
+class Invalidated(_Reply, frozen=True):
     """The entry was invalidated and its lease was revoked."""
 
 
-@dataclass(frozen=True, slots=True)
-class Begun:
+class Begun(_Reply, frozen=True):
     """A write intent was registered. ``state`` is ``alone``, or ``shared`` if writes overlap."""
 
     state: str
 
 
-@dataclass(frozen=True, slots=True)
-class Forgotten:
+class Forgotten(_Reply, frozen=True):
     """A write ended by removing the entry."""
 
 
-@dataclass(frozen=True, slots=True)
-class Discarded:
+class Discarded(_Reply, frozen=True):
     """The unreadable entry was deleted."""
 
 
-@dataclass(frozen=True, slots=True)
-class Put:
+class Put(_Reply, frozen=True):
     """The value was cached and journaled. ``version`` has the form ``epoch.sequence``."""
 
     version: str
 
 
-@dataclass(frozen=True, slots=True)
-class Acked:
+class Acked(_Reply, frozen=True):
     """A save was acknowledged. ``left`` is 1 if a newer value remains in the journal."""
 
     left: int
 
 
-@dataclass(frozen=True, slots=True)
-class Deferred:
+class Deferred(_Reply, frozen=True):
     """The value was scheduled for a retry after ``tries`` failed saves."""
 
     tries: int
 
 
-@dataclass(frozen=True, slots=True)
-class Aside:
+class Aside(_Reply, frozen=True):
     """The value was dead-lettered."""
 
 
-@dataclass(frozen=True, slots=True)
-class Full:
+class Full(_Reply, frozen=True):
     """The shard has no room for another dead letter."""
 
 
-@dataclass(frozen=True, slots=True)
-class Touched:
+class Touched(_Reply, frozen=True):
     """The entry's TTL was restarted."""
 
 
-@dataclass(frozen=True, slots=True)
-class Changed:
+class Changed(_Reply, frozen=True):
     """Nothing was done, because the stored data is no longer what the caller saw."""
 
 
 _REPLY_TYPES: Final[dict[bytes, Any]] = {
-    kind.__name__.upper().encode(): kind
-    for kind in (
-        *(Won, Value, Wait, Renewed, Released, Lost, Published, Rejected, Older),
-        *(Invalidated, Begun, Forgotten, Discarded, Touched, Changed),
-        *(Put, Acked, Deferred, Aside, Full, Closed),
-    )
+    kind.__name__.upper().encode(): kind for kind in (*_Reply.__subclasses__(), Closed)
 }
 
 
-_CONSTANT_REPLIES: Final = {code: kind() for code, kind in _REPLY_TYPES.items() if not fields(kind)}
-
-
 def _parse_reply(reply: list[Any]) -> Any:
-    if (constant := _CONSTANT_REPLIES.get(reply[0])) is not None:
-        return constant
     kind = _REPLY_TYPES[reply[0]]
-    values = reply[1 : 1 + len(fields(kind))]
+    if not kind.__match_args__:
+        return kind()
+    values = reply[1 : 1 + len(kind.__match_args__)]
     if kind is Value:
         return Value(*values)
     return kind(*(value.decode() if isinstance(value, bytes) else value for value in values))

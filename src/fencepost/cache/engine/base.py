@@ -7,6 +7,7 @@ import copy
 import logging
 import math
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -51,7 +52,7 @@ CLEAR_ALL: Final = ("clear", None, "")
 _NO_CONTEXT: Final = nullcontext()
 
 
-class CacheBase(Generic[T]):
+class CacheBase(ABC, Generic[T]):
     """Base of the sync and async caches. The keyword arguments supply what differs between them."""
 
     def __init__(
@@ -172,9 +173,9 @@ class CacheBase(Generic[T]):
                 await io.run(commands.read("SET", name, self.options.remember))
         self._shards_checked_at = now
 
+    @abstractmethod
     async def _apply(self, io: Port, entries: Entries) -> None:
         """Apply owed invalidations on the server. This may run in another thread."""
-        raise NotImplementedError
 
     def _redis_key_of(self, entry: object) -> str | None:
         return self._context.entry(entry) if isinstance(entry, str) else None

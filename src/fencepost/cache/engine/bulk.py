@@ -96,16 +96,10 @@ class BulkReads(Reads[T]):
                     else:
                         failure = reply
                     continue
-                if (
-                    reply is None
-                    or read.tags
-                    or (
-                        value := self._fast_hit(
-                            header, key, reply, now_ms, reservations.get(key), sent
-                        )
-                    )
-                    is None
-                ):
+                value = None
+                if reply is not None and not read.tags:
+                    value = self._fast_hit(header, key, reply, now_ms, reservations.get(key), sent)
+                if value is None:
                     unparsed[key] = reply
                 else:
                     values[key] = value
@@ -161,12 +155,8 @@ class BulkReads(Reads[T]):
                     continue
             waited = True
             with contextlib.suppress(Exception):  # The refresh has logged it.
-                results, _ = await self._flights.share(
-                    name,
-                    None if background else work,
-                    self.options.max_wait,
-                    inline=read.view is not None,
-                )
+                to_start = None if background else work
+                results, _ = await self._share(name, to_start, self.options.max_wait, read)
                 for key, result in (results or {}).items():
                     if result.status != "stale":
                         values[key] = result.value

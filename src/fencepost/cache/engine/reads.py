@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Awaitable, Hashable, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -52,7 +52,7 @@ _CONNECTION_POLL: Final = 0.01
 _FLIGHTS_PER_READ: Final = 3
 
 
-class Reads(CacheBase[T], ABC):
+class Reads(CacheBase[T]):
     """Single-key reads. The sync API runs these coroutines with ``run_sync``.
 
     A ``failure`` argument is the error that prevented a lookup, or None if the server replied.
@@ -195,9 +195,7 @@ class Reads(CacheBase[T], ABC):
             work = partial(self._refresh, {key: found}, load, read, failure, deadline)
             found, max_wait = None, None if options.wait is None else max(deadline - io.now(), 0)
             try:
-                results, started = await self._flights.share(
-                    name, work, max_wait, inline=read.view is not None
-                )
+                results, started = await self._share(name, work, max_wait, read)
             except (RefreshRejected, WaitTimeout) as error:
                 if error.as_of >= began:
                     raise
@@ -307,9 +305,15 @@ class Reads(CacheBase[T], ABC):
         # A nested load must not join an ordinary flight, which may be queuing for the outer slot.
         return (key, "nested") if limiter_for(self._context, read) is None else key
 
+    def _share(
+        self, name: Hashable, work: Work | None, max_wait: float | None, read: ReadOptions
+    ) -> Awaitable[Outcome]:
+        """Join or start a flight. A loader that uses its caller's session runs in that caller."""
+        return self._flights.share(name, work, max_wait, inline=read.view is not None)
+
     async def _run_unshared(self, work: Work, read: ReadOptions) -> dict[str, Result]:
         """Run a flight that nobody can join. It releases its leases if it is interrupted."""
-        results, _ = await self._flights.share(object(), work, None, inline=read.view is not None)
+        results, _ = await self._share(object(), work, None, read)
         return results or {}
 
     def _accept(self, outcome: Outcome, key: str, read: ReadOptions, began: float) -> Result | None:
@@ -357,9 +361,7 @@ class Reads(CacheBase[T], ABC):
         # Callers that time out share this load too, or they would overwhelm a slow source.
         name = (self._flight_name(key, read), "timed out")
         for _ in range(2):  # The first flight may predate this call.
-            outcome = await self._flights.share(
-                name, work, options.load_timeout, inline=read.view is not None
-            )
+            outcome = await self._share(name, work, options.load_timeout, read)
             if result := self._accept(outcome, key, read, began):
                 return result
         raise WaitTimeout(
@@ -405,9 +407,7 @@ class Reads(CacheBase[T], ABC):
     ) -> Result | None:
         """Return the result of an optional refresh, or None if it fails or takes too long."""
         try:
-            results, started = await self._flights.share(
-                key, work, max_wait, inline=read.view is not None
-            )
+            results, started = await self._share(key, work, max_wait, read)
         except Exception:
             return None  # The refresh has logged it.
         if not results:

@@ -385,9 +385,8 @@ class SyncFlights(PerProcess):
             with self._lock:
                 self._background_threads -= 1
             self._finish(name, flight)
-            if not isinstance(
-                error, RuntimeError
-            ):  # If no thread is available, a later read retries.
+            # If no thread is available, a later read retries.
+            if not isinstance(error, RuntimeError):
                 raise
 
     def detach(self, name: Hashable) -> None:

@@ -80,9 +80,8 @@ class AsyncLoadRunner(PerProcess):
         try:
             return await asyncio.wrap_future(future)
         except asyncio.CancelledError:
-            if (
-                context.borrows and not future.cancel()
-            ):  # The caller must not close the session yet.
+            if context.borrows and not future.cancel():
+                # The caller must not close the session yet.
                 await run_to_completion(future.exception)
             elif future.running():  # The thread still uses the source, so it keeps its slot.
                 self._limiter.retain()

@@ -48,18 +48,6 @@ class LoadContext:
         lost: Why the lease was lost, or an empty string if no loss has been detected.
     """
 
-    __slots__ = (
-        "_token",
-        "borrows",
-        "error",
-        "gate",
-        "lost",
-        "outer",
-        "stop",
-        "stoppable",
-        "until",
-    )
-
     def __init__(self, gate: Limiter | None = None, *, borrows: bool = False) -> None:
         self.borrows = borrows  # Whether the loader uses its caller's session.
         self.gate = gate  # The limiter in which the load occupies a slot.

@@ -218,10 +218,8 @@ async def load_and_publish(
         state.load.stoppable, state.load.lost = True, ""
     renewal = None if ctx.call_later is None else Renewal(io, ctx, state, ctx.call_later)
     try:
-        for repeated in (
-            False,
-            True,
-        ):  # The second pass reads the versions of the loader's tags in advance.
+        # The second pass reads the versions of the loader's tags in advance.
+        for repeated in (False, True):
             tags = (*tags, *ctx.implicit_tags)
             versions = await tag_versions(io, ctx, tags) if tags else {}
             check = None if state.view is None else ViewCheck(io, ctx, state.view)

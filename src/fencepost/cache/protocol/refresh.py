@@ -407,9 +407,8 @@ async def after_timeout(
                 f"timed out after {options.max_wait:g} s waiting for another caller to load {key!r}; "
                 "increase wait or use on_timeout='load'"
             )
-            error.as_of = (
-                io.now() - options.max_wait / 2
-            )  # Callers that arrived later keep waiting.
+            # Callers that arrived later keep waiting.
+            error.as_of = io.now() - options.max_wait / 2
             raise error
         results[key] = stale
     return results
