@@ -13,6 +13,7 @@ import pytest
 from fencepost.errors import Refused
 from fencepost.local import LocalCache
 from fencepost.local.entry import Entry
+from support.policies import queued
 from support.traces import ALL
 
 policies = pytest.mark.parametrize("policy", ALL)
@@ -253,8 +254,7 @@ def test_finalizer_can_use_cache_during_an_update(policy: Any) -> None:
     gc.collect()
     store = cache._store
     store.flush_hits()
-    queued = [entry for queue in store.policy.queues().values() for entry in queue]
-    assert {entry.key: entry for entry in queued} == store.table
+    assert {entry.key: entry for entry in queued(store.policy)} == store.table
     assert len(cache) <= 5
     assert not store._deferred
 

@@ -17,6 +17,7 @@ from fencepost.errors import Refused
 from fencepost.local import LocalCache
 from support.forks import in_child
 from support.loops import eager_too
+from support.policies import queued
 from support.traces import ALL
 from support.until import until
 
@@ -461,7 +462,7 @@ def test_random_concurrent_operations_keep_invariants(policy: Any) -> None:
     assert mismatches == []
     store = cache._store
     store.flush_hits()
-    held = [entry for queue in store.policy.queues().values() for entry in queue]
+    held = queued(store.policy)
     assert {entry.key: entry for entry in held} == store.table
     assert store.weight == sum(entry.weight for entry in held) <= 60
     assert store.flights.by_key == {}

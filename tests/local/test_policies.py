@@ -14,6 +14,7 @@ from fencepost.local import LocalCache, simulate
 from fencepost.local.cache import POLICIES, Cause
 from fencepost.local.entry import NOT_QUEUED, Fifo
 from fencepost.local.wtinylfu import Sketch
+from support.policies import queued
 from support.traces import ALL, PlainLfu, ratio, recent, scanned, shifting, zipf
 
 ADAPT_WITHIN = 16  # Requests until the new popular keys are cached, as a multiple of the size.
@@ -130,8 +131,7 @@ def check(cache: LocalCache[Any, Any]) -> None:
     """Assert that the table, policy, weights and expiry heap agree and respect their bounds."""
     store = cache._store
     store.flush_hits()
-    queues = store.policy.queues()
-    held = [entry for queue in queues.values() for entry in queue]
+    held = queued(store.policy)
     assert len(held) == len({id(entry) for entry in held})
     assert {entry.key: entry for entry in held} == store.table
     assert len(held) == len(store.table)
@@ -228,7 +228,7 @@ def test_lru_is_exact_although_a_hit_takes_no_lock(
         else:
             assert cache.delete(key) == (model.pop(key, None) is not None)
         cache._store.flush_hits()
-        assert [item.key for item in cache._store.policy.queues()["all"]] == list(model)
+        assert [item.key for item in queued(cache._store.policy)] == list(model)
 
 
 def test_s3fifo_ghost_hit_enters_main_queue() -> None:
@@ -237,8 +237,7 @@ def test_s3fifo_ghost_hit_enters_main_queue() -> None:
         cache.set(key, key)
     assert 0 not in cache
     cache.set(0, 0)
-    queues = cache._store.policy.queues()
-    assert [entry.key for entry in queues["main"]] == [0]
+    assert [entry.key for entry in vars(cache._store.policy)["_main"]] == [0]
 
 
 def test_ghosts_are_bounded_and_hold_no_keys() -> None:

@@ -4,36 +4,26 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Hashable, Iterable, Iterator
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, Protocol
 
 NOT_QUEUED: Final = 0
 """The ``queue_id`` of an entry that is not in any queue."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Entry:
     """A key and its value, with the bookkeeping of the eviction policy."""
 
-    __slots__ = (
-        "count",
-        "counters",
-        "expires_at",
-        "freq",
-        "key",
-        "queue_id",
-        "rank",
-        "value",
-        "weight",
-    )
-
-    def __init__(self, key: Hashable, value: Any = None, weight: int = 1) -> None:
-        self.key = key
-        self.value = value
-        self.weight = weight
-        self.expires_at: float | None = None  # On the cache's timer.
-        self.freq = 0  # Hits that the policy has not yet processed, up to its `saturation`.
-        self.count = self.rank = 0  # Used by LFU.
-        self.counters: tuple[int, int, int, int]  # Sketch offsets, used by W-TinyLFU.
-        self.queue_id = NOT_QUEUED
+    key: Hashable
+    value: Any = None
+    weight: int = 1
+    expires_at: float | None = None  # On the cache's timer.
+    freq: int = 0  # Hits that the policy has not yet processed, up to its `saturation`.
+    count: int = 0  # Used by LFU, like `rank`.
+    rank: int = 0
+    counters: tuple[int, int, int, int] = field(init=False)  # Sketch offsets, used by W-TinyLFU.
+    queue_id: int = NOT_QUEUED
 
     @property
     def ends(self) -> float | None:
@@ -64,9 +54,6 @@ class Policy(Protocol):
 
     def record_hits(self, entries: Iterable[Entry]) -> None:
         """Process hits in order. Some of the entries may already have been removed."""
-
-    def queues(self) -> dict[str, list[Entry]]:
-        """Return the entries of each queue in order, for tests and debugging."""
 
 
 class Fifo:

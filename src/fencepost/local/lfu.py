@@ -71,10 +71,6 @@ class Lfu:
     def record_hits(self, entries: Iterable[Entry]) -> None:
         """Do nothing, because the cache counts hits in ``entry.freq``."""
 
-    def queues(self) -> dict[str, list[Entry]]:
-        ranked = {str(rank): list(self._ranks[rank]) for rank in sorted(self._ranks)}
-        return {"window": list(self._window), **ranked}
-
     def _rank(self, entry: Entry, increase: int) -> None:
         entry.count = min(entry.count + increase + entry.freq, CEILING)
         entry.freq = 0

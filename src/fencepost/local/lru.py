@@ -48,9 +48,6 @@ class Lru:
             if entry.queue_id:
                 move(entry.key)
 
-    def queues(self) -> dict[str, list[Entry]]:
-        return {"all": list(self._order.values())}
-
     def _make_room(self) -> list[Entry]:
         evicted = []
         while self._weight > self._maxsize:

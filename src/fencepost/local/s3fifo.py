@@ -60,9 +60,6 @@ class S3Fifo:
     def record_hits(self, entries: Iterable[Entry]) -> None:
         """Do nothing, because the cache counts hits in ``entry.freq``."""
 
-    def queues(self) -> dict[str, list[Entry]]:
-        return {"small": list(self._small), "main": list(self._main)}
-
     def _queue(self, entry: Entry) -> Fifo:
         return self._small if entry.queue_id == SMALL else self._main
 

@@ -72,25 +72,6 @@ def _is_current(record: tuple[float, int, Entry]) -> bool:
 class Store:
     """The entries of a cache, with their eviction policy, expiry times and loads in progress."""
 
-    __slots__ = (
-        "__weakref__",
-        "_deferred",
-        "_holder",
-        "_lock",
-        "_on_evict",
-        "_weigher",
-        "buffer",
-        "evicted",
-        "expired",
-        "expiry",
-        "flights",
-        "maxsize",
-        "policy",
-        "table",
-        "timer",
-        "weight",
-    )  # fmt: skip
-
     def __init__(
         self,
         maxsize: int,

@@ -97,10 +97,6 @@ class WTinyLfu:
                 self._enter(PROTECTED, entry)
                 self._demote()
 
-    def queues(self) -> dict[str, list[Entry]]:
-        names = {WINDOW: "window", PROBATION: "probation", PROTECTED: "protected"}
-        return {name: list(self._lists[queue_id].values()) for queue_id, name in names.items()}
-
     def _enter(self, queue_id: int, entry: Entry) -> None:
         entry.queue_id = queue_id
         self._lists[queue_id][entry.key] = entry
