@@ -131,7 +131,7 @@ def classify(call: Call[object], *errors: FencepostError, left: float = 60.0) ->
 def test_unapplied_call_is_retried() -> None:
     for error in (Unavailable("x"), NotReady("LOADING x")):
         assert classify(PLAIN, error) is RetryAction.RESEND
-    assert classify(PLAIN, NotPrimary("READONLY x")) is RetryAction.RECONNECT
+    assert classify(PLAIN, NotPrimary("READONLY x")) is RetryAction.RESEND
     assert classify(HARMLESS, OutcomeUnknown("x")) is RetryAction.RESEND
 
 

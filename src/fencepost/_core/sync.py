@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
     from fencepost._core.script import Call
 
+    _Run = Callable[[Call[Any]], Any]
+    _All = Callable[[Sequence[Call[Any]], bool], list[Any]]
+
 T = TypeVar("T")
 
 
@@ -89,20 +92,10 @@ class SyncPort:
         server_ms: Returns an estimate of the server's clock.
     """
 
-    def __init__(
-        self,
-        run: Callable[[Call[Any]], Any],
-        all: Callable[[Sequence[Call[Any]], bool], list[Any]],
-        server_ms: Callable[[], float],
-    ) -> None:
+    def __init__(self, run: _Run, all: _All, server_ms: Callable[[], float]) -> None:
         self._bind(run, all, server_ms)
 
-    def _bind(
-        self,
-        run: Callable[[Call[Any]], Any],
-        all: Callable[[Sequence[Call[Any]], bool], list[Any]],
-        server_ms: Callable[[], float],
-    ) -> None:
+    def _bind(self, run: _Run, all: _All, server_ms: Callable[[], float]) -> None:
         """Send later calls to another transport. Features keep this port when a client reopens."""
         self._run = run
         self._all = all

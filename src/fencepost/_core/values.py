@@ -29,9 +29,6 @@ from fencepost._core.columns import Column, is_table, positions
 from fencepost._core.hints import CONTAINERS, field_names
 from fencepost.observe import log
 
-if sys.platform != "win32":
-    pass
-
 PLAIN_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, list, dict})
 """The types that msgpack represents directly."""
 

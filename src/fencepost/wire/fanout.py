@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
@@ -31,15 +31,12 @@ _THREADS_PER_SERVER: Final = 16
 _IDLE_TIMEOUT: Final = 30.0
 
 
-class _NotSent:
-    """The answer of a server for which there was no call."""
+NOT_SENT: Final = object()
+"""The answer of a server for which there was no call."""
 
-    def __repr__(self) -> str:
-        return "NOT_SENT"
-
-
-NOT_SENT: Final = _NotSent()
 Answers = Sequence[Any]
+_Enough = Callable[[Answers], bool]
+_Late = Callable[[Answers], None] | None
 
 
 def wall_ms() -> float:
@@ -52,12 +49,7 @@ class _Round:
 
     __slots__ = ("answers", "decided", "done", "enough", "late", "pending")
 
-    def __init__(
-        self,
-        calls: Sequence[object],
-        enough: Callable[[Answers], bool],
-        late: Callable[[Answers], None] | None,
-    ) -> None:
+    def __init__(self, calls: Sequence[object], enough: _Enough, late: _Late) -> None:
         self.answers: list[Any] = [NOT_SENT if call is None else None for call in calls]
         self.pending = sum(call is not None for call in calls)
         self.enough = enough
@@ -124,10 +116,7 @@ class AsyncFanout(AsyncPort):
         self._tasks: set[asyncio.Task[Any]] = set()
 
     async def each(
-        self,
-        calls: Sequence[Call[Any] | None],
-        enough: Callable[[Answers], bool],
-        late: Callable[[Answers], None] | None = None,
+        self, calls: Sequence[Call[Any] | None], enough: _Enough, late: _Late = None
     ) -> list[Any]:
         """Send ``calls[i]`` to server ``i`` and return the answers once ``enough`` accepts them.
 
@@ -145,35 +134,30 @@ class AsyncFanout(AsyncPort):
         return round_.answers
 
 
+@dataclass(slots=True, eq=False)
 class _Request:
     """One server's call in an async fan-out.
 
     Args:
         health: The state of that server.
         tasks: Keeps retry tasks alive, because the loop references them weakly.
-        round_: Receives the answer.
+        round: Receives the answer.
         index: Position of the server.
         call: The call to send.
     """
 
-    __slots__ = ("_call", "_health", "_round", "_server", "_tasks", "index")
-
-    def __init__(
-        self,
-        health: _Health,
-        tasks: set[asyncio.Task[Any]],
-        round_: _Round,
-        index: int,
-        call: Call[Any],
-    ) -> None:
-        self._health, self._tasks = health, tasks
-        self._round, self.index, self._call = round_, index, call
+    health: _Health
+    tasks: set[asyncio.Task[Any]]
+    round: _Round
+    index: int
+    call: Call[Any]
+    _server: AsyncTransport = field(init=False)
 
     def send(self, transport: Callable[[], AsyncTransport]) -> None:
         """Send the call. Its answer is recorded in the round when it arrives."""
         try:
             self._server = transport()
-            future = self._server.try_send(self._call)
+            future = self._server.try_send(self.call)
         except FencepostError as error:
             self._put(error)
             return
@@ -183,7 +167,7 @@ class _Request:
             future.add_done_callback(self._on_reply)
 
     def _put(self, answer: Any) -> None:
-        round_ = self._round
+        round_ = self.round
         if round_.put(self.index, answer) and round_.done is not None and not round_.done.done():
             round_.done.set_result(None)
         round_.notify_if_complete()
@@ -194,34 +178,31 @@ class _Request:
             return
         error = future.exception()
         if error is None:
-            self._health.failed = False
-            self._put(_outcome(self._call.parse, future.result()))
+            self.health.failed = False
+            self._put(_outcome(self.call.parse, future.result()))
         elif isinstance(error, FencepostError):
             self._retry(error)
         else:
             self._put(error)
 
     def _retry(self, error: FencepostError | None) -> None:
-        health = self._health
-        if error is None and (refusal := health.rejection()) is not None:
+        if error is None and (refusal := self.health.rejection()) is not None:
             self._put(refusal)
             return
-        work = self._server.retry(self._call, error)
-        task = new_task(work)
-        self._tasks.add(task)
-        health.waiting += 1
+        task = new_task(self._server.retry(self.call, error))
+        self.tasks.add(task)
+        self.health.waiting += 1
         task.add_done_callback(self._on_retry_done)
 
     def _on_retry_done(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
-        health = self._health
-        health.waiting -= 1
-        failure = asyncio.CancelledError() if task.cancelled() else task.exception()
-        health.record(failure)
+        self.tasks.discard(task)
+        self.health.waiting -= 1
         if task.cancelled():
+            self.health.failed = True
             self._put(Unavailable("the request was cancelled"))
         else:
-            self._put(failure or task.result())
+            self.health.record(task.exception())
+            self._put(task.exception() or task.result())
 
 
 class _SyncRound(_Round):
@@ -229,12 +210,7 @@ class _SyncRound(_Round):
 
     __slots__ = ("_lock", "_wakeup")
 
-    def __init__(
-        self,
-        calls: Sequence[object],
-        enough: Callable[[Answers], bool],
-        late: Callable[[Answers], None] | None,
-    ) -> None:
+    def __init__(self, calls: Sequence[object], enough: _Enough, late: _Late) -> None:
         super().__init__(calls, enough, late)
         self._lock = threading.Lock()
         self._wakeup: SimpleQueue[None] = SimpleQueue()
@@ -288,10 +264,7 @@ class SyncFanout(SyncPort):
             workers.close()
 
     async def each(
-        self,
-        calls: Sequence[Call[Any] | None],
-        enough: Callable[[Answers], bool],
-        late: Callable[[Answers], None] | None = None,
+        self, calls: Sequence[Call[Any] | None], enough: _Enough, late: _Late = None
     ) -> list[Any]:
         """Send ``calls[i]`` to server ``i`` and return the answers once ``enough`` accepts them.
 
@@ -379,7 +352,7 @@ class Workers:
     """
 
     def __init__(self, name: str, size: int) -> None:
-        self._queue: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._queue: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._threads = [BackgroundThread(f"{name}_{n}", self._run_next) for n in range(size)]
         self._lock = threading.Lock()
         self._busy = 0
@@ -391,7 +364,7 @@ class Workers:
         try:
             self._threads[0].start()
         except RuntimeError:  # For example, the interpreter is shutting down.
-            with contextlib.suppress(queue.Empty):
+            with contextlib.suppress(Empty):
                 while True:
                     self._queue.get_nowait()()
 
@@ -403,7 +376,7 @@ class Workers:
     def _run_next(self) -> float | None:
         try:
             function = self._queue.get(block=not self._closed, timeout=_IDLE_TIMEOUT)
-        except queue.Empty:
+        except Empty:
             self._pass_on_close()
             return None
         with self._lock, contextlib.suppress(RuntimeError):  # No further thread can start.

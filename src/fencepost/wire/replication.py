@@ -35,7 +35,7 @@ from fencepost.wire.endpoint import Endpoint
 from fencepost.wire.failures import closed
 from fencepost.wire.handshake import ServerInfo
 from fencepost.wire.options import WireOptions
-from fencepost.wire.resp import NotPrimary, pack
+from fencepost.wire.resp import NotPrimary, as_dict, pack
 from fencepost.wire.sync.connection import Connection, open_connection
 
 _MAX_BATCH = 10_000
@@ -85,10 +85,6 @@ def _write(key: str) -> bytes:
     return pack(("SET", key, "", "PX", _SCRATCH_TTL_MS))
 
 
-def _list(reply: Any) -> list[Any]:
-    return reply if isinstance(reply, list) else []
-
-
 class _Barrier:
     """Logic shared by the sync and async barriers."""
 
@@ -129,9 +125,8 @@ class _Barrier:
         if self._keep_fsync:  # Only the embedded server may be reconfigured.
             self._keep_fsync()
             await request(pack(("CONFIG", "SET", "appendfsync", "always")))
-        policy = await request(pack(("CONFIG", "GET", "appendfsync")))
-        always = b"always" in (policy.values() if isinstance(policy, dict) else _list(policy))
-        while not always:
+        policy = as_dict(await request(pack(("CONFIG", "GET", "appendfsync"))))
+        while policy.get("appendfsync") != "always":
             began = monotonic()
             if not await self._confirms_two_writes(request, key):
                 break

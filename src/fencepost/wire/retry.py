@@ -75,7 +75,6 @@ class RetryAction(Enum):
 
     RESEND = auto()
     LOAD_SCRIPT = auto()
-    RECONNECT = auto()
 
 
 class RetryState:
@@ -117,8 +116,6 @@ class RetryState:
     def _classify(self, call: Call[Any], error: FencepostError) -> RetryAction | None:
         if isinstance(error, ScriptMissing):
             return None if call.script is None else RetryAction.LOAD_SCRIPT
-        if isinstance(error, resp.NotPrimary):
-            return RetryAction.RECONNECT
         if isinstance(error, ClientClosed | Denied | OtherServer | Refused):
             return None
         if isinstance(error, OutcomeUnknown):
@@ -126,7 +123,7 @@ class RetryState:
             return RetryAction.RESEND if call.resend else None
         if isinstance(error, resp.Moved) and not self._follows_redirects:
             return None
-        if isinstance(error, resp.NotReady | Unavailable):
+        if isinstance(error, resp.NotReady | resp.NotPrimary | Unavailable):
             return RetryAction.RESEND
         return None
 
