@@ -172,3 +172,17 @@ async def test_durations_accept_timedelta(open_likes):
     likes = open_likes(claim_time=timedelta(seconds=3))
     await likes.like(1, "ann")
     assert await likes.drain(timedelta(minutes=1)) == 0
+
+
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+async def test_drain_saves_the_shards_in_one_transaction(open_likes, engine, control):
+    likes, items = open_likes(shards=8), add_items(engine, range(2, 40))
+    likes.api._shares_commits = not control
+    for item in items:
+        await likes.like(item, "cay")
+    statements = record_statements(engine)
+    assert await likes.drain() == 0
+    assert statements.count("BEGIN IMMEDIATE") == (8 if control else 1)
+    with engine.connect() as connection:
+        saved = connection.execute(likes_table.select().where(likes_table.c.user_id == "cay"))
+        assert len(saved.all()) == len(items)

@@ -166,7 +166,9 @@ async def _flush_pass(
     if failure is not None:  # The shards on the other nodes of a cluster are still flushed.
         on_error(failure)
     if together is not None:
-        due_lists = await _flush_short_lists(shards, due_lists, together)
+        lists = {n: due.items for n, due in enumerate(due_lists) if not isinstance(due, Exception)}
+        for number in await _flush_short_lists(shards, lists, together):
+            due_lists[number] = replace(due_lists[number], items=())
     next_pass, source_failed = listed_at + _IDLE_POLL, False
     for number, shard in enumerate(shards):
         if stopped():
@@ -203,22 +205,20 @@ async def _flush_pass(
 
 
 async def _flush_short_lists(
-    shards: Sequence[Shard], due_lists: list[Any], together: FlushTogether
-) -> list[Any]:
-    """Save the shards with few due items in one transaction. Return what remains due."""
-    lists = {n: due.items for n, due in enumerate(due_lists) if getattr(due, "items", None)}
+    shards: Sequence[Shard], due: Mapping[int, Sequence[str]], together: FlushTogether
+) -> list[int]:
+    """Save the shards with few due items in one transaction. Return those that are finished."""
+    lists = {number: items for number, items in due.items() if items}
     short = {
         n: items for n, items in lists.items() if len(items) * len(lists) <= max_items(shards[n])
     }
     reports: Mapping[int, Any] = {}
     if len(short) > 1:
-        with contextlib.suppress(
-            Exception
-        ):  # Each shard's own flush follows and reports the error.
+        # Each shard's own flush follows and reports the error.
+        with contextlib.suppress(Exception):
             reports = await together(short)
     # A shard that has used up its share of the transaction may have more changes.
-    done = {n for n, r in reports.items() if r.entries < max_changes(shards[n]) // len(short)}
-    return [replace(due, items=()) if n in done else due for n, due in enumerate(due_lists)]
+    return [n for n, r in reports.items() if r.entries < max_changes(shards[n]) // len(short)]
 
 
 async def drain_all(
@@ -228,13 +228,21 @@ async def drain_all(
     stats: FlushStats[R],
     within: float,
     retry_on: tuple[type[Exception], ...] = TRANSIENT_ERRORS,
+    together: FlushTogether | None = None,
 ) -> int:
     """Flush all items, due or not, for up to ``within`` seconds. Return how many remain.
 
     Each shard gets a share of the time, so a busy shard cannot starve the others. Errors of the
-    types in ``retry_on`` are logged and retried.
+    types in ``retry_on`` are logged and retried. Shards with few items first share a transaction.
     """
     deadline = io.now() + within
+    if together is not None and within > 0:
+        calls = [commands.read("ZRANGE", s.keys.due, 0, max_items(s) - 1) for s in shards]
+        replies: list[Any] = await io.all(calls, return_exceptions=True)
+        lists = {n: [*map(bytes.decode, r)] for n, r in enumerate(replies) if type(r) is list}
+        if not lists:  # Otherwise a failed node's error follows after the others are flushed.
+            raise replies[0]
+        await _flush_short_lists(shards, lists, together)
     while True:
         remaining = 0
         for index, shard in enumerate(shards):
