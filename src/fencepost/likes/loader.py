@@ -14,6 +14,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
+from msgspec import Struct
+
 from fencepost._core.forks import PerProcess
 from fencepost._core.keys import shard_number
 from fencepost._core.port import Port
@@ -45,6 +47,13 @@ _MAX_DELAYS: Final = 4
 BATCH_DELAY = 0.05
 
 
+class _Charge(Struct, frozen=True, gc=False):
+    """What an item's misses have cost so far, and its last known count."""
+
+    spent: float
+    count: int
+
+
 class Loader(PerProcess):
     """A process's record of misses, and its queue of items to load. Any thread may add to it.
 
@@ -57,13 +66,13 @@ class Loader(PerProcess):
         self._shards, self._options = shards, shards[0].options
         self.budget = MemoryBudget(shards)
         self.misses = self.large = 0
-        self._explained = False
+        self._explained, self._uncharged = False, _Charge(0.0, self._options.full_max)
         self._counts_rows = "counts_rows" in shards[0].extensions
         super().__init__()
 
     def _init_process_state(self) -> None:
         self._lock = threading.Lock()
-        self._charged: dict[str, tuple[float, int]] = {}  # What each item has cost, and its count.
+        self._charged: dict[str, _Charge] = {}
         self._forget_at = 0.0
         self._queue: dict[str, int] = {}  # The count of each item whose likers are due.
         self._uncounted: dict[str, int] = {}  # The same for items of which only the count is due.
@@ -84,15 +93,15 @@ class Loader(PerProcess):
                 self._forget_at = now + self._options.ttl
             self.misses += len(counts)
             for item, count in counts.items() if self._options.memory_budget else ():
-                spent, earlier = charged.get(item) or (0.0, self._options.full_max)
-                size = earlier if count is None else count
-                charged[item] = spent + cost, size
-                if spent and spent + cost >= _LOAD + _LIKER * size:
+                earlier = charged.get(item, self._uncharged)
+                size = earlier.count if count is None else count
+                charged[item] = _Charge(spent := earlier.spent + cost, size)
+                if earlier.spent and spent >= _LOAD + _LIKER * size:
                     if len(self._queue) < _MAX_QUEUED:
                         self._queue[item] = size
-                elif not spent and self._counts_rows and (count or 0) > _COUNT_AT_ONCE:
+                elif self._counts_rows and not earlier.spent and (count or 0) > _COUNT_AT_ONCE:
                     self._uncounted[item] = 0
-            return len(self) > 0
+            return bool(self._queue or self._uncounted)
 
     async def step(self, io: Port) -> float | None:
         """Load one batch of items. This is a step of a background task or thread."""
@@ -121,7 +130,7 @@ class Loader(PerProcess):
                 for item in batch:  # An item that is still not cached must pay for another attempt.
                     self._queue.pop(item, None)
                     if item in self._charged:
-                        self._charged[item] = _LOOKUP, self._charged[item][1]
+                        self._charged[item] = _Charge(_LOOKUP, self._charged[item].count)
 
     async def preload(self, io: Port, items: Iterable[str]) -> int:
         """Load the items now. Return the number whose likers are cached afterwards."""
@@ -156,7 +165,7 @@ class Loader(PerProcess):
         for load in loads:
             shard, known, item, _ = load.request
             if (load.count or 0) > self._options.full_max:
-                self._charged[item] = _LOOKUP, load.count or 0
+                self._charged[item] = _Charge(_LOOKUP, load.count or 0)
                 self._explain()
             if isinstance(load.reply, s.Filled):
                 done, self.large = done + 1, self.large + load.scanned
