@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import hiredis
+
 from fencepost._core.script import Argument, Call
 
 
@@ -39,6 +41,31 @@ def get(key: str) -> Call[bytes | None]:
 def mget(keys: Sequence[str], only: str = "") -> Call[list[bytes | None]]:
     """Read keys at one instant. A key that is missing or is not a string gives None."""
     return Call("mget", ("MGET", *keys), unchanged, (keys[0],), None, True, False, only)
+
+
+class EncodedMget(Call[list[bytes | None]]):
+    """An MGET of keys that are already encoded, which costs half as much for a page of likes.
+
+    Args:
+        parts: Together, these are the keys as RESP bulk strings.
+        count: The number of keys.
+        slot_key: A key of the same cluster slot.
+        only: The identity of the server.
+    """
+
+    __slots__ = ("encoded",)
+
+    def __init__(self, parts: Sequence[str], count: int, slot_key: str, only: str) -> None:
+        self.encoded = f"*{count + 1}\r\n$4\r\nMGET\r\n{''.join(parts)}".encode()
+        self.verb, self.parse, self.keys, self.only = "mget", unchanged, (slot_key,), only
+        self.script, self.packed = None, b""
+        self.resend, self.stamped, self.fallback = True, False, False
+
+    @property
+    def args(self) -> tuple[Any, ...]:  # type: ignore[override]
+        reader = hiredis.Reader(encoding="utf-8")
+        reader.feed(self.encoded)
+        return tuple(reader.gets())
 
 
 def get_text(key: str) -> Call[str | None]:

@@ -11,7 +11,7 @@ from typing import Final
 from fencepost._core.port import Port
 from fencepost._core.tick_batch import TickBatcher
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes.protocol.pages import Answers, Page, PageReader
+from fencepost.likes.protocol.pages import Page, PageReader, Route, Values
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import send_change, send_changes
 from fencepost.likes.scripts import SetReply
@@ -40,23 +40,23 @@ class LikeBatcher(TickBatcher[_Key, _Arguments, SetReply]):
         return send_changes(io, shard, known, item, changes)
 
 
-class PageBatcher(TickBatcher[None, tuple[Port, Page], Answers]):
+class PageBatcher(TickBatcher[Route, tuple[Port, Page], Values]):
     """Lets concurrent pages share their requests, where each needs one per shard."""
 
     def __init__(self, reader: PageReader) -> None:
         super().__init__(max_batch=32)  # The server reads one batch while the next is prepared.
         self._reader = reader
 
-    def put(self, io: Port, page: Page) -> Awaitable[Answers]:
+    def put(self, io: Port, route: Route, page: Page) -> Awaitable[Values]:
         """Read a page as ``PageReader.read_split`` does, but in a batch if possible."""
-        if len(page[0]) > _MAX_MERGED_PAGE:
-            return self._reader.read_split(io, page)
-        return self.submit(None, (io, page))
+        if len(page.items) > _MAX_MERGED_PAGE:
+            return self._reader.read_split(io, route, page)
+        return self.submit(route, (io, page))
 
-    def send_one(self, key: None, request: tuple[Port, Page]) -> Awaitable[Answers]:
-        return self._reader.read_split(*request)
+    def send_one(self, key: Route, request: tuple[Port, Page]) -> Awaitable[Values]:
+        return self._reader.read_split(request[0], key, request[1])
 
     def send_batch(
-        self, key: None, batch: Sequence[tuple[Port, Page]]
-    ) -> Awaitable[Sequence[Answers]]:
-        return self._reader.read_merged(batch[0][0], [page for _, page in batch])
+        self, key: Route, batch: Sequence[tuple[Port, Page]]
+    ) -> Awaitable[Sequence[Values]]:
+        return self._reader.read_merged(batch[0][0], key, [page for _, page in batch])

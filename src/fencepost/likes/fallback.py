@@ -22,6 +22,7 @@ from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import ClientClosed, OutcomeUnknown, Overloaded, Unavailable
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked, ReadRows
+from fencepost.likes.protocol.pages import Item
 from fencepost.likes.protocol.rows import RowQuery
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import LikeStatus
@@ -32,7 +33,7 @@ from fencepost.wire.retry import from_server, with_fallback
 T = TypeVar("T")
 Statuses = Sequence[LikeStatus | None]
 """A status per item, or None for an item that does not exist."""
-Read = Callable[[Sequence[str]], Awaitable[Statuses]]
+Read = Callable[[list[Item]], Awaitable[Statuses]]
 Pending = Mapping[tuple[str, str], bool]
 """The unflushed state of each (item, user)."""
 
@@ -40,7 +41,7 @@ log = logging.getLogger("fencepost.likes")
 _MAX_PENDING: Final = 2_000  # Every reader repeats the query, so it must stay cheap.
 _LOCK_WAIT = 5.0  # With more pending changes, a reader waits for a lock as long as a flush would.
 _LOCK_POLL: Final = 0.1
-_FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded)
+FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded)
 
 
 class ReadFallback:
@@ -67,60 +68,65 @@ class ReadFallback:
         self._shards = shards
         self._loads = shards[0].options.on_down == "load"
         self._log = OnceAMinute()
-        self._server_of_key, self._read_rows = server_of, read_rows
+        self._server_of, self._read_rows = server_of, read_rows
         self.unopened: set[int] = set()
 
     async def statuses(
-        self, io: Port, items: Sequence[str], user: str | None, read: Read
+        self, io: Port, items: list[Item], user: str | None, read: Read, error: Exception
     ) -> Statuses:
-        """Return the result of ``read``, which uses the cache, or else the same result from SQL."""
-        if (found := await self._read(io, items, user, read)) is not None:
+        """Return the statuses that ``read``, which uses the cache, could not return for ``error``."""
+        if (found := await self._recover(io, items, user, read, error)) is not None:
             return found
         # Each node of a cluster is read separately, so that its failure affects only its own items.
-        groups, statuses = self._by_server(items), dict[str, LikeStatus | None]()
-        for group in groups:
-            found = None if len(groups) == 1 else await self._read(io, group, user, read)
+        groups: dict[object, list[Item]] = {}
+        for item in items:
+            server = self._server_of(self._shards[item.shard].keys.epoch_record)
+            groups.setdefault(server, []).append(item)
+        statuses: dict[str, LikeStatus | None] = {}
+        for group in groups.values():
+            keys = [item.key for item in group]
+            try:
+                found = None if len(groups) == 1 else await read(group)
+            except FAILURES as failure:
+                found = await self._recover(io, group, user, read, failure)
             statuses.update(
-                zip(group, found or await self._from_sql(io, group, user, {}), strict=True)
+                zip(keys, found or await self._from_sql(io, keys, user, {}), strict=True)
             )
-        return [*map(statuses.__getitem__, items)]
+        return [statuses[item.key] for item in items]
 
     async def journal(self, io: Port, read: Callable[[], Awaitable[T]]) -> T | None:
         """Return the result of ``read``, which uses only Redis, or None to go on without it."""
         return await (self._unless_down(io, read) if self._loads else read())
 
-    async def _read(
-        self, io: Port, items: Sequence[str], user: str | None, read: Read
+    async def _recover(
+        self, io: Port, items: list[Item], user: str | None, read: Read, error: Exception
     ) -> Statuses | None:
         """Return statuses that include the pending changes, or None if their server is down."""
-        deadline = io.now() + _LOCK_WAIT
-        while True:
-            try:
-                if not self._loads:
-                    return await read(items)
-                with with_fallback():
-                    return await read(items)
-            except _FAILURES as error:
-                if self._loads and self._is_down(io, error):
+        deadline, keys = io.now() + _LOCK_WAIT, [item.key for item in items]
+        while not (self._loads and self._is_down(io, error)):
+            if isinstance(error, ClientClosed) or (from_server(error) and _is_outage(error)):
+                raise error
+            with contextlib.suppress(*FAILURES):  # The first error names the cause.
+                # A change that leaves the journal after this read is in the snapshot.
+                pending = await self.journal(io, partial(self.pending, io, keys, _MAX_PENDING))
+                if pending is None:
                     return None
-                if isinstance(error, ClientClosed) or (from_server(error) and _is_outage(error)):
-                    raise
-                with contextlib.suppress(*_FAILURES):  # The first error names the cause.
-                    # A change that leaves the journal after this read is in the snapshot.
-                    pending = await self.journal(io, partial(self.pending, io, items, _MAX_PENDING))
-                    if pending is None:
-                        return None
-                    if self._can_help(items, pending, error):
-                        return await self._from_sql(io, items, user, pending)
-                if not isinstance(error, ItemLocked) or io.now() >= deadline:
-                    raise
+                if self._can_help(keys, pending, error):
+                    return await self._from_sql(io, keys, user, pending)
+            if not isinstance(error, ItemLocked) or io.now() >= deadline:
+                raise error
             await io.sleep(_LOCK_POLL)
+            try:
+                return await read(items)
+            except FAILURES as failure:
+                error = failure
+        return None
 
     async def _unless_down(self, io: Port, read: Callable[[], Awaitable[T]]) -> T | None:
         try:
             with with_fallback():
                 return await read()
-        except _FAILURES as error:
+        except FAILURES as error:
             if not self._is_down(io, error):
                 raise
             return None
@@ -131,12 +137,6 @@ class ReadFallback:
             message = "likes %r: reading SQL without the pending changes; the server failed: %s"
             log.warning(message, self._shards[0].name, printable(error))
         return down
-
-    def _by_server(self, items: Sequence[str]) -> list[list[str]]:
-        groups: dict[object, list[str]] = {}
-        for item in items:
-            groups.setdefault(self._server_of(item), []).append(item)
-        return [*groups.values()]
 
     def _can_help(self, items: Sequence[str], pending: Pending, error: Exception) -> bool:
         """Return whether a snapshot and the journal can do better than the load that failed."""
@@ -180,9 +180,6 @@ class ReadFallback:
                 liked = user is not None and changes.get((item, user), (item, user) in rows.liked)
                 found[item] = LikeStatus(liked, max(count, 0))
         return [*map(found.get, items)]
-
-    def _server_of(self, item: str) -> object:
-        return self._server_of_key(self._shard(item).keys.epoch_record)
 
     def _shard(self, item: str) -> Shard:
         return self._shards[shard_number(item, len(self._shards))]

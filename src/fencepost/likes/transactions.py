@@ -28,7 +28,6 @@ from fencepost.likes.protocol import state
 from fencepost.likes.protocol.durable import ChangeRequest
 from fencepost.likes.protocol.load import load_many
 from fencepost.likes.protocol.misses import Found, Lookup
-from fencepost.likes.protocol.pages import Page
 from fencepost.likes.protocol.shard import LoadRequest, LoadResult, unknown_item
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.protocol.users import pending_items
@@ -231,9 +230,10 @@ class TransactionLikes(Likes):
             raise WouldBlock
         journals = [commands.read("EXISTS", r.shard.keys.journal(r.item)) for r in requests]
         pending = [r for r, n in zip(requests, await io.all(journals), strict=True) if n]
-        counts = await self._pages.read_split(io, Page.of([r.item for r in pending], {}, None))
+        items = self._pages.locate([store.item_id(request.item) for request in pending])
         # An item that has pending changes but no head is flushed before it is loaded.
-        dirty = {store.item_id(r.item) for r, n in zip(pending, counts, strict=True) if n is None}
+        _, uncached = await self._pages.read_cached(io, items)
+        dirty = [items[n].id for n in uncached]
         if dirty and self.caller.may_hold_locks([*dirty]):
             raise WouldBlock
         # A shared load could be flushing an item that this transaction has locked.

@@ -153,8 +153,9 @@ class SqlLeases:
             statement = dialects.upsert(connection, leases, ["scope", "holder"], _VALUES)
             connection.execute(statement, {"scope": self.scope, **row})
 
-        # The lock on this row makes the check and the write atomic.
-        store(Lease("", "", "", ""), 0)
+        store(
+            Lease("", "", "", ""), 0
+        )  # The lock on this row makes the check and the write atomic.
         now, stored = self._read(connection)
         if other := rival(stored, own, peer):
             return other

@@ -112,12 +112,12 @@ class Mutant:
         elif self.verbs:
             yield self.intact(scripts=without(self.target, *self.cuts))
         else:
-            with _edited(self.target, self.cuts):
+            with edited(self.target, self.cuts):
                 yield self.intact()
 
 
 @contextlib.contextmanager
-def _edited(target: str, cuts: Sequence[tuple[str, str]]) -> Iterator[None]:
+def edited(target: str, cuts: Sequence[tuple[str, str]]) -> Iterator[None]:
     """Replace a function's code, so that every module which has imported it runs the mutant."""
     module, _, path = target.partition(".")
     function = attrgetter(path)(import_module(f"fencepost.likes.protocol.{module}"))
@@ -697,28 +697,28 @@ MUTANTS = [
         "a read uses a head of an older epoch",
         "older_head",
         "layout.interpret",
-        "epoch != current",
+        "head.epoch != epoch",
         "False",
     ),
     cut(
         "a read with a wrong mask",
         "read_with_too_small_a_mask",
         "layout.interpret",
-        "mask != assumed",
+        "head.mask != mask",
         "False",
     ),
     cut(
         "a read uses a bucket of another load",
         "load_over_old_buckets",
         "layout.interpret",
-        ' and bucket.startswith(fields[1] + b" ")',
+        " and bucket.startswith(head.prefix)",
     ),
     cut(
         "a read treats a missing bucket as empty",
         "read_and_last_unlike warm",
         "layout.interpret",
-        "add(not_liked.count)",
-        "add(not_liked)",
+        "return head.not_liked.count",
+        "return head.not_liked",
     ),
     cut(
         "a read uses a hash of an older epoch",
@@ -747,21 +747,21 @@ MUTANTS = [
         "a miss answers for a closed shard",
         "miss_after_the_record_moved_on counted",
         "pages.PageReader._answer_misses",
-        "item in found.closed",
+        "key in found.closed",
         "False",
     ),
     cut(
         "a miss answers for a dirty item",
         "read_and_last_unlike",
         "pages.PageReader._answer_misses",
-        "item in found.dirty",
+        "key in found.dirty",
         "False",
     ),
     cut(
         "a miss answers after a failed probe",
         "read_and_lost_replies",
         "pages.PageReader._answer_misses",
-        "item in found.errors",
+        "key in found.errors",
         "False",
     ),
     # Loads
@@ -907,6 +907,7 @@ NO_GUARD = {
         ("set", "local bucket = cached.generation and"),
         ("set", "pending = pending or"),
     ],
+    "skips keys that do not exist": [("probe", "unpack(KEYS, first, last)) > 0")],
     "the command needs at least one argument": [("ack", "#clean > 0"), ("ack", "#done > 0")],
     "a bound on the work of one call": [
         ("claim", "cursor == '0'"),

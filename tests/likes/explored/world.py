@@ -23,6 +23,7 @@ from fencepost.likes.protocol.flush import acknowledge
 from fencepost.likes.protocol.likers import Sizes, load_likers
 from fencepost.likes.protocol.load import load_many
 from fencepost.likes.protocol.pages import Misses, PageReader
+from fencepost.likes.protocol.rows import RowQuery
 from fencepost.likes.protocol.shard import LoadRequest, Masks
 from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Done, Same, Scripts
@@ -332,16 +333,21 @@ class LikesWorld:
         """Return each item's (liked, count) or None. ``others`` share the probe and the statement."""
 
         async def look_up(lookup: misses.Lookup) -> Any:
-            own = [replace(o.query, shards=dict.fromkeys(o.query.shards, shard)) for o in others]
             sharing = [
-                other._replace(query=query) for other, query in zip(others, own, strict=True)
+                misses.Lookup(
+                    RowQuery(dict.fromkeys(o.query.shards, shard), o.query.counted, o.query.pairs),
+                    o.probe,
+                )
+                for o in others
             ]
             return (await reader.look_up(io, [*sharing, lookup]))[-1]
 
         shard = self.own(shard)
         shared = Misses(look_up, partial(load_many, io), lambda *_: None)
         reader = PageReader([shard], shared, False)
-        found = await reader.read(io, [*map(str, self.items)], None if user is None else str(user))
+        found = await reader.read(
+            io, reader.locate(self.items), None if user is None else str(user)
+        )
         return [status and (status.liked, status.count) for status in found]
 
     def page(self, user: int | None = 1, *others: misses.Lookup, tries: int = 1) -> Protocol:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from fencepost.likes import SqlLikes
-from fencepost.likes.protocol.layout import interpret, viewer_of
+from fencepost.likes.protocol.layout import interpret, parse_head, viewer_of
 from fencepost.likes.protocol.likers import Sizes
 from fencepost.likes.protocol.state import LikeStatus
 from likes.races.common_design import CommonDesign
@@ -188,7 +188,7 @@ def assert_no_partial_set(lab: Lab, item: int) -> None:
         viewer = viewer_of(user)
         keys = lab.keys.head(str(item)), lab.keys.bucket(str(item), viewer.hash & mask)
         stored, bucket = lab.command("MGET", *keys)
-        (found,) = interpret([stored], [bucket], [lab.known.epoch], [mask], [viewer])
+        found = interpret(parse_head(stored or b""), bucket, lab.known.epoch, mask, viewer)
         assert found in (None, len(MANY), LikeStatus(user in MANY, len(MANY)))
 
 

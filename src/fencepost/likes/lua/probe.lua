@@ -14,10 +14,13 @@ local call, found = redis.call, {}
 for n, epoch in ipairs(epochs) do
   if call('HGET', KEYS[n], 'e') ~= epoch then found[#found + 1] = {n - 1} end
 end
-for n = #epochs + 1, #KEYS do
-  if call('EXISTS', KEYS[n]) == 1 then
-    local fields = users[n - #epochs]
-    found[#found + 1] = fields and {n - 1, unpack(call('HMGET', KEYS[n], unpack(fields)))} or {n - 1}
+for first = #epochs + 1, #KEYS, 16 do -- Few journals exist, so one command usually rules out 16.
+  local last = math.min(first + 15, #KEYS)
+  for n = first, call('EXISTS', unpack(KEYS, first, last)) > 0 and last or 0 do
+    if call('EXISTS', KEYS[n]) == 1 then
+      local fields = users[n - #epochs]
+      found[#found + 1] = fields and {n - 1, unpack(call('HMGET', KEYS[n], unpack(fields)))} or {n - 1}
+    end
   end
 end
 return found

@@ -16,10 +16,12 @@ Any key may expire or be evicted at any time. What it held is then in the journa
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from fencepost._core import commands
 from fencepost._core.port import Port
@@ -43,7 +45,7 @@ Cached = LikeStatus | int | Moved | None
 """What a read found: a status, only the count, that it chose the wrong bucket, or nothing."""
 
 
-class Head(NamedTuple):
+class Head(Struct, frozen=True, gc=False):
     """A parsed head. ``prefix`` starts each of its buckets, and is empty if it has none."""
 
     epoch: str
@@ -53,7 +55,7 @@ class Head(NamedTuple):
     liked: LikeStatus
 
 
-class Viewer(NamedTuple):
+class Viewer(Struct, frozen=True, gc=False):
     """The hash that selects a user's bucket, and the bytes that it contains if the user is a liker."""
 
     hash: int
@@ -95,34 +97,18 @@ def parse_head(stored: bytes) -> Head:
 
 
 def interpret(
-    heads: Iterable[bytes | None],
-    buckets: Iterable[bytes | None],
-    epochs: Iterable[str],
-    masks: Iterable[int],
-    viewers: Iterable[Viewer | None],
-) -> list[Cached]:
-    """Return what each head and its bucket show. ``masks`` are those that selected the buckets."""
-    found: list[Cached] = []
-    add = found.append
-    for stored, bucket, current, assumed, viewer in zip(
-        heads, buckets, epochs, masks, viewers, strict=False
-    ):
-        if stored is None:
-            add(None)
-            continue
-        fields = stored.rsplit(b" ", 3)  # This is parse_head, without a call per item.
-        epoch, mask, not_liked, liked = _parse_front(fields[0])
-        if epoch != current:
-            add(None)
-        elif viewer is None:
-            add(not_liked)
-        elif mask != assumed and fields[1] != _COUNT_ONLY:
-            add(Moved(mask))
-        elif bucket is not None and bucket.startswith(fields[1] + b" "):
-            add(not_liked if bucket.find(viewer[1]) < 0 else liked)
-        else:
-            add(not_liked.count)
-    return found
+    head: Head, bucket: bytes | None, epoch: str, mask: int, viewer: Viewer | None
+) -> Cached:
+    """Return what a head and a bucket show at ``epoch``. ``mask`` has selected the bucket."""
+    if head.epoch != epoch:
+        return None
+    if viewer is None:
+        return head.not_liked
+    if head.prefix and head.mask != mask:
+        return Moved(head.mask)
+    if head.prefix and bucket is not None and bucket.startswith(head.prefix):
+        return head.not_liked if bucket.find(viewer.needle) < 0 else head.liked
+    return head.not_liked.count
 
 
 async def read_heads(

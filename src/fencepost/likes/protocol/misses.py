@@ -18,12 +18,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from msgspec import Struct
 from msgspec.json import encode
 
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
-from fencepost.errors import Unavailable
+from fencepost.errors import Refused, ServerError, Unavailable
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.protocol.rows import Pair, RowQuery, Rows, read_rows
 from fencepost.likes.protocol.shard import Shard
@@ -31,7 +32,7 @@ from fencepost.likes.protocol.shard import Shard
 _MAX_ITEMS: Final = 1_000  # Bounds the probe and the statement.
 
 
-class Lookup(NamedTuple):
+class Lookup(Struct, frozen=True, gc=False):
     """One caller's query. A read needs a ``probe``, whereas a load has its tokens."""
 
     query: RowQuery
@@ -62,13 +63,15 @@ async def look_up(io: Port, per_shard: bool, lookups: Sequence[Lookup]) -> list[
 
     ``per_shard`` means that the keys of a request must share a hash slot.
     """
-    query, found, probed = RowQuery(), Found(), dict[str, Shard]()
+    shards, counted, pairs = dict[str, Shard](), set[str](), set[Pair]()
+    query, found, probed = RowQuery(shards, counted, pairs), Found(), dict[str, Shard]()
     viewers: dict[str, list[str]] = {}
-    for own, probe in lookups:
-        query.shards |= own.shards
-        query.counted |= own.counted
-        query.pairs |= own.pairs
-        if probe:
+    for lookup in lookups:
+        own = lookup.query
+        shards |= own.shards
+        counted.update(own.counted)
+        pairs.update(own.pairs)
+        if lookup.probe:
             probed |= own.shards
             if len(own.counted) < len(own.shards):
                 for item, user in own.pairs:
@@ -79,7 +82,11 @@ async def look_up(io: Port, per_shard: bool, lookups: Sequence[Lookup]) -> list[
         return await again(lookups[:half]) + await again(lookups[half:])
     known = [*next(iter(query.shards.values())).epochs]
     closed = await _probe(io, known, per_shard, probed, viewers, found) if probed else set()
-    if query.counted or len(found.pending) < len(query.pairs) or not all(p for _, p in lookups):
+    if (
+        query.counted
+        or len(found.pending) < len(query.pairs)
+        or not all(one.probe for one in lookups)
+    ):
         try:
             found.rows = await read_rows(io, query)
         except Unavailable:
@@ -130,6 +137,8 @@ async def _probe(
             shards[0][0].scripts.probe(keys, (epochs, users.decode()), shards[0][1].server)
         )
     replies: list[Any] = await io.all(calls, return_exceptions=True)
+    if not per_shard and any(isinstance(reply, Refused | ServerError) for reply in replies):
+        return await _probe(io, known, True, items, viewers, found)  # A proxy may hide a cluster.
     for (shards, members), reply in zip(groups.values(), replies, strict=True):
         if isinstance(reply, OtherServer):
             closed.update(shard.shard_id.shard for shard, _ in shards)

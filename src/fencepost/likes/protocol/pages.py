@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
-import zlib
-from collections import defaultdict
+import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from itertools import islice, repeat
-from operator import add
-from typing import Any, Final, NamedTuple, cast
+from itertools import repeat
+from typing import Any, Final, NamedTuple
+from uuid import UUID
 
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fencepost._core.commands import EncodedMget
 from fencepost._core.group_commit import copy_error
+from fencepost._core.keys import shard_number
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import Refused, ServerError, UnknownItem
 from fencepost.journal.protocol import ShardEpoch, retries_exhausted
 from fencepost.likes.protocol.layout import (
     Cached,
+    Head,
     LikeStatus,
     Viewer,
     interpret,
+    parse_head,
     status_of,
     viewer_of,
 )
@@ -28,30 +34,53 @@ from fencepost.likes.protocol.rows import RowQuery
 from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, LoadResult, Shard
 from fencepost.likes.protocol.upgrade import old_count
 from fencepost.likes.scripts import Moved
+from fencepost.wire.retry import with_fallback
 
-Answers = list[Cached | Exception]
+Values = list[Any]
+"""Each item's head, and with a viewer its bucket. An error or a count of format 1 can replace them."""
 _ITEMS_PER_READ: Final = 1_000
+_MAX_REMEMBERED: Final = 50_000  # Each item takes about 500 bytes.
+_ID_TYPES: Final = frozenset((int, str, UUID))  # True and 1.0 would find the entry of 1.
 
 
-class Page(NamedTuple):
-    """What to read from the cache: for each item, its assumed mask and its viewer."""
+class Item(Struct, frozen=True, gc=False):
+    """An item's id and location, and the head that this process last read of it.
 
-    items: Sequence[str]
-    masks: Sequence[int]
-    viewers: Sequence[Viewer | None]
+    A head rarely changes between two reads. Comparing its bytes is much quicker than parsing them.
 
-    @staticmethod
-    def of(items: Sequence[str], masks: Mapping[str, int], viewer: Viewer | None) -> Page:
-        """Return one viewer's page. An item without a known mask is assumed to have one bucket."""
-        return Page(items, [*map(masks.get, items, repeat(0))], [viewer] * len(items))
+    Attributes:
+        head_key: The key of the head, encoded for a request.
+        bucket_key_size: The bytes in the key of a bucket, without the bucket's number.
+        stored: The last head. The attributes after it are its meaning, as in ``Head``.
+    """
+
+    id: Any
+    key: str
+    shard: int
+    head_key: str
+    bucket_key_size: int
+    mask: int
+    stored: bytes = b""
+    epoch: str | None = None
+    prefix: bytes = b""
+    not_liked: LikeStatus | None = None
+    liked: LikeStatus | None = None
 
 
-class _Route(NamedTuple):
-    """The shards' epochs, and their common server. That is None if one MGET cannot serve a page."""
+class Route(Struct, frozen=True, eq=False):
+    """The shards' epochs, and their common server. That is empty if one MGET cannot serve a page."""
 
     known: list[ShardEpoch | None]
     epochs: list[str]
-    server: str | None
+    server: str
+
+
+class Page(NamedTuple):
+    """Some items, the encoded keys of each, and how many keys that is."""
+
+    items: Sequence[Item]
+    keys: list[str]
+    width: int
 
 
 class Misses(NamedTuple):
@@ -80,202 +109,267 @@ class PageReader:
     def __init__(self, shards: Sequence[Shard], misses: Misses, per_shard: bool) -> None:
         self._shards, self._epochs, self._misses = shards, shards[0].epochs, misses
         self.per_shard = per_shard
-        self.send_split: Callable[[Port, Page], Awaitable[Answers]] = self.read_split
-        self._masks = shards[0].masks
+        self.send_split: Callable[[Port, Route, Page], Awaitable[Values]] = self.read_split
+        self._masks, self._store = shards[0].masks, shards[0].store
         self._heads = [shard.keys.head("") for shard in shards]
         self._buckets = [f"{shard.keys.tag}:L:" for shard in shards]
-        self._route = _Route([], [], None)
+        self._route = Route([], [], "")
+        self._has_fallback = shards[0].options.on_down == "load"
+        self._remembered: dict[Any, Item] = {}
+
+    def locate(self, ids: Sequence[Any]) -> list[Item]:
+        """Return the items that have these ids, or raise the store's error for an invalid id."""
+        if not _ID_TYPES.issuperset(map(type, ids)):
+            return [*map(self._locate, ids)]
+        remembered = self._remembered
+        return [remembered.get(item_id) or self._locate(item_id) for item_id in ids]
+
+    def _locate(self, item_id: Any) -> Item:
+        key = self._store.item_key(item_id)
+        number = shard_number(key, len(self._shards))
+        head = self._heads[number] + key
+        size = len(head.encode())  # A bucket's key has a number and a colon more.
+        mask = self._masks.by_item.get(key, 0)
+        return Item(item_id, key, number, f"${size}\r\n{head}\r\n", size + 1, mask)
 
     async def read(
-        self, io: Port, items: Sequence[str], user: str | None, *, charge: bool = True
+        self, io: Port, items: list[Item], user: str | None, charge: bool = True
     ) -> list[LikeStatus | None]:
         """Return each item's status, or None if it does not exist.
 
         Misses count towards a background load of their items if ``charge`` is true.
         """
-        viewer = None if user is None else viewer_of(user)
+        viewer, route = None if user is None else viewer_of(user), self._current_route()
+        answers: list[Any] = []
+        rejected = False
+        if self._fits_one_request(route, items):
+            size = len(items) * (2 if viewer else 1)
+            call = EncodedMget(self._keys(items, viewer), size, self._heads[0], route.server)
+            call.fallback = self._has_fallback  # This is cheaper than the block below.
+            try:
+                answers, left = self._interpret(items, await io.run(call), route, viewer)
+                if not left:
+                    return answers
+            except (OtherServer, Refused, ServerError) as error:
+                rejected = not isinstance(error, OtherServer)
+        with with_fallback() if self._has_fallback else contextlib.nullcontext():
+            if not answers:
+                answers, left = await self.read_cached(io, items, viewer)
+                self.per_shard |= rejected  # Requests per shard work, so a proxy hides a cluster.
+            if left:
+                await self._resolve(io, items, answers, left, user, charge)
+        return answers
+
+    def _current_route(self) -> Route:
+        if self._route.known != self._epochs:
+            known = [*self._epochs]
+            servers = {"" if k.format == OLD_FORMAT else k.server for k in known if k}
+            server = servers.pop() if len(servers) == 1 else ""
+            self._route = Route(known, [k.epoch if k else "" for k in known], server)
+        return self._route
+
+    def _fits_one_request(self, route: Route, items: Sequence[Item]) -> bool:
+        if self.per_shard or not route.server or not 0 < len(items) <= _ITEMS_PER_READ:
+            return False
+        return all(route.epochs) or all(route.epochs[item.shard] for item in items)
+
+    def _keys(self, items: Sequence[Item], viewer: Viewer | None) -> list[str]:
+        """Encode the key of each item's head, followed by that of the viewer's bucket."""
+        if viewer is None:
+            return [item.head_key for item in items]
+        crc, buckets = viewer.hash, self._buckets
+        return [
+            f"{item.head_key}${item.bucket_key_size + len(number := f'{crc & item.mask}')}\r\n"
+            f"{buckets[item.shard]}{number}:{item.key}\r\n"
+            for item in items
+        ]
+
+    async def read_cached(
+        self, io: Port, items: Sequence[Item], viewer: Viewer | None = None
+    ) -> tuple[list[Any], list[int]]:
+        """Return what the cache shows of each item, and the positions that lack a status."""
         if not all(self._epochs):
-            await self._open(io, items)
-        first = await self._read_cached(io, Page.of(items, self._masks.by_item, viewer))
-        missing = [n for n, cached in enumerate(first) if type(cached) is not LikeStatus]
-        if missing:
-            found = await self._resolve(io, {items[n]: first[n] for n in missing}, user, charge)
-            for n in missing:
-                first[n] = found.get(items[n])
-        return cast("list[LikeStatus | None]", first)
+            for number in {item.shard for item in items}:
+                await self._shards[number].open(io)
+        route = self._current_route()
+        values: Values = []
+        for start in range(0, len(items), _ITEMS_PER_READ):
+            part = items[start : start + _ITEMS_PER_READ]
+            page = Page(part, self._keys(part, viewer), 2 if viewer else 1)
+            values += await self.send_split(io, route, page)
+        return self._interpret(items, values, route, viewer)
+
+    def _interpret(
+        self, items: Sequence[Item], values: Values, route: Route, viewer: Viewer | None
+    ) -> tuple[list[Any], list[int]]:
+        answers = _unchanged(items, values, route.epochs, viewer)
+        if all(answers):
+            return answers, []
+        left = []
+        for n in [n for n, answer in enumerate(answers) if answer is None]:
+            item, cached = items[n], values[2 * n if viewer else n]
+            if type(cached) is bytes:
+                stored, head = cached, parse_head(cached)
+                bucket = values[2 * n + 1] if viewer else None
+                cached = interpret(head, bucket, route.epochs[item.shard], item.mask, viewer)
+                if head.prefix and type(item.id) in _ID_TYPES:
+                    self._remember(item, stored, head)
+            elif isinstance(cached, Exception):
+                raise copy_error(cached)
+            answers[n] = cached
+            if type(cached) is not LikeStatus:
+                left.append(n)
+        return answers, left
+
+    def _remember(self, item: Item, stored: bytes, head: Head) -> None:
+        if len(self._remembered) >= _MAX_REMEMBERED:
+            self._remembered.clear()
+        location = item.id, item.key, item.shard, item.head_key, item.bucket_key_size
+        meaning = head.epoch, head.prefix, head.not_liked, head.liked
+        self._remembered[item.id] = Item(*location, head.mask, stored, *meaning)
 
     async def _resolve(
-        self, io: Port, answers: dict[str, Cached | Exception], user: str | None, charge: bool
-    ) -> dict[str, LikeStatus]:
-        """Return the statuses of the existing items for which the cache gave other answers."""
-        statuses: dict[str, LikeStatus] = {}
-        dirty_before = False
-        for _ in range(self._shards[0].options.rounds):
-            missed: dict[str, int | None] = {}
-            masks = {}
-            for item, cached in answers.items():
-                if cached is None or type(cached) is int:
-                    missed[item] = cached
-                elif type(cached) is LikeStatus:
-                    statuses[item] = cached
-                elif isinstance(cached, Moved):
-                    masks[item] = cached.mask
-                    self._masks.remember(item, cached.mask)
-                elif isinstance(cached, Exception):
-                    raise copy_error(cached)
-            again, rest = [], iter(missed.items())
-            while batch := dict(islice(rest, MAX_LOAD_BATCH)):
-                # At first, an item is likely to be dirty because a like has just cached it.
-                again += await self._answer_misses(io, batch, user, statuses, dirty_before, charge)
-            if not masks and not again:
-                return statuses
-            masks |= {item: self._masks.by_item.get(item, 0) for item in again}
-            dirty_before = dirty_before or bool(again)
-            await self._open(io, again)
-            page = Page.of([*masks], masks, None if user is None else viewer_of(user))
-            answers = dict(zip(masks, await self._read_cached(io, page), strict=True))
-        raise retries_exhausted(self._shards[0], "a status read")
-
-    async def _open(self, io: Port, items: Sequence[str]) -> None:
-        for number in set(self._numbers(items)):
-            await self._shards[number].open(io)
-
-    async def _answer_misses(
         self,
         io: Port,
-        missed: dict[str, int | None],
+        items: list[Item],
+        answers: list[Cached],
+        left: list[int],
         user: str | None,
-        statuses: dict[str, LikeStatus],
-        flush: bool,
         charge: bool,
-    ) -> list[str]:
-        """Add the statuses of items with at most a cached count. Return those to read again."""
-        shards = map(self._shards.__getitem__, self._numbers([*missed]))
-        query = RowQuery(
-            dict(zip(missed, shards, strict=True)),
-            {item for item, count in missed.items() if count is None},
-            set() if user is None else set(zip(missed, repeat(user))),
-        )
-        found = await self._misses.look_up(Lookup(query, probe=True))
+    ) -> None:
+        """Replace the answers at the positions ``left`` with statuses, or None for unknown items."""
+        flush = False  # At first, an item is likely to be dirty because a like has just cached it.
+        for _ in range(self._shards[0].options.rounds):
+            moved, missed, again = [], [], []
+            for n in left:
+                if type(cached := answers[n]) is Moved:
+                    items[n] = replace(items[n], mask=cached.mask, epoch=None)
+                    self._masks.remember(items[n].key, cached.mask)
+                    moved.append(n)
+                else:
+                    missed.append(n)
+            for start in range(0, len(missed), MAX_LOAD_BATCH):
+                batch = missed[start : start + MAX_LOAD_BATCH]
+                lookup = Lookup(self._query(items, answers, batch, user), True)
+                found = await self._misses.look_up(lookup)
+                closed, dirty = self._answer_misses(items, answers, batch, user, found, charge)
+                again += closed + (await self._flush(io, items, dirty) if flush else dirty)
+            if not moved and not again:
+                return
+            flush, unread = flush or bool(again), moved + again
+            viewer = None if user is None else viewer_of(user)
+            read, rest = await self.read_cached(io, [items[n] for n in unread], viewer)
+            for n, cached in zip(unread, read, strict=True):
+                answers[n] = cached
+            if not (left := [unread[n] for n in rest]):
+                return
+        raise retries_exhausted(self._shards[0], "a status read")
+
+    def _query(
+        self, items: list[Item], answers: list[Cached], missed: list[int], user: str | None
+    ) -> RowQuery:
+        shards, counted, pairs = {}, [], []
+        for n in missed:
+            key = items[n].key
+            shards[key] = self._shards[items[n].shard]
+            if answers[n] is None:
+                counted.append(key)
+            if user is not None:
+                pairs.append((key, user))
+        return RowQuery(shards, counted, pairs)
+
+    def _answer_misses(
+        self,
+        items: list[Item],
+        answers: list[Any],
+        missed: list[int],
+        user: str | None,
+        found: Found | Exception,
+        charge: bool,
+    ) -> tuple[list[int], list[int]]:
+        """Answer items with at most a cached count. Return those that are closed or dirty instead."""
         if isinstance(found, Exception):
             raise copy_error(found)
-        rows, again, dirty, answered = found.rows, [], [], {}
-        for item, cached in missed.items():
-            if item in found.errors:
-                raise copy_error(found.errors[item])
-            if item in found.closed:
-                again.append(item)
-            elif cached is None and item in found.dirty:
-                dirty.append(item)
-            elif (count := rows.counts[item] if cached is None else cached) is not None:
-                liked = (item, user) in rows.liked
+        rows, closed, dirty, answered = found.rows, [], [], {}
+        for n in missed:
+            key, cached = items[n].key, answers[n]
+            if key in found.errors:
+                raise copy_error(found.errors[key])
+            if key in found.closed:
+                closed.append(n)
+            elif cached is None and key in found.dirty:
+                dirty.append(n)
+            elif (total := rows.counts[key] if cached is None else cached) is not None:
+                liked = (key, user) in rows.liked
                 if cached is not None and user is not None:
-                    liked = found.pending.get((item, user), liked)
-                statuses[item], answered[item] = status_of(liked, count), count
+                    liked = found.pending.get((key, user), liked)
+                answers[n], answered[key] = status_of(liked, total), total
         if charge:
             self._misses.charge(answered, rows.items)
-        return again + (await self._flush(io, dirty) if flush and dirty else dirty)
+        return closed, dirty
 
     def look_up(self, io: Port, lookups: Sequence[Lookup]) -> Awaitable[list[Found | Exception]]:
         """Serve the misses of several callers with one probe and one statement."""
         return look_up(io, self.per_shard, lookups)
 
-    async def _read_cached(self, io: Port, page: Page) -> Answers:
-        """Return what is cached, with one MGET if the keys allow that."""
-        route = self._route
-        if route.known != self._epochs:
-            known = [*self._epochs]
-            servers = {None if k.format == OLD_FORMAT else k.server for k in known if k}
-            server = servers.pop() if len(servers) == 1 else None
-            route = self._route = _Route(known, [k.epoch if k else "" for k in known], server)
-        if (
-            route.server is not None
-            and not self.per_shard
-            and 0 < len(page.items) <= _ITEMS_PER_READ
-        ):
-            numbers = self._numbers(page.items)
-            try:
-                return await io.run(self._read_call(page, numbers, route.epochs, route.server))
-            except (OtherServer, Refused, ServerError):
-                pass  # The general path handles these.
-        return await self.send_split(io, page)
+    async def read_split(self, io: Port, route: Route, page: Page) -> Values:
+        """Read a page's keys with a request per shard."""
+        return (await self.read_merged(io, route, [page]))[0]
 
-    def _read_call(
-        self, page: Page, numbers: Sequence[int], epochs: Sequence[str], server: str
-    ) -> Call[Any]:
-        """Return the MGET of a page's heads and buckets. Its result has an answer per item."""
-        items, masks, viewers = page
-        # These are LikeShard.head and LikeShard.bucket, without a Python call per key.
-        keys = [*map(add, map(self._heads.__getitem__, numbers), items)]
-        if any(viewers):
-            prefixes = map(self._buckets.__getitem__, numbers)
-            keys += [
-                f"{prefix}{viewer[0] & mask if mask and viewer else '0'}:{item}"
-                for prefix, item, mask, viewer in zip(prefixes, items, masks, viewers, strict=True)
-            ]
-
-        def parse(reply: list[bytes | None]) -> list[Cached]:
-            current, buckets = map(epochs.__getitem__, numbers), reply[len(items) :] or reply
-            return interpret(reply, buckets, current, masks, viewers)
-
-        return Call("mget", ("MGET", *keys), parse, (keys[0],), None, True, False, server)
-
-    async def read_split(self, io: Port, page: Page) -> Answers:
-        """Return what is cached or an error for each item, with a request per server or shard."""
-        known, numbers, per_shard = [*self._epochs], self._numbers(page.items), self.per_shard
-        epochs = [epoch.epoch if epoch else "" for epoch in known]
-        groups: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
-        calls: list[Call[Any]] = []
-        parts: list[list[int]] = []
-        for index, number in enumerate(numbers):
-            if (epoch := known[number]) is None:
-                continue
-            if epoch.format == OLD_FORMAT:
-                calls.append(old_count(self._shards[number], epoch, page.items[index]))
-                parts.append([index])
-            else:
-                groups[epoch.server, number if per_shard else 0].append(index)
-        for (server, _), group in groups.items():
-            for start in range(0, len(group), _ITEMS_PER_READ):
-                parts.append(part := group[start : start + _ITEMS_PER_READ])
-                items, masks, viewers, own = (
-                    [*map(column.__getitem__, part)] for column in cast("Any", (*page, numbers))
-                )
-                calls.append(self._read_call(Page(items, masks, viewers), own, epochs, server))
-        replies: list[Any] = await io.all(calls, return_exceptions=True)
-        if not per_shard and any(isinstance(reply, Refused | ServerError) for reply in replies):
-            # A proxy may hide a cluster. If a request per shard works, that was the cause.
-            self.per_shard = True
-            answers = await self.read_split(io, page)
-            self.per_shard = not any(isinstance(answer, Exception) for answer in answers)
-            return answers
-        answers = [None] * len(numbers)  # The probe finds out if a shard must be opened again.
-        for part, reply in zip(parts, replies, strict=True):
-            if not isinstance(reply, OtherServer):
-                found = reply if type(reply) is list else repeat(reply)
-                for index, answer in zip(part, found, strict=False):
-                    answers[index] = answer
-        return answers
-
-    async def read_merged(self, io: Port, pages: Sequence[Page]) -> list[Answers]:
+    async def read_merged(self, io: Port, route: Route, pages: Sequence[Page]) -> list[Values]:
         """Do what ``read_split`` does for several pages, which share their requests."""
-        columns: Any = (
-            [each for part in column for each in part] for column in zip(*pages, strict=True)
-        )
-        answers = iter(await self.read_split(io, Page(*columns)))
-        return [[*islice(answers, len(page.items))] for page in pages]
+        wanted: list[list[tuple[Item, str, int]]] = [[] for _ in self._shards]
+        for items, keys, width in pages:
+            for item, encoded in zip(items, keys, strict=True):
+                wanted[item.shard].append((item, encoded, width))
+        values: list[Values] = [[] for _ in self._shards]
+        requests: list[tuple[Call[Any], int, Values]] = []
+        for shard, known, own, found in zip(self._shards, route.known, wanted, values, strict=True):
+            if known is None or not own:
+                continue  # These become misses, whose probe has the shard opened again.
+            if known.format == OLD_FORMAT:
+                requests += [(old_count(shard, known, i.key), size, found) for i, _, size in own]
+            else:
+                _, parts, sizes = zip(*own, strict=True)
+                call = EncodedMget(parts, sum(sizes), shard.keys.epoch_record, known.server)
+                requests.append((call, sum(sizes), found))
+        replies = await io.all([call for call, _, _ in requests], return_exceptions=True)
+        for (_, size, found), reply in zip(requests, replies, strict=True):
+            same = None if isinstance(reply, OtherServer) else reply
+            found.extend(reply if type(reply) is list else repeat(same, size))
+        unread = [*map(iter, values)]
+        return [
+            [next(unread[item.shard], None) for item in items for _ in range(width)]
+            for items, _, width in pages
+        ]
 
-    def _numbers(self, items: Sequence[str]) -> list[int]:
-        """Return each item's ``shard_number``, without a Python call per item."""
-        count = len(self._shards)
-        return [crc % count for crc in map(zlib.crc32, map(str.encode, items))]
-
-    async def _flush(self, io: Port, items: Sequence[str]) -> list[str]:
+    async def _flush(self, io: Port, items: list[Item], dirty: list[int]) -> list[int]:
         """Try once to flush uncached items that have pending changes. Return those that exist."""
-        shards = zip(items, map(self._shards.__getitem__, self._numbers(items)), strict=True)
-        requests = [LoadRequest(shard, await shard.open(io), item, None) for item, shard in shards]
-        errors = await self._misses.load(requests)
+        shards = [(self._shards[items[n].shard], items[n].key) for n in dirty]
+        requests = [LoadRequest(shard, await shard.open(io), key, None) for shard, key in shards]
+        errors = await self._misses.load(requests) if requests else ()
         for error in errors:
             if error is not None and not isinstance(error, UnknownItem):
                 raise copy_error(error)
-        return [item for item, error in zip(items, errors, strict=True) if error is None]
+        return [n for n, error in zip(dirty, errors, strict=True) if error is None]
+
+
+def _unchanged(
+    items: Sequence[Item], values: Values, epochs: Sequence[str], viewer: Viewer | None
+) -> list[Cached]:
+    """Return what ``interpret`` would for each item whose head is the remembered one, or else None."""
+    if viewer is None:
+        return [
+            item.not_liked if stored == item.stored and item.epoch == epochs[item.shard] else None
+            for item, stored in zip(items, values, strict=True)
+        ]
+    needle, pairs = viewer.needle, iter(values)
+    return [
+        (item.not_liked if bucket.find(needle) < 0 else item.liked)
+        if stored == item.stored
+        and item.epoch == epochs[item.shard]
+        and bucket is not None
+        and bucket.startswith(item.prefix)
+        else None
+        for item, stored, bucket in zip(items, pairs, pairs, strict=True)
+    ]

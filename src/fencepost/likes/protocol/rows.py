@@ -6,6 +6,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from msgspec import Struct
+
 from fencepost._core.port import Port
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.store import (
@@ -21,8 +23,7 @@ Pair = tuple[str, str]
 MIXED_EPOCHS: Final = -1
 
 
-@dataclass(slots=True)
-class RowQuery:
+class RowQuery(Struct, gc=False):
     """What to read.
 
     Attributes:
@@ -31,9 +32,9 @@ class RowQuery:
         pairs: The rows to look up.
     """
 
-    shards: dict[str, Shard] = field(default_factory=dict)
-    counted: set[str] = field(default_factory=set)
-    pairs: set[Pair] = field(default_factory=set)
+    shards: dict[str, Shard]
+    counted: Collection[str]
+    pairs: Collection[Pair] = ()
 
 
 @dataclass(slots=True)

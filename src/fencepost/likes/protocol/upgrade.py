@@ -30,13 +30,13 @@ UNFINISHED: Final = (
 )
 
 
-def old_count(shard: Shard, known: ShardEpoch, item: str) -> Call[list[int | None]]:
-    """Return the call that reads an item's count in format 1, as a list of one answer."""
+def old_count(shard: Shard, known: ShardEpoch, item: str) -> Call[int | None]:
+    """Return the call that reads an item's count in format 1."""
 
-    def parse(reply: list[Any]) -> list[int | None]:
+    def parse(reply: list[Any]) -> int | None:
         stamp, count = reply
         valid = count is not None and stamp in (known.epoch.encode(), f"{known.epoch}p".encode())
-        return [int(count) if valid else None]
+        return int(count) if valid else None
 
     key = shard.keys.old_head(item)
     return Call("hmget", ("HMGET", key, "#e", "#n"), parse, (key,), resend=True, only=known.server)

@@ -9,7 +9,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
 from fencepost.journal.protocol import retries_exhausted
 from fencepost.journal.scripts import Closed
-from fencepost.likes.protocol.layout import LikeStatus, interpret, viewer_of
+from fencepost.likes.protocol.layout import LikeStatus, interpret, parse_head, viewer_of
 from fencepost.likes.protocol.likers import SIZES, Sizes, load_likers
 from fencepost.likes.protocol.load import load
 from fencepost.likes.protocol.shard import LoadRequest, Shard, unknown_item
@@ -52,7 +52,7 @@ async def read_through(
         except OtherServer:
             shard.forget(known)
             continue
-        (cached,) = interpret([head], [bucket], [known.epoch], [mask], [viewer])
+        cached = interpret(parse_head(head or b""), bucket, known.epoch, mask, viewer)
         if isinstance(cached, LikeStatus):
             return cached
         if isinstance(cached, Moved):

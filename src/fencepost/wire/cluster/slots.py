@@ -60,6 +60,7 @@ class Range:
     first: int
     last: int
     primary: Address
+    replicas: tuple[Address, ...] = ()
 
 
 class Slots:
@@ -179,10 +180,13 @@ class Slots:
         return tuple(sorted(self._parse(reply, address), key=lambda span: span.first))
 
     def _parse(self, reply: Any, source: Address) -> Iterable[Range]:
-        for first, last, (host, port, *_), *_ in reply:  # The replicas follow the primary.
+        for first, last, *nodes in reply:
             # A node that does not know its own host name omits it.
-            primary = replace(self.primary, host=_host(host) or source.host, port=int(port))
-            yield Range(first, last, primary)
+            primary, *replicas = (
+                replace(self.primary, host=_host(host) or source.host, port=int(port))
+                for host, port, *_ in nodes
+            )
+            yield Range(first, last, primary, tuple(replicas))
 
     def __str__(self) -> str:
         """Return the URL without credentials."""
