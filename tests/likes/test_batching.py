@@ -174,15 +174,21 @@ async def test_durations_accept_timedelta(open_likes):
     assert await likes.drain(timedelta(minutes=1)) == 0
 
 
-@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
-async def test_drain_saves_the_shards_in_one_transaction(open_likes, engine, control):
-    likes, items = open_likes(shards=8), add_items(engine, range(2, 40))
-    likes.api._shares_commits = not control
+@pytest.mark.parametrize(
+    ("batch_items", "shared", "transactions"),
+    [(256, True, 1), (20, True, 2), (256, False, 8)],
+    ids=["one", "two", "negative control"],
+)
+async def test_drain_lets_shards_share_transactions(
+    open_likes, engine, batch_items, shared, transactions
+):
+    likes, items = open_likes(shards=8, batch_items=batch_items), add_items(engine, range(2, 34))
+    likes.api._shares_commits = shared
     for item in items:
         await likes.like(item, "cay")
     statements = record_statements(engine)
     assert await likes.drain() == 0
-    assert statements.count("BEGIN IMMEDIATE") == (8 if control else 1)
+    assert statements.count("BEGIN IMMEDIATE") == transactions
     with engine.connect() as connection:
         saved = connection.execute(likes_table.select().where(likes_table.c.user_id == "cay"))
         assert len(saved.all()) == len(items)

@@ -207,18 +207,22 @@ async def _flush_pass(
 async def _flush_short_lists(
     shards: Sequence[Shard], due: Mapping[int, Sequence[str]], together: FlushTogether
 ) -> list[int]:
-    """Save the shards with few due items in one transaction. Return those that are finished."""
-    lists = {number: items for number, items in due.items() if items}
-    short = {
-        n: items for n, items in lists.items() if len(items) * len(lists) <= max_items(shards[n])
-    }
-    reports: Mapping[int, Any] = {}
-    if len(short) > 1:
-        # Each shard's own flush follows and reports the error.
-        with contextlib.suppress(Exception):
-            reports = await together(short)
-    # A shard that has used up its share of the transaction may have more changes.
-    return [n for n, r in reports.items() if r.entries < max_changes(shards[n]) // len(short)]
+    """Let shards share transactions of up to ``max_items``. Return those that are finished."""
+    groups: list[dict[int, Sequence[str]]] = []
+    room, finished = 0, []
+    for number in sorted(filter(due.get, due), key=lambda number: len(due[number])):
+        if len(due[number]) > room:
+            groups.append({})
+            room = max_items(shards[number])
+        groups[-1][number] = due[number]
+        room -= len(due[number])
+    with contextlib.suppress(Exception):  # Each shard's own flush follows and reports the error.
+        for group in groups:
+            reports = await together(group) if len(group) > 1 else {}
+            # A shard that has used up its share of the transaction may have more changes.
+            share = max_changes(shards[0]) // len(group)
+            finished += [number for number, report in reports.items() if report.entries < share]
+    return finished
 
 
 async def drain_all(
