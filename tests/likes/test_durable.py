@@ -602,6 +602,12 @@ async def rounds_of(linger: float) -> list[int]:
     return sizes
 
 
+@pytest.fixture
+def unbounded_linger(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fencepost._core.group_commit._MAX_LINGER", 1e9)
+
+
+@pytest.mark.usefixtures("unbounded_linger")
 async def test_batch_lingers_for_returning_callers() -> None:
     assert await rounds_of(1e6) == [6] * 20
 
@@ -613,13 +619,16 @@ async def test_control_batches_split_without_linger() -> None:
 def test_linger_is_a_fraction_of_the_previous_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fencepost._core.group_commit.monotonic", lambda: 8.0)
     last = _Linger()
-    last.record(expected=10, start=0.0, linger=0.25)
+    last.record(expected=10, start=7.9, linger=0.25)
     assert last.wait(arrived=10) <= 0
-    assert last.wait(arrived=9) == 2.0
+    assert last.wait(arrived=9) == pytest.approx(0.025)
+    last.record(expected=10, start=0.0, linger=0.25)
+    assert last.wait(arrived=9) == pytest.approx(0.05)  # A slow batch does not delay the next.
     last.record(expected=10, start=0.0, linger=0.0)
     assert last.wait(arrived=9) <= 0
 
 
+@pytest.mark.usefixtures("unbounded_linger")
 def test_batch_lingers_for_returning_threads() -> None:
     sizes: list[int] = []
     begun, hold = threading.Event(), threading.Event()

@@ -4,7 +4,7 @@ At most one batch is in flight. A caller that stops waiting does not affect the 
 
 Callers that resubmit immediately would settle into two alternating halves, which halves the batch
 size. A batch can therefore linger until the expected number of callers has arrived. It lingers for
-at most a fraction of the time that the previous batch took.
+at most a fraction of the time that the previous batch took, and never for over 50 ms.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from time import monotonic
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from fencepost._core.aio import new_task
 from fencepost._core.forks import PerProcess
 
 A = TypeVar("A")
 R = TypeVar("R")
+_MAX_LINGER: Final = 0.05  # One slow batch must not delay the next one as well.
 
 
 class NotStarted(TimeoutError):
@@ -54,7 +55,7 @@ class _Linger:
 
     def record(self, expected: int, start: float, linger: float) -> None:
         now = monotonic()
-        self.expected, self.until = expected, now + linger * (now - start)
+        self.expected, self.until = expected, now + min(linger * (now - start), _MAX_LINGER)
 
     def wait(self, arrived: int) -> float:
         """Return the seconds left to linger, given the number of callers that have arrived."""
