@@ -5,8 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 from functools import cached_property
-from types import TracebackType
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import redis
 from sqlalchemy import (
@@ -51,7 +50,7 @@ class _Closeable(Protocol):
 _ResourceT = TypeVar("_ResourceT", bound=_Closeable)
 
 
-class Stage:
+class Stage(contextlib.ExitStack):
     """The resources for one design in one race. Use it as a context manager.
 
     Args:
@@ -59,13 +58,13 @@ class Stage:
     """
 
     def __init__(self, url: str) -> None:
+        super().__init__()
         self.url = url
         self.namespace = f"lab{next(_numbers)}"
-        self._stack = contextlib.ExitStack()
-        self.client = self._stack.enter_context(Client.from_url(url, namespace=self.namespace))
+        self.client = self.enter_context(Client.from_url(url, namespace=self.namespace))
         self.port = self.client.port
         self.engine: Engine = create_engine("sqlite://", poolclass=StaticPool)
-        self._stack.callback(self.engine.dispose)
+        self.callback(self.engine.dispose)
         _metadata.create_all(self.engine)
         self.store = SqlLikes(
             self.engine,
@@ -79,18 +78,16 @@ class Stage:
     @cached_property
     def redis(self) -> Any:
         """A redis-py client with default settings and decoded replies."""
-        client = redis.Redis.from_url(self.url, decode_responses=True)
-        self._stack.callback(client.close)
-        return client
+        return self.keep(redis.Redis.from_url(self.url, decode_responses=True))
 
     @cached_property
     def proxy(self) -> Proxy:
         """A fault-injecting proxy in front of the server."""
-        return self._stack.enter_context(Proxy(self.url))
+        return self.enter_context(Proxy(self.url))
 
     def keep(self, resource: _ResourceT) -> _ResourceT:
         """Return ``resource``, and close it when the stage closes."""
-        self._stack.callback(resource.close)
+        self.callback(resource.close)
         return resource
 
     def item(self, *users: str) -> int:
@@ -106,20 +103,14 @@ class Stage:
     def rows(self, item: int) -> set[str]:
         """Return the users who have a like row for an item."""
         with self.engine.connect() as connection:
-            return set(
-                connection.execute(
-                    select(likes.c.user_id).where(likes.c.activity_id == item)
-                ).scalars()
-            )
+            query = select(likes.c.user_id).where(likes.c.activity_id == item)
+            return set(connection.scalars(query))
 
     def count(self, item: int) -> int:
         """Return an item's ``like_count`` column."""
         with self.engine.connect() as connection:
-            return int(
-                connection.execute(
-                    select(activities.c.like_count).where(activities.c.id == item)
-                ).scalar_one()
-            )
+            query = select(activities.c.like_count).where(activities.c.id == item)
+            return int(connection.execute(query).scalar_one())
 
     def write(self, item: int, user: str, liked: bool) -> None:
         """Insert or delete a like row and adjust the count, in one transaction."""
@@ -140,21 +131,6 @@ class Stage:
     def in_sql(self, item: int) -> dict[str, str]:
         """Describe an item's rows and count for display."""
         return {"SQL rows": format_set(self.rows(item)), "SQL like_count": str(self.count(item))}
-
-    def close(self) -> None:
-        """Close the clients, the database and the other resources."""
-        self._stack.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self.close()
 
 
 def format_set(members: Any) -> str:

@@ -5,14 +5,12 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
+from fencepost.testing.lab.stage import Stage
 from fencepost.testing.sim.play import Play
 from fencepost.testing.sim.port import Step
-
-if TYPE_CHECKING:
-    from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.sim.scenario import Actor
+from fencepost.testing.sim.scenario import Actor
 
 Kind = Literal["usual", "fix", "ours", "peer"]
 """A common design, a common fix, fencepost, or a third-party library."""
@@ -24,6 +22,14 @@ class Verdict:
 
     holds: bool
     text: str
+
+
+Check = Callable[[Play], Verdict]
+
+
+def verdict(holds: bool, success: str, failure: str) -> Verdict:
+    """Return a verdict with the explanation that applies."""
+    return Verdict(holds, success if holds else failure)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,8 +46,11 @@ class Scene:
 
     actors: Mapping[str, Actor]
     picture: Callable[[], dict[str, str]]
-    verdict: Callable[[Play], Verdict]
+    verdict: Check
     notes: Mapping[str, str] = field(default_factory=dict)
+
+
+SceneFactory = Callable[[Stage], Scene]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +71,25 @@ class Column:
     title: str
     by: str
     schedule: str
-    scene: Callable[[Stage], Scene]
+    scene: SceneFactory
+
+
+def usual(name: str, title: str, schedule: str, scene: SceneFactory) -> Column:
+    """Return the column of a common design on redis-py."""
+    return Column(
+        name=name, kind="usual", title=title, by="redis-py", schedule=schedule, scene=scene
+    )
+
+
+def fix(name: str, title: str, schedule: str, scene: SceneFactory, by: str = "redis-py") -> Column:
+    """Return the column of a common fix."""
+    return Column(name=name, kind="fix", title=title, by=by, schedule=schedule, scene=scene)
+
+
+def ours(title: str, schedule: str, scene: SceneFactory) -> Column:
+    """Return the column of fencepost."""
+    name = "fencepost"
+    return Column(name=name, kind="ours", title=title, by=name, schedule=schedule, scene=scene)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

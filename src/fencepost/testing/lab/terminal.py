@@ -41,16 +41,14 @@ def show(console: Console, story: Story, columns: Sequence[Performed]) -> None:
 def _schedule(result: Performed) -> Text:
     """Format one step per line, coloured by actor."""
     text = Text()
-    colours, actor_colours = cycle(_COLOURS), dict[str, str]()
+    actors = dict.fromkeys(beat.actor for beat in result.beats[1:])
+    colours = dict(zip(actors, cycle(_COLOURS)))
     width = max(len(beat.actor) for beat in result.beats)
     for number, beat in enumerate(result.beats[1:], 1):
-        colour = actor_colours.setdefault(
-            beat.actor, next(colours) if beat.actor not in actor_colours else ""
-        )
-        style = "bold red" if beat.step == "crash" or beat.actor == "world" else colour
-        text.append(f"{number:2} ", "dim").append(f"{beat.actor:{width}} ", style).append(
-            f"{beat.step}\n"
-        )
+        is_fault = beat.step == "crash" or beat.actor == "world"
+        text.append(f"{number:2} ", "dim")
+        text.append(f"{beat.actor:{width}} ", "bold red" if is_fault else colours[beat.actor])
+        text.append(f"{beat.step}\n")
     return text
 
 

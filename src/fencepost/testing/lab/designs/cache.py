@@ -6,11 +6,9 @@ the load, a delayed second delete, and tag versions.
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from abc import abstractmethod
+from typing import ClassVar
 
-from fencepost._core import commands
 from fencepost._core.codec import Codec
 from fencepost._core.keys import cache_prefix
 from fencepost._core.port import run_sync
@@ -21,29 +19,30 @@ from fencepost.cache.protocol import refresh, write
 from fencepost.cache.protocol.context import CacheContext
 from fencepost.cache.protocol.lookup import EARLY, FRESH, lookup
 from fencepost.testing.lab.designs.base import Design
-from fencepost.testing.lab.story import Scene, Verdict
-
-if TYPE_CHECKING:
-    from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.sim.play import Play
-    from fencepost.testing.sim.port import SimPort
-    from fencepost.testing.sim.scenario import Actor
+from fencepost.testing.lab.stage import Stage
+from fencepost.testing.lab.story import Check, Verdict
+from fencepost.testing.sim.play import Play
+from fencepost.testing.sim.port import SimPort
+from fencepost.testing.sim.scenario import Actor
 
 KEY, TAG = "42", "shop"
 TTL = 600
-NOTES = {
-    "get": "GET the entry",
-    "load": "Read the value from the source.",
-    "save": "Write to the source and commit.",
-    "sleep": "Wait briefly for the other loader, then check again.",
-}
 
 
-class CacheDesign(Design, ABC):
-    """A data source with one value, and the checks that both caches share."""
+class CacheDesign(Design):
+    """A data source with one value, and the checks that all caches share."""
+
+    success = "the cache matches the source"
+
+    notes: ClassVar[dict[str, str]] = {
+        "get": "GET the entry",
+        "load": "Read the value from the source.",
+        "save": "Write to the source and commit.",
+        "sleep": "Wait briefly for the other loader, then check again.",
+    }
 
     def __init__(self, stage: Stage) -> None:
-        self.stage = stage
+        super().__init__(stage)
         self.value = "old"
         self.loads = 0
 
@@ -61,11 +60,16 @@ class CacheDesign(Design, ABC):
         self.value = "new"
 
     @abstractmethod
+    def reader(self) -> Actor:
+        """Return an actor that reads through the cache."""
+
+    @abstractmethod
+    def writer(self) -> Actor:
+        """Return an actor that saves a new value and invalidates the entry."""
+
+    @abstractmethod
     def cached(self) -> str:
         """Return the cached value, or ``"nothing"`` on a miss."""
-
-    def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
-        return Scene(actors=actors, picture=self.picture, verdict=verdict, notes=NOTES)
 
     def picture(self) -> dict[str, str]:
         return {"cache": self.cached(), **self.locks(), "source": self.value}
@@ -74,81 +78,79 @@ class CacheDesign(Design, ABC):
         """Describe the current lock or lease, if any."""
         return {}
 
-    def expect_consistent(self, success: str, failure: str) -> Callable[[Play], Verdict]:
-        """Return a check that the cache is empty or matches the source."""
+    def expect_consistent(self, failure: str, success: str = "") -> Check:
+        """Return a check that the cache is empty or matches the source.
+
+        Both messages may quote ``{cached}``. The default of ``success`` is that of the class.
+        """
 
         def check_result(play: Play) -> Verdict:
             cached = self.cached()
-            if cached in (self.value, "nothing"):
-                return Verdict(True, success)
-            return Verdict(False, failure.format(cached=cached))
-
-        return check_result
-
-    def expect_one_load(self, success: str) -> Callable[[Play], Verdict]:
-        """Return a check that the source was read exactly once."""
-
-        def check_result(play: Play) -> Verdict:
-            if self.loads == 1:
-                return Verdict(True, success)
-            return Verdict(False, f"the source was read {self.loads} times for one entry")
+            holds = cached in (self.value, "nothing")
+            text = (success or self.success) if holds else failure
+            return Verdict(holds, text.format(cached=cached))
 
         return check_result
 
 
 class BaselineCache(CacheDesign):
-    """Cache-aside with redis-py. ``cached`` is the initial entry."""
+    """Cache-aside with redis-py.
 
-    def __init__(self, stage: Stage, cached: str | None = None) -> None:
+    Args:
+        stage: The server namespace.
+        cached: The initial entry.
+        locked: Whether loads and write-through hold a lock.
+        checks_owner: Whether a load checks that it owns the lock before it writes.
+        deletes_twice: Whether a writer deletes the entry again a moment later.
+    """
+
+    def __init__(
+        self,
+        stage: Stage,
+        cached: str | None = None,
+        *,
+        locked: bool = False,
+        checks_owner: bool = False,
+        deletes_twice: bool = False,
+    ) -> None:
         super().__init__(stage)
-        self.redis = stage.redis
+        self.locked, self.checks_owner, self.deletes_twice = locked, checks_owner, deletes_twice
         self.key, self.mutex = f"{stage.namespace}:product:42", f"{stage.namespace}:lock:42"
         self.members, self.version = f"{stage.namespace}:tag", f"{stage.namespace}:version"
         if cached is not None:
             self.redis.set(self.key, cached, ex=TTL)
 
-    def reader(self, *, locked: bool = False, checks_owner: bool = False, tries: int = 1) -> Actor:
-        """Return an actor that reads through the cache.
-
-        Args:
-            locked: Whether to acquire a lock before loading.
-            checks_owner: Whether to check ownership of the lock before writing.
-            tries: The number of times to wait for another loader before loading anyway.
-        """
+    def reader(self) -> Actor:
+        """Return an actor that waits once for another loader, and then loads anyway."""
 
         async def work(io: SimPort) -> str:
-            token, left = io.name, tries
-            while True:
-                cached = await io.call(self.get)
-                if cached is not None:
+            for may_wait in (True, False):
+                if (cached := await io.call(self.get)) is not None:
                     return str(cached)
-                if not locked or await io.call(self.lock, token):
+                if not self.locked or await io.call(self.lock, io.name):
                     break
-                if left == 0:
-                    break
-                left -= 1
-                await io.sleep(0.05)
+                if may_wait:
+                    await io.sleep(0.05)
             value: str = await io.call(self.load)
-            if not checks_owner or await io.call(self.owns, token):
+            if not self.checks_owner or await io.call(self.owns, io.name):
                 await io.call(self.set, value)
-            if locked:
-                await io.call(self.unlock, token)
+            if self.locked:
+                await io.call(self.unlock, io.name)
             return value
 
         return work
 
-    def tagged_reader(self, *, versioned: bool = False) -> Actor:
-        """Return an actor that loads the value and caches it with a tag."""
+    def tagged_reader(self, store: str) -> Actor:
+        """Return an actor that loads the value and caches it with the method named ``store``."""
 
-        async def work(io: SimPort) -> str:
-            value: str = await io.call(self.load)
-            if versioned:
-                await io.call(self.set_stamped, value)
-            else:
-                await io.call(self.set_tagged, value)
-            return value
+        async def work(io: SimPort) -> None:
+            await io.call(getattr(self, store), await io.call(self.load))
 
         return work
+
+    def writer(self) -> Actor:
+        again = ["delete_again"] if self.deletes_twice else []
+        return self.steps("save", "delete", *again)
 
     def get(self) -> str | None:
         """GET product"""
@@ -182,19 +184,15 @@ class BaselineCache(CacheDesign):
         version = self.redis.get(self.version) or "0"
         self.redis.set(self.key, f"{value} v{version}", ex=TTL)
 
-    def through(self, value: str, *, locked: bool = False) -> Actor:
+    def through(self, value: str) -> Actor:
         """Return a write-through actor, which saves a value and then caches it."""
 
-        def save() -> None:
-            """Write to the source and commit."""
-            self.value = value
-
         async def work(io: SimPort) -> None:
-            if locked:
+            if self.locked:
                 await io.call(self.lock, io.name)
-            await io.call(save)
+            await io.call(self.save, value)
             await io.call(self.set, value)
-            if locked:
+            if self.locked:
                 await io.call(self.unlock, io.name)
 
         return work
@@ -258,9 +256,7 @@ class FencepostCache(CacheDesign):
 
         return work
 
-    def invalidator(self) -> Actor:
-        """Return an actor that saves a new value and invalidates the key."""
-
+    def writer(self) -> Actor:
         async def work(io: SimPort) -> None:
             await io.call(self.save)
             await write.invalidate(io, self.context, (KEY,), hard=True, revision=None)
@@ -292,28 +288,25 @@ class FencepostCache(CacheDesign):
 
     def lease_ends(self) -> None:
         """The lease expires while its holder is paused."""
-        run_sync(self.stage.port.run(commands.delete(self.keys.lease)))
+        self.redis.delete(self.keys.lease)
 
     def cached(self) -> str:
-        raw = run_sync(self.stage.port.run(commands.get(self.keys.entry)))
+        raw = self.stage.client.command("GET", self.keys.entry)
         if raw is None:
             return "nothing"
         stored = decode(raw, KEY, self.context.codec)
         for tag, version in stored.header.tag_versions.items():
-            if (
-                run_sync(self.stage.port.run(commands.get_text(self.context.tag_key(tag))))
-                != version
-            ):
+            if self.redis.get(self.context.tag_key(tag)) != version:
                 return "nothing"  # The tag was invalidated.
         return str(stored.value)
 
     def ttl_ms(self) -> int:
         """Return the entry's remaining TTL."""
-        left: int = self.stage.redis.pttl(self.keys.entry)
+        left: int = self.redis.pttl(self.keys.entry)
         return left
 
     def locks(self) -> dict[str, str]:
-        owner = self.stage.redis.get(self.keys.lease)
-        writes = self.stage.redis.hlen(self.keys.intents)
+        owner = self.redis.get(self.keys.lease)
+        writes = self.redis.hlen(self.keys.intents)
         shown = {} if owner is None else {"lease": str(owner).rstrip("_")}
         return shown | ({"write intents": str(writes)} if writes else {})

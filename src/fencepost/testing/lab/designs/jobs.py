@@ -7,10 +7,8 @@ The job sends an email, which cannot be undone.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any, ClassVar
 
-from fencepost._core import commands
 from fencepost._core.keys import job_keys
 from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
@@ -19,65 +17,55 @@ from fencepost.jobs.cron.schedule import Schedule, ScheduleState, enqueue_due
 from fencepost.jobs.protocol import Ack, NewJob, QueueContext, WorkerIdentity
 from fencepost.jobs.record import head, pack, pack_value, unpack_value
 from fencepost.testing.lab.designs.base import Design
-from fencepost.testing.lab.story import Scene, Verdict
-
-if TYPE_CHECKING:
-    from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.sim.play import Play
-    from fencepost.testing.sim.port import SimPort
-    from fencepost.testing.sim.scenario import Actor
+from fencepost.testing.lab.stage import Stage
+from fencepost.testing.lab.story import Check, Verdict, verdict
+from fencepost.testing.sim.play import Play
+from fencepost.testing.sim.port import SimPort
+from fencepost.testing.sim.scenario import Actor
 
 JOB = "welcome:ann"
-NOTES = {
-    "time": "Read the server's clock with TIME.",
-    "due_runs": "Compute the occurrences of 02:30 in New York since the last check.",
-    "next_ms": "Compute the next occurrence.",
-    "hset": "Confirm receipt of the claim before running the job.",
-}
-"""Descriptions of the steps that are not Lua scripts."""
 
 
 class _QueueDesign(Design):
     """Records which workers have sent the email."""
 
-    def __init__(self) -> None:
+    def __init__(self, stage: Stage) -> None:
+        super().__init__(stage)
         self.sent: list[str] = []
 
     def send(self, sender: str) -> None:
         """The job runs and sends an email."""
         self.sent.append(sender)
 
-    def expect_one_mail(self, success: str, twice: str, never: str) -> Callable[[Play], Verdict]:
+    def expect_one_mail(self, success: str, twice: str, never: str) -> Check:
         """Return a check that the email was sent exactly once."""
 
         def check_result(play: Play) -> Verdict:
-            match len(self.sent):
-                case 1:
-                    return Verdict(True, success)
-                case 0:
-                    return Verdict(False, never)
-                case _:
-                    return Verdict(False, f"{twice}: by {' and by '.join(self.sent)}")
+            failure = f"{twice}: by {' and by '.join(self.sent)}" if self.sent else never
+            return verdict(len(self.sent) == 1, success, failure)
 
         return check_result
 
 
 class BaselineQueue(_QueueDesign):
-    """A list-based queue, which starts with one job if ``enqueued`` is true."""
+    """A list-based queue, which starts with one job if ``enqueued`` is true.
 
-    def __init__(self, stage: Stage, *, enqueued: bool = True) -> None:
-        super().__init__()
-        self.redis = stage.redis
+    A ``reliable`` queue keeps each job on the server until it has ended.
+    """
+
+    def __init__(self, stage: Stage, *, enqueued: bool = True, reliable: bool = False) -> None:
+        super().__init__(stage)
+        self.reliable = reliable
         self.ready, self.taken = (f"{stage.namespace}:{part}" for part in ("ready", "taken"))
         self.job, self.lock = (f"{stage.namespace}:{part}" for part in ("job", "lock"))
         if enqueued:
             self.redis.rpush(self.ready, JOB)
 
-    def worker(self, name: str, *, reliable: bool = False) -> Actor:
+    def worker(self, name: str) -> Actor:
         """Return an actor that takes a job, runs it and records the outcome."""
 
         async def protocol(io: SimPort) -> None:
-            job = await io.call(self.take if reliable else self.pop)
+            job = await io.call(self.take if self.reliable else self.pop)
             if job is None:
                 return
             await io.call(self.send, name)
@@ -152,9 +140,6 @@ class BaselineQueue(_QueueDesign):
         """Return the job's recorded outcome."""
         return str(self.redis.hget(self.job, "outcome") or "nothing")
 
-    def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
-        return Scene(actors=actors, picture=self.picture, verdict=verdict)
-
     def picture(self) -> dict[str, str]:
         ready, taken = (self.redis.lrange(key, 0, -1) for key in (self.ready, self.taken))
         return {
@@ -168,8 +153,15 @@ class BaselineQueue(_QueueDesign):
 class FencepostQueue(_QueueDesign):
     """A fencepost queue, which starts with one job if ``enqueued`` is true."""
 
+    notes: ClassVar[dict[str, str]] = {
+        "time": "Read the server's clock with TIME.",
+        "due_runs": "Compute the occurrences of 02:30 in New York since the last check.",
+        "next_ms": "Compute the next occurrence.",
+        "hset": "Confirm receipt of the claim before running the job.",
+    }
+
     def __init__(self, stage: Stage, *, enqueued: bool = True) -> None:
-        super().__init__()
+        super().__init__(stage)
         self.port = stage.port
         self.queue = QueueContext("mail", job_keys(stage.namespace, "mail"))
         self.id = "welcome"
@@ -197,9 +189,8 @@ class FencepostQueue(_QueueDesign):
     def lapse(self) -> None:
         """The lease expires, because the worker has not renewed it for 20 seconds."""
         claimed = self.queue.keys.claimed
-        jobs = run_sync(self.port.run(commands.read("ZRANGE", claimed, 0, -1)))
-        for job in jobs:
-            run_sync(self.port.run(commands.raw("ZADD", claimed, "XX", 1, job)))
+        for job in self.redis.zrange(claimed, 0, -1):
+            self.redis.zadd(claimed, {job: 1}, xx=True)
 
     def scheduler(self) -> Actor:
         """Return an actor that checks the cron schedule after 02:30 in New York."""
@@ -221,16 +212,12 @@ class FencepostQueue(_QueueDesign):
             return str(unpack_value(status.outcome))
         return f"{status.state} {status.counts.why}".strip()
 
-    def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
-        return Scene(actors=actors, picture=self.picture, verdict=verdict, notes=NOTES)
-
     def picture(self) -> dict[str, str]:
         keys = self.queue.keys
-        ready = run_sync(self.port.run(commands.read("ZRANGE", keys.ready, 0, -1)))
-        claims: dict[str, str] = run_sync(self.port.run(commands.hgetall(keys.claims)))
+        ready, claims = self.redis.zrange(keys.ready, 0, -1), self.redis.hgetall(keys.claims)
         claimed = [f"{job} by {text.split()[-1]}" for job, text in claims.items()]
         return {
-            "ready": ", ".join(sorted(job_id.decode() for job_id in ready)) or "∅",
+            "ready": ", ".join(sorted(ready)) or "∅",
             "claims": ", ".join(sorted(claimed)) or "∅",
             "outcome": self.outcome(),
             "mails": ", ".join(self.sent) or "∅",

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import ClassVar
 
 from fencepost._core import commands
 from fencepost._core.keys import field_of, like_shard, user_of
@@ -16,23 +15,9 @@ from fencepost.likes.protocol.layout import parse_head
 from fencepost.likes.protocol.state import Shard
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.stage import Stage
-from fencepost.testing.lab.story import Scene, Verdict
 from fencepost.testing.models.loads import read_through
-
-if TYPE_CHECKING:
-    from fencepost.testing.sim.play import Play
-    from fencepost.testing.sim.port import SimPort
-    from fencepost.testing.sim.scenario import Actor
-
-NOTES = {
-    "epoch": "SELECT the shard's epoch before reading from Redis.",
-    "snapshot": "SELECT rows, like_count and epoch in one snapshot",
-    "statuses": "SELECT like_count, this user's row and the epoch in one snapshot",
-    "commit": "Check the fencing token, write the rows and update like_count in one transaction.",
-    "mget": "MGET the item's count and the bucket that holds this user's like.",
-    "lrange": "LRANGE the likes that arrived during the load.",
-}
-"""Descriptions of the steps that are not Lua scripts."""
+from fencepost.testing.sim.port import SimPort
+from fencepost.testing.sim.scenario import Actor
 
 
 class FencepostLikes(Design):
@@ -45,8 +30,17 @@ class FencepostLikes(Design):
         opened: Whether the shard is already open.
     """
 
+    notes: ClassVar[dict[str, str]] = {
+        "epoch": "SELECT the shard's epoch before reading from Redis.",
+        "snapshot": "SELECT rows, like_count and epoch in one snapshot",
+        "statuses": "SELECT like_count, this user's row and the epoch in one snapshot",
+        "commit": "Check the fencing token, write the rows and update like_count in one transaction.",
+        "mget": "MGET the item's count and the bucket that holds this user's like.",
+        "lrange": "LRANGE the likes that arrived during the load.",
+    }
+
     def __init__(self, stage: Stage, *users: str, warm: bool = True, opened: bool = True) -> None:
-        self.stage = stage
+        super().__init__(stage)
         self.item = stage.item(*users)
         options = LikeOptions(shards=1, claim_time=3600.0)
         self.keys = like_shard(stage.namespace, "likes", 0)
@@ -74,46 +68,31 @@ class FencepostLikes(Design):
 
         return work
 
-    def flusher(self) -> Actor:
+    def worker(self) -> Actor:
         """Return an actor that flushes the item's journal to SQL."""
-
-        def start(io: SimPort) -> Coroutine[Any, Any, Any]:
-            return state.flush_items(io, self._own_shard(), [str(self.item)])
-
-        return start
+        return lambda io: state.flush_items(io, self._own_shard(), [str(self.item)])
 
     def expire(self) -> None:
         """The item's head is deleted, as by an expiry or an eviction."""
-        run_sync(self.stage.port.run(commands.delete(self.keys.head(str(self.item)))))
-
-    def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
-        return Scene(actors=actors, picture=self.picture, verdict=verdict, notes=NOTES)
+        self.redis.delete(self.keys.head(str(self.item)))
 
     def picture(self) -> dict[str, str]:
         keys = self.keys.head(str(self.item)), self.keys.bucket(str(self.item), 0)
         stored, bucket = run_sync(self.stage.port.run(commands.mget(keys)))
-        journal, shown = self._hash(self.keys.journal(str(self.item))), "no key"
+        journal, shown = self.redis.hgetall(self.keys.journal(str(self.item))), "no key"
         if stored is not None:
             head = parse_head(stored)
             shown = f"n={head.not_liked.count}"
             if head.prefix and bucket is not None and bucket.startswith(head.prefix):
                 likers = {field_of(user): "1" for user in bucket.decode().split()[1:]}
                 shown += f" {_format_states(likers)}"
-        return {
-            "header": shown,
-            "journal": _format_states({field: liked[0] for field, liked in journal.items()})
-            if journal
-            else "∅",
-            **self.stage.in_sql(self.item),
-        }
-
-    def _hash(self, key: str) -> dict[str, str]:
-        found: dict[str, str] = run_sync(self.stage.port.run(commands.hgetall(key)))
-        return found
+        changes = {field: liked[0] for field, liked in journal.items()}
+        pending = _format_states(changes) if changes else "∅"
+        return {"header": shown, "journal": pending, **self.stage.in_sql(self.item)}
 
     def has_pending(self, user: str) -> bool:
         """Return whether the journal has an unflushed change for a user."""
-        return field_of(user) in self._hash(self.keys.journal(str(self.item)))
+        return field_of(user) in self.redis.hgetall(self.keys.journal(str(self.item)))
 
 
 def _format_states(states: dict[str, str]) -> str:

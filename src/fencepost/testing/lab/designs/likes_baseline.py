@@ -6,17 +6,12 @@ set rebuilds it from SQL. The common fix adds a sentinel member, so that an empt
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.stage import Stage, format_set
-from fencepost.testing.lab.story import Scene, Verdict
-
-if TYPE_CHECKING:
-    from fencepost.testing.sim.play import Play
-    from fencepost.testing.sim.port import SimPort
-    from fencepost.testing.sim.scenario import Actor
+from fencepost.testing.sim.port import SimPort
+from fencepost.testing.sim.scenario import Actor
 
 SENTINEL = "~"
 
@@ -34,8 +29,7 @@ class BaselineLikes(Design):
     def __init__(
         self, stage: Stage, *users: str, sentinel: bool = False, warm: bool = True
     ) -> None:
-        self.stage = stage
-        self.redis = stage.redis
+        super().__init__(stage)
         self.sentinel = sentinel
         self.item = stage.item(*users)
         self.likers = f"{stage.namespace}:likers:{self.item}"
@@ -149,16 +143,10 @@ class BaselineLikes(Design):
         while self.redis.lmove(self.taken, self.queue, "RIGHT", "LEFT"):
             pass
 
-    def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
-        return Scene(actors=actors, picture=self.picture, verdict=verdict)
-
     def picture(self) -> dict[str, str]:
-        shown = {
-            "likers": format_set(self.redis.smembers(self.likers))
-            if self.redis.exists(self.likers)
-            else "no key",
-            "queue": self._list(self.queue),
-        }
+        likers = self.redis.smembers(self.likers)
+        shown = {"likers": format_set(likers) if likers else "no key"}
+        shown["queue"] = self._list(self.queue)
         if self.redis.exists(self.taken):
             shown["taken"] = self._list(self.taken)
         return shown | self.stage.in_sql(self.item)

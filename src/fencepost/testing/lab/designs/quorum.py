@@ -5,8 +5,7 @@ One real server simulates all members of the quorum, each under its own key pref
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fencepost._core.keys import incarnation_key, lock_keys
 from fencepost._core.port import run_sync
@@ -17,14 +16,11 @@ from fencepost.lock.quorum import protocol
 from fencepost.lock.quorum.protocol import QuorumTarget
 from fencepost.lock.quorum.requests import QuorumRequests
 from fencepost.lock.scripts import Holder, Lost
-from fencepost.testing.lab.story import Scene, Verdict
+from fencepost.testing.lab.designs.base import Design
+from fencepost.testing.lab.stage import Stage
 from fencepost.testing.sim.fanout import SimFanout
-
-if TYPE_CHECKING:
-    from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.sim.play import Play
-    from fencepost.testing.sim.port import SimPort
-    from fencepost.testing.sim.scenario import Actor
+from fencepost.testing.sim.port import SimPort
+from fencepost.testing.sim.scenario import Actor
 
 MAX_TTL = 30.0
 
@@ -37,19 +33,19 @@ class NullWaiter:
     def close(self) -> None: ...
 
 
-class BaselineQuorum:
+class BaselineQuorum(Design):
     """Redlock with a counter per server. The fencing token is the highest count in the majority.
 
     Args:
         stage: The server namespace.
-        servers: The number of servers.
         initial_counts: Each server's initial counter value.
     """
 
-    def __init__(self, stage: Stage, servers: int, initial_counts: tuple[int, ...]) -> None:
-        self.redis, self.servers = stage.redis, servers
-        self.locks = [f"{stage.namespace}:{n}:lock" for n in range(servers)]
-        self.counters = [f"{stage.namespace}:{n}:fence" for n in range(servers)]
+    def __init__(self, stage: Stage, initial_counts: tuple[int, ...]) -> None:
+        super().__init__(stage)
+        self.servers = len(initial_counts)
+        self.locks = [f"{stage.namespace}:{n}:lock" for n in range(self.servers)]
+        self.counters = [f"{stage.namespace}:{n}:fence" for n in range(self.servers)]
         for counter, fence in zip(self.counters, initial_counts, strict=True):
             self.redis.set(counter, fence)
         self.holders: dict[str, int] = {}
@@ -101,11 +97,8 @@ class BaselineQuorum:
         holders = ", ".join(f"{owner} (fence {fence})" for owner, fence in self.holders.items())
         return {"votes": " ".join(votes), "holds": holders or "nobody"}
 
-    def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
-        return Scene(actors=actors, picture=self.picture, verdict=verdict)
 
-
-class FencepostQuorum:
+class FencepostQuorum(Design):
     """A fencepost quorum whose servers are initialized and may vote.
 
     Args:
@@ -118,7 +111,8 @@ class FencepostQuorum:
         namespaces = [f"{stage.namespace}s{n}" for n in range(servers)]
         keys = tuple(lock_keys(namespace, "x") for namespace in namespaces)
         incarnations = tuple(incarnation_key(namespace) for namespace in namespaces)
-        self.stage, self.redis, self.gate = stage, stage.redis, gate
+        super().__init__(stage)
+        self.gate = gate
         self.requests = QuorumRequests(keys, incarnations, MAX_TTL)
         self.target = QuorumTarget("x", keys[0], requests=self.requests)
         for key in incarnations:
@@ -160,10 +154,8 @@ class FencepostQuorum:
         async def actor(sim: SimPort) -> None:
             io: Any = SimFanout(sim, order)
             for _ in range(tries):
-                request, attempt = (
-                    AcquireRequest(sim.token(), name, 10.0, 0.0),
-                    self.target.new_attempt(),
-                )
+                request = AcquireRequest(sim.token(), name, 10.0, 0.0)
+                attempt = self.target.new_attempt()
                 try:
                     grant = await protocol.acquire(io, self.target, request, NullWaiter(), attempt)
                 except FencepostError as error:
@@ -207,10 +199,7 @@ class FencepostQuorum:
         return actor
 
     def picture(self) -> dict[str, str]:
-        calls = [
-            self.requests.scripts.inspect((k.lock, k.queue, k.record)) for k in self.requests.keys
-        ]
-        found = [run_sync(self.stage.port.run(call)) for call in calls]
+        found = [run_sync(self.stage.port.run(call)) for call in self.requests.inspect()]
         votes = [state.owner if isinstance(state, Holder) else "–" for state in found]
         voting = [
             "yes" if self.redis.hget(b, "open") == "1" else "no" for b in self.requests.incarnations
@@ -223,9 +212,6 @@ class FencepostQuorum:
             "may vote": " ".join(voting),
             "holds": holders or "nobody",
         }
-
-    def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
-        return Scene(actors=actors, picture=self.picture, verdict=verdict)
 
 
 class FencingToken:

@@ -14,15 +14,14 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import unquote
 
 from fencepost.errors import FencepostError
+from fencepost.testing.lab.stage import Stage
 from fencepost.testing.lab.story import Column, Scene
-
-if TYPE_CHECKING:
-    from fencepost.testing.lab.stage import Stage
 
 WORKER: Final = Path(__file__).with_name("worker.py")
 MODULES: Final = {
@@ -73,15 +72,12 @@ class Peer:
         stage: The stage that owns the process.
         library: The library's name.
         lease: The TTL of the library's locks, in seconds.
-        worker: The program to run.
     """
 
-    def __init__(
-        self, stage: Stage, library: str, lease: float = 600.0, worker: Path = WORKER
-    ) -> None:
+    def __init__(self, stage: Stage, library: str, lease: float = 600.0) -> None:
         socket = unquote(stage.url.removeprefix("unix://"))
         self._process = subprocess.Popen(  # noqa: S603 - the library's interpreter, our file
-            [str(python_of(library)), str(worker), library, socket, str(lease)],
+            [str(python_of(library)), str(WORKER), library, socket, str(lease)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -114,17 +110,12 @@ class Peer:
 
 
 def columns_of(
-    designs: Mapping[str, str], schedule: str, scene: Callable[[Stage, str], Scene]
+    designs: Mapping[str, str], schedule: str, scene: Callable[[str, Stage], Scene]
 ) -> tuple[Column, ...]:
     """Return one column per entry of ``designs``, which maps libraries to titles."""
     return tuple(
         Column(
-            name=library,
-            kind="peer",
-            title=title,
-            by=library,
-            schedule=schedule,
-            scene=lambda stage, library=library: scene(stage, library),  # type: ignore[misc]
+            name=by, kind="peer", title=title, by=by, schedule=schedule, scene=partial(scene, by)
         )
-        for library, title in designs.items()
+        for by, title in designs.items()
     )

@@ -46,12 +46,6 @@ class Cashews:
         self.load = load
         return await self._plain(key)
 
-    async def get_many(self, keys: list[str]) -> Any:
-        return await self.cache.get_many(*(f"b:{key}" for key in keys))
-
-    async def set(self, key: str, value: Any) -> None:
-        await self.cache.set(f"b:{key}", value, expire=self.ttl)
-
     async def peek(self, key: str) -> Any:
         return await self.cache.get(f"b:{key}")
 
@@ -84,12 +78,6 @@ class AioCache:
                 value = await load()
                 await self.cache.set(key, value, ttl=self.ttl)
         return value
-
-    async def get_many(self, keys: list[str]) -> Any:
-        return await self.cache.multi_get(keys)
-
-    async def set(self, key: str, value: Any) -> None:
-        await self.cache.set(key, value, ttl=self.ttl)
 
     async def peek(self, key: str) -> Any:
         return await self.cache.get(key)
@@ -127,45 +115,6 @@ class RedisPy:
 
     async def forget(self, key: str) -> None:
         await self.client.delete(key)
-
-
-class FastApiCache:
-    """Uses the library's decorator, which has no lock."""
-
-    def __init__(self, path: str, ttl: float, lease: float) -> None:
-        redis: Any = import_module("redis.asyncio")
-        facade: Any = import_module("fastapi_cache")
-        backends: Any = import_module("fastapi_cache.backends.redis")
-        decorator: Any = import_module("fastapi_cache.decorator")
-        self.facade = facade.FastAPICache
-        self.client = redis.Redis(unix_socket_path=path, max_connections=10_000)
-        self.backend = backends.RedisBackend(self.client)
-        self.decorate, self.ttl = decorator.cache, ttl
-        self.load: Load
-
-    async def open(self) -> None:
-        self.facade.reset()
-        self.facade.init(
-            self.backend, prefix="b", key_builder=lambda fn, space, *, args, **_: f"b:{args[0]}"
-        )
-
-        @self.decorate(expire=int(self.ttl) or 1)  # type: ignore[untyped-decorator]
-        async def plain(key: str) -> Any:
-            return await self.load()
-
-        self._plain = plain
-
-    async def get(self, key: str, load: Load) -> Any:
-        self.load = load
-        return await self._plain(key)
-
-    async def peek(self, key: str) -> Any:
-        coder: Any = import_module("fastapi_cache.coder").JsonCoder
-        raw = await self.backend.get(f"b:{key}")
-        return None if raw is None else coder.decode(raw)
-
-    async def forget(self, key: str) -> None:
-        await self.backend.clear(key=f"b:{key}")
 
 
 class Threaded(ABC):
@@ -213,12 +162,6 @@ class Dogpile(Threaded):
     def get_here(self, key: str, create: Callable[[], Any]) -> Any:
         return self.region.get_or_create(key, create)
 
-    async def get_many(self, keys: list[str]) -> Any:
-        return await asyncio.to_thread(self.region.get_multi, keys)
-
-    async def set(self, key: str, value: Any) -> None:
-        await asyncio.to_thread(self.region.set, key, value)
-
     async def peek(self, key: str) -> Any:
         value = await asyncio.to_thread(self.region.get, key)
         return None if value is self.nothing else value
@@ -255,12 +198,6 @@ class DjangoRedis(Threaded):
                 self.cache.set(key, value, timeout=self.ttl)
         return value
 
-    async def get_many(self, keys: list[str]) -> Any:
-        return await asyncio.to_thread(self.cache.get_many, keys)
-
-    async def set(self, key: str, value: Any) -> None:
-        await asyncio.to_thread(self.cache.set, key, value, self.ttl)
-
     async def peek(self, key: str) -> Any:
         return await asyncio.to_thread(self.cache.get, key)
 
@@ -271,7 +208,6 @@ class DjangoRedis(Threaded):
 ADAPTERS: dict[str, Any] = {
     "cashews": Cashews,
     "aiocache": AioCache,
-    "fastapi-cache2": FastApiCache,
     "redis-py": RedisPy,
     "dogpile.cache": Dogpile,
     "django-redis": DjangoRedis,

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, ClassVar, Final
 
-from fencepost.testing.lab.designs.base import Design
+from fencepost.testing.lab.designs.cache import CacheDesign
 from fencepost.testing.lab.peers import Peer, columns_of
-from fencepost.testing.lab.story import Column, Scene, Verdict
-
-if TYPE_CHECKING:
-    from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.sim.play import Play
-    from fencepost.testing.sim.port import SimPort
-    from fencepost.testing.sim.scenario import Actor
+from fencepost.testing.lab.stage import Stage
+from fencepost.testing.lab.story import Column, Scene
+from fencepost.testing.sim.port import SimPort
+from fencepost.testing.sim.scenario import Actor
 
 DESIGNS: Final = {
     "cashews": "@cache(lock=True)",
@@ -24,7 +21,7 @@ DESIGNS: Final = {
 }
 
 
-class PeerCache(Design):
+class PeerCache(CacheDesign):
     """One entry in a third-party cache.
 
     Args:
@@ -33,10 +30,12 @@ class PeerCache(Design):
         lease: The lock TTL for ``concurrent_readers``, in seconds.
     """
 
-    def __init__(self, stage: Stage, library: str, lease: float = 600.0) -> None:
-        self.stage, self.library = stage, library
-        self.value = "old"
-        self.loads = 0
+    notes: ClassVar[dict[str, str]] = {}
+    success = "the cache holds {cached}"
+
+    def __init__(self, stage: Stage, library: str, lease: float) -> None:
+        super().__init__(stage)
+        self.library = library
         stage.redis.flushall()
         self.observer = Peer(stage, library, lease)
 
@@ -49,7 +48,7 @@ class PeerCache(Design):
             """Call the library's get. On a miss, the loader reads the source and pauses."""
             nonlocal read
             read = self.value
-            state: str = peer.request("begin")["state"]
+            state: str = peer.request("begin")
             self.loads += state == "loading"
             return state
 
@@ -64,21 +63,11 @@ class PeerCache(Design):
         return work
 
     def writer(self) -> Actor:
-        """Return an actor that saves a new value and deletes the entry."""
+        return self.steps("save", "forget")
 
-        def save() -> None:
-            """Write to the source and commit."""
-            self.value = "new"
-
-        def forget() -> None:
-            """Call the library's delete."""
-            self.observer.request("forget")
-
-        async def work(io: SimPort) -> None:
-            await io.call(save)
-            await io.call(forget)
-
-        return work
+    def forget(self) -> None:
+        """Call the library's delete."""
+        self.observer.request("forget")
 
     def concurrent_readers(self, number: int, seconds: float) -> Actor:
         """Return an actor that makes ``number`` concurrent reads with a slow loader."""
@@ -89,15 +78,12 @@ class PeerCache(Design):
             self.loads += reply["loads"]
             return reply
 
-        async def work(io: SimPort) -> Any:
-            return await io.call(read)
-
-        return work
+        return lambda io: io.call(read)
 
     def lease_ends(self) -> None:
         """The library's locks expire."""
-        for key in self.stage.redis.scan_iter():
-            self.stage.redis.delete(key)  # Nothing is cached yet, so every key is a lock.
+        for key in self.redis.scan_iter():
+            self.redis.delete(key)  # Nothing is cached yet, so every key is a lock.
 
     def change(self) -> None:
         """Another process updates the source."""
@@ -105,26 +91,17 @@ class PeerCache(Design):
 
     def cached(self) -> str:
         """Return the cached value, or ``"nothing"`` on a miss."""
-        cached = self.observer.request("peek")["value"]
+        cached = self.observer.request("peek")
         return "nothing" if cached is None else str(cached)
 
     def picture(self) -> dict[str, str]:
         """Return the state to display after each step."""
-        keys = sorted(self.stage.redis.scan_iter())
+        keys = sorted(self.redis.scan_iter())
         return {"cache": self.cached(), "keys": ", ".join(keys) or "none", "source": self.value}
 
-    def scene(self, failure: str, **actors: Actor) -> Scene:
-        """Return a scene that passes if the cache is empty or matches the source."""
 
-        def check_result(play: Play) -> Verdict:
-            cached = self.cached()
-            if cached in (self.value, "nothing"):
-                return Verdict(True, f"the cache holds {cached}")
-            return Verdict(False, failure.format(cached=cached))
-
-        return Scene(actors=actors, picture=self.picture, verdict=check_result)
-
-
-def columns(schedule: str, scene: Callable[[Stage, str], Scene]) -> tuple[Column, ...]:
+def columns(
+    schedule: str, scene: Callable[[PeerCache], Scene], lease: float = 600.0
+) -> tuple[Column, ...]:
     """Return one comparison column per cache library, all with the same schedule."""
-    return columns_of(DESIGNS, schedule, scene)
+    return columns_of(DESIGNS, schedule, lambda by, stage: scene(PeerCache(stage, by, lease)))

@@ -3,36 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.peers import Peer, columns_of
-from fencepost.testing.lab.story import Column, Scene, Verdict
-
-if TYPE_CHECKING:
-    from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.sim.port import SimPort
-    from fencepost.testing.sim.scenario import Actor
+from fencepost.testing.lab.stage import Stage
+from fencepost.testing.lab.story import Column, Scene
+from fencepost.testing.sim.port import SimPort
+from fencepost.testing.sim.scenario import Actor
 
 DESIGNS: Final = {"arq": "a worker with its defaults"}
 LEASES: Final = {"arq": "arq:in-progress:*"}
 """The key pattern of each library's job leases."""
-_WORKER: Final = Path(__file__).with_name("queue_worker.py")
 
 
-class PeerQueue:
+class PeerQueue(Design):
     """One job in a third-party queue. The stage's server is flushed first."""
 
     def __init__(self, stage: Stage, library: str) -> None:
-        self.stage, self.library = stage, library
+        super().__init__(stage)
+        self.library = library
         self.ended = 0
         stage.redis.flushall()
-        self._observer = Peer(stage, library, worker=_WORKER)
+        self._observer = Peer(stage, library)
         self._observer.request("send")
 
     def worker(self, error: str = "") -> Actor:
         """Return an actor that runs the job, which fails if ``error`` is given."""
-        peer = Peer(self.stage, self.library, worker=_WORKER)
+        peer = Peer(self.stage, self.library)
 
         def take() -> None:
             """The library's worker claims the job and starts it."""
@@ -52,18 +50,10 @@ class PeerQueue:
 
         return work
 
-    def world(self) -> Actor:
-        """Return an actor that expires the job's lease."""
-
-        def lease_ends() -> None:
-            """The job's lease expires."""
-            for key in self.stage.redis.scan_iter(LEASES[self.library]):
-                self.stage.redis.delete(key)
-
-        async def work(io: SimPort) -> None:
-            await io.call(lease_ends)
-
-        return work
+    def lease_ends(self) -> None:
+        """The job's lease expires."""
+        for key in self.redis.scan_iter(LEASES[self.library]):
+            self.redis.delete(key)
 
     @property
     def outcome(self) -> str | None:
@@ -72,13 +62,10 @@ class PeerQueue:
         return reply
 
     def picture(self) -> dict[str, str]:
-        keys = sorted(self.stage.redis.scan_iter("*"))
+        keys = sorted(self.redis.scan_iter("*"))
         return {"outcome": self.outcome or "none yet", "keys": ", ".join(keys) or "none"}
 
-    def scene(self, check_result: Callable[[], Verdict], **actors: Actor) -> Scene:
-        return Scene(actors=actors, picture=self.picture, verdict=lambda play: check_result())
 
-
-def columns(schedule: str, scene: Callable[[Stage, str], Scene]) -> tuple[Column, ...]:
+def columns(schedule: str, scene: Callable[[PeerQueue], Scene]) -> tuple[Column, ...]:
     """Return one column per queue library."""
-    return columns_of(DESIGNS, schedule, scene)
+    return columns_of(DESIGNS, schedule, lambda by, stage: scene(PeerQueue(stage, by)))

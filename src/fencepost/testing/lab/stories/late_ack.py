@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from fencepost._core import commands
 from fencepost._core.keys import job_keys
 from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
@@ -13,13 +10,11 @@ from fencepost.jobs.record import head, pack
 from fencepost.jobs.scripts import JobStatus, PollResult
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.peers import queues
-from fencepost.testing.lab.story import Column, Scene, Story, Verdict
-
-if TYPE_CHECKING:
-    from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.sim.play import Play
-    from fencepost.testing.sim.port import SimPort
-    from fencepost.testing.sim.scenario import Actor
+from fencepost.testing.lab.stage import Stage
+from fencepost.testing.lab.story import Scene, Story, Verdict, fix, ours, usual, verdict
+from fencepost.testing.sim.play import Play
+from fencepost.testing.sim.port import SimPort
+from fencepost.testing.sim.scenario import Actor
 
 SUCCEEDED, FAILED = "done", "failed: it took too long"
 
@@ -28,7 +23,7 @@ class _BaselineQueue(Design):
     """A list-based queue. With ``checks_owner``, workers check ownership before reporting."""
 
     def __init__(self, stage: Stage, checks_owner: bool) -> None:
-        self.redis = stage.redis
+        super().__init__(stage)
         self.checks_owner = checks_owner
         self.queue, self.running, self.owner, self.outcome = (
             f"{stage.namespace}:{part}" for part in ("queue", "running", "owner", "outcome")
@@ -66,16 +61,8 @@ class _BaselineQueue(Design):
 
         return work
 
-    def scene(self) -> Scene:
-        return Scene(
-            actors={
-                "first": self.worker(FAILED),
-                "second": self.worker(SUCCEEDED),
-                "world": self.steps("lease_ends"),
-            },
-            picture=self.picture,
-            verdict=lambda play: _check_outcome(self.redis.get(self.outcome)),
-        )
+    def check_result(self, play: Play) -> Verdict:
+        return _check_outcome(self.redis.get(self.outcome))
 
     def picture(self) -> dict[str, str]:
         return {
@@ -90,18 +77,20 @@ class _FencepostQueue(Design):
     """One job in a fencepost queue."""
 
     def __init__(self, stage: Stage) -> None:
+        super().__init__(stage)
         self.port = stage.port
         self.queue = QueueContext("mail", job_keys(stage.namespace, "mail"))
         record = head(20, 5, 3, "-", "-", 600) + pack("job", (), {}, 100)
         run_sync(protocol.add(self.port, self.queue, [NewJob("job", "+0", record, kept=True)]))
 
-    def worker(self, verdict: str) -> Actor:
+    def worker(self, outcome: str) -> Actor:
+        code, retention_ms = ("D", 600_000) if outcome == SUCCEEDED else ("X", 0)
+
         async def work(io: SimPort) -> str:
             identity = WorkerIdentity(io.name)
             answer = await protocol.turn(io, self.queue, identity, 1, [])
             claims = answer.claims if isinstance(answer, PollResult) else ()
-            retention_ms = 600_000 if verdict == "D" else 0
-            acks = [Ack(claim.id, claim.epoch, verdict, retention_ms, b"\xc0") for claim in claims]
+            acks = [Ack(claim.id, claim.epoch, code, retention_ms, b"\xc0") for claim in claims]
             answer = await protocol.turn(io, self.queue, identity, 0, acks)
             counted = isinstance(answer, PollResult) and all(answer.applied)
             return "counted" if counted else "refused"
@@ -110,29 +99,12 @@ class _FencepostQueue(Design):
 
     def lease_ends(self) -> None:
         """The first worker's lease expires."""
-        expire = commands.raw("ZADD", self.queue.keys.claimed, "XX", 1, "job")
-        run_sync(self.port.run(expire))
+        self.redis.zadd(self.queue.keys.claimed, {"job": 1}, xx=True)
 
-    def scene(self) -> Scene:
-        def verdict(play: Play) -> Verdict:
-            result = _check_outcome(
-                SUCCEEDED if self._status().state == "done" else self._status().state
-            )
-            late = play.result("first")
-            return Verdict(
-                result.holds and late == "refused",
-                f"{result.text}; the late acknowledgement was {late}",
-            )
-
-        return Scene(
-            actors={
-                "first": self.worker("X"),
-                "second": self.worker("D"),
-                "world": self.steps("lease_ends"),
-            },
-            picture=self.picture,
-            verdict=verdict,
-        )
+    def check_result(self, play: Play) -> Verdict:
+        result, late = _check_outcome(self._status().state), play.result("first")
+        text = f"{result.text}; the late acknowledgement was {late}"
+        return Verdict(result.holds and late == "refused", text)
 
     def _status(self) -> JobStatus:
         return run_sync(protocol.status(self.port, self.queue, "job"))
@@ -145,22 +117,24 @@ class _FencepostQueue(Design):
         }
 
 
-def _peer(stage: Stage, library: str) -> Scene:
-    design = queues.PeerQueue(stage, library)
+def _scene(design: _BaselineQueue | _FencepostQueue) -> Scene:
+    first, second = design.worker(FAILED), design.worker(SUCCEEDED)
+    world = design.steps("lease_ends")
+    return design.scene(design.check_result, first=first, second=second, world=world)
+
+
+def _peer(design: queues.PeerQueue) -> Scene:
     return design.scene(
-        lambda: _check_outcome(design.outcome),
+        lambda play: _check_outcome(design.outcome),
         first=design.worker("it took too long"),
         second=design.worker(),
-        world=design.world(),
+        world=design.steps("lease_ends"),
     )
 
 
 def _check_outcome(outcome: str | None) -> Verdict:
-    if outcome == SUCCEEDED:
-        return Verdict(True, "the job keeps the result of its current owner")
-    return Verdict(
-        False, f"the job succeeded, but its former owner overwrote the result with {outcome!r}"
-    )
+    failure = f"the job succeeded, but its former owner overwrote the result with {outcome!r}"
+    return verdict(outcome == SUCCEEDED, "the job keeps the result of its current owner", failure)
 
 
 STORY = Story(
@@ -172,30 +146,23 @@ STORY = Story(
         " does not help, because the pause can follow the check."
     ),
     columns=(
-        Column(
+        usual(
             name="list",
-            kind="usual",
             title="a list of running jobs, and LREM",
-            by="redis-py",
             schedule="first.take world.lease_ends second.take second.report second.ack first.report first.ack",
-            scene=lambda stage: _BaselineQueue(stage, checks_owner=False).scene(),
+            scene=lambda stage: _scene(_BaselineQueue(stage, checks_owner=False)),
         ),
-        Column(
+        fix(
             name="asks",
-            kind="fix",
             title="check ownership, then report",
-            by="redis-py",
             schedule="first.take first.owns world.lease_ends second.take second.owns second.report second.ack "
             "first.report first.ack",
-            scene=lambda stage: _BaselineQueue(stage, checks_owner=True).scene(),
+            scene=lambda stage: _scene(_BaselineQueue(stage, checks_owner=True)),
         ),
-        Column(
-            name="fencepost",
-            kind="ours",
+        ours(
             title="each acknowledgement carries its claim's epoch",
-            by="fencepost",
             schedule="first.turn world.lease_ends second.turn second.turn first.turn",
-            scene=lambda stage: _FencepostQueue(stage).scene(),
+            scene=lambda stage: _scene(_FencepostQueue(stage)),
         ),
     ),
     peers=queues.columns("first.take world.lease_ends second.take second.end first.end", _peer),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import unquote
 
 import redis
@@ -11,30 +11,26 @@ from redis.retry import Retry
 
 from fencepost.client import Client
 from fencepost.errors import OutcomeUnknown
-from fencepost.testing.lab.story import Column, Scene, Story, Verdict
-
-if TYPE_CHECKING:
-    from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.sim.play import Play
-    from fencepost.testing.sim.port import SimPort
+from fencepost.testing.lab.designs.base import Design
+from fencepost.testing.lab.stage import Stage
+from fencepost.testing.lab.story import Scene, Story, Verdict, fix, ours, usual, verdict
+from fencepost.testing.sim.play import Play
+from fencepost.testing.sim.port import SimPort
 
 COMMAND = "INCRBY"
 
 
-class Counter:
+class Counter(Design):
     """A counter behind a proxy that will cut the connection before one reply."""
 
     def __init__(self, stage: Stage) -> None:
-        self.stage = stage
+        super().__init__(stage)
         self.key = f"{stage.namespace}:count"
         self.proxy = stage.proxy
 
     def cut_reply(self) -> None:
         """The connection will break before the next increment's reply arrives."""
         self.proxy.fault("reply", COMMAND, "cut")
-
-    async def world(self, io: SimPort) -> None:
-        await io.call(self.cut_reply)
 
     def value(self) -> int:
         return int(self.stage.redis.get(self.key) or 0)
@@ -78,9 +74,7 @@ def _redis_py(stage: Stage, retries: bool) -> Scene:
         )
         return Verdict(False, f"one click counted {design.value()}: {cause}")
 
-    return Scene(
-        actors={"world": design.world, "app": app}, picture=design.picture, verdict=check_result
-    )
+    return design.scene(check_result, world=design.steps("cut_reply"), app=app)
 
 
 def _fencepost(stage: Stage) -> Scene:
@@ -106,16 +100,13 @@ def _fencepost(stage: Stage) -> Scene:
         return answer
 
     def check_result(play: Play) -> Verdict:
-        if design.value() == 1 and design.proxy.count(COMMAND) == 1:
-            return Verdict(
-                True,
-                "one click counted 1: after OutcomeUnknown, the application checked instead of retrying",
-            )
-        return Verdict(False, f"one click counted {design.value()}")
+        return verdict(
+            design.value() == 1 and design.proxy.count(COMMAND) == 1,
+            "one click counted 1: after OutcomeUnknown, the application checked instead of retrying",
+            f"one click counted {design.value()}",
+        )
 
-    return Scene(
-        actors={"world": design.world, "app": app}, picture=design.picture, verdict=check_result
-    )
+    return design.scene(check_result, world=design.steps("cut_reply"), app=app)
 
 
 STORY = Story(
@@ -127,27 +118,20 @@ STORY = Story(
         "command twice."
     ),
     columns=(
-        Column(
+        usual(
             name="defaults",
-            kind="usual",
             title="redis-py with automatic retries",
-            by="redis-py",
             schedule="world.cut_reply app.incr",
             scene=lambda stage: _redis_py(stage, retries=True),
         ),
-        Column(
+        fix(
             name="no-retry",
-            kind="fix",
             title="the application retries instead",
-            by="redis-py",
             schedule="world.cut_reply app.incr app.incr",
             scene=lambda stage: _redis_py(stage, retries=False),
         ),
-        Column(
-            name="fencepost",
-            kind="ours",
+        ours(
             title="separate errors for 'not sent' and 'outcome unknown'",
-            by="fencepost",
             schedule="world.cut_reply app.read app.incr app.read",
             scene=_fencepost,
         ),

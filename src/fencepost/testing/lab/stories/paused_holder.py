@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fencepost._core.keys import lock_keys
 from fencepost.errors import FenceRefused
 from fencepost.lock.protocol import AcquireAttempt, AcquireRequest, Grant, LockTarget, acquire
+from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.designs.quorum import FencingToken, NullWaiter
-from fencepost.testing.lab.story import Column, Scene, Story, Verdict
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.sim.play import Play
-    from fencepost.testing.sim.port import SimPort
-    from fencepost.testing.sim.scenario import Actor
+from fencepost.testing.lab.stage import Stage
+from fencepost.testing.lab.story import Scene, Story, Verdict, fix, ours, usual
+from fencepost.testing.sim.play import Play
+from fencepost.testing.sim.port import SimPort
+from fencepost.testing.sim.scenario import Actor
 
 
-class _LockedResource:
+class _LockedResource(Design):
     """A resource behind a lock. Bob acquires the lock last, so his write must remain."""
 
     def __init__(self, stage: Stage, lock: str) -> None:
-        self.stage, self.redis, self.lock = stage, stage.redis, lock
+        super().__init__(stage)
+        self.lock = lock
         self.resource = f"{{{stage.namespace}}}:r"
         self.refused: list[str] = []
 
@@ -31,12 +29,8 @@ class _LockedResource:
         """Ann pauses until her lease expires."""
         self.redis.delete(self.lock)
 
-    def scene(self, holder: Callable[[str], Actor]) -> Scene:
-        async def world(io: SimPort) -> None:
-            await io.call(self.pause)
-
-        actors = {"ann": holder("ann"), "bob": holder("bob"), "world": world}
-        return Scene(actors=actors, picture=self.picture, verdict=self.check_result)
+    def race(self, holder: Actor) -> Scene:
+        return self.scene(self.check_result, ann=holder, bob=holder, world=self.steps("pause"))
 
     def picture(self) -> dict[str, str]:
         return {
@@ -67,15 +61,12 @@ def _baseline(stage: Stage) -> Scene:
         """Write to the resource."""
         locked.redis.set(locked.resource, name)
 
-    def holder(name: str) -> Actor:
-        async def actor(io: SimPort) -> None:
-            await io.call(take, name)
-            if await io.call(owns, name):
-                await io.call(write, name)
+    async def holder(io: SimPort) -> None:
+        await io.call(take, io.name)
+        if await io.call(owns, io.name):
+            await io.call(write, io.name)
 
-        return actor
-
-    return locked.scene(holder)
+    return locked.race(holder)
 
 
 def _fencepost(stage: Stage, *, gate: bool) -> Scene:
@@ -96,16 +87,13 @@ def _fencepost(stage: Stage, *, gate: bool) -> Scene:
         except FenceRefused:
             locked.refused.append(name)
 
-    def holder(name: str) -> Actor:
-        async def actor(io: SimPort) -> None:
-            request = AcquireRequest(io.token(), name, 600.0, 0.0)
-            grant = await acquire(io, target, request, NullWaiter(), AcquireAttempt())
-            if await io.call(check, io, grant):
-                await io.call(write, name, grant)
+    async def holder(io: SimPort) -> None:
+        request = AcquireRequest(io.token(), io.name, 600.0, 0.0)
+        grant = await acquire(io, target, request, NullWaiter(), AcquireAttempt())
+        if await io.call(check, io, grant):
+            await io.call(write, io.name, grant)
 
-        return actor
-
-    return locked.scene(holder)
+    return locked.race(holder)
 
 
 _LEASE_SCHEDULE = "ann.acquire ann.check world.pause bob.acquire bob.check bob.write ann.write"
@@ -119,27 +107,21 @@ STORY = Story(
         "outdated holder."
     ),
     columns=(
-        Column(
+        usual(
             name="asks",
-            kind="usual",
             title="check the lock, then write",
-            by="redis-py",
             schedule="ann.take ann.owns world.pause bob.take bob.owns bob.write ann.write",
             scene=_baseline,
         ),
-        Column(
+        fix(
             name="no-gate",
-            kind="fix",
             title="a lease deadline without a fencing check",
             by="fencepost without a gate",
             schedule=_LEASE_SCHEDULE,
             scene=lambda stage: _fencepost(stage, gate=False),
         ),
-        Column(
-            name="fencepost",
-            kind="ours",
+        ours(
             title="check the fencing token and write atomically",
-            by="fencepost",
             schedule=_LEASE_SCHEDULE,
             scene=lambda stage: _fencepost(stage, gate=True),
         ),
