@@ -8,9 +8,10 @@ import pytest
 
 from fencepost import Client
 from fencepost._core.port import run_sync
+from fencepost.dashboard.queries.discovery import discover
 from fencepost.errors import Refused
 from fencepost.jobs import Retry
-from fencepost.jobs.inspect import history, list_jobs, queues, schedules, workers
+from fencepost.jobs.inspect import history, list_jobs, schedules, workers
 from fencepost.jobs.protocol import WorkerIdentity
 from support.worlds.jobs import QueueDriver, ack_with, done, make_job
 
@@ -150,7 +151,7 @@ def test_jobs_queues_and_workers_are_listed(driver: QueueDriver) -> None:
     driver.turn(identity, 0, ack_with(claim, "X", 0, "no route"))
     [dead] = run_sync(list_jobs(io, queue, "dead", 10))
     assert (dead.id, dead.counts.reason) == ("x", "no route")
-    assert driver.queue.name in run_sync(queues(io, driver.client.namespace))
+    assert driver.queue.name in run_sync(discover(driver.client)).names("jobs")
     assert set(run_sync(workers(io, queue))) == {A}
     assert run_sync(schedules(io, queue)) == {}
 

@@ -6,7 +6,6 @@ from typing import Any, Final
 
 import click
 
-from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.cache.arguments import tag_names
 from fencepost.cache.protocol.clear import clear as clear_entries
@@ -14,15 +13,13 @@ from fencepost.cache.protocol.write import invalidate_tags
 from fencepost.cache.write_behind import AsyncWriteBehind, WriteBehind
 from fencepost.cli.dead_letters import ListByDefault, all_option, require_selection, yes_option
 from fencepost.cli.likes_runner import call, open_app, run_on
-from fencepost.cli.output import echo, echo_json
 from fencepost.cli.params import DURATION
-from fencepost.cli.server import ServerGroup, server_options, with_client
+from fencepost.cli.server import ServerGroup, Target, pass_target, server_options
 from fencepost.dashboard.queries import cache as queries
 from fencepost.dashboard.queries.dead_letters import change_writes, read_writes
 from fencepost.dashboard.queries.journals import read_write_behind
 from fencepost.dashboard.text import key_facts, key_summary
 
-_Settings = tuple[str | None, str, bool]
 _OUTCOMES: Final = {
     "invalidated": "invalidated",
     "missing": "no entry",
@@ -32,36 +29,26 @@ _remember_option: Final = click.option(
     "--remember",
     type=DURATION,
     default=queries.DEFAULT_REMEMBER,
-    show_default=True,
     help="How long older loads stay rejected, if that is longer than the cache's own setting.",
 )
 
 
 @click.group(cls=ServerGroup)
 @server_options
-@click.pass_context
-def cache(context: click.Context, url: str | None, namespace: str, as_json: bool) -> None:
+def cache(target: Target) -> None:
     """Explain, invalidate and clear entries, and manage write-behind."""
-    context.obj = (url, namespace, as_json)
 
 
 @cache.command()
 @click.argument("name")
 @click.argument("key")
-@click.pass_obj
-def explain(settings: _Settings, name: str, key: str) -> None:
+@pass_target
+def explain(target: Target, name: str, key: str) -> None:
     """Show the state of KEY in the cache NAME, without changing it."""
-    url, namespace, as_json = settings
-    report = with_client(
-        url, namespace, lambda client: run_sync(queries.explain(client, name, key))
-    )
-    if as_json:
-        echo_json(report)
-        return
-    echo(f"{key}: {report.state} ({_describe(name, namespace)})")
-    echo(key_summary(report))
-    for label, value in key_facts(report):
-        echo(f"  {label}: {value}")
+    report = run_sync(queries.explain(target.client, name, key))
+    facts = [f"  {label}: {value}" for label, value in key_facts(report)]
+    heading = f"{key}: {report.state} ({target.describe('cache', name)})"
+    target.print(report, [heading, key_summary(report), *facts])
 
 
 @cache.command()
@@ -70,9 +57,9 @@ def explain(settings: _Settings, name: str, key: str) -> None:
 @click.option("--tag", "tags", multiple=True, help="Invalidate a tag. Can be repeated.")
 @click.option("--soft", is_flag=True, help="Mark KEYS as stale instead of removing them.")
 @_remember_option
-@click.pass_obj
+@pass_target
 def invalidate(
-    settings: _Settings,
+    target: Target,
     name: str,
     keys: tuple[str, ...],
     tags: tuple[str, ...],
@@ -83,28 +70,18 @@ def invalidate(
 
     Unsaved write-behind values are kept.
     """
-    url, namespace, as_json = settings
     if not keys and not tags:
         raise click.UsageError("pass at least one key or --tag")
     if soft and tags:
         raise click.UsageError("--soft applies only to keys, not to --tag")
-
-    async def apply(client: Client) -> dict[str, str]:
-        valid_tags = tag_names(tags)
-        outcomes = await queries.invalidate(client, name, keys, hard=not soft, remember=remember)
-        if valid_tags:
-            context = await queries.cache_context(client, name, remember)
-            await invalidate_tags(client.port, context, valid_tags)
-        return outcomes
-
-    outcomes = with_client(url, namespace, lambda client: run_sync(apply(client)))
-    if as_json:
-        echo_json({"keys": outcomes, "tags": tags})
-        return
-    for key, outcome in outcomes.items():
-        echo(f"{key}: {_OUTCOMES[outcome]} ({_describe(name, namespace)})")
-    for tag in tags:
-        echo(f"tag {tag}: invalidated ({_describe(name, namespace)})")
+    client, valid_tags, where = target.client, tag_names(tags), target.describe("cache", name)
+    outcomes = run_sync(queries.invalidate(client, name, keys, hard=not soft, remember=remember))
+    if valid_tags:
+        context = run_sync(queries.cache_context(client, name, remember))
+        run_sync(invalidate_tags(client.port, context, valid_tags))
+    lines = [f"{key}: {_OUTCOMES[outcome]} ({where})" for key, outcome in outcomes.items()]
+    lines += [f"tag {tag}: invalidated ({where})" for tag in tags]
+    target.print({"keys": outcomes, "tags": tags}, lines)
 
 
 @cache.command()
@@ -112,49 +89,38 @@ def invalidate(
 @click.option("--prefix", help="Remove only the keys that start with this text.")
 @yes_option
 @_remember_option
-@click.pass_obj
-def clear(settings: _Settings, name: str, prefix: str | None, yes: bool, remember: float) -> None:
+@pass_target
+def clear(target: Target, name: str, prefix: str | None, yes: bool, remember: float) -> None:
     """Remove all entries of the cache NAME, and revoke loads in progress.
 
     This scans the server's whole keyspace twice. Unsaved write-behind values are kept.
     """
-    url, namespace, as_json = settings
     if prefix == "":  # An unset shell variable must not widen the command to the whole cache.
         raise click.UsageError("--prefix must not be empty; omit it to clear the whole cache")
-    target = _describe(name, namespace)
+    entries = target.describe("cache", name)
     if prefix:
-        target = f"the keys starting with {prefix!r} from {target}"
-
-    def apply(client: Client) -> None:
-        context = run_sync(queries.cache_context(client, name, remember))
-        if not yes:
-            click.confirm(f"Clear {target}?", abort=True, err=True)
-        run_sync(clear_entries(client.port, context, prefix or ""))
-
-    with_client(url, namespace, apply)
-    if as_json:
-        echo_json({"cache": name, "prefix": prefix, "cleared": True})
-    else:
-        echo(f"cleared {target}")
+        entries = f"the keys starting with {prefix!r} from {entries}"
+    context = run_sync(queries.cache_context(target.client, name, remember))
+    if not yes:
+        click.confirm(f"Clear {entries}?", abort=True, err=True)
+    run_sync(clear_entries(target.client.port, context, prefix or ""))
+    target.print({"cache": name, "prefix": prefix, "cleared": True}, [f"cleared {entries}"])
 
 
 @cache.command()
 @click.argument("name")
-@click.pass_obj
-def status(settings: _Settings, name: str) -> None:
+@pass_target
+def status(target: Target, name: str) -> None:
     """Show the unsaved write-behind values of the cache NAME, and why they wait."""
-    url, namespace, as_json = settings
-    row = with_client(url, namespace, lambda client: run_sync(read_write_behind(client, name)))
-    if as_json:
-        backlog = {"values": row.pending, "oldest": row.lag, "failure": row.failure}
-        echo_json({**backlog, "dead_letters": row.dead_letters})
-        return
+    row = run_sync(read_write_behind(target.client, name))
     age = f"; the oldest is {row.lag:.1f} s old" if row.pending else ""
-    echo(f"{row.pending} values are pending{age} ({_describe(name, namespace)})")
+    lines = [f"{row.pending} values are pending{age} ({target.describe('cache', name)})"]
     if row.failure:
-        echo(f"changes are waiting: {row.failure}")
+        lines.append(f"changes are waiting: {row.failure}")
     if row.dead_letters:
-        echo(f"{row.dead_letters} values are dead letters")
+        lines.append(f"{row.dead_letters} values are dead letters")
+    backlog = {"values": row.pending, "oldest": row.lag, "failure": row.failure}
+    target.print({**backlog, "dead_letters": row.dead_letters}, lines)
 
 
 @cache.group("dead-letters", cls=ListByDefault)
@@ -164,25 +130,13 @@ def dead_letters() -> None:
 
 @dead_letters.command("list")
 @click.argument("name")
-@click.option(
-    "--limit",
-    type=click.IntRange(1),
-    default=20,
-    show_default=True,
-    help="Maximum number of keys to list.",
-)
-@click.pass_obj
-def list_dead_letters(settings: _Settings, name: str, limit: int) -> None:
+@click.option("--limit", type=click.IntRange(1), default=20, help="Maximum number of keys to list.")
+@pass_target
+def list_dead_letters(target: Target, name: str, limit: int) -> None:
     """List the rejected keys of the cache NAME, and their errors."""
-    url, namespace, as_json = settings
-    letters = with_client(url, namespace, lambda client: run_sync(read_writes(client, name, limit)))
-    if as_json:
-        echo_json(letters)
-        return
-    for letter in letters:
-        echo(f"{letter.key}: {letter.reason}")
-    if not letters:
-        echo(f"no dead letters ({_describe(name, namespace)})")
+    letters = run_sync(read_writes(target.client, name, limit))
+    lines = [f"{letter.key}: {letter.reason}" for letter in letters]
+    target.print(letters, lines or [f"no dead letters ({target.describe('cache', name)})"])
 
 
 @dead_letters.command()
@@ -190,25 +144,18 @@ def list_dead_letters(settings: _Settings, name: str, limit: int) -> None:
 @click.argument("keys", nargs=-1)
 @all_option
 @_remember_option
-@click.pass_obj
+@pass_target
 def replay(
-    settings: _Settings, name: str, keys: tuple[str, ...], everything: bool, remember: float
+    target: Target, name: str, keys: tuple[str, ...], everything: bool, remember: float
 ) -> None:
     """Return dead letters of the cache NAME to its journal.
 
     The application's flusher then saves them. A replay never overrides a newer write of the key.
     """
-    url, namespace, as_json = settings
     require_selection(bool(keys), everything, "KEYS")
-    count = with_client(
-        url,
-        namespace,
-        lambda client: run_sync(change_writes(client, name, "replay", keys or None, remember)),
-    )
-    if as_json:
-        echo_json({"replayed": count})
-    else:
-        echo(f"returned {count} dead letters to the journal ({_describe(name, namespace)})")
+    count = run_sync(change_writes(target.client, name, "replay", keys or None, remember))
+    line = f"returned {count} dead letters to the journal ({target.describe('cache', name)})"
+    target.print({"replayed": count}, [line])
 
 
 @dead_letters.command()
@@ -216,25 +163,15 @@ def replay(
 @click.argument("keys", nargs=-1)
 @all_option
 @yes_option
-@click.pass_obj
-def discard(
-    settings: _Settings, name: str, keys: tuple[str, ...], everything: bool, yes: bool
-) -> None:
+@pass_target
+def discard(target: Target, name: str, keys: tuple[str, ...], everything: bool, yes: bool) -> None:
     """Delete dead letters of the cache NAME permanently."""
-    url, namespace, as_json = settings
     require_selection(bool(keys), everything, "KEYS")
-    target = _describe(name, namespace)
+    where = target.describe("cache", name)
     if everything and not yes:
-        click.confirm(f"Delete all dead letters of {target} permanently?", abort=True, err=True)
-    count = with_client(
-        url,
-        namespace,
-        lambda client: run_sync(change_writes(client, name, "discard", keys or None)),
-    )
-    if as_json:
-        echo_json({"discarded": count})
-    else:
-        echo(f"discarded {count} dead letters ({target})")
+        click.confirm(f"Delete all dead letters of {where} permanently?", abort=True, err=True)
+    count = run_sync(change_writes(target.client, name, "discard", keys or None))
+    target.print({"discarded": count}, [f"discarded {count} dead letters ({where})"])
 
 
 @cache.command()
@@ -245,25 +182,17 @@ def discard(
     "or a context manager for one. It determines the server, the namespace and the database.",
 )
 @click.confirmation_option(prompt="Save all pending and future values to this writer's database?")
-@click.pass_obj
-def adopt(settings: _Settings, app: str) -> None:
+@pass_target
+def adopt(target: Target, app: str) -> None:
     """Move a write-behind journal to the database of the writer's gate.
 
     Processes that use the former database are rejected from then on.
     """
-    *_, as_json = settings
 
-    async def run(writer: AsyncWriteBehind[Any] | WriteBehind[Any]) -> int:
+    async def run(writer: AsyncWriteBehind[Any] | WriteBehind[Any]) -> None:
         await call(writer.adopt_database)
         pending = (await call(writer.backlog)).values
-        if as_json:
-            echo_json({"pending": pending})
-        else:
-            echo(f"adopted the database for cache {writer.name!r}; {pending} values are pending")
-        return 0
+        line = f"adopted the database for cache {writer.name!r}; {pending} values are pending"
+        target.print({"pending": pending}, [line])
 
     run_on(lambda stack: open_app(stack, app, AsyncWriteBehind, WriteBehind), run)
-
-
-def _describe(name: str, namespace: str) -> str:
-    return f"cache {name!r} in namespace {namespace!r}"

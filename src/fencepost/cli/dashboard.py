@@ -13,15 +13,14 @@ from click.core import ParameterSource
 from fencepost import Client
 from fencepost._core.root_path import parse_root_path, set_root_path
 from fencepost.cli.log import log_to_stderr
-from fencepost.cli.output import echo, printable
+from fencepost.cli.output import echo, printable, reported
 from fencepost.cli.params import data_option, setting
 from fencepost.cli.server import namespace_option, resolve, server_of, url_option
-from fencepost.errors import FencepostError
 from fencepost.server import installation
 from fencepost.server.directory import server_folder
 
 
-@click.command(context_settings={"show_default": True})
+@click.command()
 @url_option
 @data_option
 @namespace_option
@@ -65,7 +64,7 @@ def dashboard(
         raise click.UsageError("set FENCEPOST_DASHBOARD_TOKEN to allow access beyond loopback")
     ipv6 = ":" in host
     url_host = f"[{host}]" if ipv6 else host
-    try:
+    with reported():
         root = parse_root_path(root_path)
         with Client(_server(url, data), namespace=namespace) as client:
             app = create_app(
@@ -92,8 +91,6 @@ def dashboard(
                     f"(namespace {namespace!r}, {'actions enabled' if actions else 'read-only'})"
                 )
                 uvicorn.Server(config).run([listener])
-    except FencepostError as error:
-        raise click.ClickException(printable(error)) from error
 
 
 def _server(url: str | None, data: Path) -> str | Path:

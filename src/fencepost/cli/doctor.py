@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import click
 from click.core import ParameterSource
 
-from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.cli.db import database_option, default_database, reported_errors
-from fencepost.cli.output import echo, echo_json, printable
+from fencepost.cli.output import echo, echo_json, printable, show_progress
 from fencepost.cli.params import data_option
 from fencepost.cli.server import (
+    Target,
     json_option,
     namespace_option,
     resolve,
     server_options,
     url_option,
-    with_client,
 )
 from fencepost.doctor.deployment import check_servers
-from fencepost.doctor.eviction import MemoryReport, assess, collect
+from fencepost.doctor.eviction import assess, collect
 from fencepost.doctor.findings import FEATURES, Finding, worst_first
 from fencepost.errors import FencepostError, Refused
 from fencepost.server import installation, start
@@ -120,10 +118,8 @@ def _check(
             )
         findings.append(Finding("note", "connection", "No server was checked.", "Pass --url."))
     if not database:
-        return [
-            *findings,
-            Finding("note", "schema", "No database was checked.", "Pass --database."),
-        ]
+        findings.append(Finding("note", "schema", "No database was checked.", "Pass --database."))
+        return findings
     from fencepost.doctor.database import check_database
 
     return findings + check_database(database, tables)
@@ -135,32 +131,26 @@ def _check(
     "--sample",
     type=click.IntRange(1, 100_000),
     default=1000,
-    show_default=True,
     help="The number of random keys to inspect.",
 )
-def eviction(url: str | None, namespace: str, sample: int, as_json: bool) -> None:
+def eviction(target: Target, sample: int) -> None:
     """Sample the server's keys and explain which ones its policy would evict.
 
     The exit status is 1 if journals, locks or jobs are in danger.
     """
-    interactive = sys.stderr.isatty() and not as_json
+    client, namespace, as_json = target.client, target.namespace, target.as_json
+    if isinstance(slots := client.endpoint, Slots):
+        slots()  # Load the slot map.
+        nodes = ", ".join(map(str, slots.primaries()))
+        raise Refused(
+            f"each node of a cluster evicts separately; run this command on each of {nodes}"
+        )
 
     def progress(done: int) -> None:
-        if interactive:
-            click.echo(f"\r{done:,} of {sample:,} keys …", nl=False, err=True)
+        show_progress(f"{done:,} of {sample:,} keys", quiet=as_json)
 
-    def inspect(client: Client) -> MemoryReport:
-        if isinstance(slots := client.endpoint, Slots):
-            slots()  # Load the slot map.
-            nodes = ", ".join(map(str, slots.primaries()))
-            raise Refused(
-                f"each node of a cluster evicts separately; run this command on each of {nodes}"
-            )
-        return run_sync(collect(client.port, namespace, sample, progress))
-
-    report: MemoryReport = with_client(url, namespace, inspect)
-    if interactive:
-        click.echo("\r\x1b[K", nl=False, err=True)
+    report = run_sync(collect(client.port, namespace, sample, progress))
+    show_progress("", quiet=as_json)
     findings = assess(report)
     if as_json:
         fields = ("policy", "settings", "used", "limit", "keys", "expiring", "evicted")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shlex
 from functools import partial
@@ -16,13 +17,14 @@ from fencepost.cli.params import LocalPath
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from rich.console import Console
 
     from fencepost.testing import Progress, Report, Scenario, ScratchServer
     from fencepost.testing.explorer.files import ScenarioFactory
 
+_PASSED, _FAILED, _INCOMPLETE = "[bold green]✓[/]", "[bold red]✗[/]", "[bold yellow]~[/]"
 _LOG_INTERVAL = 5.0  # Seconds between progress lines when stderr is not a terminal.
 
 
@@ -34,14 +36,12 @@ _LOG_INTERVAL = 5.0  # Seconds between progress lines when stderr is not a termi
     "--limit",
     type=click.IntRange(1),
     default=400_000,
-    show_default=True,
     help="Maximum number of states or schedules per scenario.",
 )
 @click.option(
     "--search",
     type=click.Choice(["graph", "re-execution", "every-schedule"]),
     default="graph",
-    show_default=True,
     help="Search a state graph, or execute whole schedules with or without partial-order reduction.",
 )
 @click.option(
@@ -53,9 +53,10 @@ _LOG_INTERVAL = 5.0  # Seconds between progress lines when stderr is not a termi
     "--walks",
     type=click.IntRange(0),
     default=0,
+    show_default=False,
     help="Random schedules to run after an incomplete search.",
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="Random seed for --walks.")
+@click.option("--seed", type=int, default=0, help="Random seed for --walks.")
 @click.option("--list", "listing", is_flag=True, help="List the scenarios without running them.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per scenario.")
 def explore(
@@ -83,7 +84,7 @@ def explore(
         )
     from rich.console import Console
 
-    from fencepost.testing import ScratchServer, UndeclaredKey
+    from fencepost.testing import PlayError, ScratchServer, UndeclaredKey
 
     console = Console(highlight=False, soft_wrap=True)
     found = 0
@@ -102,7 +103,7 @@ def explore(
         raise click.ClickException(f"{name}: {error}: --search re-execution") from error
     except UndeclaredKey as error:
         raise click.ClickException(printable(f"{name}: {error}")) from error
-    except FencepostError as error:
+    except (FencepostError, PlayError) as error:
         raise click.ClickException(str(error)) from error
     if found:
         raise SystemExit(1)
@@ -140,19 +141,15 @@ def _explore(
     server: ScratchServer,
     as_json: bool,
 ) -> bool:
-    with _ProgressDisplay(name, quiet=as_json) as display:
+    with _progress(printable(name), quiet=as_json) as display:
         report = run(scenario, server=server, progress=display)
     if as_json:
         click.echo(json.dumps({"scenario": name, **_as_dict(report)}))
         return report.finding is not None
-    sign = (
-        "[bold red]✗[/]"
-        if report.finding
-        else "[bold green]✓[/]"
-        if report.complete
-        else "[bold yellow]~[/]"
+    sign = _PASSED if report.complete else _INCOMPLETE
+    console.print(
+        f"{_FAILED if report.finding else sign} [bold]{escape(printable(name))}[/]  {report}"
     )
-    console.print(f"{sign} [bold]{escape(printable(name))}[/]  {report}")
     if report.finding is not None:
         for line in f"  {report.finding}".split("\n"):
             echo(line)
@@ -163,30 +160,25 @@ def _explore(
     return report.finding is not None
 
 
-class _ProgressDisplay:
-    """Shows progress on stderr, in place on a terminal and as periodic lines elsewhere."""
+@contextlib.contextmanager
+def _progress(name: str, *, quiet: bool) -> Iterator[Callable[[Progress], None]]:
+    """Show progress on stderr, in place on a terminal and as periodic lines elsewhere."""
+    from rich.console import Console
 
-    def __init__(self, name: str, *, quiet: bool) -> None:
-        from rich.console import Console
+    console = Console(stderr=True, highlight=False, soft_wrap=True, quiet=quiet)
+    next_line = _LOG_INTERVAL
 
-        self._name, self._next = printable(name), _LOG_INTERVAL
-        self._console = Console(stderr=True, highlight=False, soft_wrap=True, quiet=quiet)
-        self._status = self._console.status(f"{escape(self._name)} …")
+    def update(progress: Progress) -> None:
+        nonlocal next_line
+        line = f"{name}: {progress.search}, {progress}"
+        if console.is_terminal:
+            status.update(escape(line))
+        elif progress.seconds >= next_line:
+            next_line = progress.seconds + _LOG_INTERVAL
+            console.print(line, markup=False)
 
-    def __enter__(self) -> _ProgressDisplay:
-        self._status.start()
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self._status.stop()
-
-    def __call__(self, progress: Progress) -> None:
-        line = f"{self._name}: {progress.search}, {progress}"
-        if self._console.is_terminal:
-            self._status.update(escape(line))
-        elif progress.seconds >= self._next:
-            self._next = progress.seconds + _LOG_INTERVAL
-            self._console.print(line, markup=False)
+    with console.status(f"{escape(name)} …") as status:
+        yield update
 
 
 def _replay(
@@ -198,12 +190,9 @@ def _replay(
     as_json: bool,
     live: bool,
 ) -> bool:
-    from fencepost.testing import PlayError, replay
+    from fencepost.testing import replay
 
-    try:
-        done = replay(scenario, schedule, server=server, live=live)
-    except PlayError as error:
-        raise click.ClickException(str(error)) from error
+    done = replay(scenario, schedule, server=server, live=live)
     results = {actor: repr(result) for actor, result in done.view.results.items()}
     keys = {key: repr(stored.value) for key, stored in done.view.keys.items()}
     if as_json:
@@ -219,8 +208,9 @@ def _replay(
         }
         echo_json(document)
         return bool(done.violation)
-    sign = "[bold red]✗[/]" if done.violation else "[bold green]✓[/]"
-    console.print(f"{sign} [bold]{escape(printable(name))}[/]", end="  ")
+    console.print(
+        f"{_FAILED if done.violation else _PASSED} [bold]{escape(printable(name))}[/]", end="  "
+    )
     echo(done.violation or "no violation")
     for title, section in (("steps", {"": done.schedule}), ("results", results), ("server", keys)):
         for key, text in section.items():

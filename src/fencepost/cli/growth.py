@@ -58,7 +58,7 @@ def reshard(shards: int, app: str | None, **options: Any) -> None:
             return await open_likes(stack, None, options)
         return await open_app(stack, app, AsyncLikes, Likes, AsyncWriteBehind, WriteBehind)
 
-    async def change(target: Any) -> int:
+    async def change(target: Any) -> None:
         from fencepost import resharding
 
         is_async = inspect.iscoroutinefunction(target.drain)
@@ -67,6 +67,5 @@ def reshard(shards: int, app: str | None, **options: Any) -> None:
             f"Start every process with shards={shards}" if app else "Restart every campus process"
         )
         echo(f"{target.name!r} now has {shards} shards. {step}.")
-        return 0
 
     run_on(open_target, change)

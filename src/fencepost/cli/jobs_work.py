@@ -14,9 +14,8 @@ import click
 
 from fencepost import AsyncClient, Client
 from fencepost.cli.log import log_to_stderr
-from fencepost.cli.output import echo, printable
+from fencepost.cli.output import echo, reported
 from fencepost.cli.params import DURATION, load_object
-from fencepost.errors import FencepostError
 from fencepost.jobs import AsyncJobs, AsyncWorker, Jobs
 from fencepost.jobs.hooks import call_sync_or_async
 from fencepost.jobs.options import MAX_CONCURRENCY
@@ -69,7 +68,6 @@ def _parse_size(_context: click.Context, _option: click.Parameter, value: str | 
 @click.option(
     "--metrics-host",
     default="127.0.0.1",
-    show_default=True,
     help="Address for --metrics-port. Use 0.0.0.0 in a container.",
 )
 @click.option(
@@ -80,11 +78,7 @@ def _parse_size(_context: click.Context, _option: click.Parameter, value: str | 
     help="Also run this outbox Relay or AsyncRelay.",
 )
 @click.option(
-    "--grace",
-    type=DURATION,
-    default=20.0,
-    show_default=True,
-    help="Time that running jobs get to finish on shutdown.",
+    "--grace", type=DURATION, default=20.0, help="Time that running jobs get to finish on shutdown."
 )
 @click.option("--name", help="Name of the workers.  [default: host:pid]")
 @click.option("--burst", is_flag=True, help="Exit as soon as no job is due.")
@@ -116,24 +110,21 @@ def work(
     queues = [_load_queue(app) for app in apps]
     relays = [_load_relay(path) for path in relay_paths]
     log_to_stderr()  # This comes after the imports, which may configure logging themselves.
-    try:
-        with _serve_metrics(queues, metrics_host, metrics_port) as metrics:
-            workers, slots = [], 10 if concurrency is None else concurrency
-            for app, queue in zip(apps, queues, strict=True):
-                pool = None
-                if processes:
-                    pool = ProcessPool(
-                        [sys.executable, "-m", "fencepost.cli.jobs_child", app],
-                        processes,
-                        max_jobs,
-                        max_memory,
-                        keep_subprocesses=keep_subprocesses,
-                        metrics=metrics,
-                    )
-                workers.append(AsyncWorker(queue, slots, grace, name, pool))
-            run_event_loop(_run(queues, workers, relays, grace, burst))
-    except (FencepostError, ChildProcessError) as error:
-        raise click.ClickException(printable(error)) from error
+    with reported(ChildProcessError), _serve_metrics(queues, metrics_host, metrics_port) as sink:
+        workers, slots = [], 10 if concurrency is None else concurrency
+        for app, queue in zip(apps, queues, strict=True):
+            pool = None
+            if processes:
+                pool = ProcessPool(
+                    [sys.executable, "-m", "fencepost.cli.jobs_child", app],
+                    processes,
+                    max_jobs,
+                    max_memory,
+                    keep_subprocesses=keep_subprocesses,
+                    metrics=sink,
+                )
+            workers.append(AsyncWorker(queue, slots, grace, name, pool))
+        run_event_loop(_run(queues, workers, relays, grace, burst))
 
 
 def _serve_metrics(

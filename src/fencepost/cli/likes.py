@@ -8,7 +8,6 @@ import copy
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -16,10 +15,12 @@ import click
 from fencepost._core.keys import bounded
 from fencepost.cli.campus import installation_options, make_settings
 from fencepost.cli.dead_letters import ListByDefault, all_option, require_selection, yes_option
-from fencepost.cli.likes_runner import call, flusher, run_command
+from fencepost.cli.likes_runner import call, enter, run_command
 from fencepost.cli.log import log_to_stderr
-from fencepost.cli.output import echo, echo_json
+from fencepost.cli.output import echo, show, show_progress
 from fencepost.cli.params import DURATION
+from fencepost.cli.server import json_option
+from fencepost.dashboard.text import utc
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
@@ -49,8 +50,7 @@ def _common_options(command: Any) -> Any:
         help="package.module:name of a Likes or AsyncLikes object, or of a function that returns "
         "one or a context manager for one.",
     )
-    as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-    return installation_options(as_json(app(command)))
+    return installation_options(json_option(app(command)))
 
 
 @likes.command()
@@ -59,20 +59,15 @@ def status(as_json: bool, **options: Any) -> None:
     """Show the changes that are not yet in SQL, and why they wait."""
     from fencepost.likes.protocol.upgrade import UNFINISHED
 
-    async def run(cache: AnyLikes) -> int:
+    async def run(cache: AnyLikes) -> None:
         backlog = await call(cache.backlog)
         qualifier = "at least " if backlog.items > 1000 else ""
-        _print(
-            as_json,
-            backlog,
-            f"{backlog.items} items have {qualifier}{backlog.changes} pending changes; "
-            f"the oldest is {backlog.oldest:.1f} s old"
-            if backlog.items
-            else f"no pending changes {_location(cache)}",
-            *([f"changes are waiting: {backlog.failure}"] if backlog.failure else []),
-            *([UNFINISHED] if backlog.needs_upgrade else []),
-        )
-        return 0
+        pending = f"{backlog.items} items have {qualifier}{backlog.changes} pending changes"
+        summary = f"{pending}; the oldest is {backlog.oldest:.1f} s old"
+        lines = [summary if backlog.items else f"no pending changes {_location(cache)}"]
+        if backlog.failure:
+            lines.append(f"changes are waiting: {backlog.failure}")
+        show(as_json, backlog, [*lines, UNFINISHED] if backlog.needs_upgrade else lines)
 
     run_command(run, options)
 
@@ -90,17 +85,15 @@ def dead_letters() -> None:
     "limit",
     type=click.IntRange(1, _MAX_LISTED),
     default=20,
-    show_default=True,
     help="Maximum number of changes to list.",
 )
 def list_dead_letters(limit: int, as_json: bool, **options: Any) -> None:
     """List the likes and unlikes that the database rejected, newest first."""
 
-    async def run(cache: AnyLikes) -> int:
+    async def run(cache: AnyLikes) -> None:
         letters = await call(cache.dead_letters, limit)
         lines = [*map(_describe, letters)] or [f"no rejected changes {_location(cache)}"]
-        _print(as_json, letters, *lines)
-        return 0
+        show(as_json, letters, lines)
 
     run_command(run, options)
 
@@ -136,7 +129,7 @@ def replay(
             if item_id in (None, letter.item) and user_id in (None, letter.user)
         ]
         summary = f"saved {saved} dead letters {_location(cache)}; {len(left)} are left"
-        _print(as_json, {"replayed": saved, "left": len(left)}, summary, *map(_describe, left[:5]))
+        show(as_json, {"replayed": saved, "left": len(left)}, [summary, *map(_describe, left[:5])])
         return 1 if left else 0
 
     run_command(run, options)
@@ -153,10 +146,9 @@ def discard(
     if everything and not yes:
         click.confirm("Delete all dead letters permanently?", abort=True, err=True)
 
-    async def run(cache: AnyLikes) -> int:
+    async def run(cache: AnyLikes) -> None:
         count = await call(cache.discard_dead_letters, *_parse_ids(cache, item, user))
-        _print(as_json, {"discarded": count}, f"discarded {count} dead letters {_location(cache)}")
-        return 0
+        show(as_json, {"discarded": count}, [f"discarded {count} dead letters {_location(cache)}"])
 
     run_command(run, options)
 
@@ -175,16 +167,15 @@ def _parse_ids(cache: AnyLikes, item: str | None, user: str | None) -> tuple[Id 
 
 
 def _describe(letter: DeadLetter) -> str:
+    action = "like" if letter.liked else "unlike"
     return (
-        f"{datetime.fromtimestamp(letter.at, UTC):%Y-%m-%d %H:%M:%S}Z  "
-        f"{'like' if letter.liked else 'unlike'} of item {letter.item} "
-        f"by user {letter.user}: {letter.reason}"
+        f"{utc(letter.at)}  {action} of item {letter.item} by user {letter.user}: {letter.reason}"
     )
 
 
 @likes.command()
 @_common_options
-@click.option("--within", type=DURATION, default=30.0, show_default=True, help="Time limit.")
+@click.option("--within", type=DURATION, default=30.0, help="Time limit.")
 def drain(within: float, as_json: bool, **options: Any) -> None:
     """Flush all pending changes to SQL now. Exits 1 if any remain."""
 
@@ -198,7 +189,7 @@ def drain(within: float, as_json: bool, **options: Any) -> None:
         async with _progress(as_json, describe):
             left = await call(cache.drain, within)
         summary = f"{before} items were pending {_location(cache)}; {left} are left"
-        _print(as_json, {"waited": before, "left": left}, summary)
+        show(as_json, {"waited": before, "left": left}, [summary])
         return 1 if left else 0
 
     run_command(run, options)
@@ -207,12 +198,7 @@ def drain(within: float, as_json: bool, **options: Any) -> None:
 @likes.command()
 @_common_options
 @click.option(
-    "--drain",
-    "seconds",
-    type=DURATION,
-    default=5.0,
-    show_default=True,
-    help="Time limit for the final flush.",
+    "--drain", "seconds", type=DURATION, default=5.0, help="Time limit for the final flush."
 )
 def flush(seconds: float, as_json: bool, **options: Any) -> None:
     """Run a flusher until SIGTERM or Ctrl-C. Any number can run at once."""
@@ -223,13 +209,14 @@ def flush(seconds: float, as_json: bool, **options: Any) -> None:
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
         log_to_stderr()
         echo(f"flushing {cache.name!r}; stop with Ctrl-C or SIGTERM", err=True)
-        async with flusher(cache, seconds):
+        async with contextlib.AsyncExitStack() as stack:
+            await enter(stack, cache.flusher(drain=seconds))
             await stop.wait()
             echo("stopping after a final flush", err=True)
         left, stats = (await call(cache.backlog)).items, cache.stats()
         saved = stats["entries"] - stats["stuck"]
         summary = f"flushed {saved} changes; {left} items are left in the journal"
-        _print(as_json, {**stats, "left": left}, summary)
+        show(as_json, {**stats, "left": left}, [summary])
         return 1 if left else 0
 
     run_command(run, options)
@@ -246,7 +233,7 @@ def adopt(as_json: bool, **options: Any) -> None:
     """
     is_campus = options["app"] is None
 
-    async def run(cache: AnyLikes) -> int:
+    async def run(cache: AnyLikes) -> None:
         await call(cache.adopt_database)
         if is_campus and (settings := make_settings(**options)).data.is_dir():
             from fencepost.campus.installation import remember
@@ -254,8 +241,7 @@ def adopt(as_json: bool, **options: Any) -> None:
             remember(settings)
         items = (await call(cache.backlog)).items
         summary = f"adopted the database {_location(cache)}; {items} items are pending"
-        _print(as_json, {"pending": items}, summary)
-        return 0
+        show(as_json, {"pending": items}, [summary])
 
     run_command(run, options)
 
@@ -269,11 +255,10 @@ def finish_upgrade(undo: bool, as_json: bool, **options: Any) -> None:
     Those releases are rejected from then on. The command is safe under traffic, and can be repeated.
     """
 
-    async def run(cache: AnyLikes) -> int:
+    async def run(cache: AnyLikes) -> None:
         await call(cache.finish_upgrade, undo=undo)
         summary = f"the upgrade is {'undone' if undo else 'finished'} {_location(cache)}"
-        _print(as_json, {"needs_upgrade": undo}, summary)
-        return 0
+        show(as_json, {"needs_upgrade": undo}, [summary])
 
     run_command(run, options)
 
@@ -318,7 +303,7 @@ def _compare(sample: int | None, as_json: bool, options: dict[str, Any], *, fix:
             summary += " and repaired"
         if not report.items:
             summary += f" {_location(cache)}"
-        _print(as_json, report, *lines, summary)
+        show(as_json, report, [*lines, summary])
         return 1 if lines and not fix else 0
 
     run_command(run, options)
@@ -334,7 +319,7 @@ async def _progress(quiet: bool, describe: Callable[[], Awaitable[str]]) -> Asyn
     async def update() -> None:
         while True:
             await asyncio.sleep(0.5)
-            click.echo(f"\r\x1b[K{await describe()} …", nl=False, err=True)
+            show_progress(await describe(), quiet=quiet)
 
     task = asyncio.create_task(update())
     try:
@@ -343,16 +328,8 @@ async def _progress(quiet: bool, describe: Callable[[], Awaitable[str]]) -> Asyn
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError, FencepostError):
             await task
-        click.echo("\r\x1b[K", nl=False, err=True)
+        show_progress("", quiet=quiet)
 
 
 def _location(cache: AnyLikes) -> str:
     return f"for {cache.name!r} in namespace {cache.namespace!r}"
-
-
-def _print(as_json: bool, value: object, *lines: str) -> None:
-    if as_json:
-        echo_json(value)
-    else:
-        for line in lines:
-            echo(line)

@@ -7,7 +7,7 @@ import contextlib
 import inspect
 import os
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     AnyLikes = AsyncLikes | Likes
 
 T = TypeVar("T")
+Action = Callable[[T], Awaitable[int | None]]
+"""The work of a command. It returns the exit status, or None for 0."""
 
 
 async def call(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -33,22 +35,14 @@ async def call(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     return await asyncio.to_thread(method, *args, **kwargs)
 
 
-@contextlib.asynccontextmanager
-async def flusher(cache: AnyLikes, drain: float) -> AsyncIterator[None]:
-    """Run the flusher of either API during the block."""
-    async with contextlib.AsyncExitStack() as stack:
-        await _enter(stack, cache.flusher(drain=drain))
-        yield
-
-
-def run_command(action: Callable[[AnyLikes], Awaitable[int]], options: dict[str, Any]) -> None:
+def run_command(action: Action[AnyLikes], options: dict[str, Any]) -> None:
     """Run ``action`` on the like cache that ``options`` select, and exit with its result."""
     run_on(lambda stack: open_likes(stack, options.pop("app"), options), action)
 
 
 def run_on(
     open_target: Callable[[contextlib.AsyncExitStack], Awaitable[T]],
-    action: Callable[[T], Awaitable[int]],
+    action: Action[T],
 ) -> None:
     """Run ``action`` on the object that ``open_target`` returns, and exit with its result."""
 
@@ -57,7 +51,7 @@ def run_on(
         asyncio.get_running_loop().set_default_executor(executor)
         try:
             async with contextlib.AsyncExitStack() as stack:
-                code = await action(await open_target(stack))
+                code = await action(await open_target(stack)) or 0
         except click.ClickException as error:
             failure = error
         except FencepostError as error:
@@ -127,14 +121,14 @@ async def open_app(stack: contextlib.AsyncExitStack, app: str, *types: type) -> 
         target = target()
     if inspect.isawaitable(target):
         target = await target
-    target = await _enter(stack, target)
+    target = await enter(stack, target)
     if not isinstance(target, types):
         expected = " or ".join(kind.__name__ for kind in types)
         raise click.ClickException(f"--app {app} is {type(target).__name__}, not {expected}")
     return target
 
 
-async def _enter(stack: contextlib.AsyncExitStack, target: Any) -> Any:
+async def enter(stack: contextlib.AsyncExitStack, target: Any) -> Any:
     """Enter a sync or async context manager. Return any other object unchanged."""
     if hasattr(target, "__aenter__"):
         return await stack.enter_async_context(target)

@@ -41,7 +41,10 @@ class _MainGroup(click.Group):
             raise
 
 
-@click.group(cls=_MainGroup, context_settings={"help_option_names": ["-h", "--help"]})
+_SETTINGS = {"help_option_names": ["-h", "--help"], "show_default": True}
+
+
+@click.group(cls=_MainGroup, context_settings=_SETTINGS)
 @click.version_option(__version__, prog_name="fencepost")
 def main() -> None:
     """Caching and coordination on Redis or Valkey."""

@@ -78,7 +78,6 @@ data_option = setting(
     "--data",
     type=DataFolder(),
     default=Path(".data"),
-    show_default=True,
     help="The data folder of `fencepost serve` or Client.embedded(). It supplies the server, the"
     " database and the namespace unless you name others.",
 )

@@ -8,21 +8,16 @@ from typing import Any
 
 import click
 
-from fencepost.cli.output import echo, echo_json, printable
+from fencepost.cli.output import reported, show
 from fencepost.cli.params import DURATION
 from fencepost.cli.server import json_option, namespace_option
-from fencepost.errors import FencepostError
 from fencepost.lock.quorum.admission import ServerStatus
 from fencepost.quorum import MAX_TTL, Quorum
 
 
 def _options(command: Any) -> Any:
     command = click.option(
-        "--max-ttl",
-        type=DURATION,
-        default=MAX_TTL,
-        show_default=True,
-        help="The max_ttl that the application uses.",
+        "--max-ttl", type=DURATION, default=MAX_TTL, help="The max_ttl that the application uses."
     )(json_option(command))
     urls = click.argument("urls", metavar="URL...", nargs=-1, required=True)
     return urls(namespace_option(command))
@@ -80,25 +75,14 @@ def _run(
     as_json: bool,
     action: Callable[[Quorum], list[ServerStatus]],
 ) -> None:
-    try:
-        with Quorum(urls, namespace=namespace, max_ttl=max_ttl, timeout=2.0) as servers:
-            locations = servers.locations
-            statuses = action(servers)
-    except FencepostError as error:
-        raise click.ClickException(printable(error)) from error
-    if as_json:
-        rows = [
-            {"server": url, **asdict(row)} for url, row in zip(locations, statuses, strict=True)
-        ]
-        echo_json(rows)
-    else:
-        for url, row in zip(locations, statuses, strict=True):
-            left = f", {row.left:.1f} s left" if row.left else ""
-            summary = (
-                f"voting, highest fence {row.high}"
-                if row.votes
-                else f"not voting: {row.trouble}{left}"
-            )
-            echo(f"{url}: {summary}")
-    if sum(row.votes for row in statuses) <= len(statuses) // 2:
+    with reported(), Quorum(urls, namespace=namespace, max_ttl=max_ttl, timeout=2.0) as servers:
+        statuses = list(zip(servers.locations, action(servers), strict=True))
+    rows = [{"server": url, **asdict(row)} for url, row in statuses]
+    show(as_json, rows, [f"{url}: {_describe(row)}" for url, row in statuses])
+    if sum(row.votes for _, row in statuses) <= len(statuses) // 2:
         raise SystemExit(1)
+
+
+def _describe(row: ServerStatus) -> str:
+    left = f", {row.left:.1f} s left" if row.left else ""
+    return f"voting, highest fence {row.high}" if row.votes else f"not voting: {row.trouble}{left}"

@@ -23,21 +23,28 @@ if TYPE_CHECKING:
 
 @click.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
 @click.option(
-    "--out", type=LocalPath(dir_okay=False, path_type=Path), default=Path("trace.u32le"),
-    show_default=True, help="The trace file to write.",
-)  # fmt: skip
+    "--out",
+    type=LocalPath(dir_okay=False, path_type=Path),
+    default=Path("trace.u32le"),
+    help="The trace file to write.",
+)
 @click.option(
-    "--rate", type=click.FloatRange(0, 1, min_open=True), default=0.1, show_default=True,
+    "--rate",
+    type=click.FloatRange(0, 1, min_open=True),
+    default=0.1,
     help="Fraction of the keys to sample. Pass the same value to `simulate --sampled`.",
-)  # fmt: skip
+)
 @click.option(
-    "--limit", type=click.IntRange(1), default=10_000_000, show_default=True,
+    "--limit",
+    type=click.IntRange(1),
+    default=10_000_000,
     help="Maximum number of requests to record.",
-)  # fmt: skip
+)
 @click.option(
-    "--match", default="*", show_default=True,
+    "--match",
+    default="*",
     help="Record only Redis keys that match this glob, such as '*:cache:products:*'.",
-)  # fmt: skip
+)
 @click.argument("program", nargs=-1, required=True, type=click.UNPROCESSED)
 def record(out: Path, rate: float, limit: int, match: str, program: tuple[str, ...]) -> None:
     """Run PROGRAM and record the keys that it reads, for `fencepost simulate`.

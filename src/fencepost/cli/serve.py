@@ -11,7 +11,7 @@ from fencepost.cli.log import log_to_stderr
 from fencepost.cli.params import DURATION, setting
 
 
-@click.command(context_settings={"show_default": True})
+@click.command()
 @click.option("--host", default="127.0.0.1", help="Address to listen on.")
 @click.option(
     "--port", type=click.IntRange(0, 65535), default=8000, help="Port; 0 picks a free one."

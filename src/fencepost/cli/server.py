@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Coroutine, Iterable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -12,7 +13,8 @@ import click
 from click.core import ParameterSource
 
 from fencepost import Client
-from fencepost.cli.output import echo, printable
+from fencepost._core.port import run_sync
+from fencepost.cli.output import echo, reported, show
 from fencepost.cli.params import URL, data_option, is_default, setting
 from fencepost.errors import FencepostError, ServerError
 from fencepost.server import installation
@@ -21,7 +23,6 @@ from fencepost.wire.config import parse_endpoint
 
 T = TypeVar("T")
 
-_DATA = "fencepost.data"
 
 url_option = setting("--url", **URL, help="The Redis or Valkey URL.")
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
@@ -33,19 +34,47 @@ namespace_option = setting(
 )
 
 
-def server_options(command: Any) -> Any:
-    """Add ``--url``, ``--data``, ``--namespace`` and ``--json`` to a command.
+@dataclass(frozen=True)
+class Target:
+    """The server and namespace that a command works on, and the form of its output."""
 
-    The command receives no ``data``. If its ``url`` is None, ``with_client`` uses the data folder.
-    """
+    url: str | None
+    data: Path
+    namespace: str
+    as_json: bool
+
+    @functools.cached_property
+    def client(self) -> Client:
+        """A client that is closed when the command ends. Without a URL, the folder decides."""
+        client = Client(self.url or server_of(self.data), namespace=self.namespace)
+        return click.get_current_context().with_resource(client)
+
+    def describe(self, kind: str, name: str) -> str:
+        """Name a queue or a cache together with its namespace."""
+        return f"{kind} {name!r} in namespace {self.namespace!r}"
+
+    def print(self, value: object, lines: Iterable[str], *, ok: bool = True) -> None:
+        """Print ``value`` as JSON or ``lines`` as text, and exit with status 1 unless ``ok``."""
+        show(self.as_json, value, lines)
+        if not ok:
+            raise SystemExit(1)
+
+
+def server_options(command: Any) -> Any:
+    """Add ``--url``, ``--data``, ``--namespace`` and ``--json``, and pass them as a ``Target``."""
 
     @functools.wraps(command)
-    def with_data(*, url: str | None, data: Path, namespace: str, **options: Any) -> Any:
-        click.get_current_context().meta[_DATA] = data
+    def run(*, url: str | None, data: Path, namespace: str, as_json: bool, **own: Any) -> Any:
         url, namespace = resolve(url, data, namespace)
-        return command(url=url, namespace=namespace, **options)
+        click.get_current_context().obj = Target(url, data, namespace, as_json)
+        return pass_target(command)(**own)
 
-    return url_option(data_option(namespace_option(json_option(with_data))))
+    return url_option(data_option(namespace_option(json_option(run))))
+
+
+def pass_target(command: Any) -> Any:
+    """Pass the group's ``Target`` to a subcommand, and report any fencepost error in one line."""
+    return click.pass_obj(reported()(command))
 
 
 def resolve(url: str | None, data: Path, namespace: str) -> tuple[str | None, str]:
@@ -54,7 +83,7 @@ def resolve(url: str | None, data: Path, namespace: str) -> tuple[str | None, st
     if url and is_default("data") and not _records_server(data, url):
         return url, namespace  # A folder that happens to be here is another installation.
     source = click.get_current_context().get_parameter_source
-    try:
+    with reported(OSError):
         # The command line overrides the environment, except where that supplies a password.
         if (
             source("data") is ParameterSource.COMMANDLINE
@@ -65,8 +94,6 @@ def resolve(url: str | None, data: Path, namespace: str) -> tuple[str | None, st
             url = None
         if is_default("namespace"):
             namespace = installation.namespace_of(data) or namespace
-    except (FencepostError, OSError) as error:
-        raise click.ClickException(printable(error)) from error
     return url, namespace
 
 
@@ -109,20 +136,10 @@ class ServerGroup(click.Group):
         return super().parse_args(ctx, before + rest)
 
 
-def with_client(url: str | None, namespace: str, work: Callable[[Client], Any]) -> Any:
-    """Call ``work`` with a client, and report any fencepost error in one line."""
+def read_or_skip(name: str, read: Coroutine[Any, Any, T]) -> list[T]:
+    """Return ``[run_sync(read)]``, or warn and return ``[]`` so that one bad key hides no others."""
     try:
-        server = url or server_of(click.get_current_context().meta[_DATA])
-        with Client(server, namespace=namespace) as client:
-            return work(client)
-    except FencepostError as error:
-        raise click.ClickException(printable(error)) from error
-
-
-def read_or_skip(name: str, read: Callable[..., T], *args: Any) -> list[T]:
-    """Return ``[read(*args)]``, or warn and return ``[]`` so that one bad key hides no others."""
-    try:
-        return [read(*args)]
+        return [run_sync(read)]
     except ServerError as error:
         echo(f"{name} is left out because it cannot be read: {error}", err=True)
         return []

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import json
-import sys
 from pathlib import Path
 
 import click
 
-from fencepost.cli.output import echo, printable
+from fencepost.cli.output import echo, echo_json, printable, reported, show_progress
 from fencepost.cli.params import LocalPath
-from fencepost.errors import Refused
+from fencepost.cli.server import json_option
 from fencepost.local import simulate as engine
 from fencepost.local.trace import Format, read_trace
 
@@ -37,14 +35,16 @@ _WIDTH = 40  # The length of a bar at 100%.
     "--column", help="The table column with the keys: its name, or its index starting at 0."
 )
 @click.option(
-    "--sampled", type=click.FloatRange(0, 1, min_open=True), default=1.0, show_default=True,
+    "--sampled",
+    type=click.FloatRange(0, 1, min_open=True),
+    default=1.0,
     help="Fraction of the keys in the trace, as given to `fencepost record --rate`.",
-)  # fmt: skip
+)
 @click.option(
     "--requests", type=click.IntRange(1),
     help="Total requests before sampling, as printed by `fencepost record`. Improves the estimate.",
 )  # fmt: skip
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option
 def simulate(
     trace: str,
     policies: tuple[str, ...],
@@ -60,43 +60,21 @@ def simulate(
     TRACE is a file, optionally compressed as .gz or .xz, or - for standard input. The results
     include "belady", the optimal policy that knows all future requests.
     """
-    try:
-        keys = read_trace(
-            trace, kind, column, lambda message: echo(f"Warning: {message}", err=True)
-        )
+
+    def progress(policy: str, size: int) -> None:
+        show_progress(f"{policy} at {size:,}", quiet=as_json)
+
+    with reported(OSError):
+        keys = read_trace(trace, kind, column, lambda text: echo(f"Warning: {text}", err=True))
         distinct = len(set(keys))
-        show_progress = sys.stderr.isatty() and not as_json
-
-        def progress(policy: str, size: int) -> None:
-            if show_progress:
-                click.echo(f"\r\x1b[K{policy} at {size:,} …", nl=False, err=True)
-
-        result = engine.simulate(
-            keys,
-            policies,
-            [_size(text, distinct, sampled) for text in sizes],
-            sampled,
-            requests,
-            progress,
-        )
-        if show_progress:
-            click.echo("\r\x1b[K", nl=False, err=True)
-    except (Refused, OSError) as error:
-        raise click.ClickException(printable(error)) from error
+        counts = [_size(text, distinct, sampled) for text in sizes]
+        result = engine.simulate(keys, policies, counts, sampled, requests, progress)
+    show_progress("", quiet=as_json)
     policy, size, reason = result.recommend()
     if as_json:
-        click.echo(
-            json.dumps(
-                {
-                    "requests": result.requests,
-                    "keys": result.keys,
-                    "sampled": result.sampled,
-                    "ceiling": result.ceiling,
-                    "ratios": result.ratios,
-                    "recommended": {"policy": policy, "size": size, "reason": reason},
-                }
-            )
-        )
+        fields = ("requests", "keys", "sampled", "ceiling", "ratios")
+        summary = {name: getattr(result, name) for name in fields}
+        echo_json({**summary, "recommended": {"policy": policy, "size": size, "reason": reason}})
         return
     name = "stdin" if trace == "-" else printable(Path(trace).name)
     click.echo(

@@ -11,71 +11,56 @@ from typing import TYPE_CHECKING
 
 import click
 
-from fencepost import Client
 from fencepost._core.port import run_sync
-from fencepost.cli.output import echo, echo_json, printable
+from fencepost.cli.output import printable
 from fencepost.cli.params import Duration
-from fencepost.cli.server import server_options, with_client
+from fencepost.cli.server import Target, server_options
 from fencepost.hotkeys.protocol import tracker_context
 
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from fencepost.hotkeys.scripts import Merged
+    from fencepost.hotkeys.scripts import HotKey, Merged
     from fencepost.hotkeys.server import ServerKey
 
 
 @click.command()
 @server_options
 @click.option(
-    "-n",
-    "limit",
-    type=click.IntRange(1, 1000),
-    default=20,
-    show_default=True,
-    help="Maximum number of keys.",
+    "-n", "limit", type=click.IntRange(1, 1000), default=20, help="Maximum number of keys."
 )
 @click.option("--once", is_flag=True, help="Print once and exit. Implied by --json and by a pipe.")
 @click.option(
     "--every",
     type=Duration(0.1, 3600),
     default=1.0,
-    show_default=True,
     help="Time between refreshes, or the measuring time with --server.",
 )
 @click.option(
     "--server", is_flag=True, help="Print the server's HOTKEYS or LFU statistics instead."
 )
-def top(
-    url: str | None,
-    namespace: str,
-    as_json: bool,
-    limit: int,
-    once: bool,
-    every: float,
-    server: bool,
-) -> None:
+def top(target: Target, limit: int, once: bool, every: float, server: bool) -> None:
     """Show the most requested keys, with their reads and writes per second.
 
     The data comes from the processes that have called client.hotkeys.start().
     """
+    client, namespace = target.client, target.namespace
 
-    def show(client: Client) -> None:
-        def read() -> Merged:
-            return run_sync(tracker_context(namespace).read(client.port, limit))
+    def read() -> Merged:
+        return run_sync(tracker_context(namespace).read(client.port, limit))
 
-        if server:
-            _print_server(client.hotkeys.server_top(limit, seconds=every), namespace, as_json)
-        elif as_json:
-            merged = read()
-            keys = [{**asdict(key), "hot": key.hot} for key in merged.keys]
-            echo_json({"at": merged.at, "processes": merged.processes, "keys": keys})
-        elif once or not sys.stdout.isatty():
-            _print(read(), namespace)
-        else:
-            _live(read, every, namespace)
-
-    with_client(url, namespace, show)
+    if server:
+        keys = client.hotkeys.server_top(limit, seconds=every)
+        nothing = f"the server reports no keys in namespace {namespace!r}"
+        target.print([key._asdict() for key in keys], [*map(_format_server_key, keys)] or [nothing])
+    elif target.as_json or once or not sys.stdout.isatty():
+        merged = read()
+        rows = [{**asdict(key), "hot": key.hot} for key in merged.keys]
+        lines = [_format_key(key, merged.at) for key in merged.keys]
+        value = {"at": merged.at, "processes": merged.processes, "keys": rows}
+        target.print(value, lines or [_summary(merged, namespace)])
+    else:
+        _live(read, every, namespace)
 
 
 def _summary(merged: Merged, namespace: str) -> str:
@@ -86,28 +71,18 @@ def _summary(merged: Merged, namespace: str) -> str:
     return f"reporting processes: {merged.processes}"
 
 
-def _print(merged: Merged, namespace: str) -> None:
-    if not merged.keys:
-        echo(_summary(merged, namespace))
-    for key in merged.keys:
-        since = "" if key.since is None else f", hot for {max(merged.at - key.since, 0):.0f} s"
-        echo(
-            f"{key.name}: {key.estimate:,} (+{key.error:,}) calls/s, {key.reads:,} reads, "
-            f"{key.writes:,} writes{since}"
-        )
+def _format_key(key: HotKey, now: float) -> str:
+    since = "" if key.since is None else f", hot for {max(now - key.since, 0):.0f} s"
+    return (
+        f"{key.name}: {key.estimate:,} (+{key.error:,}) calls/s, {key.reads:,} reads, "
+        f"{key.writes:,} writes{since}"
+    )
 
 
-def _print_server(keys: list[ServerKey], namespace: str, as_json: bool) -> None:
-    if as_json:
-        echo_json([key._asdict() for key in keys])
-        return
-    if not keys:
-        echo(f"the server reports no keys in namespace {namespace!r}")
-    for key in keys:
-        if key.counter is not None:
-            echo(f"{key.key}: counter {key.counter}")
-        else:
-            echo(f"{key.key}: {key.cpu or 0:.1%} of CPU time, {key.net or 0:.1%} of traffic")
+def _format_server_key(key: ServerKey) -> str:
+    if key.counter is not None:
+        return f"{key.key}: counter {key.counter}"
+    return f"{key.key}: {key.cpu or 0:.1%} of CPU time, {key.net or 0:.1%} of traffic"
 
 
 def _live(read: Callable[[], Merged], every: float, namespace: str) -> None:

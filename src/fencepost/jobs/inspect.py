@@ -8,7 +8,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from fencepost._core import commands
-from fencepost._core.keys import escape, unescape
+from fencepost._core.keys import unescape
 from fencepost._core.port import Port
 from fencepost.jobs.limits import PARKED
 from fencepost.jobs.protocol import MAX_BATCH, QueueContext, server_time_ms
@@ -203,18 +203,6 @@ async def long_running(
         if (duration := (now_ms - int(since_ms)) / 1000) > seconds:
             found[unescape(id)] = worker, duration
     return found
-
-
-async def queues(io: Port, namespace: str) -> list[str]:
-    """Return the sorted names of the queues in a namespace."""
-    prefix = f"{{{escape(namespace)}:jobs:"
-    pattern = "".join(f"\\{char}" if char in "*?[]\\^-" else char for char in prefix) + "*}:[bqwk]"
-    names, cursor = set[str](), b"0"
-    while True:
-        cursor, keys = await io.run(commands.read("SCAN", cursor, "MATCH", pattern, "COUNT", 1000))
-        names |= {unescape(key.decode().removeprefix(prefix).rpartition("}:")[0]) for key in keys}
-        if cursor == b"0":
-            return sorted(names)
 
 
 async def exists(io: Port, queue: QueueContext) -> bool:
