@@ -84,42 +84,51 @@ class LockTarget:
         """The number of permits that a lease holds."""
         return 1
 
+    @property
+    def deadlines(self) -> str:
+        """The key that records when each lease expires."""
+        return self.keys.record
+
     def renamed(self, namespace: str, name: str) -> LockTarget:
         """Return the same kind of target under another name."""
         return replace(self, name=name, keys=lock_keys(namespace, name))
 
     def acquire_call(self, request: AcquireRequest) -> Call[Any]:
         """Build the idempotent call that acquires the lock or joins its queue."""
-        keys = self.keys
+        keys, tombstone = self.keys, self.keys.ended(request.attempt)
         return self.scripts.acquire(
-            (
-                keys.lock,
-                keys.fences,
-                keys.queue,
-                keys.alive,
-                keys.ended(request.attempt),
-                keys.record,
-            ),
+            (keys.lock, keys.fences, keys.queue, keys.alive, tombstone, keys.record),
             request.arguments(),
         )
 
     def renew_call(self, attempt: str, ttl: float) -> Call[Any]:
         """Build the call that renews a lease."""
-        return self.scripts.renew((self.keys.lock, self.keys.record), (attempt, ms(ttl)))
+        return self.scripts.renew((self.keys.lock, self.deadlines), (attempt, ms(ttl)))
 
     def release_call(self, attempt: str) -> Call[Any]:
         """Build the call that releases a lease."""
         keys = self.keys
         return self.scripts.release(
-            (keys.lock, keys.queue, keys.alive, keys.record), (attempt, keys.channel)
+            (keys.lock, keys.queue, keys.alive, self.deadlines), (attempt, keys.channel)
         )
 
     def undo_call(self, attempt: str) -> Call[Any]:
         """Build the call that removes an attempt in any state and writes its tombstone."""
         keys = self.keys
         return self.scripts.undo(
-            (keys.lock, keys.queue, keys.alive, keys.ended(attempt), keys.record),
+            (keys.lock, keys.queue, keys.alive, keys.ended(attempt), self.deadlines),
             (attempt, keys.channel, ms(TOMBSTONE_TTL)),
+        )
+
+    def inspect_call(self) -> Call[Any]:
+        """Build the call that reads the holders."""
+        return self.scripts.inspect((self.keys.lock, self.keys.queue, self.deadlines))
+
+    def force_release_call(self, *selection: Argument) -> Call[Any]:
+        """Build the call that removes the holders. A shared lock takes a fencing token or ``""``."""
+        keys = self.keys
+        return self.scripts.force_release(
+            (keys.lock, keys.queue, keys.alive, self.deadlines), (keys.channel, *selection)
         )
 
     def describe(self) -> str:
@@ -140,18 +149,12 @@ class LockTarget:
 
     async def inspect(self, io: Any) -> Holder | None:
         """Return the current holder, if any."""
-        reply = await io.run(
-            self.scripts.inspect((self.keys.lock, self.keys.queue, self.keys.record))
-        )
+        reply = await io.run(self.inspect_call())
         return reply if isinstance(reply, Holder) else None
 
     async def force_release(self, io: Any) -> Holder | None:
         """Remove and return the current holder, if any."""
-        keys = self.keys
-        call = self.scripts.force_release(
-            (keys.lock, keys.queue, keys.alive, keys.record), (keys.channel,)
-        )
-        reply = await io.run(call)
+        reply = await io.run(self.force_release_call())
         return reply if isinstance(reply, Holder) else None
 
     async def broadcast(self, io: Any, call: Call[Any]) -> None:
@@ -399,15 +402,3 @@ async def release(
             clean_up()
         # After a lost reply, LOST can mean that the first request released the lock.
         return unknown or not isinstance(reply, Lost)
-
-
-async def undo(io: Port, cleanup: AcquireCleanup, tries: int = 10) -> bool:
-    """Clean up an attempt and return whether that was confirmed. If not, its keys expire."""
-    for failures in range(tries):
-        try:
-            await io.run(cleanup.target.undo_call(cleanup.attempt))
-        except (Unavailable, OutcomeUnknown):
-            await io.sleep(RETRY.delay(failures, io.chance()))
-        else:
-            return True
-    return False

@@ -25,7 +25,7 @@ from fencepost._core.keys import lock_keys
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.lock.options import MAX_FENCE
-from fencepost.lock.protocol import TOMBSTONE_TTL, AcquireRequest, LockTarget, ms
+from fencepost.lock.protocol import AcquireRequest, LockTarget
 from fencepost.lock.scripts import SHARED_SCRIPTS, Holder, Scripts
 
 RWLOCK_PERMITS: Final = 1_000_000
@@ -54,6 +54,10 @@ class SharedTarget(LockTarget):
         return 1 if self.mode else self.requested
 
     @property
+    def deadlines(self) -> str:
+        return self.keys.ends
+
+    @property
     def mode(self) -> str:
         """``"read"`` or ``"write"`` for a read/write lock, and empty for a semaphore."""
         if self.permits < RWLOCK_PERMITS:
@@ -71,22 +75,6 @@ class SharedTarget(LockTarget):
             (*request.arguments(), self.requested, self.permits, self.rank, keys.channel),
         )
 
-    def renew_call(self, attempt: str, ttl: float) -> Call[Any]:
-        return self.scripts.renew((self.keys.lock, self.keys.ends), (attempt, ms(ttl)))
-
-    def release_call(self, attempt: str) -> Call[Any]:
-        keys = self.keys
-        return self.scripts.release(
-            (keys.lock, keys.queue, keys.alive, keys.ends), (attempt, keys.channel)
-        )
-
-    def undo_call(self, attempt: str) -> Call[Any]:
-        keys = self.keys
-        return self.scripts.undo(
-            (keys.lock, keys.queue, keys.alive, keys.ended(attempt), keys.ends),
-            (attempt, keys.channel, ms(TOMBSTONE_TTL)),
-        )
-
     def describe(self) -> str:
         if self.mode:
             return f"{self.mode} lock {self.name!r}"
@@ -94,19 +82,13 @@ class SharedTarget(LockTarget):
 
     async def holders(self, io: Port) -> tuple[Holder, ...]:
         """Return the current holders, ordered by expiry."""
-        keys = self.keys
-        reply = await io.run(self.scripts.inspect((keys.lock, keys.queue, keys.ends)))
-        return tuple(map(self._with_mode, reply.holders))
+        return tuple(map(self._with_mode, (await io.run(self.inspect_call())).holders))
 
     async def remove_holders(self, io: Port, fence: int | None) -> tuple[Holder, ...]:
         """Remove and return the holder with the token ``fence``, or all holders if it is None."""
         if fence is not None:
             validate.integer("fence", fence, 0, MAX_FENCE)
-        keys = self.keys
-        call = self.scripts.force_release(
-            (keys.lock, keys.queue, keys.alive, keys.ends),
-            (keys.channel, "" if fence is None else fence),
-        )
+        call = self.force_release_call("" if fence is None else fence)
         return tuple(map(self._with_mode, (await io.run(call)).holders))
 
     def _with_mode(self, holder: Holder) -> Holder:

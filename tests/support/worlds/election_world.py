@@ -13,7 +13,7 @@ from fencepost.lock import protocol
 from fencepost.lock.protocol import AcquireAttempt, AcquireCleanup, Grant
 from fencepost.lock.scripts import SCRIPTS, Scripts
 from fencepost.testing import Cell, SimPort, View
-from support.worlds.lock import Actor, LockWorld, NullWaiter
+from support.worlds.lock import Actor, LockWorld, NullWaiter, undo
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,7 +66,7 @@ class SimCandidate:
             grant = await protocol.acquire(io, target, request, NullWaiter(), progress)
         except (FencepostError, Cancelled):
             if progress.open and self.cleans_up:
-                await protocol.undo(io, AcquireCleanup(target, request.attempt), tries=4)
+                await undo(io, AcquireCleanup(target, request.attempt), tries=4)
             raise
         self.fences = (*self.fences, grant.fence)
         return SimTerm(request.attempt, grant, progress.in_doubt)
@@ -101,7 +101,7 @@ class SimCandidate:
         except (Unavailable, OutcomeUnknown, Cancelled):
             in_doubt = True
         if in_doubt:
-            await protocol.undo(io, AcquireCleanup(target, term.attempt), tries=4)
+            await undo(io, AcquireCleanup(target, term.attempt), tries=4)
 
 
 class ElectionWorld(LockWorld):

@@ -8,7 +8,7 @@ from typing import Any
 
 from fencepost._core.keys import lock_keys
 from fencepost._core.port import Cancelled, run_sync
-from fencepost.errors import FencepostError
+from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
 from fencepost.lock import protocol
 from fencepost.lock.protocol import (
     OVERTAKES,
@@ -161,7 +161,7 @@ class LockWorld:
                 grant = await protocol.acquire(io, target, request, NullWaiter(), progress)
             except (FencepostError, Cancelled) as error:
                 if progress.open and cleans_up:
-                    await protocol.undo(io, cleanup, tries=3)
+                    await undo(io, cleanup, tries=3)
                 return type(error).__name__
             try:
                 await io.call(enter, io.name)
@@ -173,7 +173,7 @@ class LockWorld:
             except (FencepostError, Cancelled):
                 kept, progress.in_doubt = True, True
             if progress.in_doubt and cleans_up:
-                await protocol.undo(io, cleanup, tries=3)
+                await undo(io, cleanup, tries=3)
             return grant.fence if kept else "lost"
 
         return actor
@@ -245,3 +245,15 @@ def take_step(scratch: ScratchServer, step: Any) -> Any:
     if step.kind == "run":
         return run_sync(scratch.port.run(step.calls[0]))
     return step.fn(*step.args) if step.kind == "call" else None
+
+
+async def undo(io: SimPort, cleanup: AcquireCleanup, tries: int = 10) -> bool:
+    """Clean up an attempt and return whether that was confirmed. If not, its keys expire."""
+    for failures in range(tries):
+        try:
+            await io.run(cleanup.target.undo_call(cleanup.attempt))
+        except (Unavailable, OutcomeUnknown):
+            await io.sleep(protocol.RETRY.delay(failures, io.chance()))
+        else:
+            return True
+    return False

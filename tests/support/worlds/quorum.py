@@ -201,7 +201,7 @@ class QuorumWorld:
 
     def force_releases(self, *servers: int) -> Actor:
         """Return an actor that force-releases the lock on some servers."""
-        scripts, locks = self.target.requests.scripts, self.locks
+        scripts, locks = self.target.scripts, self.locks
 
         async def actor(sim: SimPort) -> None:
             for number in servers:

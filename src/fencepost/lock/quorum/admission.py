@@ -86,9 +86,7 @@ async def admit(io: FanoutPort, requests: QuorumRequests, recent: Replies) -> in
             continue
         floor = max([other.high for other in others], default=0)
         by_clock = count(others, Voting) < max(needed, 1)
-        if (
-            by_clock
-        ):  # Too few servers kept their data, so use the client's and the server's clocks.
+        if by_clock:  # Too few servers kept their data, so use the client's and server's clocks.
             floor = max(floor, int(io.server_ms() * 1000))
         durable = await _is_durable(io, index, len(replies))
         calls[index] = requests.admit(index, reply.since, floor, by_clock, durable)

@@ -90,11 +90,11 @@ class QuorumTarget(LockTarget):
         return await release(io, self, attempt, cast("QuorumAttempt", progress), clean_up)
 
     async def inspect(self, io: FanoutPort) -> Holder | None:
-        replies = await io.each(self.requests.inspect(), all_replied)
+        replies = await io.each(self.requests.plain(LockTarget.inspect_call), all_replied)
         return majority_holder(replies, self.requests.majority)
 
     async def force_release(self, io: FanoutPort) -> Holder | None:
-        replies = await io.each(self.requests.force_release(), all_replied)
+        replies = await io.each(self.requests.plain(LockTarget.force_release_call), all_replied)
         return majority_holder(replies, self.requests.majority)
 
     async def broadcast(self, io: FanoutPort, call: Call[Any]) -> None:

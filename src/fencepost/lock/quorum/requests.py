@@ -11,10 +11,10 @@ from fencepost._core.port import Port
 from fencepost._core.script import SERVER, Call
 from fencepost.errors import OutcomeUnknown
 from fencepost.lock.protocol import (
-    TOMBSTONE_TTL,
     WAITER_TTL,
     AcquireAttempt,
     AcquireRequest,
+    LockTarget,
     Renewal,
     ms,
 )
@@ -148,19 +148,8 @@ class QuorumRequests:
         )
 
         def build(keys: LockKeys, incarnation: str) -> Call[Any]:
-            tombstone = keys.ended(request.attempt)
-            return self.scripts.vote(
-                (
-                    keys.lock,
-                    keys.fences,
-                    keys.queue,
-                    keys.alive,
-                    tombstone,
-                    incarnation,
-                    keys.record,
-                ),
-                args,
-            )
+            lock = (keys.lock, keys.fences, keys.queue, keys.alive, keys.ended(request.attempt))
+            return self.scripts.vote((*lock, incarnation, keys.record), args)
 
         return self._per_server(build)
 
@@ -181,36 +170,17 @@ class QuorumRequests:
             (*lease, int(rejoin), ms(self.max_ttl), SERVER),
         )
 
+    def plain(self, build: Callable[[LockTarget], Call[Any]]) -> list[Call[Any]]:
+        """Build an operation that treats each server's vote as a single-server lock."""
+        return self._per_server(lambda keys, _: build(LockTarget("", keys)))
+
     def release(self, attempt: str) -> list[Call[Any]]:
         """Build the calls that release the votes."""
-        return self._per_server(
-            lambda keys, _: self.scripts.release(
-                (keys.lock, keys.queue, keys.alive, keys.record), (attempt, keys.channel)
-            )
-        )
+        return self.plain(lambda vote: vote.release_call(attempt))
 
     def undo(self, attempt: str) -> list[Call[Any]]:
         """Build the calls that remove an attempt and write its tombstone."""
-        return self._per_server(
-            lambda keys, _: self.scripts.undo(
-                (keys.lock, keys.queue, keys.alive, keys.ended(attempt), keys.record),
-                (attempt, keys.channel, ms(TOMBSTONE_TTL)),
-            )
-        )
-
-    def inspect(self) -> list[Call[Any]]:
-        """Build the calls that read the holder."""
-        return self._per_server(
-            lambda keys, _: self.scripts.inspect((keys.lock, keys.queue, keys.record))
-        )
-
-    def force_release(self) -> list[Call[Any]]:
-        """Build the calls that remove any holder."""
-        return self._per_server(
-            lambda keys, _: self.scripts.force_release(
-                (keys.lock, keys.queue, keys.alive, keys.record), (keys.channel,)
-            )
-        )
+        return self.plain(lambda vote: vote.undo_call(attempt))
 
     def admit(
         self, server: int, since: int, floor: int, by_clock: bool, durable: bool

@@ -9,17 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from fencepost._core.script import Script, load_script
-from fencepost.lock.scripts import (
-    SCRIPTS,
-    Busy,
-    Ended,
-    Free,
-    Holder,
-    Lost,
-    Released,
-    Undone,
-    decode,
-)
+from fencepost.lock.scripts import Busy, Ended, Lost, decode
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,10 +120,6 @@ class VoteScripts:
     status: Script[Voting | Quarantined | Mismatch | InfoDenied]
     admit: Script[Voting | Quarantined | Mismatch | InfoDenied]
     init: Script[Voting | Mismatch | InfoDenied]
-    release: Script[Released | Lost] = SCRIPTS.release
-    undo: Script[Undone] = SCRIPTS.undo
-    force_release: Script[Holder | Free] = SCRIPTS.force_release
-    inspect: Script[Holder | Free] = SCRIPTS.inspect
 
 
 _NAMES: Final = ("vote", "agree", "renew_vote", "status", "admit", "init")

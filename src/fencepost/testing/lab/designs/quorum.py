@@ -11,7 +11,7 @@ from fencepost._core.keys import incarnation_key, lock_keys
 from fencepost._core.port import run_sync
 from fencepost._core.script import SERVER
 from fencepost.errors import FencepostError, FenceRefused
-from fencepost.lock.protocol import AcquireRequest, Grant, Renewal
+from fencepost.lock.protocol import AcquireRequest, Grant, LockTarget, Renewal
 from fencepost.lock.quorum import protocol
 from fencepost.lock.quorum.protocol import QuorumTarget
 from fencepost.lock.quorum.requests import QuorumRequests
@@ -199,7 +199,7 @@ class FencepostQuorum(Design):
         return actor
 
     def picture(self) -> dict[str, str]:
-        found = [run_sync(self.stage.port.run(call)) for call in self.requests.inspect()]
+        found = run_sync(self.stage.port.all(self.requests.plain(LockTarget.inspect_call)))
         votes = [state.owner if isinstance(state, Holder) else "–" for state in found]
         voting = [
             "yes" if self.redis.hget(b, "open") == "1" else "no" for b in self.requests.incarnations
