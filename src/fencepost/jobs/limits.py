@@ -95,8 +95,14 @@ def _check(limit: ConcurrencyLimit | RateLimit) -> None:
     validate.integer("limit", limit.limit, 1, MAX_LIMIT)
     if limit.key is not None and not callable(limit.key):
         raise Refused(f"key must be a function of the job's arguments, got {limit.key!r}")
-    if limit.name is not None and not (isinstance(limit.name, str) and 0 < len(limit.name) <= 200):
-        raise Refused(f"name must be a str of 1 to 200 characters, got {limit.name!r}")
+    check_name("name", limit.name)
+
+
+def check_name(option: str, name: str | None) -> str | None:
+    """Validate the optional name of a task or a limit."""
+    if name is not None and not (isinstance(name, str) and 0 < len(name) <= 200):
+        raise Refused(f"{option} must be a str of 1 to 200 characters, got {name!r}")
+    return name
 
 
 class TaskLimit(NamedTuple):

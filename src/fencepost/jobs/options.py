@@ -8,10 +8,11 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, TypeAlias, TypedDict
 
-from fencepost._core import validate
+from fencepost._core import option, validate
+from fencepost._core.option import OptionalSeconds, Seconds
 from fencepost._core.validate import Duration
 from fencepost.errors import Refused
-from fencepost.jobs.limits import MAX_LIMIT, ConcurrencyLimit, RateLimit
+from fencepost.jobs.limits import MAX_LIMIT, ConcurrencyLimit, RateLimit, check_name
 
 MIN_LEASE: Final = 0.1
 MAX_LEASE: Final = 3600.0
@@ -27,12 +28,6 @@ ExceptionTypes: TypeAlias = type[BaseException] | tuple[type[BaseException], ...
 def as_seconds(duration: Duration) -> float:
     """Return a duration that has already been validated as a number of seconds."""
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
-
-
-def _normalize(options: object, name: str, minimum: float = 0, maximum: float = MAX_DELAY) -> None:
-    """Validate a duration field of a frozen dataclass, and store it as seconds."""
-    seconds = validate.seconds(name, getattr(options, name), minimum, maximum)
-    object.__setattr__(options, name, seconds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,10 +47,10 @@ class Backoff:
     cap: Duration = 3600.0
 
     def __post_init__(self) -> None:
-        _normalize(self, "base")
+        object.__setattr__(self, "base", validate.seconds("base", self.base, 0, MAX_DELAY))
         validate.number("factor", self.factor, 1, 1000)
         validate.number("jitter", self.jitter, 0, 1)
-        _normalize(self, "cap")
+        object.__setattr__(self, "cap", validate.seconds("cap", self.cap, 0, MAX_DELAY))
 
     def delay(self, tries: int, chance: float) -> float:
         """Return the seconds to wait after ``tries`` failures. ``chance`` is a number in [0, 1)."""
@@ -66,7 +61,28 @@ class Backoff:
         return min(delay, as_seconds(self.cap)) * (1 - self.jitter + self.jitter * chance)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+def _unique(name: str, value: str | Duration | None) -> str | float | None:
+    if isinstance(value, str):
+        validate.choice(name, value, ("pending", "running"))
+        return value
+    return None if value is None else validate.seconds(name, value, 0.001, MAX_DELAY)
+
+
+def _field_names(name: str, value: object) -> tuple[str, ...]:
+    names = (value,) if isinstance(value, str) else value
+    if not (isinstance(names, Collection) and all(isinstance(each, str) for each in names)):
+        raise Refused(f"{name} must be a list of field names, got {value!r}")
+    return tuple(names)
+
+
+def _exception_types(name: str, value: object) -> object:
+    for item in value if isinstance(value, tuple) else (value,):
+        if not (isinstance(item, type) and issubclass(item, BaseException)):
+            raise Refused(f"{name} must be an exception class or a tuple of them, got {value!r}")
+    return value
+
+
+@option.group
 class TaskOptions:
     """Options of a task. Durations are seconds or ``timedelta`` objects.
 
@@ -103,65 +119,35 @@ class TaskOptions:
             know them, or ``"*"`` for all. A job with other unknown fields waits for a newer worker.
     """
 
-    name: str | None = None
-    retries: int = 3
+    name: str | None = option.checked(None, check_name)
+    retries: int = option.integer(3, 0, 1_000_000)
     backoff: Backoff = Backoff()
-    retry_on: ExceptionTypes = BaseException
-    no_retry_on: ExceptionTypes = ()
-    lease: Duration = 20.0
-    time_limit: Duration | None = None
-    expires: Duration | None = None
-    crashes: int = 3
-    priority: int = 5
-    unique: str | Duration | None = None
-    debounce: Duration | None = None
-    result_ttl: Duration = 600.0
+    retry_on: ExceptionTypes = option.checked(BaseException, _exception_types)
+    no_retry_on: ExceptionTypes = option.checked((), _exception_types)
+    lease: Seconds = option.seconds(20.0, MIN_LEASE, MAX_LEASE)
+    time_limit: OptionalSeconds = option.seconds(None, 0.001, MAX_DELAY)
+    expires: OptionalSeconds = option.seconds(None, 0.001, MAX_DELAY)
+    crashes: int = option.integer(3, 1, 1000)
+    priority: int = option.integer(5, 0, 9)
+    unique: str | Duration | None = option.checked(None, _unique)
+    debounce: OptionalSeconds = option.seconds(None, 0.001, MAX_DELAY)
+    result_ttl: Seconds = option.seconds(600.0, 0, MAX_DELAY)
     concurrency: int | ConcurrencyLimit | None = None
     rate_limit: RateLimit | None = None
-    ignore_fields: Collection[str] = ()
+    ignore_fields: Collection[str] = option.checked((), _field_names)
     hold_on_timeout: bool = False
 
     def __post_init__(self) -> None:
-        if self.name is not None and not (isinstance(self.name, str) and 0 < len(self.name) <= 200):
-            raise Refused(f"name must be a str of 1 to 200 characters, got {self.name!r}")
         if not isinstance(self.backoff, Backoff):
             raise Refused(f"backoff must be a Backoff, got {self.backoff!r}")
         if not isinstance(self.hold_on_timeout, bool):
             raise Refused(f"hold_on_timeout must be True or False, got {self.hold_on_timeout!r}")
-        validate.integer("retries", self.retries, 0, 1_000_000)
-        validate.integer("crashes", self.crashes, 1, 1000)
-        validate.integer("priority", self.priority, 0, 9)
-        _check_exception_types("retry_on", self.retry_on)
-        _check_exception_types("no_retry_on", self.no_retry_on)
-        _normalize(self, "lease", MIN_LEASE, MAX_LEASE)
-        _normalize(self, "result_ttl")
-        for name in ("time_limit", "expires", "debounce"):
-            if getattr(self, name) is not None:
-                _normalize(self, name, 0.001)
-        if isinstance(self.unique, str):
-            validate.choice("unique", self.unique, ("pending", "running"))
-        elif self.unique is not None:
-            _normalize(self, "unique", 0.001)
         if not isinstance(self.concurrency, ConcurrencyLimit | None):
             validate.integer("concurrency", self.concurrency, 1, MAX_LIMIT)
         if not isinstance(self.rate_limit, RateLimit | None):
             raise Refused(
                 f"rate_limit must be a RateLimit such as RateLimit(10, per=60), got {self.rate_limit!r}"
             )
-        object.__setattr__(self, "ignore_fields", _field_names(self.ignore_fields))
-
-
-def _field_names(value: object) -> tuple[str, ...]:
-    names = (value,) if isinstance(value, str) else value
-    if not (isinstance(names, Collection) and all(isinstance(name, str) for name in names)):
-        raise Refused(f"ignore_fields must be a list of field names, got {value!r}")
-    return tuple(names)
-
-
-def _check_exception_types(name: str, value: object) -> None:
-    for item in value if isinstance(value, tuple) else (value,):
-        if not (isinstance(item, type) and issubclass(item, BaseException)):
-            raise Refused(f"{name} must be an exception class or a tuple of them, got {value!r}")
 
 
 class _RecordKwargs(TypedDict, total=False):
@@ -198,7 +184,7 @@ class TaskKwargs(ScheduleKwargs, SenderKwargs, total=False):
     """The keyword arguments of ``job()``. ``TaskOptions`` describes each of them."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@option.group
 class QueueOptions:
     """Options of a queue. Use the same values in every process.
 
@@ -214,25 +200,13 @@ class QueueOptions:
             declares.
     """
 
-    limit: int = 0
-    history: int = 0
-    max_body: int = 64 * 1024
-    max_result: int = 64 * 1024
-    max_dead: int | None = None
-    dead_ttl: Duration | None = None
-    deploy_wait: Duration | None = None
-
-    def __post_init__(self) -> None:
-        validate.integer("limit", self.limit, 0, 1_000_000)
-        validate.integer("history", self.history, 0, 1_000_000)
-        validate.integer("max_body", self.max_body, 16, MAX_PAYLOAD)
-        validate.integer("max_result", self.max_result, 16, MAX_PAYLOAD)
-        if self.max_dead is not None:
-            validate.integer("max_dead", self.max_dead, 1)
-        if self.dead_ttl is not None:
-            _normalize(self, "dead_ttl", 0.001)
-        if self.deploy_wait is not None:
-            _normalize(self, "deploy_wait")
+    limit: int = option.integer(0, 0, 1_000_000)
+    history: int = option.integer(0, 0, 1_000_000)
+    max_body: int = option.integer(64 * 1024, 16, MAX_PAYLOAD)
+    max_result: int = option.integer(64 * 1024, 16, MAX_PAYLOAD)
+    max_dead: int | None = option.integer(None, 1)
+    dead_ttl: OptionalSeconds = option.seconds(None, 0.001, MAX_DELAY)
+    deploy_wait: OptionalSeconds = option.seconds(None, 0, MAX_DELAY)
 
 
 class QueueKwargs(TypedDict, total=False):

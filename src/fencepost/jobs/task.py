@@ -121,8 +121,9 @@ class Task(Generic[P, R]):
 
     def _encode_header(self, window: str, key: str) -> bytes:
         options = self.options
-        lease, result_ttl = as_seconds(options.lease), as_seconds(options.result_ttl)
-        return head(lease, options.priority, options.crashes, window, key, result_ttl)
+        return head(
+            options.lease, options.priority, options.crashes, window, key, options.result_ttl
+        )
 
     def encode(
         self,

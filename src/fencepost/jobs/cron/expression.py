@@ -33,7 +33,6 @@ from fencepost.errors import Refused
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from datetime import date
 
 _MONTHS: Final = (
     "JAN",

@@ -122,9 +122,8 @@ def _delete(connection: Connection, rows: Sequence[Row]) -> list[Row]:
 
 
 def _deletes_in_transaction(engine: Engine | AsyncEngine) -> bool:
-    return (
-        engine.dialect.name != "sqlite"
-    )  # Its write transaction would wait for all other writers.
+    # A write transaction of SQLite would wait for all other writers.
+    return engine.dialect.name != "sqlite"
 
 
 def _without_begin_listeners(engine: E) -> E:

@@ -31,7 +31,6 @@ from fencepost._core.background import BackgroundThread
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.job import Job
 from fencepost.jobs.log import log
-from fencepost.jobs.options import as_seconds
 from fencepost.jobs.pool import messages, reaper
 from fencepost.jobs.pool.messages import LENGTH, LeaseRenewed, Metrics, Report, RunJob, Setup
 from fencepost.jobs.pool.reaper import TIME_LIMIT_SIGNAL
@@ -125,7 +124,7 @@ class _Child:
             task = self._queue.tasks.find(body.task)
         except Unreadable as error:  # The code on disk changed after the supervisor started.
             return Report(unreadable(error))
-        job.name, deadline = task.name, clock() + as_seconds(task.options.time_limit or math.inf)
+        job.name, deadline = task.name, clock() + (task.options.time_limit or math.inf)
         outcome = await self._executor.execute(job, task, body)
         outcome.error = None
         exiting = clock() >= deadline or self._interrupted or bool(self._executor.abandoned)

@@ -22,7 +22,7 @@ from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost._core.backoff import Backoff
 from fencepost.jobs.job import Job
 from fencepost.jobs.log import ThrottledLog, log
-from fencepost.jobs.options import TaskOptions, as_seconds
+from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.pool import messages, reaper
 from fencepost.jobs.pool.messages import LENGTH, Command, Exit, LeaseRenewed, Report, RunJob, Setup
 from fencepost.jobs.record import Body
@@ -337,7 +337,7 @@ async def _wait_until_ready(child: ChildProcess) -> None:
 
 async def _run_job(child: ChildProcess, job: Job, options: TaskOptions) -> Report:
     """Send a job to a child, and forward its lease renewals until it reports or times out."""
-    deadline = clock() + as_seconds(options.time_limit or math.inf)
+    deadline = clock() + (options.time_limit or math.inf)
     claim = Claim(
         job.stored, job.fence, Counts(job.tries, job.crashes), job.record, round(job.late * 1000)
     )

@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol
 from fencepost._core.aio import clock, new_task
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job
-from fencepost.jobs.options import TaskOptions, as_seconds
+from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.protocol import Ack
 from fencepost.jobs.record import Metadata, parse_header, unpack, with_metadata
 from fencepost.jobs.scripts import NO_FAILURES, Claim
@@ -18,14 +18,7 @@ from fencepost.jobs.task import Task, Tasks
 from fencepost.jobs.worker.execution import Executor
 from fencepost.jobs.worker.isolation import is_suspect, isolation
 from fencepost.jobs.worker.maintenance import Maintenance
-from fencepost.jobs.worker.outcome import (
-    EXPIRED,
-    RETURNED,
-    Outcome,
-    raised,
-    rewritten,
-    unreadable,
-)
+from fencepost.jobs.worker.outcome import EXPIRED, RETURNED, Outcome, raised, rewritten, unreadable
 from fencepost.jobs.worker.reporting import Reporter
 from fencepost.jobs.worker.time_limits import coroutine_traceback, time_limit_error
 
@@ -148,8 +141,7 @@ class Attempts:
                 self._poller.stop()
                 return
             if task.options.time_limit is not None:
-                delay = as_seconds(task.options.time_limit) + CANCEL_TIMEOUT
-                delay += self._executor.cleanup_time
+                delay = task.options.time_limit + CANCEL_TIMEOUT + self._executor.cleanup_time
                 job.holds = task.options.hold_on_timeout and task.has_limits
                 backstop = self._loop.call_later(delay, self._force_timeout, job, task.options)
             self._reporter.started(job)
@@ -267,7 +259,7 @@ class Attempts:
     @property
     def _deploy_wait(self) -> float:
         wait = self._queue.options.deploy_wait
-        return UNKNOWN_TASK_WAIT if wait is None else as_seconds(wait)
+        return UNKNOWN_TASK_WAIT if wait is None else wait
 
     # -- Lost claims and time limits
 

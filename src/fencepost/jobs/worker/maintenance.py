@@ -12,7 +12,6 @@ from fencepost.errors import FencepostError
 from fencepost.jobs import protocol
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.log import ThrottledLog
-from fencepost.jobs.options import as_seconds
 from fencepost.jobs.task import Task, Tasks
 
 INTERVAL: Final = 10.0
@@ -37,7 +36,7 @@ class Maintenance:
     async def step(self) -> float:
         """Do one bounded round, and return the seconds until the next one."""
         queue, options = self._queue.context, self._queue.options
-        ttl = None if options.dead_ttl is None else as_seconds(options.dead_ttl)
+        ttl = options.dead_ttl
         result = await protocol.maintain(self._port, queue, self._cursor, options.max_dead, ttl)
         self._cursor = result.cursor
         if self._port.now() >= self._publish_at:

@@ -9,7 +9,7 @@ from types import FrameType, TracebackType
 from typing import Any
 
 from fencepost.jobs.job import Job
-from fencepost.jobs.options import TaskOptions, as_seconds
+from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.task import Task
 
 
@@ -19,14 +19,14 @@ class Interrupted(BaseException):
 
 def time_limit_error(options: TaskOptions, where: TracebackType | None = None) -> TimeoutError:
     """Return the exception for an attempt that exceeded its time limit."""
-    message = f"the job exceeded its time_limit of {as_seconds(options.time_limit or 0):g} s"
+    message = f"the job exceeded its time_limit of {options.time_limit or 0:g} s"
     return TimeoutError(message).with_traceback(where)
 
 
 async def with_time_limit(call: Awaitable[Any], options: TaskOptions) -> Any:
     """Await a handler, and raise ``TimeoutError`` with the handler's frames at the time limit."""
     try:
-        async with asyncio.timeout(as_seconds(options.time_limit or 0)) as timeout:
+        async with asyncio.timeout(options.time_limit or 0) as timeout:
             return await call
     except Interrupted as error:
         raise time_limit_error(options, error.__traceback__) from None
