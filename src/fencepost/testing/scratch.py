@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 import shutil
 import subprocess
 import tempfile
 import time
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Final, Self
 
@@ -115,7 +115,7 @@ class ScratchServer:
     def close(self) -> None:
         """Stop a private server, or flush a server that was given by URL."""
         if self._process is None and self._may_be_emptied:
-            with contextlib.suppress(Unavailable):
+            with suppress(Unavailable):
                 self.empty()
         if self._connection is not None:
             self._connection.close("the server is not needed any more")
@@ -132,3 +132,8 @@ class ScratchServer:
 
     def __exit__(self, *exc: object) -> None:
         self.close()
+
+
+def use_server(server: ScratchServer | str | None) -> AbstractContextManager[ScratchServer]:
+    """Use the caller's server, or else open one for the duration of a block."""
+    return nullcontext(server) if isinstance(server, ScratchServer) else ScratchServer(server)

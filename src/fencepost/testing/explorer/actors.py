@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Coroutine, Hashable
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
+from fencepost._core.port import run_sync
 from fencepost._core.script import OtherServer
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.testing.explorer.frozen import Freezer
@@ -18,6 +19,8 @@ from fencepost.testing.sim.environment import Move
 from fencepost.testing.sim.port import SimPort, Step, proceed
 from fencepost.testing.sim.scenario import Actor, Scenario
 from fencepost.testing.sim.world import frozen
+
+T = TypeVar("T")
 
 LOST: Final = OutcomeUnknown("injected fault: the reply was lost")
 CUT: Final = Unavailable("injected fault: the request was not sent")
@@ -69,16 +72,28 @@ class ActorState:
         return self.step is None and self.move is None
 
 
+class Interned(list[T]):
+    """A list of distinct values, in which the index of each value serves as its id."""
+
+    def __init__(self) -> None:
+        self._ids: dict[Hashable, int] = {}
+
+    def id_of(self, key: Hashable, value: T) -> int:
+        """Return the id for ``key``, and append ``value`` if the key is new."""
+        found = self._ids.setdefault(key, len(self))
+        if found == len(self):
+            self.append(value)
+        return found
+
+
 class ActorStates:
     """The table of all actor states and step outcomes seen so far."""
 
     def __init__(self, scenario: Scenario) -> None:
         self._scenario = scenario
         self._freeze = Freezer()
-        self._outcomes: list[tuple[bool, Any]] = []
-        self._outcome_ids: dict[Hashable, int] = {}
-        self._state_ids: dict[Hashable, int] = {}
-        self.states: list[ActorState] = []
+        self._outcomes = Interned[tuple[bool, Any]]()
+        self.states = Interned[ActorState]()
         self.waiting: set[int] = set()
         self.has_violation = False
         self.lost, self.cut = self.outcome_of(LOST), self.outcome_of(CUT)
@@ -95,15 +110,9 @@ class ActorStates:
 
     def outcome_of(self, value: Any, raw: bool = False) -> int:
         """Return the id of a raw reply, a function's result or an exception."""
-        key = (
-            raw,
-            frozen(value) if raw and not isinstance(value, BaseException) else self._freeze(value),
-        )
-        outcome = self._outcome_ids.get(key)
-        if outcome is None:
-            outcome = self._outcome_ids[key] = len(self._outcomes)
-            self._outcomes.append((raw, value))
-        return outcome
+        is_reply = raw and not isinstance(value, BaseException)
+        key = frozen(value) if is_reply else self._freeze(value)
+        return self._outcomes.id_of((raw, key), (raw, value))
 
     def value(self, outcome: int) -> Any:
         """Return the value for an outcome id."""
@@ -142,10 +151,8 @@ class ActorStates:
         )
 
     def _intern(self, key: Hashable, state: ActorState) -> int:
-        state_id = self._state_ids.get(key)
-        if state_id is None:
-            state_id = self._state_ids[key] = len(self.states)
-            self.states.append(state)
+        state_id = self.states.id_of(key, state)
+        if self.states[state_id] is state:
             self.has_violation = self.has_violation or bool(state.violation)
             if state.step is not None:
                 self.waiting.add(state_id)
@@ -202,6 +209,16 @@ class ActorStates:
             return step.calls[index].parse(value)
         except Exception as error:
             return error
+
+
+def call_function(step: Step) -> Any:
+    """Run the function of a ``call`` step, and return its result or its exception."""
+    assert step.fn is not None
+    try:
+        result = step.fn(*step.args)
+        return run_sync(result) if hasattr(result, "__await__") else result
+    except Exception as error:
+        return error.with_traceback(None)
 
 
 def drop(name: str, work: Coroutine[Any, Any, Any]) -> str:

@@ -6,17 +6,18 @@ executed once, on the real server or coroutine, and then memoized.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Hashable, Iterator
 from typing import Any, NamedTuple
 
-from fencepost._core.port import run_sync
+from fencepost._core import commands
 from fencepost._core.script import Call
-from fencepost.testing.explorer.actors import ActorStates
+from fencepost.testing.explorer.actors import ActorStates, Interned, call_function
 from fencepost.testing.explorer.frozen import Freezer
 from fencepost.testing.explorer.sandbox import Sandbox
 from fencepost.testing.sim.port import SimPort, Step, proceed
 from fencepost.testing.sim.scenario import Scenario
-from fencepost.testing.sim.world import ServerState, View
+from fencepost.testing.sim.world import ServerState, View, restore
 from fencepost.wire.resp import NotPrimary
 
 _HEAL_STEPS = 10_000
@@ -40,28 +41,22 @@ class Engine:
         self.sandbox = sandbox
         self.actors = ActorStates(scenario)
         self._freeze = Freezer()
-        self._servers: list[ServerState] = []
-        self._server_ids: dict[ServerState, int] = {}
-        self._cells: list[tuple[Any, ...]] = []
-        self._cell_ids: dict[Hashable, int] = {}
+        self._servers = Interned[ServerState]()
+        self._cells = Interned[tuple[Any, ...]]()
         self._applied: dict[tuple[int, Hashable], tuple[int, int]] = {}
         self._called: dict[tuple[int, Hashable], tuple[int, int]] = {}
-        self._transitions: dict[tuple[int, ...], dict[int, tuple[Transition, ...]]] = {}
+        self._transitions: dict[tuple[int, ...], dict[int, tuple[Transition, ...]]] = defaultdict(
+            dict
+        )
         self._violations: dict[tuple[int, int], str] = {}
-        self._first_cells = tuple(cell.state for cell in scenario.cells)
         state = scenario.server
         for command in scenario.setup:
-            reply, state = sandbox.run(state, Call(str(command[0]).lower(), tuple(command), _same))
+            reply, state = sandbox.run(state, commands.raw(*command))
             if isinstance(reply, Exception):
                 raise reply
         self.initial_server = self._intern_server(state)
-        self.initial_cells = self._intern_cells(self._first_cells)
+        self.initial_cells = self._current_cells()
         self.initial_actors = self.actors.start()
-
-    def close(self) -> None:
-        """Restore the scenario's cells to their initial values."""
-        for cell, state in zip(self.scenario.cells, self._first_cells, strict=True):
-            cell.state = state
 
     def transitions(self, world: tuple[int, ...], actor: int) -> tuple[Transition, ...]:
         """Return an actor's transitions from (server, cells, faults), including failures."""
@@ -74,31 +69,19 @@ class Engine:
 
     def known_transitions(self, world: tuple[int, ...]) -> dict[int, tuple[Transition, ...]]:
         """Return the memoized transitions from (server, cells, faults), by actor state."""
-        known = self._transitions.get(world)
-        if known is None:
-            known = self._transitions[world] = {}
-        return known
+        return self._transitions[world]
 
     def _compute_transitions(
         self, server: int, cells: int, faults: int, actor: int
     ) -> Iterator[Transition]:
         state = self.actors.states[actor]
         if state.move is not None:
-            if state.remaining:
-                for action, new_state, memory in state.move.choices(
-                    self._servers[server], state.memory
-                ):
-                    observed = self._observe(
-                        cells, action.partition("(")[0], state.name, None, None
-                    )
-                    state_id = self.actors.after_event(actor, memory)
-                    yield Transition(
-                        f"{state.name}.{action}",
-                        self._intern_server(new_state),
-                        observed,
-                        faults,
-                        state_id,
-                    )
+            before = self._servers[server]
+            choices = state.move.choices(before, state.memory) if state.remaining else ()
+            for label, target, memory in choices:
+                seen = self._observe(cells, label.partition("(")[0], state.name, None, None)
+                after, moved = self.actors.after_event(actor, memory), self._intern_server(target)
+                yield Transition(f"{state.name}.{label}", moved, seen, faults, after)
             return
         step = state.step
         if step is None:
@@ -106,16 +89,12 @@ class Engine:
         if state.name in self.scenario.crashes:
             yield Transition(f"{state.name}.crash", server, cells, faults, self.actors.crash(actor))
         action = f"{state.name}.{step.label}"
+        next_server, changed = server, cells
         if step.kind in ("run", "all"):
             call = step.calls[len(state.completed)]
             if call.only and call.only != self._servers[server].greeted:
-                yield Transition(
-                    action,
-                    server,
-                    cells,
-                    faults,
-                    self.actors.advance(actor, self.actors.other_server),
-                )
+                after = self.actors.advance(actor, self.actors.other_server)
+                yield Transition(action, server, cells, faults, after)
                 return
             outcome, next_server = self._apply(server, call)
             if isinstance(self.actors.value(outcome), NotPrimary):
@@ -125,16 +104,11 @@ class Engine:
             changed = self._observe(cells, step.label, state.name, call, outcome)
         elif step.kind == "call":
             outcome, changed = self._call(cells, step)
-            changed, next_server = (
-                self._observe(changed, step.label, state.name, None, outcome),
-                server,
-            )
-        elif step.kind == "until":
-            if not self._holds(server, cells, step):
+            changed = self._observe(changed, step.label, state.name, None, outcome)
+        elif step.kind in ("until", "sleep"):
+            if step.kind == "until" and not self._holds(server, cells, step):
                 return
-            outcome, next_server, changed = self.actors.outcome_of(None), server, cells
-        elif step.kind == "sleep":
-            outcome, next_server, changed = self.actors.outcome_of(None), server, cells
+            outcome = self.actors.outcome_of(None)
         else:
             raise NotImplementedError(
                 f"the graph search does not support {step.kind!r} steps; use re-execution"
@@ -210,26 +184,19 @@ class Engine:
 
     def view(self, server: int, cells: int, actors: tuple[int, ...] = ()) -> View:
         """Restore the cells to a state and return its ``View``."""
-        for cell, value in zip(self.scenario.cells, self._cells[cells], strict=True):
-            cell.state = value
+        restore(self.scenario.cells, self._cells[cells])
         states = [self.actors.states[state_id] for state_id in actors]
         results = {state.name: state.result for state in states if state.ended}
         ended = all(state.ended for state in states if state.move is None)
         return View(self._servers[server], results, ended)
 
     def _apply(self, server: int, call: Call[Any]) -> tuple[int, int]:
-        key = (
-            server,
-            (call.script.plain if call.script is not None else None, call.keys, call.args),
-        )
+        key = (server, (call.script.plain if call.script else None, call.keys, call.args))
         found = self._applied.get(key)
         if found is None:
             reply, state = self.sandbox.run(self._servers[server], call)
-            raw = not isinstance(reply, BaseException)
-            found = self._applied[key] = (
-                self.actors.outcome_of(reply, raw),
-                self._intern_server(state),
-            )
+            outcome = self.actors.outcome_of(reply, raw=not isinstance(reply, BaseException))
+            found = self._applied[key] = (outcome, self._intern_server(state))
         return found
 
     def _reconnected(self, server: int) -> int:
@@ -241,13 +208,7 @@ class Engine:
         found = self._called.get(key)
         if found is None:
             self.view(0, cells)
-            assert step.fn is not None
-            try:
-                result = step.fn(*step.args)
-                if hasattr(result, "__await__"):
-                    result = run_sync(result)
-            except Exception as error:
-                result = error
+            result = call_function(step)
             found = self._called[key] = (self.actors.outcome_of(result), self._current_cells())
         return found
 
@@ -271,22 +232,8 @@ class Engine:
         return self._current_cells()
 
     def _current_cells(self) -> int:
-        return self._intern_cells(tuple(cell.state for cell in self.scenario.cells))
-
-    def _intern_cells(self, values: tuple[Any, ...]) -> int:
-        state_id = self._cell_ids.get(values)
-        if state_id is None:
-            state_id = self._cell_ids[values] = len(self._cells)
-            self._cells.append(values)
-        return state_id
+        values = tuple(cell.state for cell in self.scenario.cells)
+        return self._cells.id_of(values, values)
 
     def _intern_server(self, state: ServerState) -> int:
-        state_id = self._server_ids.get(state)
-        if state_id is None:
-            state_id = self._server_ids[state] = len(self._servers)
-            self._servers.append(state)
-        return state_id
-
-
-def _same(reply: Any) -> Any:
-    return reply
+        return self._servers.id_of(state, state)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from fencepost.testing.explorer.engine import Engine
 from fencepost.testing.explorer.graph import Graph
-from fencepost.testing.explorer.minimise import minimise
+from fencepost.testing.explorer.minimise import shortest_finding
 from fencepost.testing.explorer.reexecute import Reexecution
 from fencepost.testing.explorer.report import (
     Finding,
@@ -20,10 +20,9 @@ from fencepost.testing.explorer.report import (
     Report,
 )
 from fencepost.testing.explorer.sandbox import Sandbox
-from fencepost.testing.scratch import ScratchServer
-from fencepost.testing.sim.play import PlayError
+from fencepost.testing.scratch import ScratchServer, use_server
 from fencepost.testing.sim.scenario import Scenario
-from fencepost.testing.sim.world import View
+from fencepost.testing.sim.world import View, restoring
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,21 +59,8 @@ class Replayed:
 
 @contextlib.contextmanager
 def _engine(scenario: Scenario, server: ScratchServer | str | None) -> Iterator[Engine]:
-    with _scratch(server) as scratch:
-        engine = Engine(scenario, Sandbox(scratch.port))
-        try:
-            yield engine
-        finally:
-            engine.close()
-
-
-@contextlib.contextmanager
-def _scratch(server: ScratchServer | str | None) -> Iterator[ScratchServer]:
-    if isinstance(server, ScratchServer):
-        yield server
-        return
-    with ScratchServer(server) as scratch:
-        yield scratch
+    with use_server(server) as scratch, restoring(scenario.cells):
+        yield Engine(scenario, Sandbox(scratch.port))
 
 
 def explore(
@@ -128,9 +114,7 @@ def _random_walks(
             reporter.report(schedules=done)
         actions, message = graph.walk(rng)
         if message:
-            actions = minimise(actions, lambda candidate: graph.follow(candidate, strict=False)[:2])
-            executed, message, node = graph.follow(actions, strict=True)
-            finding = Finding(message, " ".join(executed), graph.view(node))
+            finding = shortest_finding(actions, graph.follow)
     return dataclasses.replace(
         report,
         search="graph, then walks",
@@ -166,15 +150,10 @@ def replay(
     """
     actions = schedule.split()
     if live:
-        with _scratch(server) as scratch:
+        with use_server(server) as scratch, restoring(scenario.cells):
             search = Reexecution(scenario, scratch, limit=1)
             executed, violation, view = search.follow(actions, strict=True)
-            search.reset_cells()
-        return Replayed(" ".join(executed), violation, view)
-    with _engine(scenario, server) as engine:
-        graph = Graph(engine, limit=0)
-        try:
-            executed, violation, node = graph.follow(actions, strict=True)
-        except ValueError as error:
-            raise PlayError(str(error)) from None
-        return Replayed(" ".join(executed), violation, graph.view(node))
+    else:
+        with _engine(scenario, server) as engine:
+            executed, violation, view = Graph(engine, limit=0).follow(actions, strict=True)
+    return Replayed(" ".join(executed), violation, view)

@@ -12,7 +12,15 @@ from collections.abc import Sized
 from typing import Any
 
 from fencepost.testing.explorer.engine import Engine
-from fencepost.testing.explorer.report import Finding, ProgressCallback, ProgressReporter, Report
+from fencepost.testing.explorer.report import (
+    Finding,
+    ProgressCallback,
+    ProgressReporter,
+    Report,
+    ending_of,
+)
+from fencepost.testing.sim.play import PlayError
+from fencepost.testing.sim.world import View
 
 # A node is a flat tuple of integers, because a search creates millions of them. It holds the ids of
 # the server and cell states, the number of faults left, a preemption field, and then one state id per
@@ -66,10 +74,7 @@ class Graph:
                 if message := self.check(node, enabled):
                     finding = Finding(message, _path(parents, node), self.view(node))
                 elif endings and self._ended(node):
-                    view = self.view(node)
-                    final_states.add(
-                        (view.server.words, tuple((k, repr(v)) for k, v in view.results.items()))
-                    )
+                    final_states.add(ending_of(self.view(node)))
                 if len(parents) > self.limit and finding is None:
                     bounded = ", ".join(filter(None, (bounded, f"at most {self.limit:,} states")))
                     break
@@ -91,11 +96,7 @@ class Graph:
         )
 
     def _sizes(self, parents: Sized, queue: Sized) -> dict[str, int]:
-        return {
-            "states": len(parents),
-            "transitions": self.transitions,
-            "frontier": len(queue),
-        }
+        return {"states": len(parents), "transitions": self.transitions, "frontier": len(queue)}
 
     def successors(self, node: Node) -> list[tuple[str, Node]]:
         """Return each enabled schedule entry with the node that it leads to."""
@@ -157,7 +158,7 @@ class Graph:
         waiting = self.engine.actors.waiting
         return waiting.isdisjoint(node[_ACTORS:])
 
-    def view(self, node: Node) -> Any:
+    def view(self, node: Node) -> View:
         return self.engine.view(node[_SERVER], node[_CELLS], node[_ACTORS:])
 
     def walk(self, rng: random.Random, max_steps: int = 10_000) -> tuple[list[str], str]:
@@ -179,22 +180,22 @@ class Graph:
             actions.append(action)
         return actions, ""
 
-    def follow(self, actions: list[str], strict: bool) -> tuple[list[str], str, Node]:
+    def follow(self, actions: list[str], strict: bool) -> tuple[list[str], str, View]:
         """Run a schedule until it ends or a check fails.
 
         Args:
             actions: The schedule entries.
-            strict: Raise ``ValueError`` for an entry that is not enabled, instead of skipping it.
+            strict: Raise ``PlayError`` for an entry that is not enabled, instead of skipping it.
 
         Returns:
-            The executed entries, the violation or an empty string, and the last node.
+            The executed entries, the violation or an empty string, and the last state.
         """
         node = self.first
         executed: list[str] = []
         for action in actions:
             choices = dict(self.successors(node))
             if message := self.check(node, bool(choices)):
-                return executed, message, node
+                return executed, message, self.view(node)
             name, _, rest = action.partition(".")
             if rest == "*":
                 while own_steps := [
@@ -204,17 +205,13 @@ class Graph:
                 ]:
                     executed.append(own_steps[0][0])
                     node = own_steps[0][1]
-                continue
-            after = choices.get(action)
-            if after is None:
-                if strict:
-                    raise ValueError(
-                        f"{action} cannot run next; enabled steps: {', '.join(choices) or 'none'}"
-                    )
-                continue
-            executed.append(action)
-            node = after
-        return executed, self.check(node, bool(self.successors(node))), node
+            elif action in choices:
+                executed.append(action)
+                node = choices[action]
+            elif strict:
+                enabled = ", ".join(choices) or "none"
+                raise PlayError(f"{action} cannot run next; enabled steps: {enabled}")
+        return executed, self.check(node, bool(self.successors(node))), self.view(node)
 
 
 def _is_normal_step(action: str, name: str) -> bool:

@@ -11,10 +11,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from fencepost._core import commands
-from fencepost._core.port import run_sync
 from fencepost._core.script import SERVER, Call
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
-from fencepost.testing.explorer.actors import CRASHED, CUT, LOST, drop
+from fencepost.testing.explorer.actors import CRASHED, CUT, LOST, call_function, drop
 from fencepost.testing.explorer.pipeline import PrefixPipeline
 from fencepost.testing.explorer.sandbox import Sandbox
 from fencepost.testing.sim.environment import Move
@@ -303,16 +302,12 @@ class Run:
         self._resume(actor, answer)
 
     def _perform(self, step: Step, call: Call[Any] | None) -> Any:
+        if call is None:
+            return call_function(step) if step.kind == "call" else None
         try:
-            if call is not None:
-                return self.pipeline.run(call, self.sandbox.reading)
-            if step.kind == "call":
-                assert step.fn is not None
-                result = step.fn(*step.args)
-                return run_sync(result) if hasattr(result, "__await__") else result
+            return self.pipeline.run(call, self.sandbox.reading)
         except Exception as error:
             return error.with_traceback(None)
-        return None
 
     def _crash(self, actor: LiveActor) -> None:
         assert actor.work is not None

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from fencepost.testing.explorer.report import Finding
+from fencepost.testing.sim.world import View
+
 Follow = Callable[[list[str]], tuple[list[str], str]]
 
 
@@ -31,3 +34,12 @@ def minimise(actions: list[str], follow: Follow) -> list[str]:
         if size == 1 and not shorter:
             return actions
         size = max(1, size // 2)
+
+
+def shortest_finding(
+    actions: list[str], follow: Callable[[list[str], bool], tuple[list[str], str, View]]
+) -> Finding:
+    """Shorten a failing schedule and describe it. The second argument of ``follow`` is ``strict``."""
+    shortest = minimise(actions, lambda candidate: follow(candidate, False)[:2])
+    executed, message, view = follow(shortest, True)
+    return Finding(message, " ".join(executed), view)

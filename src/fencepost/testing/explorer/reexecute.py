@@ -18,14 +18,20 @@ from typing import Any
 from fencepost._core.script import Call
 from fencepost.errors import Refused
 from fencepost.testing.explorer.live import Option, Run
-from fencepost.testing.explorer.minimise import minimise
+from fencepost.testing.explorer.minimise import shortest_finding
 from fencepost.testing.explorer.pipeline import PrefixMismatch, PrefixPipeline
-from fencepost.testing.explorer.report import Finding, ProgressCallback, ProgressReporter, Report
+from fencepost.testing.explorer.report import (
+    Finding,
+    ProgressCallback,
+    ProgressReporter,
+    Report,
+    ending_of,
+)
 from fencepost.testing.explorer.sandbox import Sandbox
-from fencepost.testing.scratch import ScratchServer
+from fencepost.testing.scratch import ScratchServer, use_server
 from fencepost.testing.sim.play import PlayError
 from fencepost.testing.sim.scenario import Scenario
-from fencepost.testing.sim.world import ServerState, View
+from fencepost.testing.sim.world import ServerState, View, restore
 
 _CHECK_BATCH = 64  # Calls per batch of key checks.
 _GC_THRESHOLD = 100_000
@@ -129,11 +135,8 @@ class Reexecution:
         thresholds = gc.get_threshold()
         # Runs create many small objects and few cycles.
         gc.set_threshold(_GC_THRESHOLD, *thresholds[1:])
-        bounded = (
-            ""
-            if self.scenario.preemptions is None
-            else f"at most {self.scenario.preemptions} preemptions"
-        )
+        preemptions = self.scenario.preemptions
+        bounds = [] if preemptions is None else [f"at most {preemptions} preemptions"]
         try:
             while True:
                 finding = self._run(endings)
@@ -145,33 +148,26 @@ class Reexecution:
                 if ended:
                     break
                 if schedules >= self.limit:
-                    bounded = ", ".join(
-                        filter(None, (bounded, f"at most {self.limit:,} schedules"))
-                    )
+                    bounds.append(f"at most {self.limit:,} schedules")
                     break
             self.key_checker.check()
             if finding is not None:
-                finding = self._shorten(finding)
+                finding = shortest_finding(finding.schedule.split(), self.follow)
         finally:
             gc.set_threshold(*thresholds)
-            self.reset_cells()
+            restore(self.scenario.cells, self._cells)
         return Report(
             search="re-execution",
             schedules=schedules,
             asked=self.pipeline.call_count,
-            bounded_by=bounded,
+            bounded_by=", ".join(bounds),
             seconds=reporter.seconds,
             finding=finding,
             endings=frozenset(self._final_states),
         )
 
-    def reset_cells(self) -> None:
-        """Restore the scenario's cells to their initial values."""
-        for cell, state in zip(self.scenario.cells, self._cells, strict=True):
-            cell.state = state
-
     def _begin(self, path: Sequence[Option] = ()) -> Run:
-        self.reset_cells()
+        restore(self.scenario.cells, self._cells)
         return Run(self.scenario, self.pipeline, self.sandbox, path if self._predict else ())
 
     def _run(self, endings: bool) -> Finding | None:
@@ -195,23 +191,17 @@ class Reexecution:
         while True:
             options = run.options()
             if message := self._check(run, bool(options)):
-                return Finding(message, " ".join(point.taken for point in self._path), run.view())
+                return self._finding(run, message)
             if run.ended and endings:
-                view = run.view()
-                self._final_states.add(
-                    (view.server.words, tuple((k, repr(v)) for k, v in view.results.items()))
-                )
+                self._final_states.add(ending_of(run.view()))
             for option in options:
                 if option.target is None:
                     for call in option.requests:
                         self.key_checker.record(run.read(), call)
             choice = self._choose({option.action: option for option in options})
             if choice is None:
-                if run.ended and (message := run.heal()):
-                    return Finding(
-                        message, " ".join(point.taken for point in self._path), run.view()
-                    )
-                return None
+                message = run.heal() if run.ended else ""
+                return self._finding(run, message) if message else None
             self._path.append(choice)
             if len(self._path) > _MAX_STEPS:
                 raise Refused(
@@ -220,22 +210,19 @@ class Reexecution:
                 )
             run.take(choice.options[choice.taken])
 
+    def _finding(self, run: Run, message: str) -> Finding:
+        return Finding(message, " ".join(point.taken for point in self._path), run.view())
+
     def _choose(self, options: dict[str, Option]) -> _Choice | None:
         last = self._path[-1] if self._path else None
         asleep = last.sleepers() if last is not None and self.reduce else {}
         switches, bound = last.switches if last else 0, self.scenario.preemptions
-        if last is not None and bound is not None:
-            actor = last.options[last.taken].actor
-            same_actor = {
-                action: option for action, option in options.items() if option.actor == actor
-            }
-            events = {
-                action: option
-                for action, option in options.items()
-                if option.actor in self.scenario.environment
-            }
-            if same_actor and switches >= bound:
-                options = same_actor | events
+        if last is not None and bound is not None and switches >= bound:
+            actor, events = last.options[last.taken].actor, self.scenario.environment
+            if own := {key: option for key, option in options.items() if option.actor == actor}:
+                options = own | {
+                    key: event for key, event in options.items() if event.actor in events
+                }
         choice = _Choice(options, asleep, "", switches)
         action = choice.next()
         if action is None:
@@ -313,13 +300,6 @@ class Reexecution:
         finally:
             run.close()
 
-    def _shorten(self, finding: Finding) -> Finding:
-        actions = minimise(
-            finding.schedule.split(), lambda candidate: self.follow(candidate, strict=False)[:2]
-        )
-        executed, message, view = self.follow(actions, strict=True)
-        return Finding(message, " ".join(executed), view)
-
 
 def reexecute(
     scenario: Scenario,
@@ -350,7 +330,5 @@ def reexecute(
         Refused: An event needs a simulated server, a run does not end, or the server is not empty.
         PlayError: The actors are not deterministic.
     """
-    if isinstance(server, ScratchServer):
-        return Reexecution(scenario, server, limit, reduce).search(endings, progress)
-    with ScratchServer(server) as scratch:
+    with use_server(server) as scratch:
         return Reexecution(scenario, scratch, limit, reduce).search(endings, progress)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Any
 
@@ -52,6 +52,11 @@ class Progress:
         unit = "schedules" if self.schedules else "transitions"
         queued = f", {self.frontier:,} queued" if self.frontier else ""
         return f"{counts}{queued}, {self.share:.0%} of the bound, {self.rate:,.0f} {unit}/s"
+
+
+def ending_of(view: View) -> Hashable:
+    """Return a final state in the form of ``Report.endings``."""
+    return view.server.words, tuple((name, repr(result)) for name, result in view.results.items())
 
 
 ProgressCallback = Callable[[Progress], None]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
@@ -88,6 +89,22 @@ class Restorable(Protocol):
     """Shared state that the explorer saves and restores through the ``state`` attribute."""
 
     state: Any
+
+
+def restore(cells: Sequence[Restorable], states: Sequence[Any]) -> None:
+    """Give each cell an earlier state."""
+    for cell, state in zip(cells, states, strict=True):
+        cell.state = state
+
+
+@contextmanager
+def restoring(cells: Sequence[Restorable]) -> Iterator[None]:
+    """Return the cells to their current states at the end of the block."""
+    states = [cell.state for cell in cells]
+    try:
+        yield
+    finally:
+        restore(cells, states)
 
 
 @dataclass(slots=True)
