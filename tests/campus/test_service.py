@@ -25,10 +25,11 @@ from campus.running import Forms, Serve, eventually, in_sql, like_state
 from fencepost import AsyncClient, Unavailable
 from fencepost.campus.auth.sessions import load_secret
 from fencepost.campus.connections import open_likes, open_store
-from fencepost.campus.domain.tables import create_tables, open_engine
+from fencepost.campus.domain.tables import SCHEMA, open_engine
 from fencepost.campus.settings import Settings
 from fencepost.campus.startup import check_with_retries
 from fencepost.cli import main
+from fencepost.sql import migrations
 from support.process import TESTS, bytecode
 from support.servers.valkey import ServerProcess
 from support.until import until_sync
@@ -133,7 +134,7 @@ async def test_startup_retries_while_the_database_is_locked(
     file = tmp_path / "campus.sqlite3"
     engine = create_engine(f"sqlite:///{file}", connect_args={"timeout": 0})
     store = open_store(engine)
-    create_tables(engine)
+    migrations.upgrade(engine, SCHEMA)
     store.create_tables()
     tries = 0
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+from sqlalchemy.exc import DBAPIError
+
 from fencepost import AsyncClient
 from fencepost._core.keys import escape
-from fencepost.campus.domain.tables import activities, activities_likes
+from fencepost.campus.domain.tables import activities, activities_likes, open_engine
+from fencepost.campus.logs import log
+from fencepost.errors import Refused
 from fencepost.likes import AsyncLikes, LikeOptions, SqlLikes
+from fencepost.server.format import check_format
 from fencepost.sql import fence
 
 if TYPE_CHECKING:
@@ -48,3 +55,36 @@ def open_likes(
     if embedded:  # This server has no replicas, so "replicated" means synced to its disk.
         options = replace(options, replicas=0, replicated="aof", replicated_wait=_FSYNC_TIMEOUT)
     return client.likes("activities", store=store, options=options)
+
+
+@contextlib.asynccontextmanager
+async def likes_of(settings: Settings) -> AsyncIterator[AsyncLikes]:
+    """Open the likes of an existing installation without serving HTTP.
+
+    Raises:
+        Refused: The data directory holds no installation.
+    """
+    # Never create one here: likes that belong to another database would be lost in a new one.
+    for url, path in (
+        (settings.url, settings.server_dir),
+        (settings.database, settings.sqlite_path),
+    ):
+        if url is None and not path.exists():
+            raise Refused(
+                f"there is no campus in {settings.data}: {path.name} is missing. For your own likes, "
+                "pass --app package.module:name"
+            )
+    check_format(settings.data)
+    engine = open_engine(settings)
+    try:
+        try:
+            shards = stored_shards(engine, settings.namespace)
+        except DBAPIError as error:  # The backlog matters most while the database is down.
+            log.warning("assuming the default number of shards: %s", error.orig)
+            shards = None
+        async with open_client(settings) as client:
+            yield open_likes(
+                client, open_store(engine), embedded=settings.url is None, shards=shards
+            )
+    finally:
+        engine.dispose()

@@ -18,8 +18,8 @@ import msgspec
 from sqlalchemy import Connection, Table, func, inspect, literal, select, text
 from sqlalchemy.exc import StatementError
 
+from fencepost.campus.connections import likes_of
 from fencepost.campus.domain.tables import open_engine
-from fencepost.campus.flush import likes_of
 from fencepost.campus.health import SCHEMAS
 from fencepost.errors import Refused, Unavailable
 from fencepost.server import start

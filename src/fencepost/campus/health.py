@@ -110,8 +110,3 @@ def _check_schema(engine: Engine) -> str:
             log.warning("the database schema is unusable: %s", error.orig)
             return "the schema is unusable"
     return "ok"
-
-
-async def update_gauges(campus: Campus) -> None:
-    """Read the journal's backlog and the job queue into their gauges, if Redis responds."""
-    campus.metrics.redis_up.set(await campus.metrics.backlog.refresh(PROBE_TIMEOUT))

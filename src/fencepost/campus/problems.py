@@ -73,16 +73,8 @@ KINDS: Final = {
     "provider-unavailable": Kind(503, "The sign-in provider is unavailable", "Try again later."),
     "database-unavailable": Kind(503, "The database is unavailable", "Try again in a moment."),
 }
-_BY_STATUS: Final = {
-    400: "bad-request",
-    401: "unauthorized",
-    403: "forbidden",
-    404: "not-found",
-    405: "method-not-allowed",
-    413: "body-too-large",
-    415: "unsupported-media-type",
-    422: "invalid-input",
-}
+# Starlette's own errors get the first type with their status.
+_BY_STATUS: Final = {kind.status: slug for slug, kind in reversed(KINDS.items())}
 
 
 @dataclass
@@ -109,8 +101,8 @@ class Problem(Exception):
     def status(self) -> int:
         return self.kind.status
 
-    def as_json(self) -> dict[str, Any]:
-        return {
+    def response(self) -> JSONResponse:
+        body = {
             "type": f"/problems/{self.slug}",
             "title": self.kind.title,
             "status": self.status,
@@ -118,14 +110,7 @@ class Problem(Exception):
             "remedy": self.kind.remedy,
             **self.extra,
         }
-
-    def response(self) -> JSONResponse:
-        return JSONResponse(
-            self.as_json(),
-            self.status,
-            headers=dict(self.headers),
-            media_type="application/problem+json",
-        )
+        return JSONResponse(body, self.status, self.headers, "application/problem+json")
 
 
 def invalid(errors: Mapping[str, str]) -> Problem:

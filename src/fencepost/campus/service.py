@@ -84,24 +84,17 @@ class Campus:
 
     async def page(self, user: str | None, after: Cursor, limit: int) -> Page:
         """Return a page of cards. If Redis is down, the activities come from SQL without likes."""
-        outage = await self.outage()
-        if outage is not None:
+        statuses: dict[int, LikeStatus] = {}
+        if (outage := await self.outage()) is not None:
             activities, cursor = await run_in_threadpool(self.activities.table.page, after, limit)
-            return Page(
-                [Card(activity, None) for activity in activities],
-                str(cursor) if cursor else None,
-                outage,
-            )
-        activities, cursor = await self.activities.page(after, limit)
-        try:
-            statuses = await self.statuses((activity.id for activity in activities), user)
-        except FencepostError as error:
-            statuses, outage = {}, error
-        return Page(
-            [Card(activity, statuses.get(activity.id)) for activity in activities],
-            str(cursor) if cursor else None,
-            outage,
-        )
+        else:
+            activities, cursor = await self.activities.page(after, limit)
+            try:
+                statuses = await self.statuses((activity.id for activity in activities), user)
+            except FencepostError as error:
+                outage = error
+        cards = [Card(activity, statuses.get(activity.id)) for activity in activities]
+        return Page(cards, str(cursor) if cursor else None, outage)
 
     async def card(self, activity_id: int, user: str | None) -> Card:
         """Return one activity with its likes.
@@ -112,10 +105,7 @@ class Campus:
         """
         # Likes come first. If Redis is unresponsive they raise, so the request waits only once.
         status = await self.likes.status(activity_id, user)
-        activity = await self.activities.get(activity_id)
-        if activity is None:
-            raise UnknownItem(f"there is no activity {activity_id}")
-        return Card(activity, status)
+        return Card(await self.activities.require(activity_id), status)
 
     async def create(
         self, new: NewActivity, request_id: str = "", organiser: str | None = None
@@ -244,8 +234,7 @@ class Campus:
     async def likers(self, activity_id: int, after: str | None, limit: int) -> Likers[Id]:
         """Return a page of the users who like an activity, newest first."""
         found = await self.likes.likers(activity_id, limit, after)
-        if await self.activities.get(activity_id) is None:
-            raise UnknownItem(f"there is no activity {activity_id}")
+        await self.activities.require(activity_id)
         return found
 
     async def liked(self, user: str, after: str | None, limit: int) -> Page:

@@ -106,7 +106,7 @@ async def open_likes(
     if app is None:
         settings = make_settings(**options)
         try:
-            from fencepost.campus.flush import likes_of
+            from fencepost.campus.connections import likes_of
         except ImportError as error:
             raise missing_extras_error(error) from error
         return await stack.enter_async_context(likes_of(settings))

@@ -85,9 +85,9 @@ def _is_operator(request: Request) -> bool:
 
 
 async def prometheus(request: Request) -> Response:
-    campus = campus_of(request)
-    await health.update_gauges(campus)
-    return Response(campus.metrics.text(), media_type="text/plain; version=0.0.4")
+    metrics = campus_of(request).metrics
+    metrics.redis_up.set(await metrics.backlog.refresh(health.PROBE_TIMEOUT))
+    return Response(metrics.text(), media_type="text/plain; version=0.0.4")
 
 
 _HOT_ITEM: Final = schemas.HotItem(

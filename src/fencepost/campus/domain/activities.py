@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from sqlalchemy import Connection, Engine, delete, insert, select, update
+from sqlalchemy import Connection, Engine, Select, delete, insert, select, update
 
 from fencepost.campus.domain import seats
 from fencepost.campus.domain.schedule import ScheduleCursor
@@ -42,6 +42,14 @@ class Activity(NewActivity):
     organiser: str | None = None
 
 
+def _load(connection: Connection, query: Select[Any]) -> list[Activity]:
+    return [Activity(**row) for row in connection.execute(query).mappings()]
+
+
+def _find(connection: Connection, activity_id: int) -> Activity | None:
+    return next(iter(_load(connection, select(*_COLUMNS).filter_by(id=activity_id))), None)
+
+
 class Activities:
     """The activities table. Each call uses one connection and one transaction."""
 
@@ -65,9 +73,9 @@ class Activities:
 
         def work(connection: Connection) -> Activity:
             if request_id and not (attempt := guards.once(connection, key)):
-                query = select(*_COLUMNS).where(activities.c.id == int(attempt.result or 0))
-                if (row := connection.execute(query).mappings().one_or_none()) is not None:
-                    return Activity(**row)
+                first = _find(connection, int(attempt.result or 0))
+                if first is not None:
+                    return first
             result = connection.execute(
                 insert(activities).values(**vars(new), created_at=created, organiser=organiser)
             )
@@ -83,16 +91,13 @@ class Activities:
     def get(self, activity_id: int) -> Activity | None:
         """Return an activity, or None if it does not exist."""
         with self._engine.connect() as connection:
-            query = select(*_COLUMNS).where(activities.c.id == activity_id)
-            row = connection.execute(query).mappings().one_or_none()
-        return None if row is None else Activity(**row)
+            return _find(connection, activity_id)
 
     def get_many(self, ids: Iterable[int]) -> dict[int, Activity]:
         """Return each of these activities that exists, by id."""
         query = select(*_COLUMNS).where(activities.c.id.in_(list(ids)))
         with self._engine.connect() as connection:
-            rows = connection.execute(query).mappings()
-            return {row["id"]: Activity(**row) for row in rows}
+            return {activity.id: activity for activity in _load(connection, query)}
 
     def page(self, after: Cursor, limit: int) -> tuple[list[Activity], int | str | None]:
         """Return a page of activities, and the next page's cursor if there is one."""
@@ -106,7 +111,7 @@ class Activities:
         rows: list[Activity] = []
         with self._engine.connect() as connection:
             for query in cursor.ranges(select(*_COLUMNS).limit(limit + 1)):
-                rows += [Activity(**row) for row in connection.execute(query).mappings()]
+                rows += _load(connection, query)
                 if len(rows) > limit:
                     following = ScheduleCursor(cursor.now, (rows[limit].starts_at, rows[limit].id))
                     return rows[:limit], str(following)
@@ -117,7 +122,7 @@ class Activities:
         if after is not None:
             query = query.where(activities.c.id < after)
         with self._engine.connect() as connection:
-            rows = [Activity(**row) for row in connection.execute(query).mappings()]
+            rows = _load(connection, query)
         return rows[:limit], rows[limit - 1].id if len(rows) > limit else None
 
     def change(self, activity_id: int, changes: Mapping[str, Any]) -> Activity | None:
@@ -126,16 +131,14 @@ class Activities:
         Raises:
             Problem: The new capacity is below the number of reserved seats (422).
         """
-        by_id = activities.c.id == activity_id
 
         def work(connection: Connection) -> Activity | None:
             # The update locks the row, so the values read below are the ones that get committed.
-            connection.execute(update(activities).where(by_id).values(**changes))
+            connection.execute(update(activities).filter_by(id=activity_id).values(**changes))
             if "capacity" in changes:
                 seats.check_capacity(connection, activity_id)
             self.changed(connection, activity_id)
-            row = connection.execute(select(*_COLUMNS).where(by_id)).mappings().one_or_none()
-            return None if row is None else Activity(**row)
+            return _find(connection, activity_id)
 
         return transact(self._engine, work, write=True)
 

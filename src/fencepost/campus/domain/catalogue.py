@@ -64,6 +64,12 @@ class Catalogue:
         """Return an activity, or None if it does not exist."""
         return await self.details.get(str(activity_id), lambda: self.table.get(activity_id))
 
+    async def require(self, activity_id: int) -> Activity:
+        """Return an activity, or raise ``UnknownItem``."""
+        if (activity := await self.get(activity_id)) is None:
+            raise UnknownItem(f"there is no activity {activity_id}")
+        return activity
+
     async def get_many(self, ids: Iterable[int]) -> dict[int, Activity]:
         """Return each of these activities that exists, by id."""
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
 
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from fencepost.jobs import AsyncWorker
 
 T = TypeVar("T")
+Args = TypeVarTuple("Args")
 HOLD: Final = 600.0
 _WAIT: Final = 2.0
 SWEEP_INTERVAL: Final = 3.0
@@ -71,9 +72,7 @@ class Reservations:
 
         @self.queue.job(**options)
         def release(activity_id: int, user: str, hold_id: str) -> bool:
-            return self._write(
-                lambda connection: seats.release(connection, activity_id, user, hold_id)
-            )
+            return self._transact(seats.release, activity_id, user, hold_id)
 
         # Each activity has one pending job, and sending another reschedules it. The unique key is
         # freed when the job starts, so a change made during a run gets a job of its own.
@@ -83,11 +82,16 @@ class Reservations:
 
         self.release, self.remind = release, remind
 
-    def _write(self, work: Callable[[Connection], T]) -> T:
-        return transact(self._engine, work, write=True)
+    def _transact(
+        self, work: Callable[[Connection, *Args], T], *args: *Args, write: bool = True
+    ) -> T:
+        return transact(self._engine, lambda connection: work(connection, *args), write=write)
 
-    async def _transact(self, work: Callable[[Connection], T], *, write: bool = True) -> T:
-        return await run_in_threadpool(transact, self._engine, work, write=write)
+    async def _read(self, work: Callable[[Connection, *Args], T], *args: *Args) -> T:
+        return await run_in_threadpool(lambda: self._transact(work, *args, write=False))
+
+    async def _write(self, work: Callable[[Connection, *Args], T], *args: *Args) -> T:
+        return await run_in_threadpool(lambda: self._transact(work, *args))
 
     async def hold(self, activity_id: int, user: str) -> Seat:
         """Hold a seat, or return the seat that the user already has.
@@ -104,7 +108,7 @@ class Reservations:
                 outbox.add(connection, later, activity_id, user, hold_id)
             return seat
 
-        seat = await self._transact(work)
+        seat = await self._write(work)
         self.relay.wake()
         await self.bookings.seats_changed()
         return seat
@@ -115,29 +119,23 @@ class Reservations:
         Raises:
             Problem: The user has no seat (409).
         """
-        if not await self._transact(
-            lambda connection: seats.confirm(connection, activity_id, user)
-        ):
+        if not await self._write(seats.confirm, activity_id, user):
             raise Problem("hold-over", "The user has no held seat.")
         return Seat(seats.TAKEN, None)
 
     async def cancel(self, activity_id: int, user: str) -> bool:
         """Cancel a held or confirmed seat, and return whether there was one."""
-        found = await self._transact(lambda connection: seats.cancel(connection, activity_id, user))
+        found = await self._write(seats.cancel, activity_id, user)
         await self.bookings.seats_changed()
         return found
 
     async def seat(self, activity_id: int, user: str) -> Seat | None:
         """Return the user's seat, if any."""
-        return await self._transact(
-            lambda connection: seats.find(connection, activity_id, user), write=False
-        )
+        return await self._read(seats.find, activity_id, user)
 
     async def occupancy(self, activity_id: int) -> Occupancy:
         """Return an activity's seat counts, or raise ``UnknownItem``."""
-        return await self._transact(
-            lambda connection: seats.occupancy(connection, activity_id), write=False
-        )
+        return await self._read(seats.occupancy, activity_id)
 
     async def set_rule(self, activity_id: int, user: str, rule: ReminderRule) -> datetime:
         """Set a user's reminder and return when it is due. See ``seats.set_rule`` for errors."""
@@ -147,34 +145,26 @@ class Reservations:
             self.changed(connection, activity_id)
             return when
 
-        when = await self._transact(work)
+        when = await self._write(work)
         self.relay.wake()
         return when
 
     async def drop_rule(self, activity_id: int, user: str) -> bool:
         """Cancel a user's reminder, and return whether there was one."""
         # The job stays scheduled and reminds any remaining users.
-        return await self._transact(
-            lambda connection: seats.drop_rule(connection, activity_id, user)
-        )
+        return await self._write(seats.drop_rule, activity_id, user)
 
     async def rule(self, activity_id: int, user: str) -> ReminderRule | None:
         """Return the user's reminder for an activity, if any."""
-        return await self._transact(
-            lambda connection: seats.rule_of(connection, activity_id, user), write=False
-        )
+        return await self._read(seats.rule_of, activity_id, user)
 
     async def notices(self, user: str, limit: int) -> list[Any]:
         """Return the reminders delivered to a user, newest first."""
-        return await self._transact(
-            lambda connection: seats.notices_of(connection, user, limit), write=False
-        )
+        return await self._read(seats.notices_of, user, limit)
 
     async def seats_of(self, user: str) -> list[Any]:
         """Return the activities for which a user has a seat or a reminder."""
-        return await self._transact(
-            lambda connection: seats.seats_of(connection, user), write=False
-        )
+        return await self._read(seats.seats_of, user)
 
     def changed(self, connection: Connection, activity_id: int) -> None:
         """Reschedule the reminder job, in the transaction that changes an activity or reminder."""
@@ -190,7 +180,7 @@ class Reservations:
         record_cancellation(connection, activity_id)
 
     def _remind(self, activity_id: int) -> int:
-        count, later = self._write(lambda connection: seats.remind(connection, activity_id))
+        count, later = self._transact(seats.remind, activity_id)
         if later is not None:  # Other reminders are pending, or the activity was rescheduled.
             raise Snooze(max((_schedulable(later) - datetime.now(UTC)).total_seconds(), 0.0))
         if not count:
@@ -210,14 +200,14 @@ class Reservations:
             holds = seats.expired_holds(connection, before, _SWEEP_BATCH)
             overdue = seats.overdue(connection, before, _SWEEP_BATCH)
 
-        def catch_up(activity_id: int, connection: Connection) -> None:
+        def catch_up(connection: Connection, activity_id: int) -> None:
             seats.remind(connection, activity_id)
             self.changed(connection, activity_id)
 
         if holds:
-            self._write(lambda connection: [seats.release(connection, *hold) for hold in holds])
+            self._transact(lambda connection: [seats.release(connection, *hold) for hold in holds])
         for activity_id in {*overdue, *self._unchecked[:_SWEEP_BATCH]}:
-            self._write(partial(catch_up, activity_id))
+            self._transact(catch_up, activity_id)
         del self._unchecked[:_SWEEP_BATCH]
         return 0.1 if holds or overdue or self._unchecked else SWEEP_INTERVAL
 

@@ -68,10 +68,6 @@ class ReminderRule:
         return datetime.combine(day, time.fromisoformat(self.at), zone).astimezone(UTC)
 
 
-def _seat_key(activity_id: int, user: str) -> Any:
-    return and_(seats.c.activity_id == activity_id, seats.c.user_id == user)
-
-
 def _lock_activity(connection: Connection, activity_id: int) -> Any:
     """Lock an activity's row until commit, and return its capacity and start time.
 
@@ -92,16 +88,14 @@ def _require_upcoming(starts_at: datetime) -> None:
 
 def find(connection: Connection, activity_id: int, user: str) -> Seat | None:
     """Return the user's seat, if any."""
-    query = select(seats.c.state, seats.c.until).where(_seat_key(activity_id, user))
+    query = select(seats.c.state, seats.c.until).filter_by(activity_id=activity_id, user_id=user)
     row = connection.execute(query).first()
     return None if row is None else Seat(*row)
 
 
 def occupancy(connection: Connection, activity_id: int) -> Occupancy:
     """Return an activity's seat counts, or raise ``UnknownItem``."""
-    capacity = connection.execute(
-        select(activities.c.capacity).where(activities.c.id == activity_id)
-    ).scalar()
+    capacity = connection.scalar(select(activities.c.capacity).filter_by(id=activity_id))
     if capacity is None:
         raise UnknownItem(f"there is no activity {activity_id}")
     query = select(seats.c.state, func.count()).where(seats.c.activity_id == activity_id)
@@ -137,31 +131,26 @@ def hold(connection: Connection, activity_id: int, user: str, seconds: float) ->
 def check_capacity(connection: Connection, activity_id: int) -> None:
     """Raise a 422 problem if reserved seats exceed the capacity. Lock the activity first."""
     counts = occupancy(connection, activity_id)
-    if counts.held + counts.taken > counts.capacity:
-        raise invalid(
-            {
-                "capacity": f"must be at least {counts.held + counts.taken}, the number of reserved seats"
-            }
-        )
+    if (reserved := counts.held + counts.taken) > counts.capacity:
+        raise invalid({"capacity": f"must be at least {reserved}, the number of reserved seats"})
 
 
 def confirm(connection: Connection, activity_id: int, user: str) -> bool:
     """Confirm the user's seat, and return False if there is none. Repeating this is safe."""
-    result = connection.execute(
-        update(seats).where(_seat_key(activity_id, user)).values(state=TAKEN, until=None)
-    )
-    return result.rowcount == 1
+    query = update(seats).filter_by(activity_id=activity_id, user_id=user)
+    return connection.execute(query.values(state=TAKEN, until=None)).rowcount == 1
 
 
 def cancel(connection: Connection, activity_id: int, user: str) -> bool:
     """Cancel a held or confirmed seat, and return whether there was one."""
-    return connection.execute(delete(seats).where(_seat_key(activity_id, user))).rowcount == 1
+    query = delete(seats).filter_by(activity_id=activity_id, user_id=user)
+    return connection.execute(query).rowcount == 1
 
 
 def release(connection: Connection, activity_id: int, user: str, hold_id: str) -> bool:
     """Release a seat if it is still unconfirmed and belongs to this hold."""
-    condition = and_(_seat_key(activity_id, user), seats.c.state == HELD, seats.c.hold == hold_id)
-    return connection.execute(delete(seats).where(condition)).rowcount == 1
+    held = {"activity_id": activity_id, "user_id": user, "state": HELD, "hold": hold_id}
+    return connection.execute(delete(seats).filter_by(**held)).rowcount == 1
 
 
 def expired_holds(connection: Connection, before: datetime, limit: int) -> list[Any]:
@@ -197,14 +186,10 @@ def seats_of(connection: Connection, user: str) -> list[Any]:
     return list(connection.execute(query))
 
 
-def _reminder_key(activity_id: int, user: str) -> Any:
-    return and_(reminders.c.activity_id == activity_id, reminders.c.user_id == user)
-
-
 def rule_of(connection: Connection, activity_id: int, user: str) -> ReminderRule | None:
     """Return the user's reminder for an activity, if any."""
     query = select(reminders.c.zone, reminders.c.days, reminders.c.at)
-    row = connection.execute(query.where(_reminder_key(activity_id, user))).first()
+    row = connection.execute(query.filter_by(activity_id=activity_id, user_id=user)).first()
     return None if row is None else ReminderRule(*row)
 
 
@@ -231,9 +216,8 @@ def set_rule(connection: Connection, activity_id: int, user: str, rule: Reminder
 
 def drop_rule(connection: Connection, activity_id: int, user: str) -> bool:
     """Cancel a user's reminder, and return whether there was one."""
-    return (
-        connection.execute(delete(reminders).where(_reminder_key(activity_id, user))).rowcount == 1
-    )
+    query = delete(reminders).filter_by(activity_id=activity_id, user_id=user)
+    return connection.execute(query).rowcount == 1
 
 
 def _pending(connection: Connection, activity_id: int) -> list[tuple[datetime, str, datetime]]:
@@ -258,9 +242,7 @@ def _pending(connection: Connection, activity_id: int) -> list[tuple[datetime, s
 def update_next_due(connection: Connection, activity_id: int) -> datetime | None:
     """Store and return the time of an activity's next reminder, or None if it has none."""
     due = min((when for when, *_ in _pending(connection, activity_id)), default=None)
-    connection.execute(
-        update(activities).where(activities.c.id == activity_id).values(remind_at=due)
-    )
+    connection.execute(update(activities).filter_by(id=activity_id).values(remind_at=due))
     return due
 
 

@@ -201,8 +201,3 @@ def _prepare_sqlite(connection: Any, _record: object) -> None:
     cursor.execute("PRAGMA wal_autocheckpoint = 8000")
     cursor.execute("PRAGMA foreign_keys = ON")
     cursor.close()
-
-
-def create_tables(engine: Engine) -> None:
-    """Create or upgrade the campus tables. Concurrent calls are safe."""
-    migrations.upgrade(engine, SCHEMA)

@@ -9,12 +9,12 @@ retry or a stale page does no harm.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import secrets
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final
 
 from sqlalchemy.exc import SQLAlchemyError
@@ -190,9 +190,7 @@ async def like(request: Request) -> Response:
     if not render.is_htmx(request):
         return redirect_to_list(request, position=position, anchor=f"activity-{activity_id}")
     status = LikeStatus(result.liked, result.count)
-    activity = await visit.campus.activities.get(activity_id)
-    if activity is None:
-        raise Problem("not-found", "There is no such activity.")
+    activity = await visit.campus.activities.require(activity_id)
     card = Card(activity, status)
     return visit.reply("_liked.html", card=card, position=position, popped=form["liked"] == "1")
 
@@ -201,15 +199,11 @@ async def _failed_like(visit: Visit, activity_id: int, problem: Problem) -> Resp
     """Show a notice and mark the button unknown until the next poll, or remove a deleted card."""
     existing = await visit.campus.activities.get_uncached([activity_id])
     cards = [Card(item, None) for item in existing.values()]
+    gone = [] if cards else [activity_id]
     response = visit.reply(
-        "_failed.html",
-        status=problem.status,
-        problem=problem,
-        cards=cards,
-        gone=[] if cards else [activity_id],
+        "_failed.html", status=problem.status, problem=problem, cards=cards, gone=gone
     )
-    response.headers.update({**problem.headers, "HX-Retarget": "#notice"})
-    response.headers["HX-Reswap"] = "innerHTML"
+    response.headers.update({**problem.headers, **render.AS_NOTICE})
     return response
 
 
@@ -264,14 +258,9 @@ async def edit(request: Request) -> Response:
     if visit.name is None:
         return ask_for_name(request, "name-to-edit", position)
     activity = await _editable(visit, activity_id)
+    show_form = partial(visit.reply, "edit.html", activity=activity, position=position)
     if request.method != "POST":
-        return visit.reply(
-            "edit.html",
-            activity=activity,
-            position=position,
-            draft=_form_values(activity),
-            errors={},
-        )
+        return show_form(draft=_form_values(activity), errors={})
     draft, body = read_activity_form(form)
     if draft["starts_at"] == _form_values(activity)["starts_at"]:
         # Keep the seconds, which the form omits.
@@ -279,17 +268,9 @@ async def edit(request: Request) -> Response:
     try:
         activity = await visit.campus.change(activity_id, vars(new_activity(body)))
     except Problem as problem:
-        errors = by_field(problem)
-        if not errors:
+        if not (errors := by_field(problem)):
             raise
-        return visit.reply(
-            "edit.html",
-            status=problem.status,
-            activity=activity,
-            position=position,
-            draft=draft,
-            errors=errors,
-        )
+        return show_form(status=problem.status, draft=draft, errors=errors)
     return await redirect_to_activity(visit, activity, "changed", position)
 
 
@@ -315,7 +296,7 @@ async def delete(request: Request) -> Response:
         status = (await visit.campus.statuses([activity_id], visit.name)).get(activity_id)
         activity = await _editable(visit, activity_id)
         return visit.reply("delete.html", card=Card(activity, status), position=position)
-    with contextlib.suppress(UnknownItem):  # The form was submitted twice.
+    with suppress(UnknownItem):  # The form was submitted twice.
         if not visit.is_admin:
             await _editable(visit, activity_id)
         await visit.campus.delete(activity_id)

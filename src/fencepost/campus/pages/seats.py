@@ -48,9 +48,7 @@ async def seat(request: Request) -> Response:
     position = ListPosition.read(form)
     if visit.name is None:
         return ask_for_name(request, "name-for-seat", position)
-    activity = await visit.campus.activities.get(activity_id)
-    if activity is None:
-        raise Problem("not-found", "There is no such activity.")
+    activity = await visit.campus.activities.require(activity_id)
     if request.method == "POST":
         try:
             notice = await _act(visit, activity, visit.name, form)

@@ -25,11 +25,12 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
     from fencepost.campus.problems import Problem
-    from fencepost.campus.service import Card
     from fencepost.likes import LikeStatus
 
 _PACKAGE = Path(__file__).parents[1]
 STATIC = _PACKAGE / "static"
+AS_NOTICE = {"HX-Retarget": "#notice", "HX-Reswap": "innerHTML"}
+"""The headers that make htmx show a response as a notice inside the open page."""
 _DATA_PATHS = ("/api/", "/healthz", "/metrics", "/openapi.json")
 
 
@@ -73,12 +74,9 @@ _templates = jinja2.Environment(
 _templates.filters["local"] = _local
 _templates.filters["needs_year"] = _needs_year
 _templates.filters["is_past"] = lambda moment: moment < datetime.now(UTC)
+_templates.filters["seen"] = lambda card: seen(card.activity.id, card.status)
 _templates.globals["static"] = static_url
 _templates.globals["zone"] = zone
-
-
-def render(name: str, **context: Any) -> str:
-    return _templates.get_template(name).render(context)
 
 
 def page(
@@ -90,9 +88,8 @@ def page(
     **context: Any,
 ) -> Response:
     """Render a template as an HTML response."""
-    return HTMLResponse(
-        render(name, root=root(request), **context), status, headers=dict(headers or {})
-    )
+    html = _templates.get_template(name).render(context, root=root(request))
+    return HTMLResponse(html, status, headers=headers)
 
 
 def is_htmx(request: Request) -> bool:
@@ -106,14 +103,9 @@ def problem_response(request: Request, problem: Problem) -> Response:
     wants_page = "text/html" in request.headers.get("accept", "")
     if path.startswith(_DATA_PATHS) or not (wants_page or is_htmx(request)):
         return problem.response()
-    if is_htmx(request):
-        headers = {**problem.headers, "HX-Retarget": "#notice", "HX-Reswap": "innerHTML"}
-        return page(
-            request, "_notice.html", status=problem.status, headers=headers, problem=problem
-        )
-    return page(
-        request, "problem.html", status=problem.status, headers=problem.headers, problem=problem
-    )
+    name, extra = ("_notice.html", AS_NOTICE) if is_htmx(request) else ("problem.html", {})
+    headers = {**problem.headers, **extra}
+    return page(request, name, status=problem.status, headers=headers, problem=problem)
 
 
 def seen(activity_id: int, status: LikeStatus | None) -> str:
@@ -121,10 +113,6 @@ def seen(activity_id: int, status: LikeStatus | None) -> str:
     if status is None:
         return f"{activity_id}.x"
     return f"{activity_id}.{int(status.liked)}.{status.count}"
-
-
-def _seen(card: Card) -> str:
-    return seen(card.activity.id, card.status)
 
 
 def with_zone(local: str) -> str:
@@ -139,6 +127,3 @@ def with_zone(local: str) -> str:
 def without_zone(moment: datetime) -> str:
     """Format an instant for a ``datetime-local`` field, in the campus's time zone."""
     return f"{_local(moment):%Y-%m-%dT%H:%M}"
-
-
-_templates.filters["seen"] = _seen
