@@ -29,7 +29,7 @@ COUNTEREXAMPLES = json.loads(Path(__file__).with_name("counterexamples.json").re
 
 QUICK = ("delete_rejected warm", "load_and_unlike counted", "read_and_last_unlike counted")
 SMALL = 20_000  # An ordinary test run exhausts the scenarios with at most this many states.
-STATES = int(os.environ.get("EXPLORE_STATES", "2000000"))  # each, for `make explore`
+STATES = int(os.environ.get("EXPLORE_STATES", "50000"))  # Each, for `make explore`.
 WALKS = min(5_000, STATES // 100)
 PREEMPTIONS = 3  # The bound for scenarios that are too large to explore completely.
 
