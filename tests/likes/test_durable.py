@@ -69,7 +69,7 @@ def committed(lab: Lab, item: int, user: str, liked: bool) -> Actor:
             results, _ = await commit_group(io, lab.own(), [request])
             return results[0]
 
-        return await set_committed(io, lab.own(), str(item), user, liked, join)
+        return await set_committed(io, lab.own(), ChangeRequest(str(item), user, liked), join)
 
     return actor
 
@@ -130,7 +130,7 @@ def test_control_repeated_like_that_does_not_wait_is_not_in_sql(lab: Lab) -> Non
             (applied,), _ = await set_all(io, lab.own(), [request])
             return ChangeResult(Outcome.DONE, result=applied.result)
 
-        return set_committed(io, lab.own(), str(item), "u", True, join)
+        return set_committed(io, lab.own(), ChangeRequest(str(item), "u", True), join)
 
     play = lab.run("b.set", b=no_wait)
     assert play.result("b").liked

@@ -21,13 +21,11 @@ from fencepost._context import SyncContext
 from fencepost._core import commands, validate
 from fencepost._core.port import Port, run_sync
 from fencepost.errors import FencepostError, Refused, UnknownItem
-from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.base import DURABILITIES, Durability, ItemT
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import state
 from fencepost.likes.protocol.durable import ChangeRequest
 from fencepost.likes.protocol.load import load_many
-from fencepost.likes.protocol.misses import Found, Lookup
 from fencepost.likes.protocol.shard import LoadRequest, LoadResult, unknown_item
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.protocol.users import pending_items
@@ -212,15 +210,10 @@ class TransactionLikes(Likes):
 
     # These are the steps at which a read or a change uses another connection.
 
-    async def _join_open(self, number: int) -> ShardEpoch | None:
+    async def _join_read(self, group: Any, request: Any) -> Any:
         if self.caller.blocks_reads():
             raise WouldBlock
-        return await super()._join_open(number)
-
-    async def _join_lookup(self, lookup: Lookup) -> Found | Exception:
-        if self.caller.blocks_reads():
-            raise WouldBlock
-        return await super()._join_lookup(lookup)
+        return await super()._join_read(group, request)
 
     async def _join_load(self, requests: Sequence[LoadRequest]) -> Sequence[LoadResult]:
         store, io = self._store, self._io

@@ -443,12 +443,11 @@ class LikesWorld:
                 await acknowledge(io, done)
                 return outcome
 
-            change = str(item), str(user), liked
+            request, send = durable.ChangeRequest(str(item), str(user), liked), protocol.send_change
             if isinstance(self.store, Grouping):
-                request, send = durable.ChangeRequest(*change), protocol.send_change
                 result = await committer.set_shared(io, shard, request, send, share, join)
             else:
-                result = await durable.set_committed(io, shard, *change, join)
+                result = await durable.set_committed(io, shard, request, join)
             await io.call(acknowledged)
             return result.changed
 

@@ -172,7 +172,8 @@ async def set_shared(
             return result
         if outcome != AGAIN:
             break
-    return await durable.set_committed(io, shard, *pair, join, result)
+    request.applied = request.cache_result = result
+    return await durable.set_committed(io, shard, request, join)
 
 
 async def commit_together(

@@ -133,18 +133,8 @@ async def set_in_group(io: Port, shard: Shard, request: ChangeRequest, join: Joi
     raise retries_exhausted(shard, "a like")
 
 
-async def set_committed(
-    io: Port,
-    shard: Shard,
-    item: str,
-    user: str,
-    liked: bool,
-    join: Join,
-    applied: LikeResult | None = None,
-) -> LikeResult:
+async def set_committed(io: Port, shard: Shard, request: ChangeRequest, join: Join) -> LikeResult:
     """Like or unlike an item, and return once the change is in SQL.
-
-    ``applied`` is the reply from Redis, if the caller has already applied the change there.
 
     Raises:
         UnknownItem: The item does not exist.
@@ -152,7 +142,6 @@ async def set_committed(
         OutcomeUnknown: The change may be in the cache, but SQL has not confirmed it.
         Overloaded: Nothing was applied.
     """
-    request = ChangeRequest(item, user, liked, cache_result=applied, applied=applied)
     for _ in range(3):
         change = await set_in_group(io, shard, request, join)
         if change.outcome is Outcome.LOCKED:
@@ -169,7 +158,7 @@ async def set_committed(
         if change.outcome is not Outcome.MISMATCH or result is None or result.version:
             break
         # The cache saw nothing to change, but the row was modified directly in SQL.
-        await drop(io, [(shard, item)])
+        await drop(io, [(shard, request.item)])
         request.applied = None
     raise not_confirmed(change)
 
