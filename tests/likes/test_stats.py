@@ -109,10 +109,8 @@ async def test_differences_of_audits_are_counted(likes: AsyncLikes, engine: Engi
 
 def test_flush_histogram_is_cumulative() -> None:
     counters = LikeCounters(Hook())
-    hook = counters.hook()
-    assert hook.listener is not None
     for seconds in (0.0005, 0.001, 0.3, 60.0):
-        hook.listener(Flushed("x", 0, 1, 1, 1, 0, seconds))
+        counters.record(Flushed("x", 0, 1, 1, 1, 0, seconds))
     stats = counters.as_dict()
     assert stats["flushes"] == 4
     assert stats["flush_seconds"] == pytest.approx(60.3015)

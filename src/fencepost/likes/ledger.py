@@ -11,13 +11,12 @@ from __future__ import annotations
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from fencepost._core import commands
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port
 from fencepost._core.text import printable
-from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.scripts import read_version
 from fencepost.likes.store import Inspected
@@ -29,23 +28,6 @@ _ITEMS_PER_EVENT: Final = 100
 
 _Changes = OrderedDict[tuple[str, str], str]
 """The latest acknowledged journal entry for each (item, user)."""
-
-
-class EpochTable(list[ShardEpoch | None]):
-    """The last known epoch of each shard. Calls ``on_new_epoch`` when a shard's epoch changes."""
-
-    def __init__(self, shards: int, on_new_epoch: Callable[[int], None]) -> None:
-        super().__init__([None] * shards)
-        self._epochs = [""] * shards
-        self._on_new_epoch = on_new_epoch
-
-    def __setitem__(self, number: Any, known: Any) -> None:
-        super().__setitem__(number, known)
-        if known is None or known.epoch == self._epochs[number]:
-            return
-        previous, self._epochs[number] = self._epochs[number], known.epoch
-        if previous:
-            self._on_new_epoch(number)
 
 
 class Ledger:
