@@ -31,6 +31,7 @@ MOVED_MODULES: Final = {
     "fencepost.likes.audit": "fencepost.likes.protocol.audit",
     "fencepost.likes.flush": "fencepost.likes.protocol.flush",
     "fencepost.likes.lists": "fencepost.likes.protocol.lists",
+    "fencepost.likes.protocol.compare": "fencepost.likes.protocol.audit",
     "fencepost.lock.api": "fencepost.lock.mutex",
     "fencepost.lock.gates": "fencepost.lock.fenced",
     "fencepost.lock.leases": "fencepost.lock.lease.api",
