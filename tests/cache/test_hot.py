@@ -83,17 +83,17 @@ def test_frequently_written_key_is_not_stored(open_client: Callable[..., Client]
 
 
 def test_reply_after_the_key_cooled_is_not_stored() -> None:
-    near = HotNearCache(LONG, lambda key: key)
+    near = HotNearCache(NearOptions(ttl=3600), lambda key: key)
     near.on_connect()
-    near.set_hot({"k": (9, 0)})
+    near.set_hot(frozenset({"k"}))
     near.reserve("k")
     near.on_connect()
     reservation = near.reserve("k")
     assert reservation is not None
-    assert near.set_hot({}) == (set(), {"k"})
+    assert near.set_hot(frozenset()) == {"k"}
     assert not near.store("k", reservation, 1, near._now(), 10.0)
     # Control: the reply is stored while the key is hot.
-    near.set_hot({"k": (9, 0)})
+    near.set_hot(frozenset({"k"}))
     reservation = near.reserve("k")
     assert reservation is not None
     assert near.store("k", reservation, 1, near._now(), 10.0)

@@ -11,7 +11,7 @@ from fencepost.cache import HotOptions
 from fencepost.cache.hot.router import CopyReader, HotRouter, ReplicaReader, Replicas
 from fencepost.cache.protocol.lookup import CachedHeader, Snapshot
 
-HOT = {"k": (100, 0)}
+HOT = frozenset({"k"})
 
 
 def make_router(headers: dict[str, CachedHeader], now: list[float], **options: Any) -> HotRouter:

@@ -153,9 +153,8 @@ class SqlLeases:
             statement = dialects.upsert(connection, leases, ["scope", "holder"], _VALUES)
             connection.execute(statement, {"scope": self.scope, **row})
 
-        store(
-            Lease("", "", "", ""), 0
-        )  # The lock on this row makes the check and the write atomic.
+        # The lock on this row makes the check and the write atomic.
+        store(Lease("", "", "", ""), 0)
         now, stored = self._read(connection)
         if other := rival(stored, own, peer):
             return other

@@ -24,7 +24,6 @@ from fencepost.cache.engine.local_state import LocalState, RecentFailures
 from fencepost.cache.engine.singleflight import AsyncFlights, Release, SyncFlights
 from fencepost.cache.functions.codecs import function_codecs
 from fencepost.cache.functions.keys import KeyRegistry
-from fencepost.cache.near import Rates
 from fencepost.cache.options import DEFAULT_REMEMBER, CacheOptions
 from fencepost.cache.protocol.context import (
     UNREACHABLE,
@@ -128,9 +127,13 @@ class CacheBase(ABC, Generic[T]):
         if self._local.near is not None:
             self._local.near.reopen()
 
-    def _set_hot_keys(self, calls: Rates) -> dict[str, str]:
-        """Receive the current hot keys from ``client.hotkeys``."""
-        return self._local.set_hot(self._context, calls)
+    def _set_hot_keys(self, calls: dict[str, tuple[int, int]]) -> dict[str, str]:
+        """Receive the reads and writes per second of each hot key, and spread those mostly read."""
+        if self.options.hot is None:
+            return {}
+        share = self.options.hot.read_share
+        hot = [key for key, (reads, writes) in calls.items() if reads >= share * (reads + writes)]
+        return self._local.set_hot(self._context, frozenset(hot))
 
     def _sample(self, key: str, *, write: bool = False) -> None:
         """Count a call for hot-key detection, if that is running."""

@@ -16,7 +16,7 @@ from fencepost._core.codec import Codec, Undecodable
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.format import StoredEntry
 from fencepost.cache.hot.router import HotRouter
-from fencepost.cache.near import HotNearCache, NearCache, Rates
+from fencepost.cache.near import HotNearCache, NearCache
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import CacheContext
 from fencepost.cache.protocol.lookup import CachedHeader, Result, early_refresh_start
@@ -60,7 +60,7 @@ class LocalState:
         if options.near is not None:
             self.near = NearCache(options.near, self._redis_key, self._start_tracking)
         elif options.hot is not None and options.hot.near is not None:
-            self.near = HotNearCache(options.hot, self._redis_key, self._start_tracking)
+            self.near = HotNearCache(options.hot.near, self._redis_key, self._start_tracking)
         elif options.hot is not None:
             self.router = HotRouter(
                 options.hot, prefix, self.headers, self._redis_key, client.replica
@@ -144,10 +144,10 @@ class LocalState:
             for key in self.router.hot:
                 self.router.changed(key)
 
-    def set_hot(self, ctx: CacheContext, rates: Rates) -> dict[str, str]:
+    def set_hot(self, ctx: CacheContext, hot: frozenset[str]) -> dict[str, str]:
         """Replace the set of hot keys, and return the strategy that is used for each."""
         if (router := self.router) is not None:
-            for key, strategy in router.set_hot(rates).items():
+            for key, strategy in router.set_hot(hot).items():
                 ctx.recorder.emit(HotRead(ctx.name, key, strategy))
             io = self._client.port
             if router.strategy == "copied":
@@ -158,9 +158,8 @@ class LocalState:
             return dict.fromkeys(router.hot, router.strategy)
         if not isinstance(self.near, HotNearCache):
             return {}
-        added, removed = self.near.set_hot(rates)
-        for key in sorted(added | removed):
-            ctx.recorder.emit(HotHeld(ctx.name, key, key in added))
+        for key in sorted(self.near.set_hot(hot)):
+            ctx.recorder.emit(HotHeld(ctx.name, key, key in hot))
         return dict.fromkeys(self.near.hot, "held")
 
     def stats(self) -> dict[str, Any]:

@@ -38,7 +38,6 @@ from fencepost._core.keys import cache_copies, cache_heartbeat
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.cache.format import FINGERPRINT_BYTES
-from fencepost.cache.near import Rates, mostly_read
 from fencepost.cache.options import HotOptions
 from fencepost.cache.protocol.lookup import NO_SNAPSHOT, CachedHeader, Fetch
 from fencepost.errors import FencepostError
@@ -217,9 +216,8 @@ class HotRouter:
             self.strategy = "replica"
         self.hot: frozenset[str] = frozenset()
 
-    def set_hot(self, rates: Rates) -> dict[str, str]:
+    def set_hot(self, hot: frozenset[str]) -> dict[str, str]:
         """Replace the hot keys. Returns the strategy of each added key, and "" for removed keys."""
-        hot = mostly_read(rates, self._options.read_share)
         before, self.hot = self.hot, hot
         for key in before - hot:
             del self._not_before[key]

@@ -60,7 +60,6 @@ class Range:
     first: int
     last: int
     primary: Address
-    replicas: tuple[Address, ...] = ()
 
 
 class Slots:
@@ -180,13 +179,10 @@ class Slots:
         return tuple(sorted(self._parse(reply, address), key=lambda span: span.first))
 
     def _parse(self, reply: Any, source: Address) -> Iterable[Range]:
-        for first, last, *nodes in reply:
+        for first, last, (host, port, *_), *_ in reply:  # The replicas follow the primary.
             # A node that does not know its own host name omits it.
-            primary, *replicas = (
-                replace(self.primary, host=_host(host) or source.host, port=int(port))
-                for host, port, *_ in nodes
-            )
-            yield Range(first, last, primary, tuple(replicas))
+            primary = replace(self.primary, host=_host(host) or source.host, port=int(port))
+            yield Range(first, last, primary)
 
     def __str__(self) -> str:
         """Return the URL without credentials."""

@@ -62,7 +62,6 @@ class SyncCluster(Transport):
             return self.nodes.for_key(key), migration_safe(call)
         if key is Special.SCAN:
             self.endpoint()  # Loads the slot map.
-
         io = SyncPort(self.run, self.all, self.server_ms)
         return self._route(run_sync(routable(io, self.endpoint, call, key)))
 

@@ -148,7 +148,6 @@ def is_outage(error: BaseException) -> bool:
     A task can break its own connection, for example by leaving it idle or by a slow request. A lost
     connection is therefore an outage only if a new one fails too.
     """
-
     if any(isinstance(cause, db.OperationalError | db.InterfaceError) for cause in causes(error)):
         used = db.connections.all(initialized_only=True)
         aliases = [connection.alias for connection in used if connection.errors_occurred]

@@ -8,7 +8,6 @@ import signal
 import sys
 import threading
 from argparse import ArgumentParser
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any
 
@@ -87,7 +86,9 @@ class Command(BaseCommand):
         services += [f"likes {name}" for name in config.get("LIKES", ())]
         if not services:
             raise CommandError("nothing to run; configure TASKS, or OUTBOX or LIKES in FENCEPOST")
-        with shutdown.on_signals(), _flushers():
+        with contextlib.ExitStack() as stack:
+            shutdown.handle_signals(stack)
+            _start_flushers(stack)
             if options["verbosity"]:
                 self.stdout.write(f"Serving {', '.join(services)}")
                 self.stdout.flush()
@@ -97,10 +98,10 @@ class Command(BaseCommand):
                 while _run_workers(queues, options, shutdown) and not shutdown.requested.is_set():
                     _drain_outbox()
             else:
-                with _relay():
-                    _run_workers(queues, options, shutdown)
-                    if not queues:
-                        shutdown.requested.wait()
+                _start_relay(stack)
+                _run_workers(queues, options, shutdown)
+                if not queues:
+                    shutdown.requested.wait()
         if shutdown.requested.is_set() and any(worker.abandoned for worker in shutdown.workers):
             self.stderr.write("Exiting with unfinished tasks; another worker will run them again.")
             self.stdout.flush()
@@ -121,13 +122,10 @@ class _Shutdown:
         for worker in self.workers:
             worker.stop(force)
 
-    @contextlib.contextmanager
-    def on_signals(self) -> Iterator[None]:
-        with contextlib.ExitStack() as stack:
-            if threading.current_thread() is threading.main_thread():
-                for number in (signal.SIGTERM, signal.SIGINT):
-                    stack.callback(signal.signal, number, signal.signal(number, self.request))
-            yield
+    def handle_signals(self, stack: contextlib.ExitStack) -> None:
+        if threading.current_thread() is threading.main_thread():
+            for number in (signal.SIGTERM, signal.SIGINT):
+                stack.callback(signal.signal, number, signal.signal(number, self.request))
 
 
 def _queues(alias: str | None, names: list[str]) -> list[Jobs]:
@@ -177,26 +175,20 @@ def _run_workers(queues: list[Jobs], options: dict[str, Any], shutdown: _Shutdow
 # The following functions import SQL support on demand, because the sql extra is optional.
 
 
-@contextlib.contextmanager
-def _flushers() -> Iterator[None]:
-    with contextlib.ExitStack() as stack:
-        for name in project_settings().get("LIKES", ()):
-            from fencepost.integrations.django.likes import get_likes
+def _start_flushers(stack: contextlib.ExitStack) -> None:
+    for name in project_settings().get("LIKES", ()):
+        from fencepost.integrations.django.likes import get_likes
 
-            stack.enter_context(get_likes(name).flusher())
-        yield
+        stack.enter_context(get_likes(name).flusher())
 
 
-@contextlib.contextmanager
-def _relay() -> Iterator[None]:
-    with contextlib.ExitStack() as stack:
-        if project_settings().get("OUTBOX"):
-            from fencepost.integrations.django import outbox
+def _start_relay(stack: contextlib.ExitStack) -> None:
+    if project_settings().get("OUTBOX"):
+        from fencepost.integrations.django import outbox
 
-            relay = outbox.relay()
-            stack.enter_context(ThreadPoolExecutor(1, "fencepost-relay")).submit(relay.run)
-            stack.callback(relay.stop)
-        yield
+        relay = outbox.relay()
+        stack.enter_context(ThreadPoolExecutor(1, "fencepost-relay")).submit(relay.run)
+        stack.callback(relay.stop)
 
 
 def _drain_outbox() -> None:
