@@ -17,6 +17,7 @@ from typing import Final
 from msgspec import Struct
 
 from fencepost._core.forks import PerProcess
+from fencepost._core.iterables import batches
 from fencepost._core.keys import shard_number
 from fencepost._core.port import Port
 from fencepost.errors import ClientClosed, UnknownItem
@@ -134,9 +135,9 @@ class Loader(PerProcess):
 
     async def preload(self, io: Port, items: Iterable[str]) -> int:
         """Load the items now. Return the number whose likers are cached afterwards."""
-        unique, loaded = [*dict.fromkeys(items)], 0
-        for start in range(0, len(unique), MAX_LOAD_BATCH):
-            shards = {item: self._shard_of(item) for item in unique[start : start + MAX_LOAD_BATCH]}
+        loaded = 0
+        for unique in batches(dict.fromkeys(items), MAX_LOAD_BATCH):
+            shards = {item: self._shard_of(item) for item in unique}
             rows = await read_rows(io, RowQuery(shards, set(shards)))
             left = {item: count for item in shards if (count := rows.counts[item]) is not None}
             while batch := _first_batch(left):
