@@ -18,7 +18,7 @@ from django.db.models.functions import Coalesce, Concat, Replace, Substr
 from django.utils.module_loading import import_string
 
 from fencepost._core.defaults import Defaults
-from fencepost._core.iterables import batches as batches
+from fencepost._core.iterables import batches
 from fencepost.integrations.django.clients import project_settings, reject_unknown
 from fencepost.integrations.django.fields import LikeCountField
 from fencepost.integrations.django.transactions import open_transaction

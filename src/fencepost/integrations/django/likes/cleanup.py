@@ -15,11 +15,11 @@ from itertools import compress
 from typing import Any
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.keys import shard_number, user_of
 from fencepost._core.port import Port, run_sync
 from fencepost.errors import FencepostError, Refused
 from fencepost.integrations.django.like_deletions import Deletions
-from fencepost.integrations.django.like_models import batches
 from fencepost.journal.protocol import TRANSIENT_ERRORS, all_dirty
 from fencepost.likes import Likes
 from fencepost.likes.protocol import layout, lifecycle

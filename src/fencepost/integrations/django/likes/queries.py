@@ -9,7 +9,8 @@ from typing import Any, Final
 from django.conf import settings
 from django.db.models import Exists, F, OuterRef, Q, Value
 
-from fencepost.integrations.django.like_models import LikeModels, batches
+from fencepost._core.iterables import batches
+from fencepost.integrations.django.like_models import LikeModels
 from fencepost.likes import LikeStatus
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like, Listed
 

@@ -15,8 +15,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, models, transaction
 from django.db.backends.utils import split_identifier
 
+from fencepost._core.iterables import batches
 from fencepost.integrations.django.database import get_engine
-from fencepost.integrations.django.like_models import LikeModels, Pairs, batches
+from fencepost.integrations.django.like_models import LikeModels, Pairs
 from fencepost.integrations.django.likes import orm, queries
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import SqlLikes
