@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from itertools import repeat
-from typing import Any, Final, NamedTuple
-from uuid import UUID
+from typing import Any, Final, NamedTuple, get_args
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -34,13 +33,13 @@ from fencepost.likes.protocol.rows import RowQuery
 from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, LoadResult, Shard
 from fencepost.likes.protocol.upgrade import old_count
 from fencepost.likes.scripts import Moved
-from fencepost.wire.retry import with_fallback
+from fencepost.likes.store import Id
 
 Values = list[Any]
 """Each item's head, and with a viewer its bucket. An error or a count of format 1 can replace them."""
 _ITEMS_PER_READ: Final = 1_000
 _MAX_REMEMBERED: Final = 50_000  # Each item takes about 500 bytes.
-_ID_TYPES: Final = frozenset((int, str, UUID))  # True and 1.0 would find the entry of 1.
+_ID_TYPES: Final = frozenset(get_args(Id))  # True and 1.0 would find the entry of 1.
 
 
 class Item(Struct, frozen=True, gc=False):
@@ -104,9 +103,17 @@ class PageReader:
         shards: All shards of the like cache.
         misses: Serves the items that are not cached.
         per_shard: Whether the keys of a request must share a hash slot.
+        with_fallback: Returns a context in which calls fail at once if their server is down. It is
+            given only if the reader's callers can then use SQL.
     """
 
-    def __init__(self, shards: Sequence[Shard], misses: Misses, per_shard: bool) -> None:
+    def __init__(
+        self,
+        shards: Sequence[Shard],
+        misses: Misses,
+        per_shard: bool,
+        with_fallback: Callable[[], AbstractContextManager[None]] | None = None,
+    ) -> None:
         self._shards, self._epochs, self._misses = shards, shards[0].epochs, misses
         self.per_shard = per_shard
         self.send_split: Callable[[Port, Route, Page], Awaitable[Values]] = self.read_split
@@ -114,7 +121,7 @@ class PageReader:
         self._heads = [shard.keys.head("") for shard in shards]
         self._buckets = [f"{shard.keys.tag}:L:" for shard in shards]
         self._route = Route([], [], "")
-        self._has_fallback = shards[0].options.on_down == "load"
+        self._with_fallback = with_fallback
         self._remembered: dict[Any, Item] = {}
 
     def locate(self, ids: Sequence[Any]) -> list[Item]:
@@ -145,14 +152,14 @@ class PageReader:
         if self._fits_one_request(route, items):
             size = len(items) * (2 if viewer else 1)
             call = EncodedMget(self._keys(items, viewer), size, self._heads[0], route.server)
-            call.fallback = self._has_fallback  # This is cheaper than the block below.
+            call.fallback = self._with_fallback is not None  # This is cheaper than the context.
             try:
                 answers, left = self._interpret(items, await io.run(call), route, viewer)
                 if not left:
                     return answers
             except (OtherServer, Refused, ServerError) as error:
                 rejected = not isinstance(error, OtherServer)
-        with with_fallback() if self._has_fallback else contextlib.nullcontext():
+        with (self._with_fallback or nullcontext)():
             if not answers:
                 answers, left = await self.read_cached(io, items, viewer)
                 self.per_shard |= rejected  # Requests per shard work, so a proxy hides a cluster.
