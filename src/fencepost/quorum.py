@@ -293,6 +293,10 @@ class Quorum(_Quorum[Client, Lock, Locks, Election]):
     """Sync locks and elections that survive the failure of a minority of their servers.
 
     Create it with ``from_urls()``. Its locks have the same API as those of ``Client``.
+
+    If several callers get some votes and none gets a majority, each releases its votes and retries
+    after a random delay. ``fair=True`` is not supported. If a minority of the servers loses a
+    lease, the next renewal confirms it on a majority, and then restores it on the others.
     """
 
     _client_class = Client

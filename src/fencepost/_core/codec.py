@@ -68,6 +68,20 @@ class Undecodable(Exception):
 class Codec(Generic[T]):
     """The serialization settings for the values of a cache.
 
+    A cached function logs one warning in these cases:
+
+    - No annotation names a class, or it is imported under ``TYPE_CHECKING``. The value is
+      unchanged, but each process must load one such value before it gets hits.
+    - ``type`` omits a class, as ``type=dict`` does. Its instances come back as plain data.
+    - A container cannot be rebuilt, such as ``defaultdict(lambda: 0)``. It comes back as a plain
+      container.
+    - A private attribute cannot be stored, such as a lock. The private attributes are reset.
+    - An excluded field cannot be stored, such as a ``SecretStr``. The field gets its default. If it
+      has none, the model comes back as a dict.
+
+    A subclass with its own serialization ignores the annotations of cached functions. The values
+    that such a function has captured are then compared only within a process.
+
     Args:
         type: The type of the values. Builtins, dataclasses, attrs classes, Structs, TypedDicts,
             pydantic models, enums, times, ``UUID`` and ``Decimal`` are supported. Values are checked

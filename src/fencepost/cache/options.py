@@ -184,6 +184,9 @@ class NearOptions:
 class HotOptions:
     """How a cache reads hot keys. Use exactly one of ``near``, ``copies`` and ``replica_lag``.
 
+    To measure the lag of replicas, each process writes one small heartbeat per hot key and
+    interval. It reads the primary if a replica's heartbeat is too old.
+
     Args:
         near: Keeps hot keys in a near cache. Pass None to use ``copies`` or ``replica_lag``.
         copies: Number of copies of each hot entry, up to 64. Copies have different hash slots, which
@@ -231,6 +234,17 @@ class BehindKwargs(TypedDict, total=False):
 @option.group
 class BehindOptions:
     """Options of write-behind. Durations are seconds or ``timedelta``.
+
+    On PostgreSQL and SQLite, the flusher checks the SQLAlchemy statements of ``save_many`` for
+    skipped rows, with or without a gate. The save fails if an unconditional ``INSERT`` changes
+    nothing, or if an ``UPDATE`` or ``DELETE`` changes nothing although a row meets its condition.
+    Under row-level security, it also fails if the transaction writes nothing for a value, as when
+    it deletes a key that never had a row. The check costs one catalogue query per table and
+    transaction.
+
+    The check does not cover statements that start with ``WITH`` or ``MERGE``, ``RETURNING`` on
+    SQLite, or views and autocommit connections on PostgreSQL. It also misses a hidden row if the
+    transaction writes other rows, such as an audit record.
 
     Args:
         flush_delay: Time from a write to its flush. Later writes of the key are merged into it.

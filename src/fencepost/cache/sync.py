@@ -383,6 +383,16 @@ class Cache(BulkReads[T], Writes[T]):
         The decorated function gains ``key()``, ``invalidate()`` and ``refresh()``, which take its
         arguments, as well as ``clear()`` and ``uncached``.
 
+        Without ``complete_key``, functions with one name are distinguished by what they have
+        captured:
+
+        - Constants are compared across processes. So are containers of up to 200 items that the
+          function only reads. Other objects need a ``__cache_key__()`` for that.
+        - With the default key, a second instance that captured other objects or containers gets
+          private keys and logs a warning. ``invalidate()`` and ``clear()`` still reach them.
+        - If two different functions produce the same explicit key in one process, the second runs
+          uncached and logs a warning. Two named functions with the same template raise ``Refused``.
+
         Args:
             key: A template such as ``"price:{product_id}"``, or a function of the arguments. By
                 default the key consists of the function's name and all its arguments.

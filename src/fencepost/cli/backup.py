@@ -50,7 +50,12 @@ def backup(archive: Path, data: Path) -> None:
     help=f"Restore the SQLite databases and start with an empty server. {_LEFT_OUT}",
 )
 def restore(archive: Path, data: Path, force: bool, sql_only: bool) -> None:
-    """Restore the data folder from ARCHIVE. Stop the service first."""
+    """Restore the data folder from ARCHIVE. Stop the service first.
+
+    The command first verifies the checksums, that the folder is not in use, and that a server on
+    this machine can read the Redis data. If none can, install the version that the message names,
+    or pass --sql-only to leave out whatever only Redis held.
+    """
     with reported_errors():
         from fencepost.server import restore as restores
 

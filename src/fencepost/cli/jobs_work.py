@@ -102,6 +102,9 @@ def work(
 
     Each queue uses the server of its own client. SIGTERM and Ctrl-C stop the workers gracefully. A
     second Ctrl-C returns the running jobs to the queue and exits at once.
+
+    With --metrics-port, children report their values every second. Their counters and histograms
+    are added up, and their gauges get a pid label.
     """
     if (max_jobs or max_memory) and not processes:
         raise click.UsageError("--max-jobs and --max-memory require --processes")

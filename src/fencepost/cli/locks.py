@@ -79,7 +79,8 @@ def release(target: Target, name: str, kind: str, fence: int | None) -> None:
 def sweep(target: Target) -> None:
     """Free the memory of leases that expired without a release.
 
-    Processes that use locks do this gradually. Locks that are still held are not affected.
+    Processes that use locks do this gradually, by scanning about 10,000 keys every 10 seconds.
+    Locks that are still held are not affected.
     """
     count = run_sync(sweep_all(target.client.port, target.client.namespace))
     target.print({"removed": count}, [f"expired locks removed: {count}"])

@@ -59,6 +59,12 @@ def simulate(
 
     TRACE is a file, optionally compressed as .gz or .xz, or - for standard input. The results
     include "belady", the optimal policy that knows all future requests.
+
+    The recommended size is the smallest that gets 90% of the largest size's hits. The recommended
+    policy is s3fifo, unless another gains over one percentage point.
+
+    A table can use commas, semicolons or tabs. Its keys come from the column named "key", or from
+    --column, and its header must be in the first 200 lines.
     """
 
     def progress(policy: str, size: int) -> None:

@@ -42,6 +42,10 @@ def create_app(
     Pass at least one of ``token``, ``authorize`` and ``local_only``. A request must satisfy all that
     are given.
 
+    The overview refreshes every 2 seconds, and scans about 50,000 keys at most each time. It shows
+    10 hot keys and 100 rows per table. Charts cover up to 5 minutes, and are recorded in each
+    process only while a page is visible.
+
     Args:
         client: The client whose namespace is shown. The dashboard does not close it.
         token: A random secret of at least 16 characters. Browsers send it as the HTTP Basic password,

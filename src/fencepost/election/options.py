@@ -25,6 +25,11 @@ def _mapping(name: str, value: object) -> object:
 class ElectionOptions:
     """Options of an election. Each duration is seconds or a ``timedelta``.
 
+    The transient errors are ``Unavailable`` (but not ``Denied`` or ``ClientClosed``),
+    ``OutcomeUnknown``, ``Overloaded``, ``WaitTimeout``, ``LeaseLost`` and ``RefreshRejected``,
+    alone or in an exception group. If the work raises one, the candidate logs a warning and
+    campaigns again after ``retry``.
+
     Args:
         ttl: Time until the lease of a crashed leader expires, from 0.1 seconds to one day. It is
             stored with the lease, so other candidates and observers use the leader's value.

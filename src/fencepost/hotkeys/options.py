@@ -19,6 +19,9 @@ _MAX_NAME: Final = 256
 class HotKeysOptions:
     """Options of ``client.hotkeys.start()``. Use the same values in every process.
 
+    The report of a stopped process is removed after three intervals, or after twelve if no process
+    reports. Keys longer than 256 characters appear as a prefix and a hash.
+
     Args:
         every: Sample one call in this many. For a key with ``c`` calls per interval, the sampling
             error is about ``sqrt(c * every)``.

@@ -54,6 +54,17 @@ _MAX_PART_BYTES: Final = 100  # The scripts search only the last 600 bytes of a 
 class ConcurrencyLimit:
     """Limits how many jobs run at once, across all workers of a queue.
 
+    A waiting job obeys the limits of the live worker that started last. These rules also apply to a
+    ``RateLimit``:
+
+    - A worker recognizes a new ``key`` by its code, and by the functions and constants that it
+      names. If something else changes, such as a dict or a function that it reaches through a
+      module, queued jobs keep their keys.
+    - A limit that a sender passes to ``queue.task(name, ...)`` applies unless the workers declare
+      one of the same kind.
+    - A worker reads all waiting jobs whose limits it must compute before it starts a later job,
+      because they may share a key. That takes about 1.5 s per 100,000 jobs.
+
     Args:
         limit: Maximum number of running jobs per key, up to 1,000,000.
         key: Computes a job's key from its arguments. Without it, all jobs count together.
@@ -72,6 +83,9 @@ class ConcurrencyLimit:
 @dataclass(frozen=True, slots=True)
 class RateLimit:
     """Limits how many attempts start within any period of ``per``, across all workers of a queue.
+
+    After a change of the rate, earlier starts count towards the new one, unless it has a new name
+    or puts them under other keys.
 
     Args:
         limit: Maximum number of starts per key and period, up to 1,000,000.

@@ -39,6 +39,10 @@ _MEMORY: Final = 256_000_000
 class LikeOptions:
     """Options of a like cache. Durations are seconds or ``timedelta``, and are stored as seconds.
 
+    An item's likers are cached in strings of about 25 ids each. Concurrent misses share one query,
+    which is one statement on PostgreSQL and one transaction elsewhere. They wait for each other as
+    long as the previous query took, and at most 50 ms.
+
     Args:
         shards: The number of hash slots that items are spread over. It is fixed at first use.
         ttl: How long an item stays cached after its last load or like.

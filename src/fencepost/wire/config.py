@@ -39,6 +39,9 @@ ServerUrl: TypeAlias = str | _Dsn | _Secret
 class ConnectionKwargs(TypedDict, total=False):
     """Connection options other than the call timeout. They take precedence over the URL.
 
+    A credential provider is called from any thread, but never on an event loop. If it raises, the
+    call fails with ``Unavailable``, which names only the exception's type.
+
     Attributes:
         reconnect_timeout: Seconds for which a call retries a server that refuses connections. By
             default it retries until the call timeout.

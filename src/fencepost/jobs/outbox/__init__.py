@@ -3,6 +3,13 @@
 ``add`` writes the job to a table in the application's transaction, and a ``Relay`` moves committed
 rows to their queues. In the job, ``once`` makes an SQL side effect happen only once. With an async
 session, call these functions through ``run_sync``.
+
+Neither a long transaction nor a stalled relay holds up committed jobs. If another transaction has
+locked a row, the relay still delivers its job, and deletes the row later. ``backlog`` counts the
+row until then.
+
+A relay recognizes its server's rows even under another address. For that purpose, a process's first
+``add`` stores its address on the server, which can take up to 0.5 s.
 """
 
 from fencepost.jobs.outbox.api import add, backlog, insert_statement, keep_result, once

@@ -165,6 +165,15 @@ class Worker(_Worker):
 
     Use ``worker.run()`` in a dedicated process. Inside an application, ``with worker:`` works in a
     background thread, and shuts down gracefully on exit.
+
+    After an outage, a worker first reports the jobs that it finished in the meantime. It then waits
+    4 s before it reclaims expired leases, so that other workers can report theirs. If a key of the
+    queue is evicted or deleted, workers find its jobs in a check every 10 s. Such a job runs at
+    once, even if it was delayed or dead.
+
+    In an asyncio task that a handler started, ``sys.exit()`` raises ``RuntimeError`` instead of
+    ending the event loop. This needs the worker's task factory, so it does not apply to an
+    ``AsyncWorker`` on an event loop that already has its own.
     """
 
     _thread: threading.Thread | None = None

@@ -59,6 +59,9 @@ class Scenario:
     ``cells``. The explorer cannot restore any other state, so changing it invalidates the result. A
     check takes a ``View`` and returns a description of the violation, or None.
 
+    Other actors can run between the calls of one ``io.all``. All actors notice a reconnect at the
+    same time. An actor that crashes must not await during its cleanup.
+
     Args:
         actors: Functions that take a port and return a coroutine, by name. Any actor may be paused
             between any two steps.

@@ -32,6 +32,18 @@ class FencepostCache(ExtraMethods, ContainerMethods):
     A timeout is in seconds or a ``timedelta``. None never expires, and 0 expires at once. The async
     methods use no thread under ASGI. Unless ``IGNORE_EXCEPTIONS`` is set, a server failure raises
     an error that is both a ``FencepostError`` and the matching redis-py exception.
+
+    The backend differs from django-redis in these details:
+
+    - ``close()`` keeps the connections, even with ``CLOSE_CONNECTION``.
+    - There are no sorted set methods. Use ``get_redis_connection()``.
+    - Values are always signed pickles, whatever ``SERIALIZER`` selects.
+    - ``incr_version`` applies the default timeout, as Django's backends do.
+    - An ignored failure returns an empty result such as ``False`` instead of ``None``, and is
+      logged once a minute.
+    - In a cluster, ``smove`` and the ``*store`` methods need keys with a common hash tag.
+    - Set members other than strings and integers are signed, so ``sinter``, ``sdiff`` and their
+      ``*store`` forms do not match those that were added under different secret keys.
     """
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
