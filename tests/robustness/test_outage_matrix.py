@@ -207,5 +207,6 @@ def check_recovery(site: Site) -> None:
 
 @pytest.mark.robustness
 def test_control_pages_fail_without_the_defaults() -> None:
-    with outage("redis_stopped", 5) as sites:
+    # Each of a page's three caches can wait for 2 s before the call that fails begins.
+    with outage("redis_stopped", 15) as sites:
         assert all(site.errors for site in sites)
