@@ -164,6 +164,15 @@ async def test_large_item_is_loaded_while_small_ones_keep_arriving(open_likes, e
     assert "2" in loads
 
 
+@pytest.mark.parametrize(("count", "due"), [(None, True), (1000, False)], ids=["likes", "reads"])
+async def test_likes_pay_for_a_load_sooner_than_reads(open_likes, count, due):
+    queue, shared_by = open_likes().api._loader, 100
+    queue.charge({"1": 1000}, shared_by, 0)
+    for _ in range(10):
+        queue.charge({"1": count}, shared_by, 0)
+    assert bool(len(queue)) is due
+
+
 async def test_callers_do_not_wait_for_a_load(open_likes, engine):
     loading, resume = threading.Event(), threading.Event()
 

@@ -36,6 +36,7 @@ log = logging.getLogger("fencepost.likes")
 _STATEMENT: Final = 1200.0
 _CALLER: Final = 80.0
 _LOOKUP: Final = 20.0
+_COLD_LIKE: Final = 300.0  # A like without its bucket needs three more scripts.
 _LOAD: Final = 300.0
 _LIKER: Final = 2.0
 
@@ -84,7 +85,7 @@ class Loader(PerProcess):
     def charge(self, counts: Mapping[str, int | None], shared_by: int, now: float) -> bool:
         """Charge one caller's misses to their items. Return whether any item is due for a load.
 
-        A count is None if the caller does not know it.
+        A count is None if it is cached and a like has missed only its user's state.
         """
         cost = _LOOKUP + _STATEMENT / shared_by + _CALLER / (len(counts) or 1)
         with self._lock:
@@ -96,7 +97,8 @@ class Loader(PerProcess):
             for item, count in counts.items() if self._options.memory_budget else ():
                 earlier = charged.get(item, self._uncharged)
                 size = earlier.count if count is None else count
-                charged[item] = _Charge(spent := earlier.spent + cost, size)
+                spent = earlier.spent + cost + (_COLD_LIKE if count is None else 0.0)
+                charged[item] = _Charge(spent, size)
                 if earlier.spent and spent >= _LOAD + _LIKER * size:
                     if len(self._queue) < _MAX_QUEUED:
                         self._queue[item] = size
