@@ -100,6 +100,7 @@ def draining(lab: Lab) -> tuple[int, Actor]:
 
 def due_flush(lab: Lab) -> tuple[int, Actor]:
     item, _ = flushing(lab)
+    lab.command("ZADD", lab.keys.due, 0, str(item))  # Otherwise the clock decides the steps.
     return item, lambda io: flush_due(io, lab.own())
 
 
