@@ -11,6 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost import AsyncClient, Client, ConfigMismatch
+from fencepost._core.port import run_sync
 from fencepost.journal.presence import Presence
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from fencepost.sql import fence
@@ -180,6 +181,7 @@ def test_copy_is_rejected_on_a_cluster(engines, cluster, namespace):
     with Client.from_url(cluster.url, namespace=namespace) as client:
         live, staging = (likes_in(client, engine) for engine in engines)
         live.check()
-        until_sync(lambda: client.subscriber._confirmed)
+        presence = live._owner.presence  # The server must have its current subscription.
+        until_sync(lambda: run_sync(presence.notify(client.port, presence.channel, "")))
         with live.flusher(), pytest.raises(ConfigMismatch, match="are running"):
             staging.check()
