@@ -190,7 +190,9 @@ async def test_buckets_grow_within_their_room_and_are_then_loaded_again(open_lik
 
 @pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
 def test_likes_never_grow_an_item_beyond_its_room(make_lab, control):
-    lab = make_lab(scripts=without("set", "growth > cached.room or ") if control else SCRIPTS)
+    lab = make_lab(
+        scripts=without("set", " and #changed - #bucket <= cached.room") if control else SCRIPTS
+    )
     item, users = lab.item("ann"), [f"{n:060}" for n in range(9)]
     lab.read(item)
     size = 0

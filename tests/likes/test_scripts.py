@@ -444,7 +444,7 @@ def give_wrong_type(lab: Lab, key: str) -> None:
     lab.command("SADD", key, "foreign")
 
 
-@pytest.mark.parametrize("part", ["epoch_record", "head", "bucket", "journal", "due_list", "since"])
+@pytest.mark.parametrize("part", ["epoch_record", "head", "journal", "due_list", "since"])
 @pytest.mark.parametrize("want", ["0", "1"])
 def test_set_changes_nothing_if_a_key_has_the_wrong_type(lab: Lab, part: str, want: str) -> None:
     calls = warm(lab)
@@ -459,7 +459,7 @@ def test_set_changes_nothing_if_a_key_has_the_wrong_type(lab: Lab, part: str, wa
 def test_control_set_without_type_checks_fails_midway(lab: Lab) -> None:
     calls = warm(lab)
     lab.command("SET", calls.due_list, "foreign")
-    script = altered(SCRIPTS.set, "redis.call('ZSCORE', due, item)", "false")
+    script = altered(SCRIPTS.set, "redis.call('ZRANK', due, item)", "false")
     call = calls.set("u2")
     before = lab.dump()
     with pytest.raises(ServerError, match="WRONGTYPE"):
@@ -467,23 +467,41 @@ def test_control_set_without_type_checks_fails_midway(lab: Lab) -> None:
     assert lab.dump() != before
 
 
-@pytest.mark.parametrize(
-    ("part", "type_check"),
-    [
-        ("journal", "redis.call('HGET', journal, user)"),
-        ("since", "redis.call('ZSCORE', since, item)"),
-    ],
-)
-def test_control_each_type_check_of_set_is_needed(lab: Lab, part: str, type_check: str) -> None:
+def test_control_set_must_check_the_type_of_the_dirty_times(lab: Lab) -> None:
     calls = warm(lab)
     lab.delete(calls.due_list)
-    lab.command("SET", getattr(calls, part), "foreign")
-    script = altered(SCRIPTS.set, type_check, "tonumber('')")
+    lab.command("SET", calls.since, "foreign")
+    script = altered(SCRIPTS.set, "redis.call('ZRANK', since, item)", "tonumber('')")
     call = calls.set("u2")
     before = lab.dump()
     with pytest.raises(ServerError, match="WRONGTYPE"):
         calls.run(script(call.keys, call.args))
     assert lab.dump() != before
+
+
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+def test_merged_set_checks_the_type_of_a_key_that_only_a_later_change_reads(
+    lab: Lab, control: bool
+) -> None:
+    calls = warm(lab)
+    calls.run(calls.set("u2"))
+    lab.delete(calls.bucket)
+    give_wrong_type(lab, calls.tokens)
+    script = altered(SCRIPTS.set, "#KEYS > 8", "false") if control else SCRIPTS.set
+    call = calls.set_all(("u2", "0"), ("u3", "1"))
+    before = lab.dump()
+    with pytest.raises(ServerError, match="WRONGTYPE"):
+        calls.run(script(call.keys, call.args))
+    assert (lab.dump() != before) is control
+
+
+def test_set_treats_a_bucket_of_the_wrong_type_as_missing(lab: Lab) -> None:
+    calls = warm(lab)
+    calls.run(calls.set("u2"))
+    give_wrong_type(lab, calls.bucket)
+    unknown, unliked = calls.run(calls.set_all(("u3", "1"), ("u2", "0")))
+    assert (unknown, type(unliked), unliked.count) == (s.Cold(), s.Done, 1)
+    assert not lab.command("EXISTS", calls.bucket)
 
 
 MULTI_KEY_WRITES = [
@@ -692,7 +710,7 @@ def test_sequences_of_sixteen_digits_do_not_collide(lab: Lab, start: int) -> Non
 def test_lua_concatenation_would_make_sequences_collide(lab: Lab) -> None:
     calls = warm(lab)
     lab.command("HSET", calls.epoch_record, "s", 10**15)
-    exact = "string.format('%s:%s.%.0f', want, epoch, seq)"
+    exact = "string.format('%s:%s.%d', want, epoch, seq)"
     script = altered(SCRIPTS.set, exact, "want .. ':' .. epoch .. '.' .. seq")
     calls_of = [calls.set("u2"), calls.set("u3")]
     versions = [calls.run(script(call.keys, call.args))[0].version for call in calls_of]

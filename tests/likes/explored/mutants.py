@@ -147,6 +147,7 @@ OWN_LOG = "redis.call('LINDEX', log, 0) ~= token"
 INVALIDATED = "'UNLINK', head, tokens, log, old_head"
 FILL_DIRTY = "if redis.call('HLEN', journal) > 0 then return {'DIRTY'} end"
 OWN_BUCKET = " and bucket:match('^%S+') == cached.generation"
+DROP_BUCKET = "#(bucket or '')\n        redis.call('DEL', key)"
 SET_STATE = "if state and not version then"
 
 MUTANTS = [
@@ -185,22 +186,20 @@ MUTANTS = [
         "then return 'COLD' end",
         "then cached = {count = 5, mask = 0, generation = '0', room = 0, deadline = 0} end",
     ),
-    cut(
-        "set with a wrong mask", "same_user split", "set", "cached.mask ~= tonumber(mask)", "false"
-    ),
+    cut("set with a wrong mask", "same_user split", "set", "cached.mask ~= mask", "false"),
     cut("set uses a bucket of another load", "load_over_old_buckets", "set", OWN_BUCKET),
     cut(
         "set ignores the bucket's content",
         "back_and_forth warm",
         "set",
-        "return find_user(bucket, user) and '1' or '0'",
-        "return '0'",
+        "(find_user(bucket, user) and '1' or '0')",
+        "'0'",
     ),
     cut(
         "set prefers a loaded state to the journal",
         "back_and_forth",
         "set",
-        "if entry then return entry:sub(1, 1) end",
+        "state = state or entry and entry:sub(1, 1)",
     ),
     cut(
         "set treats unknown as not liked",
@@ -227,9 +226,9 @@ MUTANTS = [
         "set counts the same click twice",
         "committed_twice",
         "set",
-        "local version = state == want and covering(user, entry, wanted ~= want)",
-        "local version = false",
-        "state == want and 0 or ",
+        SET_STATE,
+        "if state then",
+        "state == want and '0' or ",
     ),
     cut(
         "set adds a liker twice",
@@ -246,64 +245,53 @@ MUTANTS = [
         "bucket",
     ),
     cut(
-        "set forgets the journal of its own call",
-        "merged_call_of_uncached_users",
+        "set keeps the old count",
+        "back_and_forth warm",
         "set",
-        "entries[user] or redis",
-        "redis",
-    ),
-    cut(
-        "set forgets the bucket of its own call",
-        "merged_call",
-        "set",
-        "if buckets[key] == nil then",
-        "if true then",
+        "'2' then write_head",
+        "'' then write_head",
     ),
     cut("set reuses sequence numbers", "back_and_forth", "set", "(seq or 0) + 1", "1"),
     cut(
         "set does not log its changes",
         "load_and_unlike",
         "set",
-        "redis.pcall('RPUSHX', log, unpack(logged))",
+        "redis.pcall('RPUSHX', log,",
+        "select(1,",
     ),
     cut("set starts a log", "back_and_forth warm", "set", "'RPUSHX'", "'RPUSH'"),
     cut(
         "set lets a bucket outgrow its room",
         "bucket_outgrows_its_room",
         "set",
-        "growth > cached.room or ",
+        " and #changed - #bucket <= cached.room",
     ),
     cut(
         "set does not charge the room",
         "bucket_outgrows_its_room",
         "set",
-        "cached.room = cached.room - growth",
-    ),
-    cut(
-        "set does not measure the growth",
-        "bucket_outgrows_its_room",
-        "set",
-        "(bucket and #buckets[key] - #bucket or 0)",
-        "0",
+        "cached.room = cached.room + #bucket - #changed",
     ),
     cut(
         "set keeps a bucket that it cannot update",
         "bucket_outgrows_its_room",
         "set",
-        " else redis.call('DEL', key)",
+        DROP_BUCKET,
+        "0",
     ),
     cut(
         "set keeps an id in an unused bucket",
         "unlike_removes_the_id",
         "set",
-        " else redis.call('DEL', key)",
+        DROP_BUCKET,
+        "0",
     ),
     cut(
         "a changed bucket never expires",
         "back_and_forth warm",
         "set",
-        "buckets[key], 'PX', lifetime",
-        "buckets[key]",
+        "changed, 'PX', lifetime",
+        "changed",
     ),
     cut(
         "a changed head never expires", "back_and_forth warm", "set", "text, 'PX', lifetime", "text"
@@ -313,7 +301,7 @@ MUTANTS = [
         "head_keeps_its_deadline",
         "set",
         "head.room, head.deadline)",
-        "head.room, at + ttl_ms)",
+        "head.room, now() + lifetime)",
     ),
     cut(
         "set does not schedule a flush",
@@ -328,31 +316,24 @@ MUTANTS = [
         "redis.call('ZADD', since, 'NX', at, item)",
     ),
     cut(
-        "set schedules a flush without a change",
-        "merged_call_of_uncached_users format1",
-        "set",
-        "if #journalled > 0 then",
-        "if true then",
-    ),
-    cut(
         "set fails midway on a wrong key type",
         "wrong_key_type",
         "set",
-        "if not scheduled then redis.call('ZSCORE', since, item) end",
+        "if not scheduled then redis.call('ZRANK', since, item) end",
     ),
     cut(
         "set leaves a lost due time lost",
         "due_time_lost",
         "set",
         "if pending and not scheduled",
-        "if #journalled > 0 and not scheduled",
+        "if journalled and not scheduled",
     ),
     cut(
         "set does not update the hash",
         "back_and_forth format1",
         "set",
-        "if format == '2' then",
-        "if format ~= '2' then elseif true then",
+        "if format == '2' then\n",
+        "if format ~= '2' then elseif true then\n",
     ),
     cut(
         "set reads a head in format 1",
@@ -372,7 +353,8 @@ MUTANTS = [
         "set hides a change from the old release",
         "new_likes_in_a_full_hash",
         "set",
-        "redis.call('HSET', head, user, version:sub(1, 1))",
+        "head, user, want, '#n'",
+        "head, '#n'",
     ),
     cut(
         "set leaves the TTL of a hash",
@@ -380,7 +362,9 @@ MUTANTS = [
         "set",
         "redis.call('PERSIST', head)",
     ),
-    cut("set keeps the head of format 2", "undo_and_load", "set", "redis.call('DEL', KEYS[#KEYS])"),
+    cut(
+        "set keeps the head of format 2", "undo_and_load", "set", "redis.call('DEL', key) --", "--"
+    ),
     # probe
     cut(
         "probe ignores pending changes",
@@ -904,7 +888,8 @@ NO_GUARD = {
         ("set", "(redis.call('GET', key) or '')"),
         ("set", "answers[n] ="),
         ("set", "return {count = count and"),
-        ("set", "local bucket = cached.generation and"),
+        ("set", "local want, bucket ="),
+        ("set", "local lifetime ="),
         ("set", "pending = pending or"),
     ],
     "skips keys that do not exist": [("probe", "unpack(KEYS, first, last)) > 0")],
@@ -916,6 +901,7 @@ NO_GUARD = {
         ("due", "#items < limit"),
         ("store", "MAX_CHANGES"),
     ],
+    "skips writes of unchanged values": [("set", "if journalled then")],
     "the later pieces would store the same values": [("store", "first == 0")],
     "both branches have mutants": [("fill", "if format == '2'")],
     "memory accounting": [
@@ -934,10 +920,13 @@ NO_GUARD = {
         ("forget", "if refusal"),
     ],
     "calls that change nothing; test_dead_letters.py and test_flush_batches.py have the controls": [
-        ("set", "if reads_row then"),
+        ("set", "and wanted ~= want then"),
+        ("set", "local entry ="),
         ("set", "'HEXISTS', epoch_record"),
         ("set", "tonumber(claimed or 0)"),
     ],
+    "a key of the wrong type; test_scripts.py has the control": [("set", "#KEYS > 8")],
+    "max_age; test_interleavings.py has the control": [("set", "return left <")],
     "restore detection, whose control is in test_recovery.py": [
         ("ack", "tonumber(committed or 0)")
     ],

@@ -24,10 +24,12 @@ COUNT_TOKEN = "redis.call('HGET', tokens, '#') ~= token"
 BEGIN_DIRTY = "redis.call('HLEN', journal) > 0"
 FILL_DIRTY = "if redis.call('HLEN', journal) > 0 then return {'DIRTY'} end"
 WATCH_DIRTY = "pending > 0 and not cached.count"
-LOGGING = "redis.pcall('RPUSHX', log, unpack(logged))"
+LOGGING = (
+    "redis.pcall('RPUSHX', log, want .. ' ' .. change .. ' ' .. ARGV[5 + 3 * n] .. ' ' .. user)"
+)
 REPLAY = "if buckets[n] then buckets[n] = with_state(buckets[n], user, want) end"
-JOURNALLING = "redis.call('HSET', journal, unpack(journalled))"
-CANCELLING = f"if redis.call('HDEL', journal, journalled[1]) == 0 then {JOURNALLING} end"
+JOURNALLING = "redis.call('HSET', journal, user, version)"
+CANCELLING = f"if redis.call('HDEL', journal, user) == 0 then {JOURNALLING} end"
 
 
 def warmed(lab: Lab, *users: str) -> int:

@@ -15,6 +15,7 @@ from fencepost.errors import ConfigMismatch, Overloaded, Refused, UnknownItem
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.state import LikeStatus
+from fencepost.likes.scripts import SCRIPTS
 from fencepost.likes.store import Id, ShardId, Snapshot
 from likes.races.common_design import CommonDesign
 from likes.races.schedules import (
@@ -591,16 +592,18 @@ def test_likes_work_without_buckets(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u3"}, {"u2", "u9"})
 
 
-def test_likes_do_not_extend_an_item_beyond_max_age(make_lab: LabMaker) -> None:
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+def test_likes_do_not_extend_an_item_beyond_max_age(make_lab: LabMaker, control: bool) -> None:
     """This bounds the time for which direct SQL changes stay invisible."""
-    lab = make_lab(ttl=3600, max_age=4000)
+    scripts = without("set", "left < tonumber(ttl_ms)", "false") if control else SCRIPTS
+    lab = make_lab(ttl=3600, max_age=4000, scripts=scripts)
     item = warmed(lab, "u1")
     head = lab.keys.head(str(item))
     start, deadline = lab.command("GET", head).rsplit(b" ", 1)
     lab.command("SET", head, b"%s %d" % (start, int(deadline) - 3_900_000), "KEEPTTL")
     lab.like(item, "u2")
-    assert 0 < lab.pttl(head) <= 100_000
-    assert 0 < lab.pttl(lab.keys.bucket(str(item), 0)) <= 100_000
+    for key in (head, lab.keys.bucket(str(item), 0)):
+        assert (0 < lab.pttl(key) <= 100_000) is not control
 
 
 def test_count_of_a_small_item_is_the_number_of_its_likers(lab: Lab) -> None:

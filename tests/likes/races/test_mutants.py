@@ -372,7 +372,7 @@ MUTANTS = [
     Mutant(
         "the journal takes precedence over a loaded state",
         change_after_a_loaded_state,
-        (("set", "if entry then return entry:sub(1, 1) end", ""),),
+        (("set", "state = state or entry and entry:sub(1, 1)", ""),),
     ),
     Mutant(
         "a loaded state belongs to one epoch",
@@ -419,7 +419,7 @@ MUTANTS = [
     Mutant(
         "set compares the caller's mask",
         like_with_an_outdated_mask,
-        (("set", "cached.mask ~= tonumber(mask)", "false"),),
+        (("set", "cached.mask ~= mask", "false"),),
     ),
     Mutant(
         "ack removes the exact entry",
@@ -465,7 +465,7 @@ MUTANTS = [
     Mutant(
         "a click that changes nothing still schedules the flush",
         due_list_lost,
-        (("set", "if pending and not scheduled then", "if #journalled > 0 then"),),
+        (("set", "if pending and not scheduled then", "if journalled then"),),
     ),
     Mutant(
         "a load that finds a journal schedules its flush",

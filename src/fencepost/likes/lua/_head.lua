@@ -12,15 +12,17 @@ local function read_head(key, epoch, format)
     (redis.call('GET', key) or ''):match('^(%d+) (%d+) (%d+) (%S+) (%d+) (%d+)$')
   return {
     count = stamp == epoch and tonumber(count) or nil, mask = tonumber(mask) or 0,
-    generation = generation, room = tonumber(room), deadline = tonumber(deadline),
+    generation = generation, room = tonumber(room), deadline = deadline,
   }
 end
 
--- Store a head for ttl_ms, but not beyond its deadline. Return its lifetime.
-local function write_head(key, epoch, head, ttl_ms, at)
-  local lifetime = math.max(1, math.min(tonumber(ttl_ms), head.deadline - at))
-  local text = string.format(
-    '%s %d %d %s %d %.0f', epoch, head.count, head.mask, head.generation, head.room, head.deadline)
+-- Return for how long a head and its buckets are stored: ttl_ms, but not beyond the head's deadline.
+local function lifetime_of(head, ttl_ms, at)
+  local left = head.deadline - at
+  return left < tonumber(ttl_ms) and math.max(1, left) or ttl_ms
+end
+
+local function write_head(key, epoch, head, lifetime)
+  local text = string.format('%s %d %d %s %d %s', epoch, head.count, head.mask, head.generation, head.room, head.deadline)
   redis.call('SET', key, text, 'PX', lifetime)
-  return lifetime
 end

@@ -35,7 +35,7 @@ if not cached.count then
   if format == '2' then
     -- The mask is kept, so that unlikes and invalidations still find the buckets of an earlier epoch.
     local fresh = {count = count, mask = cached.mask, generation = '0', room = 0, deadline = at + max_age_ms}
-    write_head(head, epoch, fresh, ttl_ms, at)
+    write_head(head, epoch, fresh, lifetime_of(fresh, ttl_ms, at))
   else
     redis.call('UNLINK', head)
     redis.call('HSET', head, '#e', epoch, '#n', count, '#born', at)

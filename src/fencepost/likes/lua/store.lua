@@ -34,7 +34,8 @@ if not cached.count or cached.generation ~= token then
   redis.call('UNLINK', log)
   return {'REFUSED'}
 end
-local lifetime = write_head(head, epoch, cached, ttl_ms, at)
+local lifetime = lifetime_of(cached, ttl_ms, at)
+write_head(head, epoch, cached, lifetime)
 for n, ids in ipairs(buckets) do redis.call('SET', KEYS[3 + n], token .. ids, 'PX', lifetime) end
 if first + #buckets > mask then redis.call('UNLINK', log) end
 return {'FILLED'}
