@@ -8,6 +8,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.keys import unescape
 from fencepost._core.port import Port
 from fencepost.jobs.limits import PARKED
@@ -125,8 +126,7 @@ async def list_jobs(
                 scores |= await _scores(io, key, first + offset, first + offset + wanted - 1)
             offset = max(offset - count, 0)
     jobs = []
-    for start in range(0, len(scores), MAX_BATCH):
-        ids = list(scores)[start : start + MAX_BATCH]
+    for ids in batches(scores, MAX_BATCH):
         hashes = (keys.bodies, keys.counts, keys.claims)
         columns = await io.all([commands.read("HMGET", name, *ids) for name in hashes])
         jobs += [

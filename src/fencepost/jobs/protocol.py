@@ -33,6 +33,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.backoff import Backoff
+from fencepost._core.iterables import batches
 from fencepost._core.keys import JobKeys
 from fencepost._core.port import Port, Waiter
 from fencepost._core.script import Call, Script
@@ -454,8 +455,8 @@ async def _in_batches(
     io: Port, script: Script[int], keys: Sequence[str], ids: Sequence[str]
 ) -> int:
     total = 0
-    for start in range(0, len(ids), MAX_BATCH):
-        total += await io.run(script(keys, ids[start : start + MAX_BATCH]))
+    for batch in batches(ids, MAX_BATCH):
+        total += await io.run(script(keys, batch))
     return total
 
 

@@ -21,6 +21,7 @@ from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.port import Port
 from fencepost._core.script import SERVER, Call, OtherServer, Script
 from fencepost.errors import (
@@ -381,8 +382,7 @@ async def _keep_overtaken(io: Port, shard: Shard, record: EpochRecord) -> None:
         return
     intact = record.identity == record.server or await stopped_cleanly(io, record.identity)
     found, kept = 0, False
-    for start in range(0, len(items), _ITEMS_PER_QUERY):
-        chunk = items[start : start + _ITEMS_PER_QUERY]
+    for chunk in batches(items, _ITEMS_PER_QUERY):
         count, kept = await io.call(overtaken, shard.shard_id, chunk, int(record.epoch), intact)
         found += count
     if found:

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.keys import shard_number, user_of
 from fencepost._core.port import Port
 from fencepost._core.text import printable
@@ -166,8 +167,7 @@ class ReadFallback:
         self, io: Port, items: Sequence[str], user: str | None, pending: Pending
     ) -> Statuses:
         unique, found = [*dict.fromkeys(items)], dict[str, LikeStatus]()
-        for start in range(0, len(unique), MAX_LOAD_BATCH):
-            batch = dict.fromkeys(unique[start : start + MAX_LOAD_BATCH])
+        for batch in map(dict.fromkeys, batches(unique, MAX_LOAD_BATCH)):
             changes = {pair: liked for pair, liked in pending.items() if pair[0] in batch}
             shards = {item: self._shard(item) for item in batch}
             own = set() if user is None else {(item, user) for item in batch}

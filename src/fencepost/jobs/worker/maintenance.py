@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.jobs import protocol
@@ -73,10 +74,9 @@ class Maintenance:
         tasks = list(self._tasks.by_name.values())
         members = [f"{task.name} {field}" for task in tasks for field in task.converter.fields]
         with contextlib.suppress(FencepostError):  # A full server must still be drained.
-            for start in range(0, len(members), protocol.MAX_BATCH):
+            for batch in batches(members, protocol.MAX_BATCH):
                 now_ms = await protocol.server_time_ms(io)
                 until_ms = now_ms + protocol.ms(FIELDS_TTL)
-                batch = members[start : start + protocol.MAX_BATCH]
                 rows = [part for member in batch for part in (until_ms, member)]
                 await io.run(commands.raw("ZADD", key, *rows))
                 await io.run(commands.raw("ZREMRANGEBYSCORE", key, "-inf", now_ms))
@@ -88,8 +88,7 @@ class Maintenance:
         members = [f"{task.name} {name}" for name in names - task.converter.fields]
         key, io = self._queue.context.keys.fields, self._port
         try:
-            for start in range(0, len(members), protocol.MAX_BATCH):
-                batch = members[start : start + protocol.MAX_BATCH]
+            for batch in batches(members, protocol.MAX_BATCH):
                 scores = await io.run(commands.read("ZMSCORE", key, *batch))
                 if any(float(score or 0) > io.server_ms() for score in scores):
                     return True

@@ -15,6 +15,7 @@ from typing import Final
 
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread, FailureLog
+from fencepost._core.iterables import batches
 from fencepost._core.port import run_sync
 from fencepost._core.sync import SyncPort
 from fencepost.errors import FencepostError
@@ -97,8 +98,8 @@ class Renewer:
         try:
             if self._stopping:
                 self._mark_claims()
-            for start in range(0, len(due), MAX_BATCH):
-                self._renew(due[start : start + MAX_BATCH])
+            for batch in batches(due, MAX_BATCH):
+                self._renew(batch)
         except FencepostError as error:  # Do not back off, because the leases are running out.
             self._failures.failed(error)
         for job in ended:
@@ -129,8 +130,7 @@ class Renewer:
         jobs = [job for job in list(self._attempts.running.values()) if not job.loss_reason]
         for job in jobs:
             job.lose("its worker was forced to stop")
-        for start in range(0, len(jobs), MAX_BATCH):
-            batch = jobs[start : start + MAX_BATCH]
+        for batch in batches(jobs, MAX_BATCH):
             self._acknowledge([Ack(job.stored, job.fence, "B") for job in batch])
 
     def _acknowledge(self, acks: list[Ack]) -> None:

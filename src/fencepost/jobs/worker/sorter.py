@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.port import Port
 from fencepost.jobs.limits import ordering_key
 from fencepost.jobs.protocol import MAX_BATCH, QueueContext, ms
@@ -66,8 +67,8 @@ class Sorter:
             rate = "".join(prefix + "*" * bool(key) + suffix for prefix, key, suffix in rates)
             rows.append((task.name, task.stamp, rate))
         overruled: set[str] = set()
-        for start in range(0, len(rows), MAX_BATCH):
-            args = [part for row in rows[start : start + MAX_BATCH] for part in row]
+        for batch in batches(rows, MAX_BATCH):
+            args = [part for row in batch for part in row]
             times = (self._started_us, ms(LIVE_TIME), ms(FORGET_TIME))
             started_us, *tasks = await self._port.run(
                 self._scripts.declare(self._keys.all, (*times, *args))
@@ -146,8 +147,7 @@ class Sorter:
 
     async def _write(self, args: list[Any]) -> int:
         count = 0
-        for start in range(0, len(args), 3 * _WRITE_BATCH):
-            batch = args[start : start + 3 * _WRITE_BATCH]
+        for batch in batches(args, 3 * _WRITE_BATCH):
             count += await self._port.run(self._scripts.sort(self._keys.all, batch))
         self._changed |= count > 0
         return count

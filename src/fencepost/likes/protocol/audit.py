@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.keys import field_of, user_of
 from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
@@ -109,8 +110,8 @@ async def audit_all(
             dirty += await all_dirty(io, shard)
         else:
             dirty += await dirty_items(io, shard, -(-sample // len(shards)))
-    for start in range(0, len(dirty), _PAGE_SIZE):
-        await audit_page(dirty[start : start + _PAGE_SIZE])
+    for page in batches(dirty, _PAGE_SIZE):
+        await audit_page(page)
     audited, after = set(dirty), None
     while True:
         if sample is None:
@@ -158,8 +159,7 @@ async def audit_items(
                 current = again[item]
             results[item] = await _compare(io, shard, item, current)
             mask, users = suspects.get(item, (0, []))
-            for start in range(0, len(users), _SUSPECTS_PER_READ):
-                part = users[start : start + _SUSPECTS_PER_READ]
+            for part in batches(users, _SUSPECTS_PER_READ):
                 again = await _read_states(io, shard, [item], False, mask, part)
                 found = await _compare(io, shard, item, again[item])
                 results[item] += [wrong for wrong in found if wrong.kind == "heart"]

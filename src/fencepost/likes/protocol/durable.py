@@ -22,6 +22,7 @@ from itertools import cycle
 from typing import Any, Final
 
 from fencepost._core.group_commit import NotStarted, copy_error
+from fencepost._core.iterables import batches
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
@@ -217,9 +218,9 @@ async def set_all(
         if request.applied is None:
             by_item.setdefault(request.item, []).append(n)
     parts = [
-        (item, indexes[start : start + MAX_CHANGES_PER_CALL])
+        (item, batch)
         for item, indexes in by_item.items()
-        for start in range(0, len(indexes), MAX_CHANGES_PER_CALL)
+        for batch in batches(indexes, MAX_CHANGES_PER_CALL)
     ]
     results = [
         ChangeResult(_APPLIED if r.applied else Outcome.COLD, "", r.applied) for r in requests

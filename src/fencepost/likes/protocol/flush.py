@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec.json import encode
 
+from fencepost._core.iterables import batches
 from fencepost._core.keys import field_of, shard_number, user_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
@@ -145,8 +146,8 @@ def shard_batches(
         by_shard.setdefault(shard_number(item_of(value), len(shards)), []).append(value)
     size = min(journals.max_items(shards[0]), limit)
     for number, members in by_shard.items():
-        for start in range(0, len(members), size):
-            yield shards[number], members[start : start + size]
+        for batch in batches(members, size):
+            yield shards[number], batch
 
 
 async def flush_items(io: Port, shard: Shard, items: Sequence[str]) -> FlushReport:
@@ -266,8 +267,7 @@ def _ack_calls(flush: FlushedBatch) -> list[Call[Closed | s.Acknowledged]]:
         for item, journal in flush.journals.items()
         if journal.whole or journal.entries
     ]
-    starts = range(0, len(acks), _ITEMS_PER_ACK)
-    return [ack_call(shard, known, fence, acks[n : n + _ITEMS_PER_ACK]) for n in starts]
+    return [ack_call(shard, known, fence, batch) for batch in batches(acks, _ITEMS_PER_ACK)]
 
 
 def ack_call(

@@ -24,6 +24,7 @@ from typing import Final
 from msgspec import Struct
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.port import Port
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.protocol.shard import Shard
@@ -130,7 +131,7 @@ async def read_heads(
 async def read_buckets(io: Port, shard: Shard, item: str, head: Head) -> dict[int, bytes]:
     """Return the ids in each bucket of the head's generation. They are not read at one instant."""
     found: dict[int, bytes] = {}
-    for numbers in _pieces(head.mask + 1):
+    for numbers in batches(range(head.mask + 1), KEYS_PER_CALL):
         replies = await io.run(commands.mget([shard.keys.bucket(item, n) for n in numbers]))
         for number, bucket in zip(numbers, replies, strict=True):
             if bucket is not None and bucket.startswith(head.prefix):
@@ -147,11 +148,7 @@ async def drop(io: Port, items: Sequence[tuple[Shard, str]]) -> None:
     calls = [
         commands.read("UNLINK", *(shard.keys.bucket(item, number) for number in numbers))
         for (shard, item), size in zip(items, sizes, strict=True)
-        for numbers in _pieces(size)
+        for numbers in batches(range(size), KEYS_PER_CALL)
     ]
     if calls:
         await io.all(calls)
-
-
-def _pieces(size: int) -> list[range]:
-    return [range(n, min(n + KEYS_PER_CALL, size)) for n in range(0, size, KEYS_PER_CALL)]

@@ -24,6 +24,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from fencepost._core import commands, validate
+from fencepost._core.iterables import batches
 from fencepost._core.keys import field_of, shard_number, user_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call
@@ -126,8 +127,7 @@ async def pending_likes(
 async def pending_states(io: Port, pairs: Sequence[tuple[Shard, str, str]]) -> list[bool | None]:
     """Return the state that the journal holds for each item and user, or None if it holds none."""
     entries = []
-    for start in range(0, len(pairs), _PIPELINE_SIZE):
-        part = pairs[start : start + _PIPELINE_SIZE]
+    for part in batches(pairs, _PIPELINE_SIZE):
         entries += await io.all(
             [commands.hmget(shard.keys.journal(item), field_of(user)) for shard, item, user in part]
         )

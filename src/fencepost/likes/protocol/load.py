@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from fencepost._core.iterables import batches
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
@@ -116,8 +117,7 @@ async def load_for_callers(
     """Load what several callers need, without duplicates. Return each caller's results."""
     unique = list({request[1:]: request for batch in callers for request in batch}.values())
     results: dict[object, LoadResult] = {}
-    for start in range(0, len(unique), MAX_LOAD_BATCH):
-        batch = unique[start : start + MAX_LOAD_BATCH]
+    for batch in batches(unique, MAX_LOAD_BATCH):
         loaded = await load_many(io, batch, read, wait=False)
         results.update(zip([request[1:] for request in batch], loaded, strict=True))
     return [[results[request[1:]] for request in batch] for batch in callers]
@@ -227,9 +227,8 @@ async def _finish(
         shard = next(iter(group.values())).shard
         if not wait:
             shard = replace(shard, waits_for_locks=False)
-        items, size = list(group), max_items(shard)
-        for start in range(0, len(items), size):
-            errors |= await _flush_dirty(io, shard, items[start : start + size])
+        for items in batches(group, max_items(shard)):
+            errors |= await _flush_dirty(io, shard, items)
     for request, reply in zip(requests, replies, strict=True):
         if isinstance(reply, Closed | OtherServer):
             request.shard.forget(request.known)

@@ -13,6 +13,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.keys import LikeShard, field_of, shard_number, user_of
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
@@ -114,6 +115,5 @@ async def _read(io: Port, keys: LikeShard) -> dict[str, str]:
 
 
 async def _write(io: Port, shard: Shard, updates: Sequence[tuple[str, str, str]]) -> None:
-    for start in range(0, len(updates), _PER_CALL):
-        arguments = [*chain.from_iterable(updates[start : start + _PER_CALL])]
-        await io.run(MARK((shard.keys.epoch_record,), arguments))
+    for batch in batches(updates, _PER_CALL):
+        await io.run(MARK((shard.keys.epoch_record,), [*chain.from_iterable(batch)]))

@@ -14,6 +14,7 @@ from sqlalchemy import BINARY, Column, ColumnElement, Connection, and_, cast, li
 from sqlalchemy.dialects import mysql
 from sqlalchemy.exc import DBAPIError
 
+from fencepost._core.iterables import batches
 from fencepost.likes.sql.ids import holds_uuids
 from fencepost.likes.store import Id
 from fencepost.sql import dialects, failures
@@ -37,8 +38,7 @@ def rows_in(
     caller must compare the returned ids itself.
     """
     rows: list[Any] = []
-    for start in range(0, len(values), _VALUES_PER_QUERY):
-        chunk = values[start : start + _VALUES_PER_QUERY]
+    for chunk in batches(values, _VALUES_PER_QUERY):
         found = _select_in(connection, query, column, chunk)
         if exact and _is_collated(connection, column, chunk[0]):
             wanted = set(chunk)
