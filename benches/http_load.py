@@ -3,13 +3,15 @@
 The activities start with about 490,000 likes of Zipf popularity.
 
 By default, campus and the baseline (``benches.http_baseline``) take turns in paired rounds. With
-``--sustain``, campus alone takes likes while its flush lag and memory are sampled. Both modes end
-by checking that SQL rows, stored counts and the cache agree, and exit 1 if they do not.
+``--sustain``, campus alone takes likes from an empty cache while its flush lag and memory are
+sampled. Both modes end by checking that SQL rows, stored counts and the cache agree, and exit 1 if
+they do not.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import contextlib
 import json
 import os
@@ -33,6 +35,8 @@ import psutil
 import redis
 from prometheus_client.parser import text_string_to_metric_families
 
+from fencepost.campus.connections import likes_of
+from fencepost.campus.settings import Settings
 from fencepost.server import start
 from support.servers.valkey import ServerProcess, free_port
 from support.until import until_sync
@@ -165,23 +169,26 @@ def _server_pid(url: str) -> int:
 
 
 @contextlib.contextmanager
-def start_campus(data: Path, workers: int) -> Iterator[Campus]:
-    """Run campus on a data folder."""
+def start_campus(data: Path, workers: int, *, preload: bool = True) -> Iterator[Campus]:
+    """Run campus on a data folder. With ``preload``, it has all likers cached, as the baseline has."""
     command = ("fencepost.cli", "serve", "--data", str(data), "--workers", str(workers))
     with _listening(*command) as (http, pid), contextlib.closing(start(data / "server")) as shared:
         campus = Campus(http, pid, _server_pid(shared.url))
         _populate(data, campus.initial_likes)
-        with redis.Redis.from_url(
-            shared.url
-        ) as server:  # Drop what creating the activities cached.
-            for key in server.scan_iter("*:likes:*}:[NL]:*"):
-                server.unlink(key)
+        asyncio.run(_reload(data, campus.ids, preload))
         for item in campus.ids:
             http.get(f"/api/activities/{item}").raise_for_status()
         csrf = re.findall(r'name="csrf" value="([^"]+)"', http.get("/").text)[0]
         if not http.post("/sign-in", data={"name": "ann", "csrf": csrf}).is_redirect:
             raise RuntimeError("could not sign in to campus")
         yield campus
+
+
+async def _reload(data: Path, items: list[int], preload: bool) -> None:
+    async with likes_of(Settings(data=data)) as likes:
+        await likes.invalidate_all()  # Creating the activities has cached them without likes.
+        if preload and await likes.preload(items) != len(items):
+            raise RuntimeError("some activities could not be cached")
 
 
 def _populate(data: Path, likes: dict[int, int]) -> None:
@@ -286,7 +293,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the servers, as on Ctrl-C.
     with tempfile.TemporaryDirectory(prefix="fpb-") as scratch:
         data = options.data or Path(scratch, "data")
-        with start_campus(data, options.workers) as campus:
+        with start_campus(data, options.workers, preload=not options.sustain) as campus:
             if options.sustain:
                 sustain(campus, options.sustain)
             else:

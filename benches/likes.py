@@ -15,6 +15,7 @@ from benches.rounds import (
     Contestant,
     Row,
     Settings,
+    at_once,
     client_process,
     compare,
     server_cpu,
@@ -51,7 +52,14 @@ class Site:
             raise RuntimeError("some posts were not loaded")
 
     def measure(
-        self, work: str, kind: str, *, cold: bool = False, peer: str = "", **workload: Any
+        self,
+        work: str,
+        kind: str,
+        *,
+        cold: bool = False,
+        peer: str = "",
+        processes: int = 1,
+        **workload: Any,
     ) -> Row:
         """Compare one workload. With ``cold``, each round starts with an empty cache."""
         database_cpu, calls, memory = Counter(), Counter(), []
@@ -69,15 +77,21 @@ class Site:
 
         if cold:
             self.cache.invalidate_all()
-        workload |= {"url": self.url, "database": self.database.url(), "likes": self.likes}
+        workload |= {
+            "kind": kind,
+            "url": self.url,
+            "database": self.database.url(),
+            "likes": self.likes,
+        }
         redis_cpu, contestants = partial(server_cpu, *self.nodes), {}
         with ExitStack() as stack:
             for library in (
                 "fencepost",
                 peer or ("psycopg" if workload.get("threads") else "asyncpg"),
             ):
-                process = client_process("likes", library, redis_cpu, workload | {"kind": kind})
-                contestants[library] = partial(turn, library, stack.enter_context(process))
+                start = partial(client_process, "likes", library, redis_cpu, workload)
+                started = [stack.enter_context(start()) for _ in range(processes)]
+                contestants[library] = partial(turn, library, partial(at_once, started))
             row = compare(work, contestants, self.settings)
         database_us = {name: database_cpu[name] / calls[name] * 1e6 for name in calls}
         return row | {"database_us": database_us, "server_bytes": max(memory)}
@@ -118,6 +132,7 @@ def traffic(settings: Settings) -> Iterator[Row]:
         usual = partial(site.measure, kind="site", first_reads=0.05)
         yield usual("Site, 5% cold, 1 caller", callers=1)
         yield usual("Site, 5% cold, 8 threads", callers=8, threads=True)
+        yield usual("Site, 5% cold, 4 processes", callers=16, processes=4)
         yield usual("Site, 5% cold, vs SQLAlchemy ORM", peer="SQLAlchemy-ORM")
         yield usual(
             "Site, 5% cold, 8 threads, vs Django ORM", peer="Django-ORM", callers=8, threads=True

@@ -7,6 +7,7 @@ import statistics
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -78,6 +79,19 @@ def client_process(
         except BaseException:
             process.kill()
             raise
+
+
+def at_once(processes: Sequence[Contestant], seconds: float) -> Round:
+    """Run a round in several client processes at the same time, and return their total."""
+    with ThreadPoolExecutor(len(processes)) as pool:
+        rounds = list(pool.map(lambda run: run(seconds), processes))
+    return Round(
+        sum(each.calls for each in rounds),
+        max(each.seconds for each in rounds),
+        sum(each.client_cpu for each in rounds),
+        max(each.p99 or 0.0 for each in rounds),
+        max(each.server_cpu for each in rounds),  # Each has measured the same servers.
+    )
 
 
 def compare_clients(
