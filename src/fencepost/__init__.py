@@ -64,6 +64,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "0.7.0"
+__version__ = "0.7.1"
 
 _moved.install()
