@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from fencepost.cli import main
 from fencepost.testing import PlayError, ScratchServer
-from fencepost.testing.lab import STORIES, Column, Performed, Story, peers, run
+from fencepost.testing.lab import STORIES, Column, Performed, Stage, Story, peers, run
 from fencepost.testing.lab.page import as_data, render
 from support.browser import open_browser
 from support.require import require
@@ -187,6 +187,29 @@ def test_third_party_results(scratch: ScratchServer, story: Story, column: Colum
     performed = play(scratch, story, column)
     holds = (story.name, column.name) in PASSING
     assert performed.verdict.holds is holds, performed.verdict.text
+
+
+def test_crashed_peer_is_killed_before_its_input_ends(
+    scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """At the end of its input, the worker shuts down cleanly, and arq then releases its job."""
+    with Stage(scratch.url) as stage:
+        process: Any = peers.Peer(stage, "redis-py")._process
+        kill, input_ended = process.kill, []
+        monkeypatch.setattr(
+            process, "kill", lambda: (input_ended.append(process.stdin.closed), kill())
+        )
+    assert input_ended == [False]
+
+
+def test_request_to_exited_peer_raises_no_peer(scratch: ScratchServer) -> None:
+    with Stage(scratch.url) as stage:
+        peer = peers.Peer(stage, "redis-py")
+        peer._process.kill()
+        peer._process.wait()
+        with pytest.raises(peers.NoPeer, match="exited during 'peek'"):
+            peer.request("peek")
+        peer.close()  # The stage closes it again.
 
 
 def test_missing_library_error_explains_installation(

@@ -94,19 +94,18 @@ class Peer:
         stdin, stdout = self._process.stdin, self._process.stdout
         if stdin is None or stdout is None:
             raise NoPeer("the worker has no pipes")
-        stdin.write(json.dumps({"op": op, **arguments}) + "\n")
+        with contextlib.suppress(BrokenPipeError):  # The missing reply reports the exit.
+            stdin.write(json.dumps({"op": op, **arguments}) + "\n")
         line = stdout.readline()
         if not line:
             raise NoPeer(f"the worker exited during {op!r}; see its error output above")
         return json.loads(line)
 
     def close(self) -> None:
-        """Kill the process."""
-        for pipe in (self._process.stdin, self._process.stdout):
-            if pipe is not None:
-                pipe.close()
+        """Kill the process, as a crash would."""
+        # Kill before closing the pipes: at the end of its input, the library would clean up.
         self._process.kill()
-        self._process.wait()
+        self._process.communicate()
 
 
 def columns_of(
