@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from click.testing import CliRunner
 
+from fencepost import Client
 from fencepost.cli import main
 from fencepost.testing import PlayError, ScratchServer
 from fencepost.testing.lab import STORIES, Column, Performed, Stage, Story, peers, run
@@ -67,6 +68,20 @@ def test_sentinel_member_fixes_only_the_last_unlike(scratch: ScratchServer) -> N
 )
 def test_other_common_fixes_fail(scratch: ScratchServer, story: Story, column: Column) -> None:
     assert not play(scratch, story, column).verdict.holds
+
+
+@pytest.mark.parametrize("name", ["paused-holder", "empty-comeback", "clock-forward"])
+def test_broken_fencing_check_is_not_described_as_working(
+    scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    story = STORIES[name]
+    passed = play(scratch, story, story.columns[-1]).verdict
+    monkeypatch.setattr(
+        Client, "fenced_set", lambda self, key, value, _: self.command("SET", key, value)
+    )
+    failed = play(scratch, story, story.columns[-1]).verdict
+    assert not failed.holds
+    assert failed.text != passed.text
 
 
 def test_each_step_has_description_and_state(scratch: ScratchServer) -> None:

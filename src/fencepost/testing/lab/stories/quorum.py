@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fencepost.testing.lab.designs.quorum import BaselineQuorum, FencepostQuorum
 from fencepost.testing.lab.stage import Stage
-from fencepost.testing.lab.story import Scene, Story, Verdict, fix, ours, usual
+from fencepost.testing.lab.story import Scene, Story, Verdict, fix, ours, usual, verdict
 from fencepost.testing.sim.play import Play
 
 
@@ -88,11 +88,11 @@ def _comeback_fencepost(stage: Stage) -> Scene:
     def check_result(play: Play) -> Verdict:
         ann, bob = design.holders["ann"].fence, design.holders["bob"].fence
         learned, refused = "ann" in design.messages, "ann writes" in design.messages
-        passed = learned and refused and bob > ann and design.written == ["bob"]
-        return Verdict(
-            passed,
+        return verdict(
+            learned and refused and bob > ann and design.written == ["bob"],
             "ann's renewal failed, bob acquired a higher token after the quarantine, and the resource"
             " rejected ann's write",
+            f"ann has token {ann} and bob has {bob}; the resource accepted writes by {design.written}",
         )
 
     return design.scene(
