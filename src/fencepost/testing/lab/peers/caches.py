@@ -85,10 +85,6 @@ class PeerCache(CacheDesign):
         for key in self.redis.scan_iter():
             self.redis.delete(key)  # Nothing is cached yet, so every key is a lock.
 
-    def change(self) -> None:
-        """Another process updates the source."""
-        self.value = "new"
-
     def cached(self) -> str:
         """Return the cached value, or ``"nothing"`` on a miss."""
         cached = self.observer.request("peek")
