@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import itertools
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -56,7 +57,9 @@ class Machine(RuleBasedStateMachine):
     def begin(self, first: set[str]) -> None:
         self.item = self.lab.item(*sorted(first))
         self.truth = set(first)
-        self.paused: list[Play] = []
+        self.paused: list[tuple[str, Play]] = []
+        # An actor's tokens come from its name, and the protocol requires them to be unique.
+        self.names: Iterator[str] = (f"a{number}" for number in itertools.count())
 
     # -- users
 
@@ -95,23 +98,24 @@ class Machine(RuleBasedStateMachine):
         self.start(self.lab.load_likers(self.item, Sizes(page=1, bucket=2, piece=1)), steps)
 
     def start(self, actor: Actor, steps: int) -> None:
-        self.paused.append(self.lab.play(a=actor))
-        self.step(self.paused[-1], steps)
+        name = next(self.names)
+        self.paused.append((name, self.lab.play(**{name: actor})))
+        self.step(*self.paused[-1], steps)
 
     @precondition(lambda self: self.paused)
     @rule(index=st.integers(0, 5), steps=st.integers(1, 4))
     def resume(self, index: int, steps: int) -> None:
         if self.paused:
-            self.step(self.paused[index % len(self.paused)], steps)
+            self.step(*self.paused[index % len(self.paused)], steps)
 
-    def step(self, play: Play, steps: int) -> None:
+    def step(self, name: str, play: Play, steps: int) -> None:
         for _ in range(steps):
-            step = play.waits_at("a")
+            step = play.waits_at(name)
             if step is None:
-                self.paused.remove(play)
-                play.result("a")
+                self.paused.remove((name, play))
+                play.result(name)
                 break
-            play.run(f"a.{step}")
+            play.run(f"{name}.{step}")
         assert drifted(self.lab.engine) == []
 
     @rule(user=users, steps=st.integers(1, 3))
@@ -161,10 +165,10 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: self.paused)
     @rule(index=st.integers(0, 5), fault=st.sampled_from(["lost", "cut", "crash"]))
     def fail(self, index: int, fault: str) -> None:
-        play = self.paused.pop(index % len(self.paused))
-        step = play.waits_at("a")
+        name, play = self.paused.pop(index % len(self.paused))
+        step = play.waits_at(name)
         if step is not None:
-            play.run("a.crash" if fault == "crash" else f"a.{step}!{fault} a.*")
+            play.run(f"{name}.crash" if fault == "crash" else f"{name}.{step}!{fault} {name}.*")
 
     # Harmless key losses
 
@@ -268,6 +272,23 @@ def run(
 def test_likes_are_sets(server_url: str, namespace: str, tmp_path: Path) -> None:
     """Small items, items that are read in pages, and journals that are flushed one change at a time."""
     run(server_url, namespace, tmp_path, VARIANTS, max_examples=20, stateful_step_count=20)
+
+
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control: equal tokens"])
+def test_load_that_was_taken_over_cannot_store(
+    server_url: str, namespace: str, tmp_path: Path, control: bool
+) -> None:
+    with Unreliable(server_url, namespace, tmp_path, full_max=0) as lab:
+        machine = type("LikesMachine", (Machine,), {"lab": lab})()
+        machine.begin(set())
+        if control:
+            machine.names = itertools.repeat("a")
+        machine.start_reader("u1", 4)
+        machine.click_with_lost_reply("u1", True, "lost")
+        machine.start_load_in_pieces(1)
+        machine.fail(0, "lost")
+        with must_fail() if control else contextlib.nullcontext():
+            machine.cache_is_right()
 
 
 @pytest.fixture
