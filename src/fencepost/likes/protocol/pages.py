@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from fencepost._core.commands import EncodedMget
 from fencepost._core.group_commit import copy_error
-from fencepost._core.iterables import batches
 from fencepost._core.keys import shard_number
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
@@ -201,7 +200,8 @@ class PageReader:
                 await self._shards[number].open(io)
         route = self._current_route()
         values: Values = []
-        for part in batches(items, _ITEMS_PER_READ):
+        for start in range(0, len(items), _ITEMS_PER_READ):
+            part = items[start : start + _ITEMS_PER_READ]
             page = Page(part, self._keys(part, viewer), 2 if viewer else 1)
             values += await self.send_split(io, route, page)
         return self._interpret(items, values, route, viewer)
@@ -255,7 +255,8 @@ class PageReader:
                     moved.append(n)
                 else:
                     missed.append(n)
-            for batch in batches(missed, MAX_LOAD_BATCH):
+            for start in range(0, len(missed), MAX_LOAD_BATCH):
+                batch = missed[start : start + MAX_LOAD_BATCH]
                 lookup = Lookup(self._query(items, answers, batch, user), True)
                 found = await self._misses.look_up(lookup)
                 closed, dirty = self._answer_misses(items, answers, batch, user, found, charge)
