@@ -19,6 +19,7 @@ from fencepost.likes.protocol.shard import LoadRequest
 from fencepost.likes.protocol.state import send_changes
 from fencepost.likes.scripts import SCRIPTS
 from likes.test_batching import BasicStore, record_statements
+from likes.test_misses import settled
 from support.until import until
 from support.worlds.likes import TABLES, add_item, field, likes_table, metadata, rows_of, without
 
@@ -62,11 +63,11 @@ def bucket_bytes(stored):
 
 async def view(likes, item, user=None):
     """Miss an item often enough for a load, wait for that, and return the loads so far."""
-    await until(lambda: not likes.api.stats()["popular_pending"])
+    await settled(likes)
     await likes.status(item, user or "viewer")
     if not likes.api.stats()["popular_pending"]:
         await likes.status(item, user or "viewer")
-    await until(lambda: not likes.api.stats()["popular_pending"])
+    await settled(likes)
     return likes.api.stats()["popular_loads"]
 
 
@@ -267,6 +268,7 @@ async def test_user_keys_may_contain_spaces(open_likes, engine, others):
     likes = open_likes(PlainKeys(engine, **TABLES), **SMALL)
     await likes.unlike(2, "e f")  # The load finds these two changes in the journal.
     await likes.like(2, "g  h")
+    await settled(likes)  # Their misses start a background load, which could outlast preload().
     assert await likes.preload([2]) == 1
     statements = record_statements(engine)
     assert (await likes.like(2, "b c")).changed
