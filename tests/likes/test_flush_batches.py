@@ -7,6 +7,7 @@ import pytest
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.protocol import state
 from likes.test_batching import add_items, record_statements
+from support.until import until_sync
 from support.worlds.likes import (
     TABLES,
     activities,
@@ -74,6 +75,39 @@ async def test_flusher_saves_quiet_shards_in_one_transaction(
     statements = record_statements(engine)
     await flush_all(likes)
     assert sum(f"INSERT INTO {likes_table.name}" in text for text in statements) == transactions
+    assert all(rows_of(engine, item) == {"ann", "bob", "cy"} for item in items)
+
+
+class SlowCommits(SqlLikes):
+    """A store whose first shared transaction outlasts the wait for the next changes."""
+
+    during = None
+
+    def commit_many(self, requests):
+        during, self.during = self.during, None
+        if during is not None:
+            during()
+        return super().commit_many(requests)
+
+
+async def test_changes_that_become_due_during_a_slow_transaction_share_the_next(
+    open_likes, engine, client
+):
+    items, store = add_items(engine, range(2, 42)), SlowCommits(engine, **TABLES)
+    likes = open_likes(store, shards=4, flush_delay=0)
+    for item in items:
+        await likes.like(item, "cy")
+    later = [(likes.api._shard_of(str(item)).keys.due, item) for item in items[20:]]
+    now_ms = int(client.command("TIME")[0]) * 1000
+    for key, item in later:
+        client.command("ZADD", key, now_ms + 2000, item)
+
+    def wait_until_they_are_due():
+        until_sync(lambda: int(client.command("TIME")[0]) * 1000 > now_ms + 2000)
+
+    store.during, statements = wait_until_they_are_due, record_statements(engine)
+    await flush_all(likes)
+    assert sum(f"INSERT INTO {likes_table.name}" in text for text in statements) <= 2
     assert all(rows_of(engine, item) == {"ann", "bob", "cy"} for item in items)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from fencepost._core import commands
@@ -165,11 +165,10 @@ async def _flush_pass(
             return _IDLE_POLL, False
     if failure is not None:  # The shards on the other nodes of a cluster are still flushed.
         on_error(failure)
+    next_pass, source_failed, finished = listed_at + _IDLE_POLL, False, []
     if together is not None:
         lists = {n: due.items for n, due in enumerate(due_lists) if not isinstance(due, Exception)}
-        for number in await _flush_short_lists(shards, lists, together):
-            due_lists[number] = replace(due_lists[number], items=())
-    next_pass, source_failed = listed_at + _IDLE_POLL, False
+        finished = await _flush_short_lists(shards, lists, together)
     for number, shard in enumerate(shards):
         if stopped():
             break
@@ -177,14 +176,15 @@ async def _flush_pass(
         if isinstance(due, Exception):
             continue
         try:
-            if started - listed_at > max(_DUE_LIST_TTL, due.wait_ms / 1000) and (
-                due.items or due.wait_ms >= 0
-            ):
-                # Otherwise items that became due during a slow pass would wait for another one.
-                due = await io.run(read_due(shard))
+            read_at, unfinished = listed_at, number not in finished
+            stale = started - listed_at > max(_DUE_LIST_TTL, due.wait_ms / 1000)
+            # Items that became due during a slow pass need not wait for another one, unless they
+            # can share that one's transaction.
+            if stale and unfinished and (due.items or due.wait_ms >= 0):
+                due, read_at = await io.run(read_due(shard)), started
             if due.wait_ms >= 0:
-                next_pass = min(next_pass, started + due.wait_ms / 1000)
-            items: Sequence[str] = due.items
+                next_pass = min(next_pass, read_at + due.wait_ms / 1000)
+            items: Sequence[str] = due.items if unfinished else ()
             if not items and pressure.level >= Level.EAGER:
                 items = await dirty_items(io, shard, max_items(shard))
             if items:
