@@ -4,8 +4,9 @@ import pytest
 import sqlalchemy
 
 from fencepost.likes import SqlLikes
+from fencepost.likes.sql import dead_letters
 from fencepost.likes.sql import flush as sql_flush
-from fencepost.likes.store import Change, CommitRequest, Committed, ItemBatch, ShardId
+from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, ItemBatch, ShardId
 from support.worlds.likes import TABLES, add_item, drifted, metadata, must_fail, rows_of
 
 SHARDS = [ShardId("likes:test", number, 5) for number in range(5)]
@@ -45,7 +46,8 @@ def each_shard_is_checked(store):
         ]
     )
     assert [rows_of(store.engine, item) for item in range(1, 5)] == [set(), *[{"ann"}] * 3]
-    assert results == [Committed(changed=1), Committed("fence"), Committed("epoch"), None]
+    refused = [Committed("fence"), Committed("epoch")]
+    assert results == [Committed(changed=1), *refused, Committed(skipped=1)]
     orphan = change(5, liked=True, seq=1, fence=1)
     assert store.commit_many([orphan]) == [None]
     assert store.commit(*orphan).orphans == (5,)
@@ -57,8 +59,28 @@ def test_shared_transaction_checks_each_shard(store):
 
 
 @pytest.mark.parametrize("store", ["sqlite"], indirect=True)
-@pytest.mark.parametrize(("check", "passes"), [("outdated", ""), ("is_new", True)])
-def test_control_unchecked_shard_undoes_a_newer_like(store, monkeypatch, check, passes):
-    monkeypatch.setattr(sql_flush, check, lambda *_: passes)
+@pytest.mark.parametrize(
+    ("check", "unchecked"),
+    [
+        ("outdated", lambda *_: ""),
+        ("unsaved", lambda batches, _: ({b.item: [*b.changes] for b in batches}, 0)),
+    ],
+)
+def test_control_unchecked_shard_undoes_a_newer_like(store, monkeypatch, check, unchecked):
+    monkeypatch.setattr(sql_flush, check, unchecked)
     with must_fail():
         each_shard_is_checked(store)
+
+
+def test_repeated_batch_reports_the_dead_letters_of_its_first_commit(store):
+    for shard in SHARDS:
+        store.raise_epoch(shard, store.epoch(shard), 1)
+    requests = [change(item, liked=True, seq=5, fence=5) for item in (1, 2)]
+    store.commit_many(requests)
+    letter = DeadLetter(2, "ann", True, (1, 5), "rejected")
+    with store.engine.begin() as connection:
+        dead_letters.record(connection, store, SHARDS[0].scope, [letter])
+    results = store.commit_many([*requests, change(3, liked=True, seq=1, fence=1)])
+    assert [(done.changed, done.skipped) for done in results] == [(0, 1), (0, 1), (1, 0)]
+    assert [[dead.item for dead in done.poison] for done in results] == [[], [2], []]
+    assert drifted(store.engine) == []

@@ -123,13 +123,7 @@ class BatchWriter:
         committed = self.lock_items(connection, scope, [batch.item for batch in batches])
         orphans = tuple(batch.item for batch in batches if batch.item not in committed)
         batches = [batch for batch in batches if batch.item in committed]
-        fresh = {
-            batch.item: [
-                change for change in batch.changes if change.version > committed[batch.item]
-            ]
-            for batch in batches
-        }
-        skipped = sum(len(batch.changes) - len(fresh[batch.item]) for batch in batches)
+        fresh, skipped = unsaved(batches, committed)
         if isolate is None:
             new_versions = self.new_versions(scope, batches, committed)
             done = Committed(changed=self.apply(connection, fresh, new_versions))
@@ -295,8 +289,8 @@ class GroupWriter:
 
     It commits the batches of several shards in one transaction, in the order of ``BatchWriter``:
     fences, items, and then like rows. This handles only the usual case. A batch with a missing or
-    locked item, or with a change that is already committed, is left to a transaction of its own.
-    Its fencing token stays valid, because an equal token passes.
+    locked item is left to a transaction of its own. Its fencing token stays valid, because an equal
+    token passes.
     """
 
     def __init__(self, tables: LikeTables, writer: BatchWriter, ids: Ids) -> None:
@@ -309,7 +303,7 @@ class GroupWriter:
         """Return a result per request, or None for a request that was not applied."""
         scopes = [scope_of(request.place) for request in requests]
         rows = connection.execute(_LOCK_FENCES, {"scopes": scopes})
-        stored = {scope: (epoch, fence) for scope, epoch, fence in rows}
+        stored = {scope: (epoch, fence) for scope, epoch, fence in rows.all()}
         results: list[Committed | None] = [None] * len(requests)
         current: dict[str, CommitRequest] = {}
         for index, (scope, request) in enumerate(zip(scopes, requests, strict=True)):
@@ -320,18 +314,27 @@ class GroupWriter:
         committed = self._advance_and_lock(connection, current) if current else {}
         fresh: dict[Id, list[Change]] = {}
         new_versions: list[dict[str, Any]] = []
-        applied: list[int] = []
+        applied: dict[int, Committed] = {}
         for index, (scope, request) in enumerate(zip(scopes, requests, strict=True)):
-            if current.get(scope) is request and is_new(request, committed):
-                fresh |= {batch.item: [*batch.changes] for batch in request.batches}
+            if current.get(scope) is request and all(b.item in committed for b in request.batches):
+                own, skipped = unsaved(request.batches, committed)
+                fresh |= own
                 new_versions += self._writer.new_versions(scope, request.batches, committed)
-                applied.append(index)
-        if applied:
-            changed = self._writer.apply(connection, fresh, new_versions)
-            dead_letters.supersede(connection, self._ids, requests[0].place.scope, fresh)
-            for index in applied:  # Only the total is known. Usually each change writes a row.
-                share = min(changed, sum(len(batch.changes) for batch in requests[index].batches))
-                results[index], changed = Committed(changed=share), changed - share
+                applied[index] = Committed(changed=sum(map(len, own.values())), skipped=skipped)
+        if not applied:
+            return results
+        changed, name = self._writer.apply(connection, fresh, new_versions), requests[0].place.scope
+        dead_letters.supersede(connection, self._ids, name, fresh)
+        # A flusher that stopped after its commit has left changes in the journal.
+        old = [
+            b for index, done in applied.items() if done.skipped for b in requests[index].batches
+        ]
+        letters = dead_letters.recorded_earlier(connection, self._ids, name, old) if old else ()
+        for index, done in applied.items():
+            share = min(changed, done.changed)  # Only the total is known.
+            items = {batch.item for batch in requests[index].batches}
+            poison = tuple(letter for letter in letters if letter.item in items)
+            results[index], changed = replace(done, changed=share, poison=poison), changed - share
         return results
 
     def _advance_and_lock(
@@ -351,7 +354,7 @@ class GroupWriter:
             rows = connection.execute(
                 self._postgres, {k: array_literal(v) for k, v in arrays.items()}
             )
-            return {items[n - 1]: (epoch or 0, seq or 0) for n, epoch, seq in rows}
+            return {items[n - 1]: (epoch or 0, seq or 0) for n, epoch, seq in rows.all()}
         tokens = [{"name": scope, "token": request.fence} for scope, request in requests.items()]
         connection.execute(_ADVANCE, tokens)
         item = self._tables.item
@@ -382,12 +385,10 @@ def outdated(stored: tuple[int, int] | None, request: CommitRequest) -> str:
     return "fence" if stored[1] > request.fence else ""
 
 
-def is_new(request: CommitRequest, committed: Mapping[Id, Version]) -> bool:
-    """Return whether all items were locked, and each change is newer than its item's version."""
-    return all(
-        batch.item in committed and all(c.version > committed[batch.item] for c in batch.changes)
-        for batch in request.batches
-    )
+def unsaved(batches: Sequence[ItemBatch], committed: Mapping[Id, Version]) -> tuple[Changes, int]:
+    """Return the changes that are newer than their item's version, and the number of the others."""
+    fresh = {b.item: [c for c in b.changes if c.version > committed[b.item]] for b in batches}
+    return fresh, sum(len(batch.changes) - len(fresh[batch.item]) for batch in batches)
 
 
 def _advance_and_lock(tables: LikeTables) -> Any:

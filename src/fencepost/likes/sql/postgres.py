@@ -63,7 +63,7 @@ class PostgresBatches:
             find_query(self._tables, condition, lock),
             {"given_item": array_literal(items), "given_member": array_literal(users)},
         )
-        return {pairs[position - 1] for position in positions.scalars()}
+        return {pairs[position - 1] for position in positions.scalars().all()}
 
     def lock(
         self, connection: Connection, scope: str, items: Sequence[Id], keys: Sequence[str]
@@ -77,7 +77,7 @@ class PostgresBatches:
             self._lock_query,
             {"of_scope": scope, "given_id": array_literal(items), "given_key": array_literal(keys)},
         )
-        return {item: (epoch or 0, seq or 0) for item, epoch, seq in rows}
+        return {item: (epoch or 0, seq or 0) for item, epoch, seq in rows.all()}
 
     def add_to_counts(
         self, connection: Connection, counts: Counts, deltas: Mapping[Id, int]
