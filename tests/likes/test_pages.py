@@ -173,8 +173,8 @@ async def start_new_epoch(likes, keys, client, engine):
         (like_elsewhere, "stored == item.stored", "ann"),
         (like_elsewhere, "stored == item.stored", None),
         (leave_bucket_of_another_load, "bucket.startswith(item.prefix)", "ann"),
-        (start_new_epoch, "item.epoch == epochs[item.shard]", "ann"),
-        (start_new_epoch, "item.epoch == epochs[item.shard]", None),
+        (start_new_epoch, "item.route is route", "ann"),
+        (start_new_epoch, "item.route is route", None),
     ],
 )
 async def test_remembered_head_is_used_only_while_it_is_current(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import repeat
@@ -38,7 +39,7 @@ from fencepost.likes.store import Id
 Values = list[Any]
 """Each item's head, and with a viewer its bucket. An error or a count of format 1 can replace them."""
 _ITEMS_PER_READ: Final = 1_000
-_MAX_REMEMBERED: Final = 50_000  # Each item takes about 500 bytes.
+_MAX_REMEMBERED: Final = 50_000  # Each item takes about 400 bytes.
 _ID_TYPES: Final = frozenset(get_args(Id))  # True and 1.0 would find the entry of 1.
 
 
@@ -48,19 +49,20 @@ class Item(Struct, frozen=True, gc=False):
     A head rarely changes between two reads. Comparing its bytes is much quicker than parsing them.
 
     Attributes:
-        head_key: The key of the head, encoded for a request.
+        head_start: What precedes ``key`` where a request names the head. Many items share it.
         bucket_key_size: The bytes in the key of a bucket, without the bucket's number.
         stored: The last head. The attributes after it are its meaning, as in ``Head``.
+        route: The route under which that head had its shard's epoch.
     """
 
     id: Any
     key: str
     shard: int
-    head_key: str
+    head_start: str
     bucket_key_size: int
     mask: int
     stored: bytes = b""
-    epoch: str | None = None
+    route: Route | None = None
     prefix: bytes = b""
     not_liked: LikeStatus | None = None
     liked: LikeStatus | None = None
@@ -134,10 +136,10 @@ class PageReader:
     def _locate(self, item_id: Any) -> Item:
         key = self._store.item_key(item_id)
         number = shard_number(key, len(self._shards))
-        head = self._heads[number] + key
-        size = len(head.encode())  # A bucket's key has a number and a colon more.
+        head = self._heads[number]
+        size = len((head + key).encode())  # A bucket's key has a number and a colon more.
         mask = self._masks.by_item.get(key, 0)
-        return Item(item_id, key, number, f"${size}\r\n{head}\r\n", size + 1, mask)
+        return Item(item_id, key, number, sys.intern(f"${size}\r\n{head}"), size + 1, mask)
 
     async def read(
         self, io: Port, items: list[Item], user: str | None, charge: bool = True
@@ -183,10 +185,11 @@ class PageReader:
     def _keys(self, items: Sequence[Item], viewer: Viewer | None) -> list[str]:
         """Encode the key of each item's head, followed by that of the viewer's bucket."""
         if viewer is None:
-            return [item.head_key for item in items]
+            return [f"{item.head_start}{item.key}\r\n" for item in items]
         crc, buckets = viewer.hash, self._buckets
         return [
-            f"{item.head_key}${item.bucket_key_size + len(number := f'{crc & item.mask}')}\r\n"
+            f"{item.head_start}{item.key}\r\n"
+            f"${item.bucket_key_size + len(number := f'{crc & item.mask}')}\r\n"
             f"{buckets[item.shard]}{number}:{item.key}\r\n"
             for item in items
         ]
@@ -209,7 +212,7 @@ class PageReader:
     def _interpret(
         self, items: Sequence[Item], values: Values, route: Route, viewer: Viewer | None
     ) -> tuple[list[Any], list[int]]:
-        answers = _unchanged(items, values, route.epochs, viewer)
+        answers = _unchanged(items, values, route, viewer)
         if all(answers):
             return answers, []
         left = []
@@ -219,8 +222,8 @@ class PageReader:
                 stored, head = cached, parse_head(cached)
                 bucket = values[2 * n + 1] if viewer else None
                 cached = interpret(head, bucket, route.epochs[item.shard], item.mask, viewer)
-                if head.prefix and type(item.id) in _ID_TYPES:
-                    self._remember(item, stored, head)
+                if head.prefix and cached is not None and type(item.id) in _ID_TYPES:
+                    self._remember(item, stored, head, route)
             elif isinstance(cached, Exception):
                 raise copy_error(cached)
             answers[n] = cached
@@ -228,11 +231,11 @@ class PageReader:
                 left.append(n)
         return answers, left
 
-    def _remember(self, item: Item, stored: bytes, head: Head) -> None:
+    def _remember(self, item: Item, stored: bytes, head: Head, route: Route) -> None:
         if len(self._remembered) >= _MAX_REMEMBERED:
             self._remembered.clear()
-        location = item.id, item.key, item.shard, item.head_key, item.bucket_key_size
-        meaning = head.epoch, head.prefix, head.not_liked, head.liked
+        location = item.id, item.key, item.shard, item.head_start, item.bucket_key_size
+        meaning = route, head.prefix, head.not_liked, head.liked
         self._remembered[item.id] = Item(*location, head.mask, stored, *meaning)
 
     async def _resolve(
@@ -250,7 +253,7 @@ class PageReader:
             moved, missed, again = [], [], []
             for n in left:
                 if type(cached := answers[n]) is Moved:
-                    items[n] = replace(items[n], mask=cached.mask, epoch=None)
+                    items[n] = replace(items[n], mask=cached.mask, route=None)
                     self._masks.remember(items[n].key, cached.mask)
                     moved.append(n)
                 else:
@@ -362,19 +365,19 @@ class PageReader:
 
 
 def _unchanged(
-    items: Sequence[Item], values: Values, epochs: Sequence[str], viewer: Viewer | None
+    items: Sequence[Item], values: Values, route: Route, viewer: Viewer | None
 ) -> list[Cached]:
     """Return what ``interpret`` would for each item whose head is the remembered one, or else None."""
     if viewer is None:
         return [
-            item.not_liked if stored == item.stored and item.epoch == epochs[item.shard] else None
+            item.not_liked if stored == item.stored and item.route is route else None
             for item, stored in zip(items, values, strict=True)
         ]
     needle, pairs = viewer.needle, iter(values)
     return [
-        (item.not_liked if bucket.find(needle) < 0 else item.liked)
+        (item.liked if bucket.partition(needle)[1] else item.not_liked)
         if stored == item.stored
-        and item.epoch == epochs[item.shard]
+        and item.route is route
         and bucket is not None
         and bucket.startswith(item.prefix)
         else None
