@@ -78,6 +78,18 @@ async def test_flusher_saves_quiet_shards_in_one_transaction(
     assert all(rows_of(engine, item) == {"ann", "bob", "cy"} for item in items)
 
 
+async def test_shards_that_exceed_their_share_of_a_transaction_share_another(open_likes, engine):
+    likes = open_likes(shards=4, flush_delay=0, batch_changes=20)
+    by_shard = {likes.api._find(item)[1]: item for item in add_items(engine, range(2, 42))}
+    for number, item in by_shard.items():
+        for user in range(7 if number < 2 else 1):
+            await likes.like(item, f"u{user}")
+    statements = record_statements(engine)
+    await flush_all(likes)
+    assert sum(f"INSERT INTO {likes_table.name}" in text for text in statements) == 2
+    assert [count_of(engine, by_shard[number]) for number in range(4)] == [9, 9, 3, 3]
+
+
 class SlowCommits(SqlLikes):
     """A store whose first shared transaction outlasts the wait for the next changes."""
 

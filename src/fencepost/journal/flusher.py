@@ -218,11 +218,21 @@ async def _flush_short_lists(
         room -= len(due[number])
     with contextlib.suppress(Exception):  # Each shard's own flush follows and reports the error.
         for group in groups:
-            reports = await together(group) if len(group) > 1 else {}
-            # A shard that has used up its share of the transaction may have more changes.
-            share = max_changes(shards[0]) // len(group)
-            finished += [number for number, report in reports.items() if report.entries < share]
+            finished += await _flush_group(group, max_changes(shards[0]), together)
     return finished
+
+
+async def _flush_group(
+    group: Mapping[int, Sequence[str]], limit: int, together: FlushTogether
+) -> list[int]:
+    """Flush shards together, and again those with changes left while some others finish."""
+    if len(group) < 2:
+        return []
+    reports = await together(group)
+    # A shard that has used up its share of the transaction may have more changes.
+    left = {n: group[n] for n, report in reports.items() if report.entries >= limit // len(group)}
+    finished = [number for number in reports if number not in left]
+    return finished + await _flush_group(left if finished else {}, limit, together)
 
 
 async def drain_all(
