@@ -185,13 +185,13 @@ async def flush_batch(
         (known, claimed), sent = sent, None
         claim, done = Claim(shard, known, items, claimed), Committed()
         if any(journal.entries for journal in claimed.journals):
-            batches = [
+            changes = [
                 read_batch(store, item, journal, 0.0 if item in urgent else grace)
                 for item, journal in claim.journals.items()
             ]
             unlocked = None if shard.waits_for_locks else shard.optional("commit_unlocked")
             fencing = shard.shard_id, int(known.epoch), claimed.fence
-            done = await io.call(unlocked or store.commit, *fencing, batches)
+            done = await io.call(unlocked or store.commit, *fencing, changes)
         if (flush := claim.settle(done)) is None:
             if done.refused == "epoch":
                 shard.forget(known)

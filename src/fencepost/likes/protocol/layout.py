@@ -89,6 +89,7 @@ def _parse_front(front: bytes) -> tuple[str, int, LikeStatus, LikeStatus]:
         return "malformed", 0, status_of(False, 0), status_of(True, 0)
 
 
+@lru_cache(maxsize=256)  # All concurrent pages with a popular item find its new head.
 def parse_head(stored: bytes) -> Head:
     """Parse a head. A malformed one gets an epoch that no shard has."""
     front, *rest = stored.rsplit(b" ", 3)

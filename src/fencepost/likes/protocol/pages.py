@@ -49,7 +49,7 @@ class Item(Struct, frozen=True, gc=False):
     A head rarely changes between two reads. Comparing its bytes is much quicker than parsing them.
 
     Attributes:
-        head_start: What precedes ``key`` where a request names the head. Many items share it.
+        head_start: What precedes ``key`` where a request names the head.
         bucket_key_size: The bytes in the key of a bucket, without the bucket's number.
         stored: The last head. The attributes after it are its meaning, as in ``Head``.
         route: The route under which that head had its shard's epoch.
@@ -139,7 +139,7 @@ class PageReader:
         head = self._heads[number]
         size = len((head + key).encode())  # A bucket's key has a number and a colon more.
         mask = self._masks.by_item.get(key, 0)
-        return Item(item_id, key, number, sys.intern(f"${size}\r\n{head}"), size + 1, mask)
+        return Item(item_id, key, number, f"${size}\r\n{head}", size + 1, mask)
 
     async def read(
         self, io: Port, items: list[Item], user: str | None, charge: bool = True
@@ -232,9 +232,13 @@ class PageReader:
         return answers, left
 
     def _remember(self, item: Item, stored: bytes, head: Head, route: Route) -> None:
+        latest = self._remembered.get(item.id, item)
+        if latest.stored == stored and latest.route is route:
+            return  # A concurrent page has read the same change.
         if len(self._remembered) >= _MAX_REMEMBERED:
             self._remembered.clear()
-        location = item.id, item.key, item.shard, item.head_start, item.bucket_key_size
+        # Items share this string, so that a page touches less memory.
+        location = item.id, item.key, item.shard, sys.intern(item.head_start), item.bucket_key_size
         meaning = route, head.prefix, head.not_liked, head.liked
         self._remembered[item.id] = Item(*location, head.mask, stored, *meaning)
 
