@@ -11,6 +11,7 @@ import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import msgspec
 from sqlalchemy import (
     CTE,
     BigInteger,
@@ -303,7 +304,9 @@ def array(name: str, type_: TypeEngine[Any]) -> Any:
 
 def array_literal(values: Sequence[Id]) -> str:
     """Format values of one type as a PostgreSQL array literal."""
-    if not values or not isinstance(values[0], str):
+    if not values or type(values[0]) is int:  # This is several times faster than str() and join().
+        return "{" + msgspec.json.encode(values).decode()[1:-1] + "}"
+    if not isinstance(values[0], str):
         return "{" + ",".join(map(str, values)) + "}"
     text = '","'.join(values)  # type: ignore[arg-type]  # all values are strings
     if "\\" in text or text.count('"') != 2 * (len(values) - 1):  # Some value needs escaping.
