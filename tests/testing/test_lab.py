@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -122,6 +123,22 @@ def test_command_prints_columns_and_exits_0() -> None:
     assert result.exit_code == 0, result.output
     for expected in ("fencepost", "✗", "✓", "zombie commit"):
         assert expected in result.output
+
+
+def test_command_reports_an_invalid_schedule_without_a_traceback(monkeypatch) -> None:
+    story = STORIES["last-unlike"]
+    stale = replace(story.columns[0], schedule="ann.fill")
+    monkeypatch.setitem(STORIES, story.name, replace(story, columns=(stale,)))
+    result = lab(story.name)
+    assert result.exit_code == 1
+    assert "Error: " in result.output
+    assert "ann waits at 'exists'" in result.output
+
+
+def test_list_aligns_its_titles() -> None:
+    lines = lab("--list").output.splitlines()
+    starts = {line.index(story.title) for line, story in zip(lines, STORIES.values(), strict=True)}
+    assert len(starts) == 1
 
 
 def test_json_holds_every_step() -> None:

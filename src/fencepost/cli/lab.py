@@ -46,7 +46,7 @@ def lab(
     stories = _choose(names, library)
     if listing:
         for story in stories.values():
-            click.echo(f"{story.name:16} {story.title}")
+            click.echo(f"{story.name:{max(map(len, stories))}} {story.title}")
         return
     from fencepost.testing.lab.page import as_data, render
 
@@ -96,7 +96,7 @@ def _choose(names: tuple[str, ...], library: str | None) -> dict[str, Story]:
 
 
 def _run_stories(stories: dict[str, Story], library: str | None) -> dict[str, list[Performed]]:
-    from fencepost.testing import ScratchServer
+    from fencepost.testing import PlayError, ScratchServer
     from fencepost.testing.lab import run
 
     def wanted(column: Column) -> bool:
@@ -109,7 +109,7 @@ def _run_stories(stories: dict[str, Story], library: str | None) -> dict[str, li
                 columns = run(story, server.url, wanted)
                 if columns:
                     results[name] = columns
-    except FencepostError as error:
+    except (FencepostError, PlayError) as error:
         raise click.ClickException(str(error)) from error
     return results
 
