@@ -190,6 +190,18 @@ async def test_remembered_head_is_used_only_while_it_is_current(
     assert (found == LikeStatus(user is not None, right.count)) is not control
 
 
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+async def test_head_of_an_earlier_epoch_is_not_remembered(open_likes, engine, client, control):
+    add_item(engine, 2, "ann")
+    likes = open_likes(shards=1)
+    await likes.preload([2])
+    right = await start_new_epoch(likes, likes.api._shards[0].keys, client, engine)
+    unchecked = edited("pages.PageReader._interpret", [(" and cached is not None", "")])
+    with unchecked if control else contextlib.nullcontext():
+        assert await likes.status(2, "ann") == right
+    assert (await likes.status(2, "ann") == right) is not control
+
+
 @pytest.mark.parametrize("alias", [True, 1.0, "1", [1]])
 async def test_id_that_equals_a_remembered_one_is_still_refused(open_likes, alias):
     likes = open_likes()

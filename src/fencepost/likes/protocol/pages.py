@@ -222,6 +222,7 @@ class PageReader:
                 stored, head = cached, parse_head(cached)
                 bucket = values[2 * n + 1] if viewer else None
                 cached = interpret(head, bucket, route.epochs[item.shard], item.mask, viewer)
+                # A head of another epoch gives None, and must not be remembered under this route.
                 if head.prefix and cached is not None and type(item.id) in _ID_TYPES:
                     self._remember(item, stored, head, route)
             elif isinstance(cached, Exception):
