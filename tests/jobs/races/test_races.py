@@ -6,6 +6,7 @@ import asyncio
 import math
 import threading
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -14,7 +15,9 @@ import pytest
 
 from fencepost import AsyncClient, Client, Denied, LeaseLost, OutcomeUnknown, ServerError
 from fencepost.jobs import AsyncJobs, JobFailed, this_job
-from fencepost.jobs.worker.sorter import Sorter
+from fencepost.jobs.protocol import POLL_INTERVAL
+from fencepost.jobs.worker.sorter import DECLARE_INTERVAL, Sorter
+from fencepost.wire.base import BaseServer
 from support.keys import keys_like
 from support.loops import eager_too, on_both_loops
 from support.require import require
@@ -285,34 +288,28 @@ async def test_late_failure_does_not_replace_a_success(aclient: AsyncClient) -> 
 
 
 @pytest.mark.extended
-async def test_idle_worker_sends_two_commands_per_poll(
-    aclient: AsyncClient, own_server: ServerProcess
-) -> None:
-    async with AsyncClient.from_url(own_server.unix_url) as client:
-        mail = client.jobs("x")
+async def test_idle_worker_sends_two_commands_per_poll(aclient: AsyncClient, monkeypatch) -> None:
+    mail, sent, encode = aclient.jobs("x"), Counter(), BaseServer._encode
 
-        @mail.job()
-        async def note() -> None: ...
+    @mail.job()
+    async def note() -> None: ...
 
-        await note.after(hours=1).send()
-        async with working(mail) as worker:
-            await until(lambda: worker.counts["turns"] >= 2)
-            turns = worker.counts["turns"]
-            before = await _calls(client)
-            await until(lambda: worker.counts["turns"] >= turns + 2)
-            commands = await _calls(client) - before
-            polls = worker.counts["turns"] - turns  # Read this last, in case the machine stalls.
-    assert commands <= 2 * polls + 5  # Allow for a poll in flight, INFO and maintenance.
+    def counting(self, call, connection, source=False):
+        sent[call.verb] += not source  # A script that the server lacks is sent again as source.
+        return encode(self, call, connection, source)
 
-
-async def _calls(client: AsyncClient) -> int:
-    stats = (await client.command("INFO", "commandstats")).decode()
-    names = ("cmdstat_evalsha", "cmdstat_blpop", "cmdstat_eval", "cmdstat_ping", "cmdstat_info")
-    return sum(
-        int(line.partition("calls=")[2].partition(",")[0])
-        for line in stats.splitlines()
-        if line.partition(":")[0] in names
-    )
+    await note.after(hours=1).send()
+    monkeypatch.setattr(BaseServer, "_encode", counting)
+    started = time.monotonic()
+    async with working(mail) as worker:
+        await until(lambda: worker.counts["turns"] >= 5)
+        monkeypatch.undo()
+    # The limits grow with the time, so a slow machine cannot exceed them.
+    seconds = time.monotonic() - started
+    waits = sent.pop("wake")
+    assert waits <= 1 + seconds / (POLL_INTERVAL / 2)
+    assert 5 <= sent.pop("turn") <= 2 + waits + seconds / POLL_INTERVAL  # Two start the worker.
+    assert max(sent.values()) <= 1 + seconds / DECLARE_INTERVAL, sent
 
 
 async def test_finished_jobs_leave_no_keys(aclient: AsyncClient) -> None:
