@@ -28,6 +28,7 @@ from fencepost.journal.protocol import (
     logger_of,
     max_changes,
     max_items,
+    read_dirty,
     read_due,
 )
 from fencepost.journal.stalls import record_stall
@@ -226,13 +227,15 @@ async def _flush_group(
     group: Mapping[int, Sequence[str]], limit: int, together: FlushTogether
 ) -> list[int]:
     """Flush shards together, and again those with changes left while some others finish."""
-    if len(group) < 2:
-        return []
-    reports = await together(group)
-    # A shard that has used up its share of the transaction may have more changes.
-    left = {n: group[n] for n, report in reports.items() if report.entries >= limit // len(group)}
-    finished = [number for number in reports if number not in left]
-    return finished + await _flush_group(left if finished else {}, limit, together)
+    finished: list[int] = []
+    while len(group) > 1:
+        reports, share = await together(group), limit // len(group)
+        # A shard that has used up its share of the transaction may have more changes.
+        group = {n: group[n] for n, report in reports.items() if report.entries >= share}
+        if len(group) == len(reports):
+            break
+        finished += reports.keys() - group.keys()
+    return finished
 
 
 async def drain_all(
@@ -251,9 +254,9 @@ async def drain_all(
     """
     deadline = io.now() + within
     if together is not None and within > 0:
-        calls = [commands.read("ZRANGE", s.keys.due, 0, max_items(s) - 1) for s in shards]
+        calls = [read_dirty(shard, max_items(shard)) for shard in shards]
         replies: list[Any] = await io.all(calls, return_exceptions=True)
-        lists = {n: [*map(bytes.decode, r)] for n, r in enumerate(replies) if type(r) is list}
+        lists = {n: items for n, items in enumerate(replies) if type(items) is list}
         if not lists:  # Otherwise a failed node's error follows after the others are flushed.
             raise replies[0]
         await _flush_short_lists(shards, lists, together)

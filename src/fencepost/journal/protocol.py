@@ -473,10 +473,15 @@ def read_due(shard: Shard) -> Call[Due]:
     return shard.scripts.due((shard.keys.due,), (max_items(shard), longest_ms))
 
 
+def read_dirty(shard: Shard, limit: int) -> Call[list[str]]:
+    """Return the call that lists up to ``limit`` items with unflushed changes, by due time."""
+    words = ("ZRANGE", shard.keys.due, 0, limit - 1)
+    return Call("zrange", words, lambda reply: [*map(bytes.decode, reply)], resend=True)
+
+
 async def dirty_items(io: Port, shard: Shard, limit: int = 1000) -> list[str]:
-    """Return up to ``limit`` items with unflushed changes, in order of due time."""
-    reply = await io.run(commands.read("ZRANGE", shard.keys.due, 0, limit - 1))
-    return [item.decode() for item in reply]
+    """Run ``read_dirty``."""
+    return await io.run(read_dirty(shard, limit))
 
 
 async def all_dirty(io: Port, shard: Shard) -> list[str]:
