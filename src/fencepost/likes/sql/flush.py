@@ -304,37 +304,46 @@ class GroupWriter:
         scopes = [scope_of(request.place) for request in requests]
         rows = connection.execute(_LOCK_FENCES, {"scopes": scopes})
         stored = {scope: (epoch, fence) for scope, epoch, fence in rows.all()}
-        results: list[Committed | None] = [None] * len(requests)
+        refusals = [*map(outdated, map(stored.get, scopes), requests)]
         current: dict[str, CommitRequest] = {}
-        for index, (scope, request) in enumerate(zip(scopes, requests, strict=True)):
-            if refused := outdated(stored.get(scope), request):
-                results[index] = Committed(refused)
-            else:
+        for scope, request, refusal in zip(scopes, requests, refusals, strict=True):
+            if not refusal:
                 current.setdefault(scope, request)
         committed = self._advance_and_lock(connection, current) if current else {}
-        fresh: dict[Id, list[Change]] = {}
+        free = {s: r for s, r in current.items() if all(b.item in committed for b in r.batches)}
+        applied = self._apply(connection, free, committed) if free else {}
+        refused = [Committed(refusal) if refusal else None for refusal in refusals]
+        return [
+            applied[scope] if free.get(scope) is request else otherwise
+            for scope, request, otherwise in zip(scopes, requests, refused, strict=True)
+        ]
+
+    def _apply(
+        self,
+        connection: Connection,
+        requests: Mapping[str, CommitRequest],
+        committed: Mapping[Id, Version],
+    ) -> dict[str, Committed]:
+        """Write the requests, whose items are locked. Return a result for each one's scope."""
+        fresh: Changes = {}
         new_versions: list[dict[str, Any]] = []
-        applied: dict[int, Committed] = {}
-        for index, (scope, request) in enumerate(zip(scopes, requests, strict=True)):
-            if current.get(scope) is request and all(b.item in committed for b in request.batches):
-                own, skipped = unsaved(request.batches, committed)
-                fresh |= own
-                new_versions += self._writer.new_versions(scope, request.batches, committed)
-                applied[index] = Committed(changed=sum(map(len, own.values())), skipped=skipped)
-        if not applied:
-            return results
-        changed, name = self._writer.apply(connection, fresh, new_versions), requests[0].place.scope
+        results: dict[str, Committed] = {}
+        for scope, request in requests.items():
+            own, skipped = unsaved(request.batches, committed)
+            fresh |= own
+            new_versions += self._writer.new_versions(scope, request.batches, committed)
+            results[scope] = Committed(changed=sum(map(len, own.values())), skipped=skipped)
+        changed = self._writer.apply(connection, fresh, new_versions)
+        name = next(iter(requests.values())).place.scope
         dead_letters.supersede(connection, self._ids, name, fresh)
         # A flusher that stopped after its commit has left changes in the journal.
-        old = [
-            b for index, done in applied.items() if done.skipped for b in requests[index].batches
-        ]
+        old = [b for scope, r in requests.items() if results[scope].skipped for b in r.batches]
         letters = dead_letters.recorded_earlier(connection, self._ids, name, old) if old else ()
-        for index, done in applied.items():
+        for scope, done in results.items():
             share = min(changed, done.changed)  # Only the total is known.
-            items = {batch.item for batch in requests[index].batches}
+            items = {batch.item for batch in requests[scope].batches}
             poison = tuple(letter for letter in letters if letter.item in items)
-            results[index], changed = replace(done, changed=share, poison=poison), changed - share
+            results[scope], changed = replace(done, changed=share, poison=poison), changed - share
         return results
 
     def _advance_and_lock(
