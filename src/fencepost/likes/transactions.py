@@ -150,13 +150,6 @@ class TransactionLikes(Likes):
         self.caller.on_commit(DeferredChange(self, item, user, liked, durability))
         return LikeResult(liked, max(0, before.count + liked - before.liked), liked != before.liked)
 
-    async def _status(self, io: Port, item: Any, user: Any) -> LikeStatus:
-        if not self.caller.is_open():
-            return await super()._status(io, item, user)
-        for status in (await self._status_many(io, [item], user)).values():
-            return status
-        raise unknown_item(self._store.item_key(item))
-
     async def _status_many(
         self, io: Port, items: Iterable[ItemT], user: Any, *, charge: bool = True
     ) -> dict[ItemT, LikeStatus]:
