@@ -205,6 +205,20 @@ def test_likes_never_grow_an_item_beyond_its_room(make_lab, control):
         lab.assert_likers(item, {"ann", *users})
 
 
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+def test_likes_never_grow_a_bucket_beyond_8_kb(make_lab, control):
+    """Every read of a bucket copies it, and ids can be chosen to share one."""
+    lab = make_lab(scripts=without("set", " and #changed <= MAX_BUCKET") if control else SCRIPTS)
+    users = [f"{n:099}" for n in range(82)]
+    item = lab.item(*users[:80])
+    lab.do(lab.load_likers(item, Sizes(bucket=8192)))
+    lab.like(item, users[80])
+    assert lab.cached_likers(item) == set(users[:81])
+    lab.like(item, users[81])
+    assert lab.cached_likers(item) == (set(users) if control else None)
+    lab.assert_likers(item, set(users))
+
+
 def test_load_catches_up_with_a_long_log(lab, monkeypatch):
     monkeypatch.setattr(loads, "_SLICE", 500)
     item, users = lab.item("ann"), [f"u{n}" for n in range(1200)]
