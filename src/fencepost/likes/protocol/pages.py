@@ -39,7 +39,7 @@ from fencepost.likes.store import Id
 Values = list[Any]
 """Each item's head, and with a viewer its bucket. An error or a count of format 1 can replace them."""
 _ITEMS_PER_READ: Final = 1_000
-_MAX_REMEMBERED: Final = 50_000  # Each item takes about 400 bytes.
+_MAX_REMEMBERED: Final = 50_000  # Each item takes an estimated 400 bytes.
 _ID_TYPES: Final = frozenset(get_args(Id))  # True and 1.0 would find the entry of 1.
 
 
@@ -49,7 +49,7 @@ class Item(Struct, frozen=True, gc=False):
     A head rarely changes between two reads. Comparing its bytes is much quicker than parsing them.
 
     Attributes:
-        head_start: What precedes ``key`` where a request names the head.
+        head_start: The RESP length line of the head's key, and the part of that key before ``key``.
         bucket_key_size: The bytes in the key of a bucket, without the bucket's number.
         stored: The last head. The attributes after it are its meaning, as in ``Head``.
         route: The route under which that head had its shard's epoch.
