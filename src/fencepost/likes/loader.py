@@ -3,6 +3,9 @@
 Each miss is charged to its item. An item is loaded once its misses have cost about as much CPU time as
 its load will, and never after only one. Loads can then at most double the cost of the misses, and an
 item that is read once takes no memory.
+
+An item that outgrows its room has about doubled, so its new likes have paid for the next load. That
+load starts at once, before likes and reads begin to miss.
 """
 
 from __future__ import annotations
@@ -44,6 +47,7 @@ _COUNT_AT_ONCE: Final = 500  # If the store counts rows, a larger count is cache
 _MAX_CHARGED: Final = 100_000
 _MAX_QUEUED: Final = 10_000  # A later miss asks again.
 _LIKERS_PER_BATCH: Final = 20_000
+_MIN_GROWTH: Final = 1.25  # An outgrown item that stays without room is tried again at this factor.
 _FULL_BATCH: Final = 50
 _MAX_DELAYS: Final = 4
 BATCH_DELAY = 0.05
@@ -75,6 +79,7 @@ class Loader(PerProcess):
     def _init_process_state(self) -> None:
         self._lock = threading.Lock()
         self._charged: dict[str, _Charge] = {}
+        self._outgrown: dict[str, int] = {}  # The count at which each item was last queued.
         self._forget_at = 0.0
         self._queue: dict[str, int] = {}  # The count of each item whose likers are due.
         self._uncounted: dict[str, int] = {}  # The same for items of which only the count is due.
@@ -105,6 +110,16 @@ class Loader(PerProcess):
                 elif self._counts_rows and not earlier.spent and (count or 0) > _COUNT_AT_ONCE:
                     self._uncounted[item] = 0
             return bool(self._queue or self._uncounted)
+
+    def queue_outgrown(self, item: str, count: int) -> bool:
+        """Queue an item that has used up its room. Return whether a load is due."""
+        with self._lock:
+            if count < _MIN_GROWTH * self._outgrown.get(item, 0) or len(self._queue) >= _MAX_QUEUED:
+                return False
+            if len(self._outgrown) >= _MAX_QUEUED:
+                self._outgrown.clear()
+            self._outgrown[item] = self._queue[item] = count
+            return True
 
     async def step(self, io: Port) -> float | None:
         """Load one batch of items. This is a step of a background task or thread."""

@@ -7,7 +7,8 @@
 -- ->     MOVED mask   The item has this mask, so the keys of the buckets are wrong.
 -- ->     COLD   The count or the user's state is not cached. Start a load.
 -- ->     SAME count version   The user was in this state. version is empty if nothing is pending.
--- ->     DONE count version   The change is in the journal.
+-- ->     DONE count version [outgrown]   The change is in the journal. With the last word, the user's
+--          bucket had no room for it and was dropped.
 -- The result is one string: a reply per change between commas, or one reply for all. Each change has a
 -- bucket. wanted is '1' or '0'. A call that changes nothing is journalled too, because other code may
 -- have changed the row. A caller that reads the row itself avoids that by appending '?'.
@@ -41,6 +42,7 @@ for n = 1, #KEYS - 7 do
   -- The last source is a load that no flush has revoked.
   state = state or (redis.call('HGET', tokens, user) or ''):match('=' .. epoch .. ':(%d)$')
 
+  local outgrown = ''
   local version = false -- The entry that covers a call which changes nothing, or '' if it needs none.
   if state == want and wanted ~= want then
     -- The call must still reach SQL if it cancels a dead letter. See protocol/marks.py.
@@ -62,6 +64,7 @@ for n = 1, #KEYS - 7 do
         cached.room = cached.room + #bucket - #changed
         redis.call('SET', key, changed, 'PX', lifetime)
       else -- It has outgrown its memory, or is from an earlier load and must not keep the id.
+        outgrown = changed and ' outgrown' or ''
         cached.room = cached.room + #(bucket or '')
         redis.call('DEL', key)
       end
@@ -73,7 +76,8 @@ for n = 1, #KEYS - 7 do
     end
   end
   pending = pending or version and version ~= ''
-  answers[n] = state and string.format('%s %d %s', state == want and 'SAME' or 'DONE', cached.count, version) or 'COLD'
+  local code = state == want and 'SAME' or 'DONE'
+  answers[n] = state and string.format('%s %d %s%s', code, cached.count, version, outgrown) or 'COLD'
 end
 
 if journalled then

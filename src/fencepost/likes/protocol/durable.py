@@ -36,7 +36,7 @@ from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.load import load
 from fencepost.likes.protocol.rows import read_pairs
 from fencepost.likes.protocol.shard import LoadRequest, Shard, unknown_item
-from fencepost.likes.protocol.state import LikeResult, set_call, wanted_state
+from fencepost.likes.protocol.state import LikeResult, result_of, set_call, wanted_state
 from fencepost.likes.scripts import read_version
 
 
@@ -258,10 +258,7 @@ async def set_all(
                 _fail(results, indexes, first)
             else:
                 for n, answer in zip(indexes, cycle(reply)):  # One reply may cover all changes.
-                    if (changed := type(answer) is s.Done) or type(answer) is s.Same:
-                        result = LikeResult(
-                            requests[n].liked, answer.count, changed, answer.version
-                        )
+                    if result := result_of(shard, item, requests[n].liked, answer):
                         results[n].outcome = _APPLIED
                         results[n].result = requests[n].cache_result = result
         if not parts:

@@ -28,6 +28,10 @@ LoadResult = Exception | None
 SharedLoad = Callable[[Port, "LoadRequest"], Awaitable[LoadResult]]
 
 
+def _ignore(item: str, count: int) -> None:
+    pass
+
+
 @dataclass(slots=True)
 class Masks:
     """The masks of up to ``limit`` items with several buckets. A wrong one costs a round trip."""
@@ -57,6 +61,7 @@ class Shard:
         shared_load: Runs a load in a batch with concurrent callers. If None, each caller loads
             separately.
         shared_open: Opens the shard once for concurrent callers. If None, each caller opens it.
+        on_outgrown: Receives an item whose cached likers have used up their room, and its count.
         waits_for_locks: Whether a flush waits for a locked row, instead of leaving its item out.
         extensions: The names of the store's optional members that may be used.
     """
@@ -77,6 +82,7 @@ class Shard:
     shared_open: Callable[[], Awaitable[ShardEpoch | None]] | None = field(
         default=None, compare=False, repr=False
     )
+    on_outgrown: Callable[[str, int], None] = field(default=_ignore, compare=False, repr=False)
     waits_for_locks: bool = field(default=True, compare=False, repr=False)
     extensions: frozenset[str] = field(init=False, compare=False, repr=False)
     feature: str = field(default="likes", init=False, compare=False, repr=False)
