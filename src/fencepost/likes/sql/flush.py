@@ -186,7 +186,9 @@ class BatchWriter:
             return self.reads.postgres.lock(connection, scope, items, keys)
         if self.reads.sqlite is not None:
             with contextlib.suppress(NotEncodable):
-                return self.reads.sqlite.read_versions(connection, scope, items, keys)
+                return self.reads.sqlite.read_versions(
+                    connection, dict.fromkeys(items, scope), keys
+                )
         column = self._tables.item
         existing = ids_in(
             connection, select(column).order_by(column).with_for_update(), column, items
@@ -366,6 +368,9 @@ class GroupWriter:
             return {items[n - 1]: (epoch or 0, seq or 0) for n, epoch, seq in rows.all()}
         tokens = [{"name": scope, "token": request.fence} for scope, request in requests.items()]
         connection.execute(_ADVANCE, tokens)
+        if (sqlite := self._writer.reads.sqlite) is not None:
+            with contextlib.suppress(NotEncodable):
+                return sqlite.read_versions(connection, scopes, keys)
         item = self._tables.item
         query = (
             select(item)

@@ -73,7 +73,7 @@ class SqliteBatches:
             tables.like_user.in_(_fields(1)),
             tables.is_like,
         )
-        has_version = and_(versions.c.scope == bindparam("of_scope"), versions.c.item == _field(1))
+        has_version = and_(versions.c.scope == _field(2), versions.c.item == _field(1))
         version = func.json_array(_ROWS.c.key, versions.c.epoch, versions.c.seq)
         self._read_versions = (
             select(func.json_group_array(version))
@@ -95,11 +95,13 @@ class SqliteBatches:
         return {pairs[index] for index in msgspec.json.decode(result.scalar_one())}
 
     def read_versions(
-        self, connection: Connection, scope: str, items: Sequence[Id], keys: Sequence[str]
+        self, connection: Connection, scopes: Mapping[Id, str], keys: Sequence[str]
     ) -> dict[Id, tuple[int, int]]:
-        """Return the committed version of each item that exists."""
-        rows = _encode(connection, [self._tables.item], zip(items, keys, strict=True))
-        result = connection.execute(self._read_versions, {"of_scope": scope, **rows})
+        """Return the committed version of each item that exists. ``scopes`` has each item's scope."""
+        items = [*scopes]
+        rows = zip(items, keys, scopes.values(), strict=True)
+        values = _encode(connection, [self._tables.item], rows)
+        result = connection.execute(self._read_versions, values)
         return {
             items[index]: (epoch or 0, seq or 0)
             for index, epoch, seq in msgspec.json.decode(result.scalar_one())
