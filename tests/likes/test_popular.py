@@ -183,10 +183,37 @@ async def test_buckets_grow_within_their_room_and_are_then_loaded_again(open_lik
 
     await asyncio.gather(*(likes.like(2, user) for user in new[300:]))
     await assert_likers(likes, 2, LIKERS[:200] + new, LIKERS[200:])
+    await settled(likes)
     assert await likes.preload([2]) == 1
     assert likes.api.stats()["popular_loads"] > 1
     assert 2 * loaded < bucket_bytes(stored) < int(stored()["S"][b"2"])
     assert (await likes.audit()).differences == ()
+
+
+@pytest.mark.parametrize("durability", ["behind", "committed"])
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+async def test_growing_item_is_loaded_again_before_anything_misses(
+    open_likes, monkeypatch, control, durability
+):
+    if control:
+        monkeypatch.setattr(loader.Loader, "queue_outgrown", lambda *_: False)
+    likes, users = open_likes(), [f"{n:060}" for n in range(40)]  # The first room holds eight.
+    assert await likes.preload([1]) == 1
+    for user in users:
+        await likes.like(1, user, durability=durability)
+        await settled(likes)
+    await assert_likers(likes, 1, users)
+    assert (likes.api.stats()["misses"] > 0) is control
+
+
+@pytest.mark.parametrize(("growth", "loads"), [(loader._MIN_GROWTH, 2), (1, 30)])
+async def test_outgrown_item_is_queued_again_only_after_more_growth(
+    open_likes, monkeypatch, growth, loads
+):
+    """An item that the budget refuses keeps dropping buckets. The second case is the control."""
+    monkeypatch.setattr(loader, "_MIN_GROWTH", growth)
+    queue = open_likes().api._loader
+    assert sum(queue.queue_outgrown("1", count) for count in range(100, 130)) == loads
 
 
 @pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])

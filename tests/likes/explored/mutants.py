@@ -887,6 +887,7 @@ NO_GUARD = {
         ("open", "local current ="),
         ("set", "(redis.call('GET', key) or '')"),
         ("set", "answers[n] ="),
+        ("set", "local code ="),
         ("set", "return {count = count and"),
         ("set", "local want, bucket ="),
         ("set", "local lifetime ="),
@@ -926,6 +927,7 @@ NO_GUARD = {
         ("set", "tonumber(claimed or 0)"),
     ],
     "a key of the wrong type; test_scripts.py has the control": [("set", "#KEYS > 8")],
+    "a hint for the loader; test_popular.py has the control": [("set", "outgrown = changed")],
     "max_age; test_interleavings.py has the control": [("set", "return left <")],
     "restore detection, whose control is in test_recovery.py": [
         ("ack", "tonumber(committed or 0)")
