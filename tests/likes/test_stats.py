@@ -10,6 +10,7 @@ from fencepost import AsyncClient
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.stats import FLUSH_BUCKETS, LikeCounters
 from fencepost.observe import DirtyDrain, Event, Flushed, FlushRefused, Hook
+from support.until import until
 from support.worlds.likes import NEVER, TABLES, add_item, open_database
 
 if TYPE_CHECKING:
@@ -53,7 +54,8 @@ async def test_loads_flushes_and_flush_time_are_counted(
     await likes.like(1, "bob")
     await likes.like(1, "cid")
     await likes.status(2, "bob")
-    assert likes.stats()["cold_loads"] == 2
+    await until(lambda: not likes.stats()["popular_pending"])
+    assert likes.stats()["cold_loads"] == 3  # One per like, and the likers after these two misses.
     assert likes.stats()["flushes"] == 0
     assert await likes.drain() == 0
     stats = likes.stats()
