@@ -12,7 +12,8 @@ import pytest
 from sqlalchemy import create_engine, event, select
 
 from fencepost.likes import SqlLikes
-from fencepost.likes.store import Change, ItemBatch, ShardId, SnapshotRequest
+from fencepost.likes.sql import sqlite
+from fencepost.likes.store import Change, CommitRequest, ItemBatch, ShardId, SnapshotRequest
 from support.worlds.likes import TABLES, activities, add_item, likes_table, metadata, rows_of
 
 LIKES = int(os.environ.get("PLAN_LIKES", "60000"))
@@ -140,6 +141,51 @@ def test_lookups_do_not_scan_the_likes_that_postgres_has_not_analyzed_yet(store,
             select(likes_table).where(columns.activity_id == 0, columns.user_id.in_(users))
         )
     assert len(scans()) == 1
+
+
+def growth_of_a_flush(store, statistics):
+    """Return how many times more steps SQLite takes for a flush of ten times as many items."""
+    with store.engine.begin() as connection:
+        connection.execute(activities.insert(), [{"id": n} for n in range(3)])
+        if statistics == "outdated":
+            connection.exec_driver_sql("ANALYZE")
+        connection.execute(activities.insert(), [{"id": n} for n in range(3, 5000)])
+        if statistics == "current":
+            connection.exec_driver_sql("ANALYZE")
+    steps = []
+
+    @event.listens_for(store.engine, "checkout")
+    def count_steps(connection, *_):
+        connection.set_progress_handler(lambda: steps.append(1), 10)
+
+    def steps_for(items, fence):
+        steps.clear()
+        for number, liked in enumerate((True, False), fence):
+            batches = [ItemBatch(n, True, (Change("a", liked, (1, number)),)) for n in range(items)]
+            (done,) = store.commit_many([CommitRequest(SHARD, 1, number, batches)])
+            assert done.changed == items
+        return len(steps)
+
+    small = steps_for(25, 1)
+    assert small < 5000  # A scan of the table would take more.
+    return steps_for(250, 3) / small
+
+
+@pytest.mark.parametrize("store", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("statistics", ["none", "current", "outdated"])
+def test_work_of_a_sqlite_flush_is_proportional_to_its_items(store, statistics):
+    assert growth_of_a_flush(store, statistics) < 12
+
+
+@pytest.mark.parametrize("store", ["sqlite"], indirect=True)
+def test_control_a_direct_join_with_the_json_takes_quadratic_work(store, monkeypatch):
+    ids = sqlite._fields(1).correlate(None)
+    direct = activities.update().where(
+        activities.c.id == sqlite._field(0), activities.c.id.in_(ids)
+    )
+    statement = direct.values(like_count=activities.c.like_count + sqlite._field(1))
+    monkeypatch.setattr(sqlite, "_count_update", lambda _: statement)
+    assert growth_of_a_flush(store, "none") > 24
 
 
 def test_control_an_unindexed_query_is_reported_as_a_scan(store):

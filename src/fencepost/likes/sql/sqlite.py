@@ -145,10 +145,13 @@ def _find_query(tables: LikeTables, condition: ColumnElement[bool]) -> Any:
 
 @functools.lru_cache(maxsize=256)
 def _count_update(counts: Counts) -> Any:
+    # The limit keeps the subquery separate, so that SQLite can index it. Joined directly, the JSON
+    # may be read again for each row of the table.
+    given = select(_field(0).label("id"), _field(1).label("delta")).limit(-1).subquery("deltas")
     return (
         update(counts.item.table)
-        .where(counts.item == _field(0), counts.item.in_(_fields(1).correlate(None)))
-        .values({counts.count: count_after(counts.count, _field(1))})
+        .where(counts.item == given.c.id)
+        .values({counts.count: count_after(counts.count, given.c.delta)})
     )
 
 
