@@ -199,5 +199,6 @@ def _prepare_sqlite(connection: Any, _record: object) -> None:
     # memory, and copy each page from the WAL to the database less often.
     cursor.execute("PRAGMA cache_size = -16000")
     cursor.execute("PRAGMA wal_autocheckpoint = 8000")
+    cursor.execute("PRAGMA temp_store = MEMORY")  # Otherwise each large INSERT writes an undo file.
     cursor.execute("PRAGMA foreign_keys = ON")
     cursor.close()
