@@ -12,7 +12,7 @@ from fencepost import AsyncClient
 from fencepost.errors import OutcomeUnknown, UnknownItem
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.options import MAX_CHANGES_PER_CALL
-from fencepost.likes.protocol.state import send_change
+from fencepost.likes.protocol.state import send_changes
 from support.worlds.likes import NEVER, TABLES, add_item, open_database, rows_of
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ async def test_concurrent_likes_take_two_calls_and_get_distinct_counts(likes: As
 async def test_control_unmerged_likes_take_a_call_each(
     likes: AsyncLikes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(likes._batcher, "put", send_change)
+    monkeypatch.setattr(likes._batcher, "put", send_changes)
     counts = calls_of(likes)
     await asyncio.gather(*(likes.like(1, f"u{n}") for n in range(50)))
     assert counts == {"set": 50}

@@ -6,6 +6,7 @@ The scripts process them in order, so each caller gets the reply that it would h
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
+from itertools import islice
 from typing import Final
 
 from fencepost._core.port import Port
@@ -13,31 +14,31 @@ from fencepost._core.tick_batch import TickBatcher
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.protocol.pages import Page, PageReader, Route, Values
 from fencepost.likes.protocol.shard import Shard
-from fencepost.likes.protocol.state import send_change, send_changes
+from fencepost.likes.protocol.state import Changes, send_changes
 from fencepost.likes.scripts import SetReply
 
 _Key = tuple[str, str, str]
 _MAX_MERGED_PAGE: Final = 100  # Bounds the duration of a merged call.
-_Arguments = tuple[Port, Shard, ShardEpoch, str, str, str]
+_Arguments = tuple[Port, Shard, ShardEpoch, str, Changes]
+_Replies = Sequence[SetReply]
 
 
-class LikeBatcher(TickBatcher[_Key, _Arguments, SetReply]):
+class LikeBatcher(TickBatcher[_Key, _Arguments, _Replies]):
     """Batches the changes that have the same item, epoch and server."""
 
     def put(
-        self, io: Port, shard: Shard, known: ShardEpoch, item: str, user: str, want: str
-    ) -> Awaitable[SetReply]:
-        """Send a change as ``send_change`` does, but in a batch if possible."""
-        key = (item, known.epoch, known.server)
-        return self.submit(key, (io, shard, known, item, user, want))
+        self, io: Port, shard: Shard, known: ShardEpoch, item: str, changes: Changes
+    ) -> Awaitable[_Replies]:
+        """Do what ``send_changes`` does, but in a batch if possible."""
+        return self.submit((item, known.epoch, known.server), (io, shard, known, item, changes))
 
-    def send_one(self, key: _Key, request: _Arguments) -> Awaitable[SetReply]:
-        return send_change(*request)
+    def send_one(self, key: _Key, request: _Arguments) -> Awaitable[_Replies]:
+        return send_changes(*request)
 
-    def send_batch(self, key: _Key, batch: Sequence[_Arguments]) -> Awaitable[Sequence[SetReply]]:
-        io, shard, known, item, _, _ = batch[0]
-        changes = [(user, want) for *_, user, want in batch]
-        return send_changes(io, shard, known, item, changes)
+    async def send_batch(self, key: _Key, batch: Sequence[_Arguments]) -> list[_Replies]:
+        merged = [change for request in batch for change in request[-1]]
+        replies = iter(await send_changes(*batch[0][:-1], merged))
+        return [[*islice(replies, len(request[-1]))] for request in batch]
 
 
 class PageBatcher(TickBatcher[Route, tuple[Port, Page], Values]):

@@ -127,7 +127,7 @@ class TransactionLikes(Likes):
         user: Any,
         liked: bool,
         durability: Durability,
-        send: state.SendChange = state.send_change,
+        send: state.SendChanges = state.send_changes,
         sheds: int = 8,
     ) -> LikeResult:
         store = self._store

@@ -443,7 +443,10 @@ class LikesWorld:
                 await acknowledge(io, done)
                 return outcome
 
-            request, send = durable.ChangeRequest(str(item), str(user), liked), protocol.send_change
+            request, send = (
+                durable.ChangeRequest(str(item), str(user), liked),
+                protocol.send_changes,
+            )
             if isinstance(self.store, Grouping):
                 result = await committer.set_shared(io, shard, request, send, share, join)
             else:

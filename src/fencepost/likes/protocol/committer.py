@@ -36,7 +36,7 @@ from fencepost.likes.protocol.flush import (
 )
 from fencepost.likes.protocol.rows import read_pairs
 from fencepost.likes.protocol.shard import Shard
-from fencepost.likes.protocol.state import LikeResult, SendChange, set_like
+from fencepost.likes.protocol.state import LikeResult, SendChanges, set_like
 from fencepost.likes.store import CommitRequest, Committed
 
 # The outcomes of a change. A receipt has one character per change.
@@ -155,7 +155,7 @@ async def set_shared(
     io: Port,
     shard: Shard,
     request: durable.ChangeRequest,
-    send: SendChange,
+    send: SendChanges,
     share: Callable[[AppliedChange], Awaitable[str]],
     join: durable.Join,
 ) -> LikeResult:
