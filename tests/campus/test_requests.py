@@ -14,7 +14,7 @@ from campus.test_pages import as_browser, sign_in
 from campus.test_seats import RULE
 from fencepost.campus import logs
 from fencepost.campus.auth import throttle
-from fencepost.campus.serve import HEAD_MAX
+from fencepost.campus.web.connection import HEAD_MAX
 
 TOKEN = "open sesame"
 ODD_TEXT = [
