@@ -6,17 +6,20 @@ import asyncio
 import base64
 import json
 import logging
+import re
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import httpx
 import pytest
+from prometheus_client import Histogram, generate_latest
 from sqlalchemy import create_engine, select, update
 from sqlalchemy.exc import OperationalError
 
 from campus.running import BASE, campus, eventually, in_sql, open_app
 from fencepost.campus.domain.tables import activities, activities_likes
+from fencepost.campus.metrics import registry
 from fencepost.campus.settings import Settings
 from fencepost.campus.web.middleware import BODY_MAX
 from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable
@@ -781,6 +784,25 @@ async def test_allow_host_adds_a_name(settings: Settings) -> None:
 
 
 # -- metrics
+
+
+def test_request_durations_match_the_histogram_of_prometheus_client() -> None:
+    traffic = registry.Traffic()
+    standard = Histogram(
+        "campus_request_seconds", "", ["route"], registry=None, buckets=registry._BUCKETS
+    )
+    for route, seconds in (("/", 0), ("/", 0.001), ("/", 0.0011), ("/", 60), ("/hot", 5)):
+        traffic.record("GET", route, 200, seconds)
+        standard.labels(route).observe(seconds)
+    ours, theirs = (
+        {
+            line
+            for line in generate_latest(each).decode().splitlines()
+            if re.match(r"\w+seconds_[bs]|\w+_count", line)
+        }
+        for each in (traffic, standard)
+    )
+    assert (ours, len(ours)) == (theirs, 30)
 
 
 async def test_metrics_count_requests_and_likes(

@@ -15,6 +15,8 @@ from collections.abc import Callable
 from typing import Any, Protocol
 from uuid import UUID
 
+_KEY_TYPES = (str, int, UUID)
+
 
 class Sampled(Protocol):
     """A cache or like cache whose accesses can be sampled."""
@@ -45,12 +47,12 @@ class Sampler:
         self.left = self._draw()
 
     def _draw(self) -> int:
-        return int(math.log1p(-random.random()) * self._scale)
+        return int(math.log1p(-random.random()) * self._scale) if self._scale else 0
 
     def sample(self, key: Any, write: bool = False) -> None:
         """Record this access as a sample."""
         self.left = self._draw()
-        if isinstance(key, str | int | UUID):
+        if isinstance(key, _KEY_TYPES):
             self._record(self.label, str(key), write)
 
     def count(self, key: Any, write: bool = False) -> None:

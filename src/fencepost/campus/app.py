@@ -44,7 +44,7 @@ PAGES = [
 class _Application(Starlette):
     def build_middleware_stack(self) -> ASGIApp:
         # RequestMiddleware handles every error, so Starlette's two error layers only cost time.
-        return RequestMiddleware(self.router)
+        return RequestMiddleware(self.router.app)
 
 
 def create_app(settings: Settings) -> Starlette:

@@ -163,7 +163,7 @@ class Settings:
             if "@" not in admin and not admin.startswith("sub:"):
                 raise Refused(f"--admin must be an email address or sub:SUBJECT, got {admin!r}")
 
-    @property
+    @cached_property
     def authenticates(self) -> bool:
         """Whether requests need credentials."""
         return self.token is not None or self.oidc_issuer is not None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -41,9 +42,9 @@ def _query_user(request: Request) -> str | None:
 async def create_activity(request: Request) -> Response:
     activity = await campus_of(request).create(forms.new_activity(await forms.read_json(request)))
     body = to_schema(Card(activity, LikeStatus(liked=False, count=0)))
-    return JsonResponse(
-        body, 201, headers={"Location": f"{root(request)}/api/activities/{activity.id}"}
-    )
+    response = JsonResponse(body, 201)
+    response.headers["Location"] = f"{root(request)}/api/activities/{activity.id}"
+    return response
 
 
 async def list_activities(request: Request) -> Response:
@@ -155,12 +156,12 @@ async def _set_like(request: Request, *, liked: bool) -> Response:
     return JsonResponse(schemas.Like(result.liked, result.count, result.changed))
 
 
-async def put_like(request: Request) -> Response:
-    return await _set_like(request, liked=True)
+def put_like(request: Request) -> Awaitable[Response]:
+    return _set_like(request, liked=True)
 
 
-async def delete_like(request: Request) -> Response:
-    return await _set_like(request, liked=False)
+def delete_like(request: Request) -> Awaitable[Response]:
+    return _set_like(request, liked=False)
 
 
 async def list_likers(request: Request) -> Response:

@@ -12,6 +12,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
+JSON_TYPE = (b"content-type", b"application/json")
 Handler = Callable[[Request], Awaitable[Response]]
 OUTAGES = ("unavailable", "outcome-unknown", "overloaded", "database-unavailable")
 BAD_BODY = ("bad-request", "unsupported-media-type")
@@ -78,7 +79,8 @@ class _Endpoint:
 class JsonResponse(Response):
     """A JSON response encoded by msgspec, which is several times faster than ``json``."""
 
-    media_type = "application/json"
+    media_type, background = "application/json", None
 
-    def render(self, content: Any) -> bytes:
-        return msgspec.json.encode(content)
+    def __init__(self, content: Any, status_code: int = 200) -> None:
+        self.status_code, self.body = status_code, msgspec.json.encode(content)
+        self.raw_headers = [(b"content-length", b"%d" % len(self.body)), JSON_TYPE]

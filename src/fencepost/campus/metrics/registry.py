@@ -2,23 +2,66 @@
 
 from __future__ import annotations
 
+import math
+from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Iterable
-from functools import cache, partial
+from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
-from prometheus_client.core import Metric
+from prometheus_client import CollectorRegistry, Counter, Gauge, generate_latest
+from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
+from prometheus_client.utils import floatToGoString
 
 from fencepost import AsyncClient
 from fencepost.integrations.prometheus import BacklogCollector, ProcessCollector
 
 _OMITTED_LABELS: Final = ("likes", "queue")  # Campus has one like cache and one queue.
 _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
-_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, math.inf)
 _PUBLISH_INTERVAL: Final = 2.0
+
+
+class Traffic(Collector):
+    """The metrics that every request updates. Only the event loop does so, which needs no lock."""
+
+    def __init__(self) -> None:
+        self.likes: defaultdict[tuple[bool, bool], int] = defaultdict(int)
+        """The number of calls by ``liked`` and ``changed``."""
+        self._requests: defaultdict[tuple[str, str, int], int] = defaultdict(int)
+        self._buckets: defaultdict[str, list[int]] = defaultdict(lambda: [0] * len(_BUCKETS))
+        self._seconds: defaultdict[str, float] = defaultdict(float)
+
+    def record(self, method: str, route: str | None, status: int, seconds: float) -> None:
+        """Count a request. ``route`` is the matched path template, or None if none matched."""
+        if route is None:
+            method, route = "any", "none"
+        elif method not in _METHODS:  # Clients choose the method, so it is not a safe label.
+            method = "other"
+        self._requests[method, route, status] += 1
+        self._buckets[route][bisect_left(_BUCKETS, seconds)] += 1
+        self._seconds[route] += seconds
+
+    def collect(self) -> Iterable[Metric]:
+        requests = CounterMetricFamily(
+            "campus_requests", "HTTP requests.", labels=["method", "route", "status"]
+        )
+        for labels, count in self._requests.items():
+            requests.add_metric([*map(str, labels)], count)
+        meaning = "Time from the end of a request's headers to the end of its response."
+        seconds = HistogramMetricFamily("campus_request_seconds", meaning, labels=["route"])
+        for route, counts in self._buckets.items():
+            buckets = zip(map(floatToGoString, _BUCKETS), accumulate(counts), strict=True)
+            seconds.add_metric([route], [*buckets], self._seconds[route])
+        meaning = "Likes and unlikes, by whether they had an effect."
+        likes = CounterMetricFamily("campus_likes", meaning, labels=["action", "changed"])
+        for (liked, changed), count in self.likes.items():
+            likes.add_metric(["like" if liked else "unlike", "yes" if changed else "no"], count)
+        return requests, seconds, likes
 
 
 class Metrics:
@@ -30,19 +73,8 @@ class Metrics:
         """The per-process metrics to serve. With several workers, this combines all of them."""
         counter = partial(Counter, registry=self.registry)
         gauge = partial(Gauge, registry=self.registry)
-        self.requests = counter("campus_requests", "HTTP requests.", ["method", "route", "status"])
-        self.seconds = Histogram(
-            "campus_request_seconds",
-            "Time from the end of a request's headers to the end of its response.",
-            ["route"],
-            buckets=_BUCKETS,
-            registry=self.registry,
-        )
-        self.likes = counter(
-            "campus_likes",
-            "Likes and unlikes, by whether they had an effect.",
-            ["action", "changed"],
-        )
+        self.traffic = Traffic()
+        self.registry.register(self.traffic)
         self.problems = counter("campus_problems", "Failed requests, by problem type.", ["kind"])
         self.redis_up = gauge("campus_like_server_up", "1 if Redis passed its latest check.")
         self.is_leader = gauge("campus_leader", "1 while this process runs the periodic tasks.")
@@ -57,32 +89,11 @@ class Metrics:
         self.registry.register(self._library)
         self.backlog = BacklogCollector(omit_labels=_OMITTED_LABELS, auto_refresh=False)
         """Gauges of the whole installation, which need no ``worker`` label."""
-        # labels() is slow, and the label values are bounded, so each series is looked up once.
-        self.like_counter = cache(self._like_counter)
-        self._request_series = cache(self._find_request_series)
 
     def instrument(self, client: AsyncClient) -> None:
         """Include the metrics of the client's caches, likes, jobs and locks."""
         self._library.add(client)
         self.backlog.add(client)
-
-    def _like_counter(self, liked: bool, changed: bool) -> Counter:
-        return self.likes.labels("like" if liked else "unlike", "yes" if changed else "no")
-
-    def _find_request_series(
-        self, method: str, route: str, status: int
-    ) -> tuple[Counter, Histogram]:
-        return self.requests.labels(method, route, status), self.seconds.labels(route)
-
-    def record_request(self, method: str, route: str | None, status: int, seconds: float) -> None:
-        """Count a request. ``route`` is the matched path template, or None if none matched."""
-        if route is None:
-            method, route = "any", "none"
-        elif method not in _METHODS:  # Clients choose the method, so it is not a safe label.
-            method = "other"
-        counter, histogram = self._request_series(method, route, status)
-        counter.inc()
-        histogram.observe(seconds)
 
     def text(self) -> bytes:
         """Return all metrics in the Prometheus text format."""

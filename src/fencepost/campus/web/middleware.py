@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from starlette.requests import ClientDisconnect, Request
 
 from fencepost._core.root_path import set_root_path
+from fencepost.campus.api.operations import JSON_TYPE
 from fencepost.campus.problems import Problem, to_problem
 from fencepost.campus.web.paths import route_path
 from fencepost.campus.web.render import problem_response
@@ -28,7 +29,6 @@ BODY_MAX: Final = 16 * 1024
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 _PROTECTED_PATHS: Final = ("/api/", "/metrics", "/openapi.json")
 _OPERATOR_PATHS: Final = ("/api/hot", "/metrics", "/openapi.json")
-_JSON: Final = (b"content-type", b"application/json")
 _COMMON_HEADERS: Final = (
     (b"cross-origin-resource-policy", b"same-origin"),
     # With no-referrer, browsers would send "Origin: null" with this site's own forms.
@@ -77,7 +77,7 @@ class RequestMiddleware:
             if message["type"] == "http.response.start":
                 status = message["status"]
                 caching = (b"cache-control", _cache_control(scope, path, status))
-                security = _JSON_HEADERS if _JSON in message["headers"] else _PAGE_HEADERS
+                security = _JSON_HEADERS if JSON_TYPE in message["headers"] else _PAGE_HEADERS
                 message["headers"] = [*message["headers"], *security, caching]
             return send(message)
 
@@ -101,7 +101,7 @@ class RequestMiddleware:
             campus.metrics.problems.labels(problem.slug).inc()
         finally:
             route = getattr(scope.get("route"), "path", None)
-            campus.metrics.record_request(scope["method"], route, status, perf_counter() - started)
+            campus.metrics.traffic.record(scope["method"], route, status, perf_counter() - started)
 
 
 def _check_credentials(request: Request, campus: Campus) -> None:
