@@ -1,13 +1,15 @@
 """What reaches SQL, and in how many transactions."""
 
 import asyncio
+import contextlib
 
 import pytest
 
+from fencepost._core.aio import clock
+from fencepost.journal import flusher
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.protocol import state
 from likes.test_batching import add_items, record_statements
-from support.until import until_sync
 from support.worlds.likes import (
     TABLES,
     activities,
@@ -51,17 +53,13 @@ class SeparateCommits(SqlLikes):
 
 
 async def flush_all(likes):
-    flusher = likes.api.flusher()
-    asynchronous = hasattr(flusher, "__aenter__")
-    await flusher.__aenter__() if asynchronous else flusher.__enter__()
-    try:
-        async with asyncio.timeout(60):
-            while (await likes.backlog()).items:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-    finally:
-        await flusher.__aexit__(None, None, None) if asynchronous else flusher.__exit__(
-            None, None, None
-        )
+    async with contextlib.AsyncExitStack() as stack, asyncio.timeout(60):
+        if hasattr(flushing := likes.api.flusher(), "__aenter__"):
+            await stack.enter_async_context(flushing)
+        else:
+            stack.enter_context(flushing)
+        while (await likes.backlog()).items:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
 
 
 @pytest.mark.parametrize(("store", "transactions"), [(SqlLikes, 1), (SeparateCommits, 8)])
@@ -78,7 +76,15 @@ async def test_flusher_saves_quiet_shards_in_one_transaction(
     assert all(rows_of(engine, item) == {"ann", "bob", "cy"} for item in items)
 
 
-async def test_shards_that_exceed_their_share_of_a_transaction_share_another(open_likes, engine):
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+async def test_shards_that_exceed_their_share_of_a_transaction_share_another(
+    open_likes, engine, monkeypatch, control
+):
+    async def share_once(group, limit, together):
+        return [n for n, done in (await together(group)).items() if done.entries < limit // 4]
+
+    if control:
+        monkeypatch.setattr(flusher, "_flush_group", share_once)
     likes = open_likes(shards=4, flush_delay=0, batch_changes=20)
     by_shard = {likes.api._find(item)[1]: item for item in add_items(engine, range(2, 42))}
     for number, item in by_shard.items():
@@ -86,12 +92,12 @@ async def test_shards_that_exceed_their_share_of_a_transaction_share_another(ope
             await likes.like(item, f"u{user}")
     statements = record_statements(engine)
     await flush_all(likes)
-    assert sum(f"INSERT INTO {likes_table.name}" in text for text in statements) == 2
+    assert sum(f"INSERT INTO {likes_table.name}" in text for text in statements) == 2 + control
     assert [count_of(engine, by_shard[number]) for number in range(4)] == [9, 9, 3, 3]
 
 
 class SlowCommits(SqlLikes):
-    """A store whose first shared transaction outlasts the wait for the next changes."""
+    """A store that calls ``during`` in its first shared transaction."""
 
     during = None
 
@@ -102,24 +108,36 @@ class SlowCommits(SqlLikes):
         return super().commit_many(requests)
 
 
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
 async def test_changes_that_become_due_during_a_slow_transaction_share_the_next(
-    open_likes, engine, client
+    open_likes, engine, client, monkeypatch, control
 ):
+    flush_short_lists = flusher._flush_short_lists
+
+    async def visit_every_shard_afterwards(*args):
+        await flush_short_lists(*args)
+        return []
+
+    if control:
+        monkeypatch.setattr(flusher, "_flush_short_lists", visit_every_shard_afterwards)
     items, store = add_items(engine, range(2, 42)), SlowCommits(engine, **TABLES)
-    likes = open_likes(store, shards=4, flush_delay=0)
+    likes = open_likes(store, shards=4, flush_delay=0, claim_time=3600)
     for item in items:
         await likes.like(item, "cy")
-    later = [(likes.api._shard_of(str(item)).keys.due, item) for item in items[20:]]
-    now_ms = int(client.command("TIME")[0]) * 1000
-    for key, item in later:
-        client.command("ZADD", key, now_ms + 2000, item)
 
-    def wait_until_they_are_due():
-        until_sync(lambda: int(client.command("TIME")[0]) * 1000 > now_ms + 2000)
+    def make_half_due_at(ms):
+        for item in items[20:]:
+            client.command("ZADD", likes.api._shard_of(str(item)).keys.due, ms, item)
 
-    store.during, statements = wait_until_they_are_due, record_statements(engine)
+    def take_ten_minutes():
+        make_half_due_at(0)
+        monkeypatch.setattr(likes.api._io, "now", lambda: clock() + 601)
+
+    make_half_due_at((int(client.command("TIME")[0]) + 600) * 1000)
+    store.during, statements = take_ten_minutes, record_statements(engine)
     await flush_all(likes)
-    assert sum(f"INSERT INTO {likes_table.name}" in text for text in statements) <= 2
+    transactions = sum(f"INSERT INTO {likes_table.name}" in text for text in statements)
+    assert transactions == (5 if control else 2)
     assert all(rows_of(engine, item) == {"ann", "bob", "cy"} for item in items)
 
 
