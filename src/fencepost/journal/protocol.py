@@ -480,7 +480,7 @@ def read_dirty(shard: Shard, limit: int) -> Call[list[str]]:
 
 
 async def dirty_items(io: Port, shard: Shard, limit: int = 1000) -> list[str]:
-    """Run ``read_dirty``."""
+    """Return up to ``limit`` items with pending changes, whether or not they are due."""
     return await io.run(read_dirty(shard, limit))
 
 

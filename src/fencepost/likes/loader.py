@@ -4,8 +4,8 @@ Each miss is charged to its item. An item is loaded once its misses have cost ab
 its load will, and never after only one. Loads can then at most double the cost of the misses, and an
 item that is read once takes no memory.
 
-An item that outgrows its room has about doubled, so its new likes have paid for the next load. That
-load starts at once, before likes and reads begin to miss.
+An item that outgrows its room has about doubled, so its new likes have paid for the next load. It is
+queued without waiting for misses, and joins the next batch.
 """
 
 from __future__ import annotations
