@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from sqlalchemy import Connection, Table, Text, cast, func, literal_column, select
+from sqlalchemy import Connection, Table, Text, bindparam, cast, func, literal_column, select
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.sql import controls, dialects, failures
 
 NO_EFFECT: Final = "the statement affected no row; check row-level security policies and triggers"
+_ROW_SECURITY: Final = select(func.row_security_active(cast(bindparam("name"), Text())))
 
 
 class NoEffect(Exception):
@@ -29,8 +30,7 @@ def may_hide_rows(connection: Connection, table: Table) -> bool:
     """Return whether row-level security applies, so that a row which is not found may exist."""
     if connection.dialect.name != "postgresql":
         return False
-    name = cast(qualified_name(connection, table), Text())
-    return bool(connection.scalar(select(func.row_security_active(name))))
+    return bool(connection.scalar(_ROW_SECURITY, {"name": qualified_name(connection, table)}))
 
 
 def require_absent(connection: Connection, likes: Table, row: dict[str, Any]) -> None:
