@@ -7,14 +7,14 @@ without room is read from SQL.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from fencepost._core import commands
-from fencepost._core.keys import shard_number
 from fencepost._core.port import Port
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.layout import drop, read_heads
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shard, shard_of
 from fencepost.likes.scripts import HEADROOM
 
 _SERVER_SHARE: Final = 0.8  # Loads leave the rest of maxmemory to likes and other writes.
@@ -31,7 +31,7 @@ class MemoryBudget:
     """
 
     def __init__(self, shards: Sequence[Shard]) -> None:
-        self._shards = shards
+        self._shards, self._shard_of = shards, partial(shard_of, shards)
         self._cursor, self._next_sweep = b"0", 0.0
         self.refusals = self._reserved = 0
 
@@ -102,9 +102,6 @@ class MemoryBudget:
     def _server_of(self, shard: Shard) -> str:
         known = shard.known
         return known.server if known else shard.keys.tag
-
-    def _shard_of(self, item: str) -> Shard:
-        return self._shards[shard_number(item, len(self._shards))]
 
 
 def _items(fields: Sequence[bytes]) -> list[str]:

@@ -25,7 +25,7 @@ from fencepost.errors import ClientClosed, OutcomeUnknown, Overloaded, Unavailab
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked, ReadRows
 from fencepost.likes.protocol.pages import Item
 from fencepost.likes.protocol.rows import RowQuery
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shard, shard_of
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import read_version
 from fencepost.observe import OnceAMinute
@@ -66,7 +66,7 @@ class ReadFallback:
         check_format: Callable[[Port, int], Awaitable[None]],
     ) -> None:
         self._check_format = check_format
-        self._shards = shards
+        self._shards, self._shard_of = shards, partial(shard_of, shards)
         self._loads = shards[0].options.on_down == "load"
         self._log = OnceAMinute()
         self._server_of, self._read_rows = server_of, read_rows
@@ -144,14 +144,14 @@ class ReadFallback:
         if pending and "snapshot_many" not in self._shards[0].extensions:
             return False  # A flush between separate transactions would be counted twice.
         # Opening a shard writes to SQL too. Without any write, the snapshot itself has failed.
-        closed = any(self._shard(item).shard_id.shard in self.unopened for item in items)
+        closed = any(self._shard_of(item).shard_id.shard in self.unopened for item in items)
         return bool(pending) or closed or isinstance(error, Overloaded)
 
     async def pending(self, io: Port, items: Sequence[str], limit: float = math.inf) -> Pending:
         """Return the items' unflushed states, or raise ``Overloaded`` if there are over ``limit``."""
         for number in {shard_number(item, len(self._shards)) for item in items}:
             await self._check_format(io, number)
-        journals = {item: self._shard(item).keys.journal(item) for item in items}
+        journals = {item: self._shard_of(item).keys.journal(item) for item in items}
         sizes = await io.all([commands.read("HLEN", key) for key in journals.values()])
         if sum(sizes) > limit:
             raise Overloaded("too many changes are pending to read these items without the cache")
@@ -169,7 +169,7 @@ class ReadFallback:
         unique, found = [*dict.fromkeys(items)], dict[str, LikeStatus]()
         for batch in map(dict.fromkeys, batches(unique, MAX_LOAD_BATCH)):
             changes = {pair: liked for pair, liked in pending.items() if pair[0] in batch}
-            shards = {item: self._shard(item) for item in batch}
+            shards = {item: self._shard_of(item) for item in batch}
             own = set() if user is None else {(item, user) for item in batch}
             rows = await self._read_rows(io, RowQuery(shards, set(batch), {*own, *changes}))
             counts = {item: n for item in batch if (n := rows.counts[item]) is not None}
@@ -180,9 +180,6 @@ class ReadFallback:
                 liked = user is not None and changes.get((item, user), (item, user) in rows.liked)
                 found[item] = LikeStatus(liked, max(count, 0))
         return [*map(found.get, items)]
-
-    def _shard(self, item: str) -> Shard:
-        return self._shards[shard_number(item, len(self._shards))]
 
 
 def _is_outage(error: Exception) -> bool:

@@ -21,7 +21,6 @@ from msgspec import Struct
 
 from fencepost._core.forks import PerProcess
 from fencepost._core.iterables import batches
-from fencepost._core.keys import shard_number
 from fencepost._core.port import Port
 from fencepost.errors import ClientClosed, UnknownItem
 from fencepost.journal.scripts import Closed
@@ -31,7 +30,7 @@ from fencepost.likes.protocol.layout import read_buckets, read_heads
 from fencepost.likes.protocol.likers import load_likers
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
 from fencepost.likes.protocol.rows import RowQuery, read_rows
-from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard
+from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard, shard_of
 
 log = logging.getLogger("fencepost.likes")
 
@@ -70,9 +69,11 @@ class Loader(PerProcess):
 
     def __init__(self, shards: Sequence[Shard]) -> None:
         self._shards, self._options = shards, shards[0].options
+        self._shard_of = partial(shard_of, shards)
         self.budget = MemoryBudget(shards)
         self.misses = self.large = 0
         self._explained, self._uncharged = False, _Charge(0.0, self._options.full_max)
+        self._has_memory = bool(self._options.memory_budget)
         self._counts_rows = "counts_rows" in shards[0].extensions
         super().__init__()
 
@@ -88,28 +89,29 @@ class Loader(PerProcess):
         return len(self._queue) + len(self._uncounted)
 
     def charge(self, counts: Mapping[str, int | None], shared_by: int, now: float) -> bool:
-        """Charge one caller's misses to their items. Return whether any item is due for a load.
+        """Charge one caller's misses to their items. Return whether one of them is due for a load.
 
         A count is None if it is cached and a like has missed only its user's state.
         """
-        cost = _LOOKUP + _STATEMENT / shared_by + _CALLER / (len(counts) or 1)
+        cost, due = _LOOKUP + _STATEMENT / shared_by + _CALLER / (len(counts) or 1), False
         with self._lock:
             charged = self._charged
             if now >= self._forget_at or len(charged) > _MAX_CHARGED:
                 charged.clear()  # Misses that are a TTL apart would not have become hits.
                 self._forget_at = now + self._options.ttl
             self.misses += len(counts)
-            for item, count in counts.items() if self._options.memory_budget else ():
+            for item, count in counts.items() if self._has_memory else ():
                 earlier = charged.get(item, self._uncharged)
                 size = earlier.count if count is None else count
                 spent = earlier.spent + cost + (_COLD_LIKE if count is None else 0.0)
                 charged[item] = _Charge(spent, size)
                 if earlier.spent and spent >= _LOAD + _LIKER * size:
+                    due = True
                     if len(self._queue) < _MAX_QUEUED:
                         self._queue[item] = size
                 elif self._counts_rows and not earlier.spent and (count or 0) > _COUNT_AT_ONCE:
-                    self._uncounted[item] = 0
-            return bool(self._queue or self._uncounted)
+                    self._uncounted[item], due = 0, True
+        return due
 
     def queue_outgrown(self, item: str, count: int) -> bool:
         """Queue an item that has used up its room. Return whether a load is due."""
@@ -174,7 +176,7 @@ class Loader(PerProcess):
         requests = [await self._request(io, item) for item in items]
         usable = [request for request in requests if request.known.format != OLD_FORMAT]
         await self._load_counts(io, [r.item for r in requests if r.known.format == OLD_FORMAT])
-        if not usable or not self._options.memory_budget:
+        if not usable or not self._has_memory:
             return 0, []
         scan &= self._options.loads_large_items and "scan_likers" in self._shards[0].extensions
         reserve = partial(self.budget.reserve, io)
@@ -227,9 +229,6 @@ class Loader(PerProcess):
     async def _request(self, io: Port, item: str) -> LoadRequest:
         shard = self._shard_of(item)
         return LoadRequest(shard, await shard.open(io), item, None)
-
-    def _shard_of(self, item: str) -> Shard:
-        return self._shards[shard_number(item, len(self._shards))]
 
 
 def _first_batch(counts: Mapping[str, int]) -> list[str]:

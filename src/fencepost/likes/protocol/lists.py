@@ -25,11 +25,11 @@ import msgspec
 
 from fencepost._core import commands, validate
 from fencepost._core.iterables import batches
-from fencepost._core.keys import field_of, shard_number, user_of
+from fencepost._core.keys import field_of, user_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.errors import Refused
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shard, shard_of
 from fencepost.likes.scripts import read_version
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like, Listed
 
@@ -120,7 +120,7 @@ async def pending_likes(
     io: Port, shards: Sequence[Shard], items: Sequence[str], user: str
 ) -> list[Id]:
     """Return those of ``items`` for which the journal holds a like by the user."""
-    pairs = [(shards[shard_number(item, len(shards))], item, user) for item in items]
+    pairs = [(shard_of(shards, item), item, user) for item in items]
     return [*map(shards[0].store.item_id, compress(items, await pending_states(io, pairs)))]
 
 

@@ -40,6 +40,7 @@ Values = list[Any]
 """Each item's head, and with a viewer its bucket. An error or a count of format 1 can replace them."""
 _ITEMS_PER_READ: Final = 1_000
 _MAX_REMEMBERED: Final = 50_000  # Each item takes an estimated 400 bytes.
+_NOTHING: Final[Found | Exception] = Found()
 _ID_TYPES: Final = frozenset(get_args(Id))  # True and 1.0 would find the entry of 1.
 
 
@@ -114,7 +115,7 @@ class PageReader:
         shards: Sequence[Shard],
         misses: Misses,
         per_shard: bool,
-        with_fallback: Callable[[], AbstractContextManager[None]] | None = None,
+        with_fallback: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
         self._shards, self._epochs, self._misses = shards, shards[0].epochs, misses
         self.per_shard = per_shard
@@ -154,19 +155,21 @@ class PageReader:
         if self._fits_one_request(route, items):
             size = len(items) * (2 if viewer else 1)
             call = EncodedMget(self._keys(items, viewer), size, self._heads[0], route.server)
-            call.fallback = self._with_fallback is not None  # This is cheaper than the context.
+            call.fallback = self._with_fallback is not nullcontext  # A context costs more.
             try:
                 answers, left = self._interpret(items, await io.run(call), route, viewer)
                 if not left:
                     return answers
             except (OtherServer, Refused, ServerError) as error:
                 rejected = not isinstance(error, OtherServer)
-        with (self._with_fallback or nullcontext)():
-            if not answers:
+        if not answers:
+            with self._with_fallback():
                 answers, left = await self.read_cached(io, items, viewer)
-                self.per_shard |= rejected  # Requests per shard work, so a proxy hides a cluster.
-            if left:
-                await self._resolve(io, items, answers, left, user, charge)
+            self.per_shard |= rejected  # Requests per shard work, so a proxy hides a cluster.
+        for start in range(0, len(left), MAX_LOAD_BATCH):
+            await self._resolve(
+                io, items, answers, left[start : start + MAX_LOAD_BATCH], user, charge
+            )
         return answers
 
     def _current_route(self) -> Route:
@@ -255,25 +258,16 @@ class PageReader:
         """Replace the answers at the positions ``left`` with statuses, or None for unknown items."""
         flush = False  # At first, an item is likely to be dirty because a like has just cached it.
         for _ in range(self._shards[0].options.rounds):
-            moved, missed, again = [], [], []
-            for n in left:
-                if type(cached := answers[n]) is Moved:
-                    items[n] = replace(items[n], mask=cached.mask, route=None)
-                    self._masks.remember(items[n].key, cached.mask)
-                    moved.append(n)
-                else:
-                    missed.append(n)
-            for start in range(0, len(missed), MAX_LOAD_BATCH):
-                batch = missed[start : start + MAX_LOAD_BATCH]
-                lookup = Lookup(self._query(items, answers, batch, user), True)
-                found = await self._misses.look_up(lookup)
-                closed, dirty = self._answer_misses(items, answers, batch, user, found, charge)
-                again += closed + (await self._flush(io, items, dirty) if flush else dirty)
-            if not moved and not again:
+            query, found = self._query(items, answers, left, user), _NOTHING
+            if query.shards:
+                found = await self._misses.look_up(Lookup(query, True))
+            unread, dirty = self._answer_misses(items, answers, left, user, found, charge)
+            if not unread and not dirty:
                 return
-            flush, unread = flush or bool(again), moved + again
-            viewer = None if user is None else viewer_of(user)
-            read, rest = await self.read_cached(io, [items[n] for n in unread], viewer)
+            with self._with_fallback():
+                unread += await self._flush(io, items, dirty) if flush else dirty
+                viewer, flush = None if user is None else viewer_of(user), flush or bool(dirty)
+                read, rest = await self.read_cached(io, [items[n] for n in unread], viewer)
             for n, cached in zip(unread, read, strict=True):
                 answers[n] = cached
             if not (left := [unread[n] for n in rest]):
@@ -281,37 +275,42 @@ class PageReader:
         raise retries_exhausted(self._shards[0], "a status read")
 
     def _query(
-        self, items: list[Item], answers: list[Cached], missed: list[int], user: str | None
+        self, items: list[Item], answers: list[Cached], left: list[int], user: str | None
     ) -> RowQuery:
+        """Return what SQL must supply. An item whose bucket has moved gets its new mask instead."""
         shards, counted, pairs = {}, [], []
-        for n in missed:
-            key = items[n].key
-            shards[key] = self._shards[items[n].shard]
-            if answers[n] is None:
-                counted.append(key)
+        for n in left:
+            item, cached = items[n], answers[n]
+            if type(cached) is Moved:
+                items[n] = replace(item, mask=cached.mask, route=None)
+                self._masks.remember(item.key, cached.mask)
+                continue
+            shards[item.key] = self._shards[item.shard]
+            if cached is None:
+                counted.append(item.key)
             if user is not None:
-                pairs.append((key, user))
+                pairs.append((item.key, user))
         return RowQuery(shards, counted, pairs)
 
     def _answer_misses(
         self,
         items: list[Item],
         answers: list[Any],
-        missed: list[int],
+        left: list[int],
         user: str | None,
         found: Found | Exception,
         charge: bool,
     ) -> tuple[list[int], list[int]]:
-        """Answer items with at most a cached count. Return those that are closed or dirty instead."""
+        """Answer items with at most a cached count. Return those to read again, and the dirty ones."""
         if isinstance(found, Exception):
             raise copy_error(found)
-        rows, closed, dirty, answered = found.rows, [], [], {}
-        for n in missed:
+        rows, unread, dirty, answered = found.rows, [], [], {}
+        for n in left:
             key, cached = items[n].key, answers[n]
             if key in found.errors:
                 raise copy_error(found.errors[key])
-            if key in found.closed:
-                closed.append(n)
+            if key in found.closed or type(cached) is Moved:
+                unread.append(n)
             elif cached is None and key in found.dirty:
                 dirty.append(n)
             elif (total := rows.counts[key] if cached is None else cached) is not None:
@@ -319,13 +318,14 @@ class PageReader:
                 if cached is not None and user is not None:
                     liked = found.pending.get((key, user), liked)
                 answers[n], answered[key] = status_of(liked, total), total
-        if charge:
+        if charge and answered:
             self._misses.charge(answered, rows.items)
-        return closed, dirty
+        return unread, dirty
 
-    def look_up(self, io: Port, lookups: Sequence[Lookup]) -> Awaitable[list[Found | Exception]]:
+    async def look_up(self, io: Port, lookups: Sequence[Lookup]) -> list[Found | Exception]:
         """Serve the misses of several callers with one probe and one statement."""
-        return look_up(io, self.per_shard, lookups)
+        with self._with_fallback():
+            return await look_up(io, self.per_shard, lookups)
 
     async def read_split(self, io: Port, route: Route, page: Page) -> Values:
         """Read a page's keys with a request per shard."""

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, MutableSequence
+from collections.abc import Awaitable, Callable, MutableSequence, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar
 
-from fencepost._core.keys import LikeShard
+from fencepost._core.keys import LikeShard, shard_number
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import UnknownItem
@@ -158,6 +158,11 @@ class LoadRequest(NamedTuple):
     known: ShardEpoch
     item: str
     user: str | None
+
+
+def shard_of(shards: Sequence[Shard], item: str) -> Shard:
+    """Return the shard that holds an item."""
+    return shards[shard_number(item, len(shards))]
 
 
 def unknown_item(item: str) -> UnknownItem:
