@@ -13,8 +13,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from msgspec.json import decode, encode
-
 from fencepost._core import commands
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port
@@ -33,13 +31,13 @@ class Ledger:
     """The latest changes that this process acknowledged. ``lost`` counts those found lost."""
 
     def __init__(self, shards: int) -> None:
-        self._changes = [deque[bytes](maxlen=_CHANGES_PER_SHARD) for _ in range(shards)]
+        self._changes = [deque[str](maxlen=_CHANGES_PER_SHARD) for _ in range(shards)]
         self.lost = 0
 
     def record(self, shard: int, item: str, user: str, version: str) -> None:
         """Remember an acknowledged change."""
-        # One object per change uses a third of the memory, and is quicker to free.
-        self._changes[shard].append(encode((item, user, version)))
+        # One string needs less memory than a tuple of three. Escaped keys contain no newline.
+        self._changes[shard].append(f"{version}\n{item}\n{user}")
 
     def has_changes(self, shard: int) -> bool:
         """Return whether any change to the shard is remembered."""
@@ -54,7 +52,8 @@ class Ledger:
     def pop_all(self, shard: int) -> dict[tuple[str, str], str]:
         """Remove the shard's changes. Return the latest journal entry for each (item, user)."""
         changes, self._changes[shard] = self._changes[shard], deque(maxlen=_CHANGES_PER_SHARD)
-        return {(item, user): version for item, user, version in map(decode, changes.copy())}
+        fields = (change.split("\n", 2) for change in changes.copy())
+        return {(item, user): version for version, item, user in fields}
 
 
 async def report_lost(io: Port, shard: Shard, ledger: Ledger) -> None:
