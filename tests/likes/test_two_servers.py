@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost import AsyncClient, Client, ConfigMismatch
 from fencepost._core.port import run_sync
+from fencepost.journal.leases import Lease, rival
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from fencepost.sql import fence
 from fencepost.sql.gate import SqlGate
@@ -136,6 +137,42 @@ def test_aliases_of_a_server_recover_from_its_empty_replacement(engine, namespac
         first.like(1, "ann")
         second.like(1, "bob")
         assert (first.drain(), rows_of(engine, 1)) == (0, {"ann", "bob"})
+
+
+@on_sqlite
+@pytest.mark.parametrize("renews", [True, False], ids=["renewed", "control"])
+def test_lease_of_a_killed_process_accepts_an_alias_of_its_restarted_server(
+    engine, other, namespace, renews
+):
+    with (
+        ServerProcess(port=0) as server,
+        Client.from_url(server.url, namespace=namespace) as killed,
+        Client.from_url(server.url, namespace=namespace) as survivor,
+        Client.from_url(server.unix_url, namespace=namespace) as alias,
+    ):
+        first, second = likes_in(killed, engine), likes_in(survivor, engine)
+        for likes in (first, second):
+            likes.check()
+            likes._owner.presence.close()  # This ends the renewals, and leaves the lease live.
+        server.restart(empty=True)
+        until_sync(lambda: responds(survivor))
+        if renews:  # Only this renewal links the server's new identity to the live lease.
+            second.check()
+        survivor.close()
+        with pytest.raises(ConfigMismatch, match="another server"):
+            likes_in(other, engine).check()
+        with contextlib.nullcontext() if renews else pytest.raises(ConfigMismatch):
+            likes_in(alias, engine).like(1, "ann", durability="committed")
+        assert rows_of(engine, 1) == ({"ann"} if renews else set())
+
+
+@pytest.mark.parametrize(("renewed", "accepted"), [(6, True), (4, False)])
+def test_ended_lease_counts_only_if_it_overlapped_a_live_one(renewed, accepted):
+    live = Lease("live", "proxy", "before", "db", renewed=5)
+    ended = Lease("ended", "direct", "after", "db", renewed, live=False)
+    own = Lease("own", "direct", "after", "db")
+    assert rival([live, ended], own, "") == (None if accepted else live)
+    assert rival([live, ended._replace(database="original")], own, "") == live
 
 
 def responds(client):

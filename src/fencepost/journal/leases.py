@@ -78,13 +78,18 @@ def rival(leases: Iterable[Lease], own: Lease, peer: str) -> Lease | None:
     All live leases belong to one server, so a match with any of them is enough. Processes that know
     the server by different addresses therefore still accept each other after it has restarted.
 
+    An ended lease counts too if it was renewed after a live one, because it had to join that one. The
+    lease of a killed process may know only the identity that its server had before a restart.
+
     Args:
         leases: The stored leases.
         own: The lease to store.
         peer: A holder that is known to use the same server.
     """
-    live = [lease for lease in leases if lease.live and lease.database == own.database]
-    for lease in live:
+    stored = [lease for lease in leases if lease.database == own.database]
+    live = [lease for lease in stored if lease.live]
+    oldest = min((lease.renewed for lease in live), default=0)
+    for lease in (lease for lease in stored if lease.renewed >= oldest):
         if lease.address == own.address or lease.holder == peer or lease.server == own.server != "":
             return None
     return live[0] if live else None
