@@ -288,7 +288,10 @@ async def test_late_failure_does_not_replace_a_success(aclient: AsyncClient) -> 
 
 
 @pytest.mark.extended
-async def test_idle_worker_sends_two_commands_per_poll(aclient: AsyncClient, monkeypatch) -> None:
+@pytest.mark.parametrize("hurried", [False, True], ids=["default", "control"])
+async def test_idle_worker_sends_two_commands_per_poll(aclient, monkeypatch, hurried) -> None:
+    if hurried:
+        monkeypatch.setattr("fencepost.jobs.worker.loop.POLL_INTERVAL", 0.01)
     mail, sent, encode = aclient.jobs("x"), Counter(), BaseServer._encode
 
     @mail.job()
@@ -302,13 +305,14 @@ async def test_idle_worker_sends_two_commands_per_poll(aclient: AsyncClient, mon
     monkeypatch.setattr(BaseServer, "_encode", counting)
     started = time.monotonic()
     async with working(mail) as worker:
-        await until(lambda: worker.counts["turns"] >= 5)
+        await until(lambda: worker.counts["turns"] >= (30 if hurried else 5))
         monkeypatch.undo()
     # The limits grow with the time, so a slow machine cannot exceed them.
     seconds = time.monotonic() - started
-    waits = sent.pop("wake")
-    assert waits <= 1 + seconds / (POLL_INTERVAL / 2)
-    assert 5 <= sent.pop("turn") <= 2 + waits + seconds / POLL_INTERVAL  # Two start the worker.
+    waits, turns = sent.pop("wake"), sent.pop("turn")
+    few_waits = waits <= 1 + seconds / (POLL_INTERVAL / 2)
+    few_turns = 5 <= turns <= 2 + waits + seconds / POLL_INTERVAL  # Two start the worker.
+    assert (few_waits and few_turns) != hurried, (waits, turns, seconds)
     assert max(sent.values()) <= 1 + seconds / DECLARE_INTERVAL, sent
 
 
