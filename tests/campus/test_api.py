@@ -805,6 +805,16 @@ def test_request_durations_match_the_histogram_of_prometheus_client() -> None:
     assert (ours, len(ours)) == (theirs, 30)
 
 
+@pytest.mark.parametrize("enabled", [True, False])
+def test_creation_times_follow_the_setting_of_prometheus_client(monkeypatch, enabled) -> None:
+    monkeypatch.setattr("prometheus_client.metrics._use_created", enabled)
+    traffic = registry.Traffic()
+    traffic.record("GET", "/", 200, 0.1)
+    traffic.likes[True, True].total += 1
+    created = re.findall(r"^(\w+)_created\{", generate_latest(traffic).decode(), re.MULTILINE)
+    assert created == ["campus_requests", "campus_request_seconds", "campus_likes"] * enabled
+
+
 async def test_metrics_count_requests_and_likes(
     api: httpx.AsyncClient,
 ) -> None:

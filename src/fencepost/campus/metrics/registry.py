@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+import time
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
@@ -26,15 +28,23 @@ _BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0,
 _PUBLISH_INTERVAL: Final = 2.0
 
 
+@dataclass(slots=True)
+class _Series:
+    """A counter, or a histogram whose ``total`` is the sum of its values."""
+
+    total: float = 0
+    buckets: list[int] = field(default_factory=lambda: [0] * len(_BUCKETS))
+    created: float = field(default_factory=time.time)
+
+
 class Traffic(Collector):
     """The metrics that every request updates. Only the event loop does so, which needs no lock."""
 
     def __init__(self) -> None:
-        self.likes: defaultdict[tuple[bool, bool], int] = defaultdict(int)
-        """The number of calls by ``liked`` and ``changed``."""
-        self._requests: defaultdict[tuple[str, str, int], int] = defaultdict(int)
-        self._buckets: defaultdict[str, list[int]] = defaultdict(lambda: [0] * len(_BUCKETS))
-        self._seconds: defaultdict[str, float] = defaultdict(float)
+        self.likes: defaultdict[tuple[bool, bool], _Series] = defaultdict(_Series)
+        """The calls by ``liked`` and ``changed``."""
+        self._requests: defaultdict[tuple[str, str, int], _Series] = defaultdict(_Series)
+        self._seconds: defaultdict[str, _Series] = defaultdict(_Series)
 
     def record(self, method: str, route: str | None, status: int, seconds: float) -> None:
         """Count a request. ``route`` is the matched path template, or None if none matched."""
@@ -42,25 +52,32 @@ class Traffic(Collector):
             method, route = "any", "none"
         elif method not in _METHODS:  # Clients choose the method, so it is not a safe label.
             method = "other"
-        self._requests[method, route, status] += 1
-        self._buckets[route][bisect_left(_BUCKETS, seconds)] += 1
-        self._seconds[route] += seconds
+        self._requests[method, route, status].total += 1
+        histogram = self._seconds[route]
+        histogram.buckets[bisect_left(_BUCKETS, seconds)] += 1
+        histogram.total += seconds
 
     def collect(self) -> Iterable[Metric]:
         requests = CounterMetricFamily(
             "campus_requests", "HTTP requests.", labels=["method", "route", "status"]
         )
-        for labels, count in self._requests.items():
-            requests.add_metric([*map(str, labels)], count)
+        for labels, series in self._requests.items():
+            requests.add_metric([*map(str, labels)], series.total, series.created)
         meaning = "Time from the end of a request's headers to the end of its response."
         seconds = HistogramMetricFamily("campus_request_seconds", meaning, labels=["route"])
-        for route, counts in self._buckets.items():
-            buckets = zip(map(floatToGoString, _BUCKETS), accumulate(counts), strict=True)
-            seconds.add_metric([route], [*buckets], self._seconds[route])
+        for route, series in self._seconds.items():
+            buckets = zip(map(floatToGoString, _BUCKETS), accumulate(series.buckets), strict=True)
+            seconds.add_metric([route], [*buckets], series.total)
+            seconds.add_sample(f"{seconds.name}_created", {"route": route}, series.created)
         meaning = "Likes and unlikes, by whether they had an effect."
         likes = CounterMetricFamily("campus_likes", meaning, labels=["action", "changed"])
-        for (liked, changed), count in self.likes.items():
-            likes.add_metric(["like" if liked else "unlike", "yes" if changed else "no"], count)
+        for (liked, changed), series in self.likes.items():
+            values = ["like" if liked else "unlike", "yes" if changed else "no"]
+            likes.add_metric(values, series.total, series.created)
+        # prometheus_client can be told to omit creation times. Only its own metrics show that.
+        (probe,) = Counter("probe", "", registry=None).collect()
+        for family in (requests, seconds, likes) if len(probe.samples) == 1 else ():
+            family.samples = [s for s in family.samples if not s.name.endswith("_created")]
         return requests, seconds, likes
 
 
