@@ -64,6 +64,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "0.7.2"
+__version__ = "0.7.3"
 
 _moved.install()
