@@ -37,6 +37,12 @@ class _Series:
     created: float = field(default_factory=time.time)
 
 
+def _creation_times_enabled() -> bool:
+    """Return whether prometheus_client exports ``_created`` series. Its setting has no public getter."""
+    (family,) = Counter("probe", "", registry=None).collect()
+    return any(sample.name.endswith("_created") for sample in family.samples)
+
+
 class Traffic(Collector):
     """The metrics that every request updates. Only the event loop does so, which needs no lock."""
 
@@ -74,10 +80,9 @@ class Traffic(Collector):
         for (liked, changed), series in self.likes.items():
             values = ["like" if liked else "unlike", "yes" if changed else "no"]
             likes.add_metric(values, series.total, series.created)
-        # prometheus_client can be told to omit creation times. Only its own metrics show that.
-        (probe,) = Counter("probe", "", registry=None).collect()
-        for family in (requests, seconds, likes) if len(probe.samples) == 1 else ():
-            family.samples = [s for s in family.samples if not s.name.endswith("_created")]
+        if not _creation_times_enabled():
+            for family in (requests, seconds, likes):
+                family.samples = [s for s in family.samples if not s.name.endswith("_created")]
         return requests, seconds, likes
 
 
