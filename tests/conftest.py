@@ -24,6 +24,7 @@ pytest.register_assert_rewrite(
 from fencepost import Client
 from fencepost.lock import sweep
 from fencepost.testing import ScratchServer
+from support.defaults import NEWEST
 from support.engines import keep_connections_of_disposed_engines
 from support.loops import ASYNCIO, UVLOOP, Backend, has_uvloop
 from support.require import require, required
@@ -198,6 +199,12 @@ def _no_lease_sweeps():
 def namespace() -> str:
     """A unique namespace, which isolates the test on the shared server."""
     return f"t{secrets.token_hex(4)}"
+
+
+@pytest.fixture
+def defaults():
+    """The defaults version of the fixtures' clients. The marks in ``support.defaults`` change it."""
+    return NEWEST
 
 
 @pytest.fixture

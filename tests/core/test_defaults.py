@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from fencepost import AsyncClient, Client, Refused
-from fencepost._core.defaults import VERSIONS
+from fencepost._core.defaults import VERSIONS, Defaults
 
 URL = "redis://127.0.0.1:1"  # No test here connects.
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
@@ -71,9 +71,16 @@ def test_token_that_is_ahead_of_the_clock_outlasts_it(server_url: str, namespace
         assert client.command("TTL", counter) > 3600
 
 
-def test_manual_lists_every_row_of_the_table() -> None:
+def test_version_includes_earlier_versions_but_not_later_ones(monkeypatch) -> None:
+    monkeypatch.setitem(VERSIONS, "0.8", {"task": {"retries": 5}})
+    assert Defaults("0.8").of("task") == {"retries": 5, "hold_on_timeout": True}
+    assert Defaults("0.5").of("task") == {"retries": 60, "hold_on_timeout": True}
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_manual_lists_every_row_of_the_table(version: str) -> None:
     page = (Path(__file__).parents[2] / "docs" / "defaults.md").read_text()
-    section = page.partition('## What `"0.5"` selects')[2].partition("\n## ")[0]
+    section = page.partition(f'## What `"{version}"` selects')[2].partition("\n## ")[0]
     listed = re.findall(r"^\|[^|]+\| `(.+?)` \|", section, re.MULTILINE)
-    rows = [row for options in VERSIONS["0.5"].values() for row in options.items()]
+    rows = [row for options in VERSIONS[version].values() for row in options.items()]
     assert sorted(listed) == sorted(f"{name}={value!r}".replace("'", '"') for name, value in rows)

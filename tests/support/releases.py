@@ -13,6 +13,7 @@ from support.require import require
 ROOT = Path(__file__).parents[2]
 EARLY_RELEASES = {"0.1.0": "a28170f", "0.2.0": "dcda952"}
 RELEASES = {**EARLY_RELEASES, "0.4.0": "52056f9"}
+PREVIOUS_RELEASE = "2b9a754"  # 0.7.3
 RECENT_RELEASES = {"0.4.0": "52056f9", "0.5.0": "cd988337"}  # These may run beside this version.
 
 

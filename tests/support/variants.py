@@ -1,4 +1,4 @@
-"""Leaves all but one database, server and API variant of each test to ``make test-all``."""
+"""Leaves all but one database, server, API and defaults variant of a test to ``make test-all``."""
 
 import zlib
 from collections import defaultdict
@@ -27,7 +27,8 @@ def keep_one_variant(items):
     groups = defaultdict(list)
     for item in items:
         if hasattr(item, "callspec") and not item.get_closest_marker("extended"):
-            others = [(k, repr(v)) for k, v in item.callspec.params.items() if not _is_variant(v)]
+            params = item.callspec.params.items()
+            others = [(k, repr(v)) for k, v in params if k != "defaults" and not _is_variant(v)]
             groups[item.nodeid.partition("[")[0], *others].append(item)
     for cases in groups.values():
         del cases[zlib.crc32(cases[0].nodeid.encode()) % len(cases)]

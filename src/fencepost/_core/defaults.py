@@ -24,6 +24,7 @@ Feature = Literal[
     "task",
 ]
 
+# Each version lists its changes, and includes the versions above it.
 VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
     "0.5": {
         "cache": {"retry_invalidations": True, "keep_types": True, "rounds": 1, "wait": None},
@@ -37,7 +38,18 @@ VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
         "schedule": {"retries": 10, "hold_on_timeout": True},
         "task": {"retries": 60, "hold_on_timeout": True},
     },
+    "0.8": {},
 }
+
+
+def _options_of(version: str) -> dict[Feature, dict[str, Any]]:
+    features: dict[Feature, dict[str, Any]] = {}
+    for name, changes in VERSIONS.items():
+        for feature, options in changes.items():
+            features.setdefault(feature, {}).update(options)
+        if name == version:
+            break
+    return features
 
 
 class Defaults:
@@ -48,7 +60,7 @@ class Defaults:
             known = " or ".join(repr(name) for name in VERSIONS)
             raise Refused(f"defaults must be the string {known}, or None, got {version!r}")
         self.version = version
-        self._features = VERSIONS[version] if version else {}
+        self._features = _options_of(version) if version else {}
 
     def of(self, feature: Feature) -> Mapping[str, Any]:
         """Return the options that this version sets for ``feature``."""
