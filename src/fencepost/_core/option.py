@@ -6,7 +6,9 @@
         timeout: Seconds = option.seconds(2.0, 0.001, 3600)
         budget: Seconds = option.alias("timeout")
 
-Rules that involve several options belong in ``__post_init__``, which runs after the range checks.
+An option that the caller did not pass follows those that they did. A static method
+``_follow(draft)`` adjusts such defaults in a ``Draft``. ``__post_init__`` then refuses the conflicts
+that remain, which are between explicit options. Both run after the range checks.
 An option whose default is None accepts None.
 """
 
@@ -15,7 +17,7 @@ from __future__ import annotations
 import functools
 import inspect
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, dataclass_transform
 
@@ -93,6 +95,32 @@ def alias(target: str) -> Any:
     return earlier
 
 
+class Draft:
+    """The values of options before construction, and which of them the caller gave."""
+
+    def __init__(self, defaults: Mapping[str, Any], given: Mapping[str, Any]) -> None:
+        self._defaults = defaults
+        self.given = given
+        self.derived: dict[str, Any] = {}
+
+    def __getitem__(self, name: str) -> Any:
+        if name in self.given:
+            return self.given[name]
+        return self.derived.get(name, self._defaults[name])
+
+    def derive(self, name: str, value: object) -> None:
+        """Replace an option's default. An option that was given keeps its value."""
+        if name not in self.given:
+            self.derived[name] = value
+
+    def keep_ascending(self, *names: str) -> None:
+        """Move the defaults among ``names`` just far enough to stay in order with the given ones."""
+        for position, name in enumerate(names):
+            lower = [self[other] for other in names[:position] if other in self.given]
+            upper = [self[other] for other in names[position + 1 :] if other in self.given]
+            self.derive(name, min([max([self[name], *lower]), *upper]))
+
+
 @dataclass_transform(kw_only_default=True, frozen_default=True)
 def group(declared: type[T]) -> type[T]:
     """Make a class a frozen, keyword-only dataclass that validates its options."""
@@ -111,9 +139,25 @@ def group(declared: type[T]) -> type[T]:
     cls.__post_init__ = check_all
     cls = dataclass(frozen=True, slots=True, kw_only=True)(cls)
     checks = {each.name: each.metadata["check"] for each in fields(cls) if each.metadata}
+    if hasattr(cls, "_follow"):
+        cls.__init__ = _following(cls, checks, cls.__init__)
     if aliases:
         cls.__init__ = _accepting(aliases, checks, cls.__init__)
     return cls  # type: ignore[no-any-return]
+
+
+def _following(cls: Any, checks: dict[str, Check], init: Any) -> Any:
+    """Return a constructor that derives the options that were not given."""
+    defaults = {each.name: each.default for each in fields(cls)}
+
+    @functools.wraps(init)
+    def with_derived(self: object, **given: object) -> None:
+        converted = {name: checks[name](name, given[name]) for name in given if name in checks}
+        draft = Draft(defaults, given | converted)
+        cls._follow(draft)
+        init(self, **given, **draft.derived)
+
+    return with_derived
 
 
 def _accepting(aliases: dict[str, str], checks: dict[str, Check], init: Any) -> Any:

@@ -57,6 +57,9 @@ class CacheKwargs(TypedDict, total=False):
 class CacheOptions:
     """Options of a cache. Durations are seconds or ``timedelta``, up to 366 days.
 
+    ``lease``, ``load_timeout`` and ``remember`` must ascend. If you pass only some of them, the
+    others move as far as that requires. ``shards`` selects ``on_down="raise"``.
+
     Args:
         ttl: How long an entry is fresh, counted from the start of its load.
         stale: How long after ``ttl`` an entry may be served while it is refreshed in the background.
@@ -131,6 +134,12 @@ class CacheOptions:
     hot: HotOptions | None = None
     load_limit: Seconds = option.alias("load_timeout")
 
+    @staticmethod
+    def _follow(draft: option.Draft) -> None:
+        draft.keep_ascending("lease", "load_timeout", "remember")
+        if draft["shards"]:
+            draft.derive("on_down", "raise")
+
     def __post_init__(self) -> None:
         _check_optional("near", self.near, NearOptions)
         _check_optional("hot", self.hot, HotOptions)
@@ -188,7 +197,7 @@ class HotOptions:
     interval. It reads the primary if a replica's heartbeat is too old.
 
     Args:
-        near: Keeps hot keys in a near cache. Pass None to use ``copies`` or ``replica_lag``.
+        near: Keeps hot keys in a near cache. It is the default without ``copies`` or ``replica_lag``.
         copies: Number of copies of each hot entry, up to 64. Copies have different hash slots, which
             spreads reads over the nodes of a cluster.
         copies_ttl: How far a copy may lag behind its entry. It should exceed twice the ``interval``
@@ -208,13 +217,15 @@ class HotOptions:
     replica_lag: OptionalSeconds = option.seconds(None, 0.1, 3600)
     read_share: float = option.number(0.8, 0, 1)
 
+    @staticmethod
+    def _follow(draft: option.Draft) -> None:
+        if draft["copies"] or draft["replica_lag"]:
+            draft.derive("near", None)
+
     def __post_init__(self) -> None:
         _check_optional("near", self.near, NearOptions)
         if sum(map(bool, (self.near, self.copies, self.replica_lag))) != 1:
-            raise Refused(
-                "use exactly one of near, copies and replica_lag; "
-                "pass near=None together with copies or replica_lag"
-            )
+            raise Refused("use exactly one of near, copies and replica_lag")
 
 
 class BehindKwargs(TypedDict, total=False):

@@ -11,6 +11,7 @@ from fencepost._core.option import Seconds
 from fencepost.errors import Refused
 
 Names = Literal["plain", "prefix", "hashed"]
+_MAX_RATE: Final = 10**9
 _MAX_NAME: Final = 256
 """Keys with more characters are reported as a prefix and a hash."""
 
@@ -43,11 +44,18 @@ class HotKeysOptions:
     counters: int = option.integer(512, 16, 65_536)
     rows: int = option.integer(32, 1, 256)
     interval: Seconds = option.seconds(1.0, 0.1, 60)
-    enter: float = option.number(1_000.0, 1, 10**9)
-    leave: float = option.number(500.0, 0, 10**9)
+    enter: float = option.number(1_000.0, 1, _MAX_RATE)
+    leave: float = option.number(500.0, 0, _MAX_RATE)
     names: Names = option.choice("plain", get_args(Names))
     prefix: int = option.integer(8, 0, 64)
     secret: str = field(default="", repr=False)
+
+    @staticmethod
+    def _follow(draft: option.Draft) -> None:
+        draft.keep_ascending("rows", "counters")
+        if draft["leave"] >= draft["enter"]:
+            draft.derive("leave", draft["enter"] / 2)
+            draft.derive("enter", min(draft["leave"] * 2, _MAX_RATE))
 
     def __post_init__(self) -> None:
         if self.leave >= self.enter:

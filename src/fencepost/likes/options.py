@@ -17,6 +17,7 @@ MAX_CHANGES_PER_CALL: Final = 128
 _YEAR: Final = 366 * 86_400
 
 
+# The values carry these marks, because dataclasses.replace() passes every option as if it was given.
 class _Default(int):
     """Marks a number as a default, so that it differs from one that the caller passed."""
 
@@ -32,6 +33,7 @@ class _DefaultChoice(str):
 _RAISE: Final = _DefaultChoice("raise")
 _FULL_MAX: Final = _Default(5_000)
 _PAIRS_MAX: Final = _Default(20_000)
+_SPARE_PAIRS: Final = 100
 _MEMORY: Final = 256_000_000
 
 
@@ -46,7 +48,8 @@ class LikeOptions:
     Args:
         shards: The number of hash slots that items are spread over. It is fixed at first use.
         ttl: How long an item stays cached after its last load or like.
-        max_age: The age at which an item is loaded again, however often it changes.
+        max_age: The age at which an item is loaded again, however often it changes. It is at least
+            ``ttl``. If you pass only one of the two, the other follows.
         memory: The bytes of server memory for the cached likers of all items. The default is 256 MB.
             With 0, nothing is loaded in the background.
         full_max: The most likers of an item that are read in one statement. Those of a larger item are
@@ -101,7 +104,7 @@ class LikeOptions:
     ttl: Seconds = option.seconds(3600.0, 0.001, _YEAR)
     max_age: Seconds = option.seconds(86_400.0, 0.001, _YEAR)
     full_max: int = option.integer(_FULL_MAX, 0, 1_000_000)
-    pairs_max: int = option.integer(_PAIRS_MAX)
+    pairs_max: int = option.integer(_PAIRS_MAX, _SPARE_PAIRS)
     popular_memory: int | None = option.integer(None, 0, 10**15)
     flush_delay: Seconds = option.seconds(0.25, 0, 3600)
     claim_time: Seconds = option.seconds(2.0, 0.001, _YEAR)
@@ -155,10 +158,19 @@ class LikeOptions:
         }
         return replace(self, **unset) if unset else self
 
+    @staticmethod
+    def _follow(draft: option.Draft) -> None:
+        draft.keep_ascending("ttl", "max_age")
+        if draft["pairs_max"] < draft["full_max"] + _SPARE_PAIRS:
+            draft.derive("pairs_max", draft["full_max"] + _SPARE_PAIRS)
+            draft.derive("full_max", draft["pairs_max"] - _SPARE_PAIRS)
+        if not draft["replicas"]:
+            draft.derive("replicated", "aof")
+
     def __post_init__(self) -> None:
         if self.replicated == "memory" and not self.replicas:
             raise Refused("replicas must be at least 1 unless replicated is 'aof', got 0")
-        if self.pairs_max < self.full_max + 100:
+        if self.pairs_max < self.full_max + _SPARE_PAIRS:
             raise Refused(
                 f"pairs_max must exceed full_max ({self.full_max}) by at least 100, got "
                 f"{self.pairs_max}"
