@@ -1,0 +1,44 @@
+"""Decide from the text of a SQL statement whether it may write. In doubt, it does."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+_FLAGS: Final = re.ASCII | re.DOTALL | re.IGNORECASE | re.VERBOSE
+_QUOTED: Final = re.compile(r"""'[^']*' | "[^"]*" | `[^`]*` | --[^\n]* | /\*.*?\*/""", _FLAGS)
+# Databases disagree on where strings and comments end in a text that contains one of these.
+_AMBIGUOUS: Final = re.compile(
+    r"""\\                            # An escape in MySQL.
+    | \$[^\s$,()]*\$                  # A quote in PostgreSQL.
+    | \#                              # A comment in MySQL.
+    | /\*M?! | --\S                   # Not comments in MySQL.
+    | \r(?!\n)                        # The end of a line in PostgreSQL.
+    | /\*(?:(?!\*/).)*?/\*            # Comments nest in PostgreSQL.
+    | (?<!ARRAY)\[[^][]*['"`;/-]      # A quoted name in SQLite.
+    """,
+    _FLAGS,
+)
+_READ: Final = re.compile(
+    r"""# Skip only the comments that end at the same place in every database.
+    (?: [\s(] | --[^\r\n]*+(?:\r?\n|\Z) | /\*(?!M?!)(?:(?!/\*).)*?\*/ )*+
+    (?: \Z | ;
+      | (?:SHOW|DESCRIBE|PRAGMA|RESET|USE|START|SAVEPOINT|RELEASE|ROLLBACK)\b
+      | (?:SELECT|VALUES|TABLE)\b (?!.*[^A-Z_]INTO\b)
+      | (?:WITH|EXPLAIN|SET|BEGIN)\b
+        (?!.*[^A-Z_](?:INTO|INSERT|UPDATE|DELETE|MERGE|CREATE|CALL|EXECUTE|ATOMIC)\b) )""",
+    _FLAGS,
+)
+
+
+def may_write(sql: str) -> bool:
+    """Return false only if every statement in ``sql`` is of a kind that changes no rows."""
+    if sql.startswith("SELECT ") and ";" not in sql and "into" not in sql.lower():
+        return False
+    if sql.startswith(("INSERT ", "UPDATE ", "DELETE ")):
+        return True
+    if _AMBIGUOUS.search(sql):
+        # Any semicolon may begin a statement, and that statement may extend to the end.
+        starts = [0, *(semicolon.end() for semicolon in re.finditer(";", sql))]
+        return not all(_READ.match(sql, start) for start in starts)
+    return not all(map(_READ.match, _QUOTED.sub(" ", sql).split(";")))
