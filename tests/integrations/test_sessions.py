@@ -14,7 +14,7 @@ from sqlalchemy.pool import AsyncAdaptedQueuePool
 from fencepost import AsyncClient, Refused
 from fencepost._core.port import run_sync
 from fencepost.cache.engine.writes import Invalidation
-from fencepost.cache.view import may_write
+from fencepost.cache.statements import may_write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from support.releases import RELEASES, release_env
 from support.servers.databases import async_url
@@ -76,21 +76,17 @@ def test_old_snapshot_is_not_cached(engine, cache, kind):
 
 
 @pytest.mark.parametrize("engine", ["postgres", "mariadb"], indirect=True)
-@pytest.mark.parametrize("state", ["no rows", "holds a row", "changed level"])
-def test_read_committed_session_is_only_as_old_as_its_rows(engine, cache, credit, state):
-    with engine.execution_options(isolation_level="READ COMMITTED").connect() as connection:
-        if state == "changed level":
-            engine.dialect.set_isolation_level(
-                connection.connection.dbapi_connection, "REPEATABLE READ"
-            )
-        with Session(connection) as reader:
-            held = reader.scalar(
-                select(User if state == "holds a row" else User.id).filter_by(id=1)
-            )
-            raise_credit(engine, cache)
-            assert credit(reader, 1) == (59 if state == "no rows" else 49), held
-        connection.invalidate()
-    assert (cache.peek("credit:1") is not None) == (state == "no rows")
+@pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT", "REPEATABLE READ"])
+@pytest.mark.parametrize("kind", ["session", "connection"])
+def test_value_read_before_an_invalidation_is_not_stored(engine, cache, level, kind):
+    bind = engine.execution_options(isolation_level=level)
+    with Session(bind) if kind == "session" else bind.connect() as reader:
+        earlier = reader.scalar(select(User.credit).filter_by(id=1))
+        raise_credit(engine, cache)
+        for key in ("credit:1", "unchanged"):
+            assert cache.get(key, lambda: earlier, session=reader) == 49
+    assert cache.peek("credit:1") is None
+    assert cache.peek("unchanged").value == 49
 
 
 @pytest.mark.parametrize("kept", ["in its transaction", "after a commit", "from another session"])

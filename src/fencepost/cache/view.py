@@ -6,36 +6,11 @@ can read data from before the lease, or data that is never committed. A ``Source
 
 from __future__ import annotations
 
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-_QUOTED: Final = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|--\s[^\n]*|/\*.*?\*/""", re.DOTALL)
-# Databases disagree on where a string or comment ends if it contains one of these.
-_AMBIGUOUS: Final = re.compile(r"\\|\$\w*\$|#|/\*M?!|--\S")
-_READ: Final = re.compile(
-    r"""(?:[\s(]|--[^\n]*|/\*(?!M?!).*?\*/)*+
-    (?: $ | (?:SHOW|DESCRIBE|PRAGMA|RESET|USE|START|SAVEPOINT|RELEASE|ROLLBACK)\b
-      | (?:SELECT|VALUES|TABLE)\b (?!.*\bINTO\b)
-      | (?:WITH|EXPLAIN|SET|BEGIN)\b
-        (?!.*\b(?:INTO|INSERT|UPDATE|DELETE|MERGE|CREATE|CALL|EXECUTE|ATOMIC)\b) )""",
-    re.IGNORECASE | re.DOTALL | re.VERBOSE,
-)
-
-
-def may_write(sql: str) -> bool:
-    """Return false only if every statement in ``sql`` is of a kind that changes no rows."""
-    if sql.startswith("SELECT ") and ";" not in sql and "into" not in sql.lower():
-        return False
-    if not _AMBIGUOUS.search(sql):
-        sql = _QUOTED.sub(" ", sql)
-    return not all(map(_READ.match, sql.split(";")))
-
-
-def may_set_isolation(sql: str) -> bool:
-    """Return whether a statement may give its transaction a snapshot that settings do not show."""
-    return not sql.startswith("SELECT ") and "isolation" in sql[:200].lower()
+from fencepost.cache.statements import may_write as may_write
 
 
 class SourceView(ABC):
@@ -49,7 +24,7 @@ class SourceView(ABC):
 
     @abstractmethod
     def age(self) -> float | None:
-        """Return the seconds since the snapshot or the oldest retained row was read.
+        """Return the seconds since the first read of the transaction, or of a retained row.
 
         Return None if the loader can only read current data, and ``math.inf`` if the age is unknown.
         """

@@ -9,6 +9,7 @@ from django.db import connection, connections, transaction
 
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.integrations.django.cache import protocol
+from fencepost.integrations.django.transactions import open_transaction
 from integrations.django_project.forum.models import Member
 
 sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
@@ -112,11 +113,42 @@ def test_async_methods_store_lazy_querysets(database, cache):
 
 
 @pytest.mark.parametrize("database_url", ["postgres", "mariadb"], indirect=True)
-def test_transaction_without_a_snapshot_fills_the_cache_after_a_write(database, cache):
+@pytest.mark.parametrize("queries", [False, True])
+def test_value_read_before_an_invalidation_is_not_stored(database, cache, queries):
+    native = get_client().cache("c")
+
+    def render():
+        if queries:
+            count()
+        return earlier
+
+    with transaction.atomic():
+        earlier = count()
+        in_another_request(lambda: (cache.delete("count"), native.invalidate("count")))
+        for key in ("count", "unchanged"):
+            assert cache.get_or_set(key, render) == native.get(key, render) == 0
+    assert cache.get("count") is native.peek("count") is None
+    assert cache.get("unchanged") == native.peek("unchanged").value == 0
+
+
+@sqlite_only
+def test_long_transaction_caches_loads_that_do_not_query_it(database, cache):
     with transaction.atomic():
         count()
-        in_another_request(lambda: (Member.objects.create(), cache.delete("count")))
-        assert cache.get_or_set("count", count) == cache.get("count") == 1
+        open_transaction(connection).began -= 3600
+        cache.get_or_set("rate", lambda: 7)
+        cache.get_or_set("count", count)
+        assert cache.get_many(["rate", "count"]) == {"rate": 7}
+        assert get_client().cache("c").entry("rate", lambda: 7).published
+
+
+@sqlite_only
+def test_counter_can_be_reset_in_a_transaction(database, cache):
+    with transaction.atomic():
+        count()
+        cache.delete("tries")
+        cache.get_or_set("tries", 0)
+        assert cache.incr("tries") == 1
 
 
 @sqlite_only

@@ -6,7 +6,6 @@ before any cache sees it. A transaction that began before the import has an unkn
 
 from __future__ import annotations
 
-import contextlib
 import math
 import sys
 from collections.abc import Callable
@@ -21,11 +20,11 @@ from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from fencepost._core.aio import clock
 from fencepost._core.orm_rows import is_pristine
 from fencepost._core.values import rows_in
-from fencepost.cache.view import SourceView, may_set_isolation, may_write
+from fencepost.cache.statements import may_write
+from fencepost.cache.view import SourceView
 
 _NOT_YET: Final = math.inf
 _UNKNOWN: Final = -math.inf
-_NO_SNAPSHOT: Final = ("READ COMMITTED", "READ_COMMITTED", "AUTOCOMMIT")
 _MAX_SCANNED: Final = 100
 _MAX_INSPECTED: Final = 1_000
 
@@ -34,24 +33,13 @@ _MAX_INSPECTED: Final = 1_000
 class _Transaction:
     """The time of a transaction's first statement, and whether any statement may have written.
 
-    ``snapshot`` is whether it reads data as of that time, or None if only its settings say so.
+    The isolation level does not matter, because a loader can use what its caller read earlier.
     """
 
     began: float = _NOT_YET
     written: bool = False
     undone: bool = False  # It has written and was rolled back.
-    snapshot: bool | None = None
-    connection: ref[Connection] | None = None
     session: ref[Session] | None = None
-
-    def has_snapshot(self) -> bool:
-        if self.snapshot is not None:
-            return self.snapshot
-        connection = self.connection() if self.connection else None
-        if connection is None or connection.dialect.name not in ("postgresql", "mysql", "mariadb"):
-            return True
-        level = connection.get_execution_options().get("isolation_level")
-        return str(level or connection.default_isolation_level).upper() not in _NO_SNAPSHOT
 
 
 @dataclass(slots=True)
@@ -62,7 +50,6 @@ class _SessionState:
     transactions: list[_Transaction] = field(default_factory=list)
     expired: bool = False  # The end of the last transaction expired every row.
     uses_cache: bool = False
-    emptied: float = _UNKNOWN  # The last statement at which the session held no rows.
 
 
 _transactions: Final[WeakKeyDictionary[Connection, _Transaction]] = WeakKeyDictionary()
@@ -139,28 +126,20 @@ _loading: Final[ContextVar[EarlierRows | None]] = ContextVar("fencepost_rows", d
 @event.listens_for(Engine, "begin")
 @event.listens_for(Engine, "begin_twophase")
 def _on_begin(connection: Connection, *_: object) -> None:
-    _transactions[connection] = _Transaction(connection=ref(connection))
+    _transactions[connection] = _Transaction()
 
 
 @event.listens_for(Engine, "before_cursor_execute")
 def _on_statement(connection: Connection, cursor: object, statement: str, *_: object) -> None:
     if (transaction := _transactions.get(connection)) is None:
         return
-    now, rows = clock(), _loading.get()
-    transaction.began = min(transaction.began, now)
+    transaction.began = min(transaction.began, clock())
     transaction.written = transaction.written or may_write(statement)
-    if may_set_isolation(statement):
-        transaction.snapshot = True
     if session := transaction.session and transaction.session():
         if not session.identity_map:
-            _state_of(session).emptied = now
-        if rows is not None:
+            _state_of(session).rows_read = _NOT_YET
+        if (rows := _loading.get()) is not None:
             rows.inspect(session)
-    predates_load = rows is not None and transaction.began < rows.started
-    if predates_load and transaction.snapshot is None and not transaction.has_snapshot():
-        # The driver or an earlier transaction may have changed the level that SQLAlchemy set.
-        with contextlib.suppress(Exception):  # The statement itself reports a failed transaction.
-            transaction.snapshot = connection.get_isolation_level() != "READ COMMITTED"
 
 
 @event.listens_for(Engine, "rollback")
@@ -197,8 +176,7 @@ def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
 
 @event.listens_for(Session, "detached_to_persistent")
 def _on_attach(session: Session, instance: object) -> None:
-    state = _state_of(session)
-    state.rows_read = state.emptied = _UNKNOWN  # Another session read this row.
+    _state_of(session).rows_read = _UNKNOWN  # Another session read this row.
 
 
 def mark_written(session: Session) -> None:
@@ -225,8 +203,7 @@ class _ConnectionView(_View):
         self._connection = connection
 
     def age(self) -> float | None:
-        transaction = _transaction_of(self._connection)
-        return self._age(transaction.began if transaction.has_snapshot() else _NOT_YET)
+        return self._age(_transaction_of(self._connection).began)
 
     def has_connection(self) -> bool:
         return _transaction_of(self._connection).began != _NOT_YET
@@ -254,11 +231,9 @@ class _SessionView(_View):
     def age(self) -> float | None:
         session, state = self._session, _state_of(self._session)
         state.uses_cache = True
-        transactions = self._transactions()
-        times = [each.began for each in transactions if each.has_snapshot()]
+        times = [each.began for each in self._transactions()]
         if session.identity_map and (session.in_transaction() or _keeps_rows(session)):
-            first_read = min([state.rows_read, *(each.began for each in transactions)])
-            times.append(max(first_read, state.emptied))
+            times.append(state.rows_read)
         return self._age(min(times, default=_NOT_YET))
 
     def has_connection(self) -> bool:

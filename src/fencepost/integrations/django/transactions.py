@@ -8,7 +8,6 @@ a ``sync_to_async`` call.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import re
 import weakref
@@ -23,13 +22,13 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 
 from fencepost._core.aio import clock
-from fencepost.cache.view import SourceView, add_view_provider, may_set_isolation, may_write
+from fencepost.cache.statements import may_write
+from fencepost.cache.view import SourceView, add_view_provider
 
 _INSERT: Final = re.compile(r"\s*INSERT(?: OR)?(?: IGNORE)? INTO ([^\s(]+)", re.IGNORECASE)
-_ISOLATION: Final = {
-    "postgresql": "SHOW transaction_isolation",
-    "mysql": "SHOW VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')",
-}
+_LOOK_BACK: Final = 30.0
+"""The age limit of a transaction that the loader does not query. Changes are remembered for only a
+minute, so without it a long import could cache nothing, not even the replies of other services."""
 _views: Final[ContextVar[tuple[weakref.ref[LoaderView], ...]]] = ContextVar(
     "fencepost_django_views", default=()
 )
@@ -41,19 +40,20 @@ class Transaction:
 
     Attributes:
         began: The ``clock()`` time of its first statement.
-        snapshot: Whether it reads data as of that time. None until a loader has queried it.
         inserted: The tables that it has inserted into, quoted as in the statements.
     """
 
     began: float
     written: bool = False
     committed: bool = False
-    snapshot: bool | None = None
     inserted: set[str] = field(default_factory=set)
 
 
 class LoaderView(SourceView):
     """The transactions that the current context queries while this object exists.
+
+    The caller's open transactions count towards the age too, because a loader can use what its
+    caller has read.
 
     Attributes:
         writing: Whether the caller was in a transaction that had written.
@@ -62,17 +62,15 @@ class LoaderView(SourceView):
     def __init__(self) -> None:
         self.queried: set[Transaction] = set()
         _views.set((*(view for view in _views.get() if view()), weakref.ref(self)))
-        opened = [_tracker(each).current for each in connections.all(initialized_only=True)]
-        self.writing = any(each is not None and each.written for each in opened)
+        found = [_tracker(each).current for each in connections.all(initialized_only=True)]
+        opened = [transaction for transaction in found if transaction is not None]
+        self.writing = any(transaction.written for transaction in opened)
+        self._opened_at = [max(each.began, clock() - _LOOK_BACK) for each in opened]
 
     def age(self) -> float | None:
-        """Return the seconds since the oldest of their snapshots was taken."""
-        times = [seen.began for seen in tuple(self.queried) if seen.snapshot is not False]
+        """Return the seconds since the first statement of the oldest transaction."""
+        times = [*self._opened_at, *(seen.began for seen in tuple(self.queried))]
         return clock() - min(times) if times else None
-
-    def has_connection(self) -> bool:
-        """Return whether the loader has queried a transaction."""
-        return bool(self.queried)
 
     def has_written(self) -> bool:
         """Return whether one of these transactions has changes that are not committed."""
@@ -93,15 +91,11 @@ class _Tracker:
         if _in_transaction(context["connection"]):
             current = self.current = self.current or Transaction(clock())
             current.written = current.written or may_write(str(sql))
-            if may_set_isolation(str(sql)):
-                current.snapshot = True
             if insert := _INSERT.match(str(sql)):
                 current.inserted.add(insert[1])
             for reference in _views.get():
                 if (view := reference()) is not None:
                     view.queried.add(current)
-                    if current.snapshot is None and not current.written:
-                        current.snapshot = _has_snapshot(context["connection"])
         else:
             self.current = None
         return execute(sql, params, many, context)
@@ -110,16 +104,6 @@ class _Tracker:
         end()
         if self.current is not None:
             self.current.committed, self.current = committed, None
-
-
-def _has_snapshot(connection: Any) -> bool:
-    """Return false only for ``READ COMMITTED``, where each statement sees the latest commits."""
-    if query := _ISOLATION.get(connection.vendor):  # The settings may have been overridden.
-        # The loader's own statement reports a transaction that has failed.
-        with contextlib.suppress(Exception), connection.connection.cursor() as cursor:
-            cursor.execute(query)
-            return cursor.fetchall()[0][-1] not in ("read committed", "READ-COMMITTED")
-    return True
 
 
 def open_transaction(connection: Any) -> Transaction | None:
