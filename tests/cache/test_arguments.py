@@ -40,7 +40,7 @@ from support.adapters.cache import (
         {"on_rejected": "load"},
         {"coalesce": True},
         {"lease": 60, "load_timeout": 30},
-        {"load_timeout": 90},
+        {"load_timeout": 90, "remember": 60},
         {"soft_limit": -1},
         {"on_down": "ignore"},
     ],

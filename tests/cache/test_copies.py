@@ -236,7 +236,7 @@ def test_delayed_copy_is_already_expired(open_client: Callable[..., Client]) -> 
 
 @pytest.mark.parametrize(
     "options",
-    [{"copies": 4}, {"near": None, "copies": 65}, {"near": None, "copies": True},
+    [{"copies": 4, "replica_lag": 1}, {"copies": 65}, {"near": None, "copies": True},
      {"near": None, "copies": 2, "copies_ttl": 0}],
 )  # fmt: skip
 def test_invalid_copy_options_are_rejected(options: dict[str, Any]) -> None:

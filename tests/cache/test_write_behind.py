@@ -750,7 +750,7 @@ async def test_direct_writes_are_rejected_on_a_write_behind_cache(
     with pytest.raises(Refused, match="shards=16"):
         make().cache.behind(writer.source.save)
     with pytest.raises(Refused, match="on_down='raise'"):
-        make(shards=4)
+        make(shards=4, on_down="load")
     with pytest.raises(Refused, match="no revision"):
         await writer.set("k", Loaded(1))
     with pytest.raises(Refused):
