@@ -8,7 +8,16 @@ import pytest
 import redis
 import sqlalchemy as sa
 
-from fencepost import ClientClosed, OutcomeUnknown, Overloaded, Refused, Unavailable, UnknownItem
+from fencepost import (
+    ClientClosed,
+    ConfigMismatch,
+    FencepostError,
+    OutcomeUnknown,
+    Overloaded,
+    Refused,
+    Unavailable,
+    UnknownItem,
+)
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, fallback
 from support.servers.valkey import ServerProcess
 from support.until import until
@@ -194,3 +203,67 @@ async def test_invalidation_in_an_outage_is_applied_when_the_server_returns(
             path.with_name("hidden").rename(path)
     await until(lambda: not likes.api._client.health.failing)
     assert await likes.status(1, "ann") == LikeStatus(True, 1)
+
+
+UNUSABLE = {
+    "maxmemory-policy": ("CONFIG", "SET", "maxmemory-policy", "allkeys-lru"),
+    "OOM": ("CONFIG", "SET", "maxmemory", "1"),
+    "NOREPLICAS": ("CONFIG", "SET", "min-replicas-to-write", "1"),
+    "'evalsha'": ("ACL", "SETUSER", "default", "-@scripting"),
+    "access a key": ("ACL", "SETUSER", "default", "resetkeys"),
+}
+
+
+async def assert_reads_show_anns_like(likes):
+    for _ in range(2):
+        assert await likes.status_many([1, 9], "ann") == {1: LikeStatus(True, 1)}
+        assert (await likes.likers(1)).items == ["ann"]
+        assert (await likes.liked_by("ann", pending=True)).items == [1]
+        with pytest.raises(Refused, match="must be"):
+            await likes.status(1.5)
+
+
+@pytest.mark.parametrize("reason", UNUSABLE)
+async def test_reads_use_sql_whatever_makes_the_server_unusable(
+    open_likes, engine, own_server, caplog, reason
+):
+    run(engine, "INSERT INTO activities_likes (activity_id, user_id) VALUES (1, 'ann')")
+    run(engine, "UPDATE activities SET like_count = 1")
+    with redis.Redis.from_url(own_server.url) as admin:
+        admin.execute_command(*UNUSABLE[reason])
+    likes = open_likes(url=own_server.url, on_down="load")
+    await assert_reads_show_anns_like(likes)
+    assert reason in caplog.text or reason == "OOM"  # A full server still opens shards.
+    with pytest.raises(FencepostError, match=reason):
+        await likes.like(1, "bob")
+
+
+async def test_reads_use_sql_while_another_server_has_the_database(
+    open_likes, engine, own_server, caplog, monkeypatch
+):
+    monkeypatch.setattr(fallback, "REFUSAL_PAUSE", 3600)
+    await open_likes().like(1, "ann", durability="committed")
+    likes = open_likes(url=own_server.url, on_down="load")
+    await assert_reads_show_anns_like(likes)
+    assert caplog.text.count("processes of another server") == 1
+
+    with redis.Redis.from_url(own_server.url) as admin:
+        admin.config_resetstat()
+        await likes.status(1)
+        assert "cmdstat_evalsha" not in admin.info("commandstats")  # No page repeats the checks.
+    strict = open_likes(url=own_server.url, on_down="raise")
+    for call in (likes.check, lambda: likes.like(1, "bob"), lambda: strict.status(1)):
+        with pytest.raises(ConfigMismatch):
+            await call()
+
+
+async def test_reads_use_sql_with_a_wrong_number_of_shards(open_likes):
+    await open_likes().like(1, "ann", durability="committed")
+    await assert_reads_show_anns_like(open_likes(shards=3, on_down="load"))
+
+
+async def test_pending_changes_are_read_from_a_server_with_unsafe_settings(open_likes, own_server):
+    await open_likes(url=own_server.url).like(1, "ann")
+    with redis.Redis.from_url(own_server.url) as admin:
+        admin.execute_command(*UNUSABLE["maxmemory-policy"])
+    await assert_reads_show_anns_like(open_likes(url=own_server.url, on_down="load"))

@@ -4,7 +4,7 @@ An uncached item is read from SQL only after its pending changes are flushed. Th
 that the reader's own transaction holds. The reader then applies the journal to a snapshot of SQL, so
 its answer still includes every acknowledged change.
 
-With ``on_down="load"``, a reader that cannot reach Redis uses the snapshot alone.
+With ``on_down="load"``, a reader that cannot use Redis, for any reason, uses the snapshot alone.
 """
 
 from __future__ import annotations
@@ -21,14 +21,22 @@ from fencepost._core.iterables import batches
 from fencepost._core.keys import shard_number, user_of
 from fencepost._core.port import Port
 from fencepost._core.text import printable
-from fencepost.errors import ClientClosed, OutcomeUnknown, Overloaded, Unavailable
+from fencepost.errors import (
+    ClientClosed,
+    ConfigMismatch,
+    OutcomeUnknown,
+    Overloaded,
+    Refused,
+    ServerError,
+    Unavailable,
+)
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked, ReadRows
 from fencepost.likes.protocol.pages import Item
 from fencepost.likes.protocol.rows import RowQuery
 from fencepost.likes.protocol.shard import Shard, shard_of
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import read_version
-from fencepost.observe import OnceAMinute
+from fencepost.observe import LogLimit
 from fencepost.wire.retry import from_server, with_fallback
 
 T = TypeVar("T")
@@ -42,7 +50,16 @@ log = logging.getLogger("fencepost.likes")
 _MAX_PENDING: Final = 2_000  # Every reader repeats the query, so it must stay cheap.
 _LOCK_WAIT = 5.0  # With more pending changes, a reader waits for a lock as long as a flush would.
 _LOCK_POLL: Final = 0.1
-FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded)
+REFUSAL_PAUSE = 5.0  # The checks that refuse a server take several statements, and can wait.
+FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded, ServerError, Refused)
+"""The errors of a read whose arguments are valid. ``Refused`` then concerns the setup."""
+
+
+class WouldBlock(Refused):
+    """The next step could wait for the caller's transaction. Nothing was applied."""
+
+    def __init__(self) -> None:
+        super().__init__("this call would wait for your transaction; use transaction.on_commit()")
 
 
 class ReadFallback:
@@ -68,16 +85,31 @@ class ReadFallback:
         self._check_format = check_format
         self._shards, self._shard_of = shards, partial(shard_of, shards)
         self._loads = shards[0].options.on_down == "load"
-        self._log = OnceAMinute()
+        self._log = LogLimit(interval=60.0)
         self._server_of, self._read_rows = server_of, read_rows
         self.unopened: set[int] = set()
+        self._refusal: Refused | None = None
+        self._refused_until = 0.0
+
+    def recent_refusal(self, io: Port) -> Refused | None:
+        """Return the reason why no shard could be opened, until another attempt is due."""
+        if self._refusal and (io.now() >= self._refused_until or any(self._shards[0].epochs)):
+            self._refusal = None
+        return self._refusal
 
     async def statuses(
         self, io: Port, items: list[Item], user: str | None, read: Read, error: Exception
     ) -> Statuses:
         """Return the statuses that ``read``, which uses the cache, could not return for ``error``."""
+        if isinstance(error, WouldBlock):
+            raise error
+        if self._loads and isinstance(error, Refused) and error is not self._refusal:
+            self._refusal = error
+            self._refused_until = io.now() + REFUSAL_PAUSE
         if (found := await self._recover(io, items, user, read, error)) is not None:
             return found
+        if isinstance(error, ConfigMismatch):  # It concerns all nodes.
+            return await self._from_sql(io, [item.key for item in items], user, {})
         # Each node of a cluster is read separately, so that its failure affects only its own items.
         groups: dict[object, list[Item]] = {}
         for item in items:
@@ -104,16 +136,23 @@ class ReadFallback:
     ) -> Statuses | None:
         """Return statuses that include the pending changes, or None if their server is down."""
         deadline, keys = io.now() + _LOCK_WAIT, [item.key for item in items]
-        while not (self._loads and self._is_down(io, error)):
-            if isinstance(error, ClientClosed) or (from_server(error) and _is_outage(error)):
+        while not _hides_journal(error):
+            if isinstance(error, ClientClosed | WouldBlock):
                 raise error
-            with contextlib.suppress(*FAILURES):  # The first error names the cause.
+            if isinstance(error, Refused | ServerError) and not self._loads:
+                raise error
+            # The first error names the cause.
+            with contextlib.suppress(Unavailable, OutcomeUnknown, Overloaded):
                 # A change that leaves the journal after this read is in the snapshot.
                 pending = await self.journal(io, partial(self.pending, io, keys, _MAX_PENDING))
                 if pending is None:
                     return None
                 if self._can_help(keys, pending, error):
+                    if _is_rejection(error):
+                        self._warn(io, "and the journal", error)
                     return await self._from_sql(io, keys, user, pending)
+            if self._loads and _is_rejection(error):
+                break
             if not isinstance(error, ItemLocked) or io.now() >= deadline:
                 raise error
             await io.sleep(_LOCK_POLL)
@@ -121,6 +160,9 @@ class ReadFallback:
                 return await read(items)
             except FAILURES as failure:
                 error = failure
+        if not self._loads:
+            raise error
+        self._warn(io, "without the pending changes", error)
         return None
 
     async def _unless_down(self, io: Port, read: Callable[[], Awaitable[T]]) -> T | None:
@@ -128,16 +170,15 @@ class ReadFallback:
             with with_fallback():
                 return await read()
         except FAILURES as error:
-            if not self._is_down(io, error):
+            if not _hides_journal(error) and not _is_rejection(error):
                 raise
+            self._warn(io, "without the pending changes", error)
             return None
 
-    def _is_down(self, io: Port, error: Exception) -> bool:
-        down = _is_outage(error) and from_server(error)
-        if down and self._log.due(io.now()):
-            message = "likes %r: reading SQL without the pending changes; the server failed: %s"
-            log.warning(message, self._shards[0].name, printable(error))
-        return down
+    def _warn(self, io: Port, how: str, error: Exception) -> None:
+        if self._log.due(io.now(), (how, _is_rejection(error) and type(error))):
+            message = "likes %r: reading SQL %s; the server cannot be used: %s"
+            log.warning(message, self._shards[0].name, how, printable(error))
 
     def _can_help(self, items: Sequence[str], pending: Pending, error: Exception) -> bool:
         """Return whether a snapshot and the journal can do better than the load that failed."""
@@ -145,7 +186,7 @@ class ReadFallback:
             return False  # A flush between separate transactions would be counted twice.
         # Opening a shard writes to SQL too. Without any write, the snapshot itself has failed.
         closed = any(self._shard_of(item).shard_id.shard in self.unopened for item in items)
-        return bool(pending) or closed or isinstance(error, Overloaded)
+        return bool(pending) or closed or isinstance(error, Overloaded) or _is_rejection(error)
 
     async def pending(self, io: Port, items: Sequence[str], limit: float = math.inf) -> Pending:
         """Return the items' unflushed states, or raise ``Overloaded`` if there are over ``limit``."""
@@ -182,5 +223,17 @@ class ReadFallback:
         return [*map(found.get, items)]
 
 
-def _is_outage(error: Exception) -> bool:
-    return not isinstance(error, Overloaded | ClientClosed)
+def _hides_journal(error: Exception) -> bool:
+    """Return whether the journal is out of reach, or may belong to another database."""
+    if isinstance(error, ClientClosed):
+        return False
+    if isinstance(error, Unavailable | OutcomeUnknown):
+        return from_server(error)
+    return isinstance(error, ConfigMismatch)
+
+
+def _is_rejection(error: Exception) -> bool:
+    """Return whether the server answers, but with an error or with unsafe settings."""
+    if isinstance(error, Overloaded):
+        return from_server(error)
+    return isinstance(error, Refused | ServerError)

@@ -22,6 +22,7 @@ from fencepost._core import commands, validate
 from fencepost._core.port import Port, run_sync
 from fencepost.errors import FencepostError, Refused, UnknownItem
 from fencepost.likes.base import DURABILITIES, Durability, ItemT
+from fencepost.likes.fallback import WouldBlock
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import state
 from fencepost.likes.protocol.durable import ChangeRequest
@@ -65,13 +66,6 @@ class CallerTransaction(Protocol):
 
     def callbacks(self) -> Sequence[Callable[[], None]]:
         """Return the callbacks that wait for the commit, in order."""
-
-
-class WouldBlock(Refused):
-    """The next step could wait for the caller's transaction. Nothing was applied."""
-
-    def __init__(self) -> None:
-        super().__init__("this call would wait for your transaction; use transaction.on_commit()")
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from django.conf import settings
 from django.db import connection, transaction
 from django.db.models import ProtectedError
 
-from fencepost import Unavailable
+from fencepost import ConfigMismatch, Refused, ServerError, Unavailable
 from fencepost.integrations.django import like_signals
 from fencepost.integrations.django.likes import get_likes, store_of
 from fencepost.likes import LikeStatus
@@ -174,3 +174,24 @@ def test_like_rows_can_be_edited():
     ]:
         change()
         assert counts(post) == (count,) * 3
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    "error", [ServerError("ERR quota exceeded"), ConfigMismatch("other server")]
+)
+def test_attach_reads_sql_and_logs_why(monkeypatch, caplog, error):
+    likes = get_likes("posts")
+    [ann] = members(1)
+    post = liked_post([ann])
+
+    def fail(*_):
+        raise error
+
+    with monkeypatch.context() as patch:
+        patch.setattr(likes._io, "_run", fail)
+        patch.setattr(likes._io, "_all", fail)
+        assert likes.attach([post], ann)[0].like_status == LikeStatus(True, 1)
+        with pytest.raises(Refused, match="must be"):
+            likes.attach([post], 1.5)
+    assert str(error) in caplog.text

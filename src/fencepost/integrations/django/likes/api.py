@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
+import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -10,18 +13,22 @@ from asgiref.sync import sync_to_async
 from django.db import models, transaction
 
 from fencepost._context import SyncContext
-from fencepost.errors import Refused
+from fencepost._core.text import printable
+from fencepost.errors import Refused, UnknownItem
 from fencepost.integrations.django import like_deletions
 from fencepost.integrations.django.likes import queries
 from fencepost.integrations.django.likes.atomic import AtomicBlock
 from fencepost.integrations.django.likes.cleanup import Cleanup
 from fencepost.integrations.django.likes.store import ModelStore
-from fencepost.journal.protocol import TRANSIENT_ERRORS
 from fencepost.likes import AsyncLikes, LikeOptions, LikeStatus
+from fencepost.likes.fallback import FAILURES
 from fencepost.likes.store import Id
 from fencepost.likes.transactions import TransactionLikes
+from fencepost.observe import LogLimit
 
 M = TypeVar("M")
+log = logging.getLogger("fencepost.likes")
+_fallback_log: Final = LogLimit(interval=60.0)
 _NO_LIKES: Final = LikeStatus(False, 0)
 
 
@@ -46,7 +53,7 @@ class ModelLikes(TransactionLikes):
     ) -> list[M]:
         """Give each object a ``LikeStatus`` with its count and the user's like. Return the objects.
 
-        Cached items take one round trip in total. While Redis is unreachable, the statuses come from
+        Cached items take one round trip in total. While Redis cannot be used, the statuses come from
         SQL and lack the pending changes.
 
         Args:
@@ -57,8 +64,8 @@ class ModelLikes(TransactionLikes):
         page = _Page(self._store, objects, user, to_attr)
         try:
             return page.attach(self.status_many(page.items, page.user))
-        except TRANSIENT_ERRORS:
-            return page.attach_from_sql()
+        except FAILURES as error:
+            return page.attach_from_sql(error)
 
     def forget_item(self, item: Id, remove: Callable[[], Any] | None = None) -> None:
         """Delete an item's likes, and then delete the item as ``Model.delete()`` does.
@@ -102,7 +109,7 @@ class AsyncModelLikes(AsyncLikes):
     ) -> list[M]:
         """Give each object a ``LikeStatus`` with its count and the user's like. Return the objects.
 
-        Cached items take one round trip in total. While Redis is unreachable, the statuses come from
+        Cached items take one round trip in total. While Redis cannot be used, the statuses come from
         SQL and lack the pending changes.
 
         Args:
@@ -114,14 +121,15 @@ class AsyncModelLikes(AsyncLikes):
         page = await sync_to_async(lambda: _Page(self._store, objects, user, to_attr))()
         try:
             return page.attach(await self.status_many(page.items, page.user))
-        except TRANSIENT_ERRORS:
-            return await sync_to_async(page.attach_from_sql)()
+        except FAILURES as error:
+            return await sync_to_async(page.attach_from_sql)(error)
 
 
 class _Page:
     """The validated arguments of ``attach``."""
 
     def __init__(self, store: ModelStore, objects: Iterable[Any], user: Any, to_attr: str) -> None:
+        self._store = store
         self._schema = schema = store.schema
         if hasattr(schema.item_model, to_attr):
             raise Refused(
@@ -145,7 +153,14 @@ class _Page:
             setattr(instance, self._to_attr, statuses.get(item, _NO_LIKES))
         return self._objects
 
-    def attach_from_sql(self) -> list[Any]:
+    def attach_from_sql(self, error: Exception) -> list[Any]:
+        for item in self.items:
+            with contextlib.suppress(UnknownItem):
+                self._store.item_key(item)  # An invalid id is the caller's error.
+        name = self._schema.name
+        if _fallback_log.due(time.monotonic(), (name, type(error))):
+            message = "likes %r: attach() is reading SQL without the pending changes: %s"
+            log.warning(message, name, printable(error))
         return self.attach(
             queries.statuses(self._schema, {item: {} for item in self.items}, self.user)
         )
