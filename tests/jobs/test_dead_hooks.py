@@ -71,6 +71,6 @@ def test_failing_hook_is_retried_and_does_not_call_itself(client):
     queue.task("unknown").send()
     DueJobs(queue).run_due()
     dead = {job.task: job.tries for job in queue.dead.list()}
-    assert dead == {"unknown": 0, "fencepost.on_dead.1": 4}
+    assert dead == {"unknown": 0, "fencepost.on_dead.1": 61}
     with pytest.raises(Refused, match="one DeadJob"):
         queue.on_dead(lambda: None)

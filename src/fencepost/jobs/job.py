@@ -57,6 +57,7 @@ class Job:
         "in_thread",
         "keep_ms",
         "kwargs",
+        "last_reason",
         "late",
         "lease",
         "loss_reason",
@@ -82,6 +83,7 @@ class Job:
         self.late = late_ms / 1000
         self.lease = lease
         # The remaining attributes are the worker's bookkeeping. Times are on the local clock.
+        self.last_reason = counts.reason  # Why the previous attempt did not succeed.
         self.keep_ms = keep_ms  # The result's TTL.
         self.renewed_at = sent  # When the last successful claim or renewal request was sent.
         self.due = sent + lease / 3  # When the next renewal is due.

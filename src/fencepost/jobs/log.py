@@ -10,13 +10,15 @@ from fencepost._core.text import printable
 from fencepost.observe import LogLimit
 
 log: Final = logging.getLogger("fencepost.jobs")
+_MAX_KINDS: Final = 1000
 
 
 class ThrottledLog:
     """Logs each kind of message at most ``per_minute`` times, and escapes string arguments."""
 
     def __init__(self, per_minute: int = 60) -> None:
-        self._limit = LogLimit(per_minute)
+        self._per_minute = per_minute
+        self._limits: dict[object, LogLimit] = {}
 
     def write(
         self,
@@ -25,17 +27,22 @@ class ThrottledLog:
         *args: object,
         error: BaseException | None = None,
         traceback: str = "",
+        topic: object = None,
     ) -> None:
-        """Log a message with the traceback of ``error``, or with an already formatted one."""
-        if (suffix := self._limit.suffix(clock(), message)) is None:
+        """Log a message with the traceback of ``error``, or with an already formatted one.
+
+        A message has a separate limit for each ``topic``.
+        """
+        if len(self._limits) >= _MAX_KINDS:
+            self._limits.clear()
+        limit = self._limits.setdefault((message, topic), LogLimit(self._per_minute))
+        if (suffix := limit.suffix(clock())) is None:
             return
         message += suffix
         args = tuple(printable(arg) if isinstance(arg, str) else arg for arg in args)
         if traceback and error is None:
-            message, args = (
-                message + "\n%s",
-                (*args, "\n".join(map(printable, traceback.split("\n")))),
-            )
+            message += "\n%s"
+            args += ("\n".join(map(printable, traceback.split("\n"))),)
         log.log(level, message, *args, exc_info=error)
 
     def warning(self, message: str, *args: object) -> None:

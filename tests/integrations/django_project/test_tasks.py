@@ -240,6 +240,14 @@ def test_dead_jobs_and_logs_name_their_task(work, caplog):
     assert all(name in str(logged) for name in names)
 
 
+def test_first_failure_is_an_error_although_retries_remain(work, set_options, caplog):
+    set_options(retries=60, backoff=Backoff(3600))
+    tasks.fail_until.enqueue(9)
+    work()
+    [record] = [record for record in caplog.records if record.levelname == "ERROR"]
+    assert record.exc_info[0] is KeyError
+
+
 @pytest.mark.parametrize("lacks", ["task", "parameter"])
 def test_old_worker_leaves_a_new_task_to_a_new_one(monkeypatch, set_options, lacks):
     set_options(deploy_wait=3600)

@@ -31,6 +31,7 @@ class Outcome(msgspec.Struct, array_like=True):
         traceback: The end of the exception's traceback.
         error: The exception, if it was raised in this process.
         unknown_fields: The fields that kept the handler from starting.
+        requested: Whether the handler asked for the retry by raising ``Retry``.
     """
 
     name: str
@@ -41,6 +42,7 @@ class Outcome(msgspec.Struct, array_like=True):
     traceback: str = ""
     error: Any = None
     unknown_fields: tuple[str, ...] = ()
+    requested: bool = False
 
     def ack(self, job: Job) -> Ack:
         """Build the acknowledgement for the server."""
@@ -92,6 +94,7 @@ def raised(job: Job, options: TaskOptions, error: BaseException) -> Outcome:
         outcome.delay = options.backoff.delay(job.tries + 1, random.random())
         if isinstance(error, Retry):
             outcome.delay = outcome.delay if error.after is None else error.after
+            outcome.requested = True
             return outcome
     if error.__traceback__ is not None:
         outcome.error, outcome.traceback = error, _format_traceback(error)

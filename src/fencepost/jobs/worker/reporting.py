@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final
@@ -18,13 +19,9 @@ from fencepost.jobs.worker.outcome import Outcome
 from fencepost.observe.jobs import JobFinished, JobsReclaimed, JobStarted
 
 _COUNTERS: Final = {"D": "done", "R": "failed", "X": "failed", "K": "crashed", "Z": "crashed"}
-_MESSAGES: Final = {
-    "done": (logging.WARNING, "job %s of %s succeeded, but %s"),
-    "retry": (logging.INFO, "job %s of %s failed: %s"),
-    "dead": (logging.WARNING, "job %s of %s is dead: %s"),
-    "crashed": (logging.WARNING, "job %s of %s crashed: %s"),
-    "expired": (logging.WARNING, "job %s of %s was cancelled: %s"),
-}
+REPEATS_PER_MINUTE: Final = 5
+"""Number of times that a worker logs the same message for one task and error."""
+_FRAME: Final = re.compile(r'File ".*", line \d+')
 
 
 class Reporter:
@@ -35,6 +32,7 @@ class Reporter:
         self._hook = queue.client.hook
         self.counts = Counter[str]()
         self.log = ThrottledLog()
+        self._outcome_log = ThrottledLog(REPEATS_PER_MINUTE)
 
     def polled(self, acks: Sequence[Ack], reply: PollResult) -> None:
         """Report the reply to a poll."""
@@ -57,7 +55,7 @@ class Reporter:
                 "queue %s: reclaimed %d jobs with expired leases", self._queue, reply.reclaimed
             )
             for id in dead:
-                self.log.warning("job %s is dead: it reached its crash limit", id)
+                self.log.write(logging.ERROR, "job %s is dead: it reached its crash limit", id)
             if self._hook.listener is not None:
                 self._hook.listener(JobsReclaimed(self._queue, reply.reclaimed, dead))
 
@@ -70,11 +68,8 @@ class Reporter:
     def finished(self, job: Job, outcome: Outcome) -> None:
         """Report the end of an attempt."""
         self.counts[_COUNTERS.get(outcome.verdict, outcome.name)] += 1
-        if outcome.reason and outcome.name in _MESSAGES:
-            args = (job.id, job.name or "an unknown task", outcome.reason)
-            self.log.write(
-                *_MESSAGES[outcome.name], *args, error=outcome.error, traceback=outcome.traceback
-            )
+        if outcome.reason:
+            self._log_outcome(job, outcome)
         if self._hook.listener is not None:
             seconds = clock() - job.started_at if job.started_at else 0.0
             self._hook.listener(
@@ -82,3 +77,49 @@ class Reporter:
                     job.queue, job.name, job.id, outcome.name, job.late, seconds, outcome.reason
                 )
             )
+
+    def _log_outcome(self, job: Job, outcome: Outcome) -> None:
+        if (entry := _log_entry(job, outcome)) is None:
+            return
+        level, message = entry
+        is_error = level == logging.ERROR
+        self._outcome_log.write(
+            level,
+            message,
+            *(job.id, job.name or "an unknown task", outcome.reason),
+            error=outcome.error if is_error else None,
+            traceback=outcome.traceback if is_error else "",
+            topic=(job.name, _fingerprint(outcome)),
+        )
+
+
+def _log_entry(job: Job, outcome: Outcome) -> tuple[int, str] | None:
+    """Return the level and the message for an outcome that has a reason."""
+    entry = None
+    match outcome.name:
+        case "retry" if outcome.requested:
+            entry = logging.INFO, "job %s of %s requested a retry: %s"
+        case "retry" if _error_type(outcome.reason) == _error_type(job.last_reason):
+            entry = logging.WARNING, "job %s of %s failed again: %s"
+        case "retry":
+            entry = logging.ERROR, "job %s of %s failed: %s"
+        case "crashed" if job.crashes:
+            entry = logging.WARNING, "job %s of %s crashed again: %s"
+        case "crashed":
+            entry = logging.ERROR, "job %s of %s crashed: %s"
+        case "dead":
+            entry = logging.ERROR, "job %s of %s is dead: %s"
+        case "expired":
+            entry = logging.WARNING, "job %s of %s was cancelled: %s"
+        case "done":
+            entry = logging.WARNING, "job %s of %s succeeded, but %s"
+    return entry
+
+
+def _error_type(reason: str) -> str:
+    return reason.partition(":")[0]
+
+
+def _fingerprint(outcome: Outcome) -> tuple[str, ...]:
+    """Identify an error by its type and its frames, because messages often contain ids."""
+    return re.sub(r"\d+", "", _error_type(outcome.reason)), *_FRAME.findall(outcome.traceback)
