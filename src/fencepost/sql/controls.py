@@ -12,7 +12,15 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from fencepost.journal.policy import Control
 from fencepost.sql import failures
 
-_ONE_DML_STATEMENT: Final = re.compile(r"(?i)\s*(insert|update|delete|select|with)\b[^;]*(;\s*)?")
+_DML: Final = re.compile(r"(?i)\s*(insert|update|delete|select|with)\b")
+_QUOTED_OR_COMMENT: Final = re.compile(
+    r"""(?sx) ('[^']*' | "[^"]*" | `[^`]*`) | --[^\r\n]* | /\*.*?\*/"""
+)
+
+
+def without_comments(statement: str) -> str:
+    """Return a statement with a space in place of each comment."""
+    return _QUOTED_OR_COMMENT.sub(lambda match: match[1] or " ", statement)
 
 
 class TransactionLost(Exception):
@@ -65,7 +73,11 @@ def fails_without_values(connection: Connection, error: Exception) -> bool:
 
     EXPLAIN resolves tables and columns and checks privileges, but it does not run the statement.
     """
-    if not isinstance(error, DBAPIError) or not _ONE_DML_STATEMENT.fullmatch(error.statement or ""):
+    if not isinstance(error, DBAPIError):
+        return False
+    # EXPLAIN would run a second statement, so even a semicolon in a comment rules the test out.
+    statement = (error.statement or "").rstrip().removesuffix(";")
+    if ";" in statement or not _DML.match(without_comments(statement)):
         return False
     values = error.params[0] if isinstance(error.params, list) and error.params else error.params
     nulls = dict.fromkeys(values) if isinstance(values, Mapping) else (None,) * len(values or ())

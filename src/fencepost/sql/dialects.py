@@ -18,13 +18,14 @@ from sqlalchemy import (
     case,
     func,
     insert,
+    literal_column,
     select,
 )
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from fencepost.errors import Refused
-from fencepost.sql import failures
+from fencepost.sql import failures, idle
 from fencepost.sql.types import MYSQL
 
 # Waits for row locks are bounded because the lock holder may be the caller, who is waiting for us.
@@ -129,7 +130,10 @@ class Transaction(NamedTuple):
 
 
 def begin(connection: Connection, *, write: bool) -> Transaction:
-    """Begin a write transaction, or a read transaction that sees a single snapshot."""
+    """Begin a write transaction, or a read transaction that sees a single snapshot.
+
+    Both have the limit of ``fencepost.sql.idle``. A frozen reader would block schema changes.
+    """
     if connection.dialect.name == "sqlite":
         return _begin_sqlite(connection, write)
     # A writer waits for its fence row and must then see what the previous writers committed.
@@ -138,7 +142,9 @@ def begin(connection: Connection, *, write: bool) -> Transaction:
         return _begin_mysql(connection, level, write)
     connection = connection.execution_options(isolation_level=level)
     if write:
-        connection.execute(_set_wait_timeout(LOCK_WAIT), lock_wait_parameters())
+        connection.execute(_set_wait_timeout(LOCK_WAIT, idle.LIMIT), lock_wait_parameters())
+    else:
+        connection.exec_driver_sql(f"SELECT {idle.postgres_limit(idle.LIMIT)}").close()
     return Transaction(connection, connection.commit, connection.rollback)
 
 
@@ -169,22 +175,22 @@ def _begin_mysql(connection: Connection, level: str, write: bool) -> Transaction
     connection.exec_driver_sql("START TRANSACTION")
     # Send ROLLBACK explicitly, because an autocommit engine may skip it.
     rollback = partial(connection.exec_driver_sql, "ROLLBACK")
-    if not write:
-        return Transaction(connection, connection.commit, rollback)
-    # MySQL has no per-transaction lock timeout, so set the session's and restore it afterwards.
-    # A timeout that the application chose is kept.
-    setting = "@@session.innodb_lock_wait_timeout"
-    usual = f"IF({setting} = {_MYSQL_DEFAULT_LOCK_WAIT}, {MYSQL_LOCK_WAIT_SECONDS}, {setting})"
-    connection.exec_driver_sql(
-        f"SET @fencepost_lock_wait = {setting}, {setting} = "
-        f"CAST({1 if _brief_wait.get() else usual} AS UNSIGNED)"
-    )
+    # MySQL has no per-transaction timeouts, so set the session's and restore them afterwards.
+    limits = idle.mysql_limit(idle.LIMIT)
+    restore = idle.MYSQL_RESTORE
+    if write:  # A lock timeout that the application chose is kept.
+        setting = "@@session.innodb_lock_wait_timeout"
+        usual = f"IF({setting} = {_MYSQL_DEFAULT_LOCK_WAIT}, {MYSQL_LOCK_WAIT_SECONDS}, {setting})"
+        seconds = 1 if _brief_wait.get() else usual
+        limits += f", @fencepost_lock_wait = {setting}, {setting} = CAST({seconds} AS UNSIGNED)"
+        restore += f", {setting} = @fencepost_lock_wait"
+    connection.exec_driver_sql(f"SET {limits}")
 
     def end(finish: Callable[[], object]) -> None:
         finish()
         if not connection.invalidated:
             with contextlib.suppress(DBAPIError):  # The transaction's outcome is already known.
-                connection.exec_driver_sql(f"SET {setting} = @fencepost_lock_wait")
+                connection.exec_driver_sql(f"SET {restore}")
 
     return Transaction(connection, partial(end, connection.commit), partial(end, rollback))
 
@@ -200,16 +206,17 @@ def is_autocommit(connection: Connection) -> bool:
 
 
 def wait_timeout() -> ColumnElement[str]:
-    """Return a PostgreSQL expression that sets ``lock_timeout`` for this transaction if it is unset."""
+    """Return a PostgreSQL expression that limits this transaction's lock waits and idle time."""
     current = func.current_setting("lock_timeout")
     brief = func.nullif(bindparam("brief_wait", _brief_wait.get(), Text()), "")
     usual = case((current == "0", LOCK_WAIT), else_=current)
-    return func.set_config("lock_timeout", func.coalesce(brief, usual), True)
+    lock_wait = func.set_config("lock_timeout", func.coalesce(brief, usual), True)
+    return func.concat(lock_wait, literal_column(idle.postgres_limit(idle.LIMIT)))
 
 
 @cache
-def _set_wait_timeout(_lock_wait: str) -> Any:
-    """Build the statement once per value of ``LOCK_WAIT``. That costs more than running it."""
+def _set_wait_timeout(_lock_wait: str, _idle_limit: float) -> Any:
+    """Build the statement once per value of the limits. That costs more than running it."""
     return select(wait_timeout())
 
 

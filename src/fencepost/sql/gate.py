@@ -29,7 +29,7 @@ from fencepost._core.iterables import batches
 from fencepost._core.keys import shorten
 from fencepost.errors import Superseded
 from fencepost.journal.policy import Control
-from fencepost.sql import controls, dialects, fence, migrations
+from fencepost.sql import controls, dialects, fence, migrations, watch
 from fencepost.sql.transactions import transact, transact_async
 from fencepost.sql.types import exact_string
 
@@ -67,6 +67,7 @@ def admit(connection: Connection, batch: Any) -> list[Any]:
     Raises:
         Superseded: A newer flusher has written, or Redis has lost its data. Roll back.
     """
+    watch.limit_idle_time(connection, batch.scope.rpartition("/")[0])
     # Advance the fence first. Its row lock serializes all transactions that save this shard.
     outdated = fence.advance(connection, batch.scope, batch.epoch, batch.fence)
     if outdated:

@@ -57,6 +57,17 @@ async def transact_async(engine: AsyncEngine, work: Work[T], *, write: bool) -> 
     return await _repeat_async(engine, lambda db: db.run_sync(_run_transaction, work, write))
 
 
+@contextlib.contextmanager
+def reading(engine: Engine) -> Iterator[Connection]:
+    """Open a read transaction for a block. It is not repeated, and its errors are the driver's."""
+    with engine.connect() as connection:
+        transaction = dialects.begin(connection, write=False)
+        try:
+            yield transaction.connection
+        finally:
+            _try_rollback(transaction.rollback)
+
+
 def _repeat(engine: Engine, attempt: Work[T], *, autocommits: bool = False) -> T:
     """Call ``attempt`` with a connection, until it succeeds or its error is final."""
     tries = _Attempts()

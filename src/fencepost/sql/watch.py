@@ -15,6 +15,7 @@ that is gone. A statement without effect therefore fails only in these cases:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import re
 from collections import Counter
@@ -27,8 +28,8 @@ from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
-from fencepost.errors import FencepostError
-from fencepost.sql import controls, dialects, failures
+from fencepost.errors import FencepostError, Unavailable
+from fencepost.sql import controls, dialects, failures, idle
 from fencepost.sql.transactions import transact, transact_async
 
 _current: Final[ContextVar[SaveWatch | None]] = ContextVar("fencepost_save", default=None)
@@ -68,6 +69,8 @@ class SaveWatch:
 
     Attributes:
         probe: Tests the engine that last raised an error, as ``SqlGate.probe`` does.
+        run: Measures the call from its ``admit`` on.
+        disconnected: Whether a statement has found its connection closed.
     """
 
     def __init__(self, values: int, *, is_async: bool) -> None:
@@ -75,13 +78,21 @@ class SaveWatch:
         self.active = False
         self._values, self._is_async = values, is_async
         self._checks: dict[object, RowCheck] = {}
+        self.run: idle.Run | None = None
+        self.disconnected = False
 
     def __enter__(self) -> None:
         self._token, self.active = _current.set(self), True
 
-    def __exit__(self, *exc: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.active = False  # A task that save_many has started keeps a copy of the context.
         _current.reset(self._token)
+        overran = self.run is not None and self.run.finish()
+        if overran and self.disconnected and isinstance(error, Exception):
+            raise Unavailable(
+                "the database ended the transaction of save_many, which was idle for too long; "
+                "the next attempt gets more time"
+            ) from error
 
     def row_check(self, connection: Connection) -> RowCheck:
         """Return the check of the connection's current transaction."""
@@ -111,6 +122,13 @@ class SaveWatch:
 def _active() -> SaveWatch | None:
     watch = _current.get()
     return watch if watch is not None and watch.active else None
+
+
+def limit_idle_time(connection: Connection, journal: str) -> None:
+    """Bound the transaction of ``save_many``, which is about to lock its shard for all flushers."""
+    if (watch := _active()) and not dialects.is_autocommit(connection):
+        watch.run = watch.run or idle.Run(connection.dialect, journal)
+        idle.limit_transaction(connection, watch.run.limit)
 
 
 def _checked_write(connection: Connection, statement: str, context: Any) -> Write | None:
@@ -146,6 +164,13 @@ def _before_commit(connection: Connection) -> None:
         except RowSkipped:
             connection.connection.rollback()  # SQLAlchemy assumes that a failed commit has done so.
             raise
+    idle.restore_session(connection)
+
+
+@event.listens_for(Engine, "rollback")
+def _before_rollback(connection: Connection) -> None:
+    with contextlib.suppress(DBAPIError):  # The setting has ended with the connection.
+        idle.restore_session(connection)
 
 
 @event.listens_for(Engine, "handle_error")
@@ -153,6 +178,7 @@ def _on_error(context: ExceptionContext) -> None:
     error = context.sqlalchemy_exception
     if (watch := _active()) and context.engine is not None and isinstance(error, DBAPIError):
         watch.record_error(context.engine)
+        watch.disconnected |= context.is_disconnect
         if failures.is_read_only(error):
             context.is_disconnect = True  # SQLAlchemy then replaces the pool's connections.
 
@@ -172,6 +198,7 @@ class Write(NamedTuple):
 
 def parse_write(statement: str) -> Write | None:
     """Return a write to one of the application's tables, or None for any other statement."""
+    statement = controls.without_comments(statement)
     match = _WRITE.match(statement)
     if match is None or _bare_name(match[2]).startswith("fencepost_"):
         return None

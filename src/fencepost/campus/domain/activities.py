@@ -14,7 +14,7 @@ from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.domain.tables import activities, once
 from fencepost.sql import guards
 from fencepost.sql.dialects import insert_if_absent
-from fencepost.sql.transactions import transact
+from fencepost.sql.transactions import reading, transact
 
 Cursor = ScheduleCursor | int | None
 """A position on the board, or in the newest-first list: below an id, or None for the top."""
@@ -90,13 +90,13 @@ class Activities:
 
     def get(self, activity_id: int) -> Activity | None:
         """Return an activity, or None if it does not exist."""
-        with self._engine.connect() as connection:
+        with reading(self._engine) as connection:
             return _find(connection, activity_id)
 
     def get_many(self, ids: Iterable[int]) -> dict[int, Activity]:
         """Return each of these activities that exists, by id."""
         query = select(*_COLUMNS).where(activities.c.id.in_(list(ids)))
-        with self._engine.connect() as connection:
+        with reading(self._engine) as connection:
             return {activity.id: activity for activity in _load(connection, query)}
 
     def page(self, after: Cursor, limit: int) -> tuple[list[Activity], int | str | None]:
@@ -109,7 +109,7 @@ class Activities:
         self, cursor: ScheduleCursor, limit: int
     ) -> tuple[list[Activity], str | None]:
         rows: list[Activity] = []
-        with self._engine.connect() as connection:
+        with reading(self._engine) as connection:
             for query in cursor.ranges(select(*_COLUMNS).limit(limit + 1)):
                 rows += _load(connection, query)
                 if len(rows) > limit:
@@ -121,7 +121,7 @@ class Activities:
         query = select(*_COLUMNS).order_by(activities.c.id.desc()).limit(limit + 1)
         if after is not None:
             query = query.where(activities.c.id < after)
-        with self._engine.connect() as connection:
+        with reading(self._engine) as connection:
             rows = _load(connection, query)
         return rows[:limit], rows[limit - 1].id if len(rows) > limit else None
 
@@ -161,7 +161,7 @@ class Activities:
         """
         created = datetime.now(UTC).replace(microsecond=0)
         rows = [{**vars(activity), "created_at": created} for activity in new]
-        with self._engine.connect() as connection:  # Most starts need no write lock.
+        with reading(self._engine) as connection:  # Most starts need no write lock.
             if connection.scalar(select(once).where(once.c.name == name)):
                 return False
 

@@ -32,7 +32,7 @@ from fencepost.campus.logs import log
 from fencepost.campus.settings import YEAR
 from fencepost.errors import FencepostError, FenceRefused, LeaseLost
 from fencepost.sql.guards import forget_done, once, pass_gate
-from fencepost.sql.transactions import transact
+from fencepost.sql.transactions import reading, transact
 
 if TYPE_CHECKING:
     from fencepost import AsyncClient
@@ -171,7 +171,7 @@ class PeriodicTasks:
         """Return the period to skip for each task that never ran, as it predates the installation."""
 
         def never_run() -> list[PeriodicTask]:
-            with self._engine.connect() as connection:
+            with reading(self._engine) as connection:
                 query = select(runs.c.duty).limit(1)
                 return [
                     task
@@ -216,7 +216,8 @@ class PeriodicTasks:
 
     def _store(self, term: AsyncTerm, task: PeriodicTask, period: datetime, result: Result) -> str:
         """Check the fencing token, claim the period and store the result in one transaction."""
-        with self._engine.begin() as connection:
+
+        def store(connection: Connection) -> str:
             pass_gate(connection, GATE, term)
             if not once(connection, f"campus:{task.name}:{period.isoformat()}").first:
                 return "skipped"
@@ -232,7 +233,9 @@ class PeriodicTasks:
                     result=json.dumps(result),
                 )
             )
-        return "done"
+            return "done"
+
+        return transact(self._engine, store, write=True)
 
     async def _digest(self, start: datetime, end: datetime) -> Result:
         query = partial(digest, start=start, end=end)

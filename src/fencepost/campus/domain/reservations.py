@@ -26,7 +26,7 @@ from fencepost.campus.logs import log
 from fencepost.campus.problems import Problem
 from fencepost.errors import FencepostError
 from fencepost.jobs import Backoff, Cancel, Snooze, outbox
-from fencepost.sql.transactions import transact
+from fencepost.sql.transactions import reading, transact
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Engine
@@ -194,7 +194,7 @@ class Reservations:
         upgraded or edited while campus was stopped.
         """
         before = datetime.now(UTC) - _SWEEP_GRACE
-        with self._engine.connect() as connection:
+        with reading(self._engine) as connection:
             if self._unchecked is None:
                 self._unchecked = seats.upcoming(connection)
             holds = seats.expired_holds(connection, before, _SWEEP_BATCH)

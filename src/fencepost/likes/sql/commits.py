@@ -38,6 +38,7 @@ from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, 
 from fencepost.sql import dialects, failures
 from fencepost.sql import fence as fencing
 from fencepost.sql.controls import TransactionLost, attempt, fails_without_values
+from fencepost.sql.idle import IdleTimeout
 from fencepost.sql.transactions import Work, not_applied
 
 Run = Callable[[Work[Any]], Awaitable[Any]]
@@ -279,7 +280,8 @@ class Isolation:
         try:
             error = self._fatal.get(step) or attempt(self._connection, work, keep=keep)
         except TransactionLost as lost:
-            if _met_other_transaction(lost.error):  # MySQL rolls back after a deadlock.
+            # MySQL rolls back after a deadlock. Neither that nor a slow hook is the step's fault.
+            if _met_other_transaction(lost.error) or isinstance(lost.error, IdleTimeout):
                 raise lost.error from None
             self._fatal[step] = lost.error
             raise

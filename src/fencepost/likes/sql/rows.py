@@ -22,7 +22,7 @@ from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.sqlite import NotEncodable
 from fencepost.likes.sql.tables import LikeTables, Pairs
 from fencepost.likes.store import Change, Id
-from fencepost.sql import failures
+from fencepost.sql import failures, idle
 
 Changes = dict[Id, list[Change]]
 Times = Mapping[tuple[int, int], datetime.datetime]
@@ -83,7 +83,8 @@ class RowWriter:
     def _remove(self, connection: Connection, pairs: Pairs) -> int:
         marks = self._tables.on_unlike
         if self._before_delete is not None and not marks:
-            self._before_delete(connection, pairs)
+            with idle.application_code(connection, f"on_delete of {self._tables.likes.name}"):
+                self._before_delete(connection, pairs)
         if self._reads.sqlite is not None and not marks:
             with contextlib.suppress(NotEncodable):
                 return self._reads.sqlite.delete(connection, pairs)
@@ -143,7 +144,8 @@ def call_hook(connection: Connection, tables: LikeTables, added: Pairs, removed:
         return
     vars(connection).update(commit=_refuse_to_end, rollback=_refuse_to_end)
     try:
-        tables.on_flush(connection, [*added], [*removed])
+        with idle.application_code(connection, f"on_flush of {tables.likes.name}"):
+            tables.on_flush(connection, [*added], [*removed])
     except DBAPIError as error:
         if failures.is_retryable(error) or failures.is_locked(error):
             raise

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
 import io
 import logging
 import time
@@ -132,6 +133,8 @@ def _try_upgrade(connection: Connection, schemas: Sequence[Schema], strict: bool
     try:
         if _pending(connection, schemas) or _absent(connection, schemas):
             connection.rollback()
+            with contextlib.suppress(ImportError):  # The slow import must not count as idle time.
+                importlib.import_module("alembic.operations")
             with _locked_transaction(connection):
                 upgrade_in(connection, schemas)
     except _Busy:
@@ -166,14 +169,21 @@ def _locked_transaction(connection: Connection) -> Iterator[None]:
             if not connection.scalar(select(lock)):
                 raise _Busy
         yield
+        if mysql:
+            _release_mysql_lock(connection, "COMMIT")
         transaction.commit()
     except BaseException:
         with contextlib.suppress(DBAPIError, InvalidRequestError):
+            if mysql:
+                _release_mysql_lock(connection, "ROLLBACK")
             transaction.rollback()
         raise
-    finally:
-        if mysql and not connection.invalidated:
-            connection.execute(select(func.release_lock(_MYSQL_LOCK_NAME)))
+
+
+def _release_mysql_lock(connection: Connection, end: str) -> None:
+    """Release the lock after the transaction has ended, but while its idle limit still applies."""
+    connection.exec_driver_sql(end)
+    connection.execute(select(func.release_lock(_MYSQL_LOCK_NAME)))
 
 
 def _apply(connection: Connection, schema: Schema, status: SchemaStatus) -> None:

@@ -10,18 +10,19 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
-from django.db import Error, connections
+from django.db import Error, connections, transaction
 from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.likes.sql.rows import AFTER_COMMIT
-from fencepost.sql import transactions
+from fencepost.sql import idle, transactions
 
 T = TypeVar("T")
 log = logging.getLogger("fencepost.likes")
+_MAX_REPEATS: Final = 2
 _WRAPPER: Final = "fencepost_django_connection"
 
 
@@ -56,6 +57,43 @@ def transact(engine: Engine, work: transactions.Work[T]) -> T:
         except Exception:  # The likes are saved, so the flush must not fail.
             log.exception("an on_commit callback of a flush failed")
     return result
+
+
+def atomically(engine: Engine, using: str, work: Callable[[], T]) -> T:
+    """Run ORM code in the caller's transaction, or else in one with fencepost's idle limit."""
+    wrapper = connections[using]
+    if wrapper.vendor == "sqlite" or not wrapper.get_autocommit():
+        with transaction.atomic(using):
+            return work()
+    repeats = 0
+    while True:
+        run = idle.Run(engine.dialect, work.__qualname__)
+        try:
+            return _within_idle_limit(wrapper, run.limit, work)
+        except Error:
+            repeats += 1
+            if not run.finish() or repeats > _MAX_REPEATS:
+                raise
+            wrapper.close()
+
+
+def _within_idle_limit(wrapper: Any, seconds: float, work: Callable[[], T]) -> T:
+    def execute(statement: str) -> None:
+        with wrapper.cursor() as cursor:
+            cursor.execute(statement)
+
+    def restore() -> None:
+        with contextlib.suppress(Error):  # A new connection has nothing to restore.
+            execute(f"SET {idle.MYSQL_RESTORE}")
+
+    with contextlib.ExitStack() as cleanup, transaction.atomic(wrapper.alias):
+        if wrapper.vendor == "mysql":
+            execute(f"SET {idle.mysql_limit(seconds)}")
+            cleanup.callback(restore)
+            wrapper.on_commit(cleanup.close)  # The application's callbacks follow this one.
+        else:
+            execute(f"SELECT {idle.postgres_limit(seconds)}")
+        return work()
 
 
 @contextlib.contextmanager

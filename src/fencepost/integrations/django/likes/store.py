@@ -12,7 +12,7 @@ from uuid import UUID
 
 import sqlalchemy as sa
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, models, transaction
+from django.db import connections, models
 from django.db.backends.utils import split_identifier
 
 from fencepost._core.iterables import batches
@@ -117,7 +117,8 @@ class ModelStore(SqlLikes):
     def remove_item(self, place: ShardId, item: Id) -> int:
         """Delete an item's likes and then the item, with ``on_delete``. Return the likes deleted."""
         schema = self.schema
-        with transaction.atomic(schema.using):
+
+        def remove() -> int:
             schema.lock_items([item])
             removed = schema.pairs(schema.likes([item]))
             _, deleted = schema.likes([item]).delete()
@@ -125,7 +126,9 @@ class ModelStore(SqlLikes):
                 schema.objects(schema.model).filter((schema.item.attname, item)).delete()
             schema.call_hook([], removed)
             schema.objects(schema.item_model).filter((schema.target.attname, item)).delete()
-        return int(deleted.get(schema.model._meta.label, 0))
+            return int(deleted.get(schema.model._meta.label, 0))
+
+        return orm.atomically(self.engine, schema.using, remove)
 
     def _write(self, work: Callable[[sa.Connection, *Args], T], *args: *Args) -> T:
         if self._orm_engine is None:
