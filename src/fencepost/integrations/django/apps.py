@@ -9,16 +9,18 @@ from typing import Any
 
 from django.apps import AppConfig
 from django.core import checks
-from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.db import connections
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.db.models.signals import post_migrate
 
-from fencepost.errors import Refused
 from fencepost.integrations.django import like_signals
+from fencepost.integrations.django.checks import (
+    check_eviction,
+    check_settings,
+    check_shared_database,
+)
 from fencepost.integrations.django.clients import project_settings
-from fencepost.integrations.django.fields import LikeCountField
 from fencepost.integrations.django.like_models import LikeModels, database_of
 
 
@@ -29,42 +31,14 @@ class FencepostConfig(AppConfig):
     label = "fencepost"
 
     def ready(self) -> None:
-        """Register the system check, the migration step and the receivers for deletions."""
+        """Register the system checks, the migration step and the receivers for deletions."""
         checks.register(check_settings)
+        checks.register(check_shared_database, checks.Tags.caches)
+        checks.register(check_eviction, deploy=True)
         post_migrate.connect(create_tables, sender=self)
         post_migrate.connect(forget_flushed_likes, sender=self)
         like_signals.connect()
         setting_changed.connect(like_signals.connect)
-
-
-def check_settings(**_: object) -> list[Any]:
-    """Report a mistake in the ``FENCEPOST`` setting, without connecting to anything."""
-    try:
-        config = project_settings()
-        if config.get("OUTBOX"):
-            from fencepost.integrations.django.outbox import relay
-
-            relay()
-        for name in config.get("LIKES", ()):
-            from fencepost.integrations.django.likes import get_likes
-
-            get_likes(name)
-            LikeModels(name).hook  # noqa: B018  # This imports the hook.
-    except ImportError as error:
-        return [checks.Error(str(error), "Install fencepost's sql extra.", id="fencepost.E002")]
-    except (ImproperlyConfigured, Refused) as error:
-        return [checks.Error(str(error), id="fencepost.E001")]
-    counts = [LikeModels(name).count for name in config.get("LIKES", ())]
-    return [
-        checks.Warning(
-            "save(), forms and the admin overwrite this like count with an old value.",
-            "Make it a fencepost.integrations.django.fields.LikeCountField.",
-            obj=count,
-            id="fencepost.W001",
-        )
-        for count in counts
-        if count is not None and not isinstance(count, LikeCountField)
-    ]
 
 
 def create_tables(using: str, **_: object) -> None:

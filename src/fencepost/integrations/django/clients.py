@@ -44,6 +44,8 @@ class Clients(NamedTuple):
 
 _clients: Final[dict[object, Clients]] = {}
 _guards: Final[dict[Clients, Guard]] = {}
+fallback_location: str | None = None
+"""The URL to use if the settings have none. The test helpers set it."""
 
 
 def get_client() -> Client:
@@ -70,6 +72,11 @@ def project_settings() -> Mapping[str, Any]:
     except Refused as error:
         raise ImproperlyConfigured(f'FENCEPOST["DEFAULTS"] is invalid: {error}') from error
     return config
+
+
+def configured_location() -> str | Path | None:
+    """Return the project's server, from the ``FENCEPOST`` setting or the environment."""
+    return project_settings().get("LOCATION") or os.environ.get("FENCEPOST_URL")
 
 
 def reject_unknown(setting: str, names: Iterable[str], allowed: Collection[str]) -> None:
@@ -103,7 +110,7 @@ def _resolve(
 ) -> tuple[str | Path, Mapping[str, Any]]:
     config = project_settings()
     if not location:
-        location = config.get("LOCATION") or os.environ.get("FENCEPOST_URL")
+        location = configured_location() or fallback_location
         options = {**config.get("OPTIONS", {}), **options}
     if not location:
         raise ImproperlyConfigured(

@@ -1,0 +1,127 @@
+"""System checks. They import SQL support on demand, because a project may not have that extra."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from django.conf import settings
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
+from fencepost.errors import FencepostError, Refused
+from fencepost.integrations.django import locations
+from fencepost.integrations.django.clients import get_client, project_settings
+from fencepost.integrations.django.fields import LikeCountField
+from fencepost.integrations.django.like_models import LikeModels
+from fencepost.port import Call, run_sync
+from fencepost.wire import eviction
+from fencepost.wire.endpoint import one_key_per_primary
+
+
+def check_settings(**_: object) -> list[Any]:
+    """Report a mistake in the ``FENCEPOST`` setting, without connecting to anything."""
+    try:
+        config = project_settings()
+        if config.get("OUTBOX"):
+            from fencepost.integrations.django.outbox import relay
+
+            relay()
+        for name in config.get("LIKES", ()):
+            from fencepost.integrations.django.likes import get_likes
+
+            get_likes(name)
+            LikeModels(name).hook  # noqa: B018  # This imports the hook.
+    except ImportError as error:
+        return [checks.Error(str(error), "Install fencepost's sql extra.", id="fencepost.E002")]
+    except (ImproperlyConfigured, Refused) as error:
+        return [checks.Error(str(error), id="fencepost.E001")]
+    counts = [LikeModels(name).count for name in config.get("LIKES", ())]
+    return [
+        checks.Warning(
+            "save(), forms and the admin overwrite this like count with an old value.",
+            "Make it a fencepost.integrations.django.fields.LikeCountField.",
+            obj=count,
+            id="fencepost.W001",
+        )
+        for count in counts
+        if count is not None and not isinstance(count, LikeCountField)
+    ]
+
+
+def check_shared_database(**_: object) -> list[Any]:
+    """Warn about each cache whose ``clear()`` empties the Redis database of likes and tasks."""
+    features = _durable_features()
+    if not features or (own := locations.own_location()) is None:
+        return []
+    return [
+        checks.Warning(
+            f"clear() of the cache {alias!r} empties its whole Redis database, which also holds "
+            f"fencepost's pending {' and '.join(features.values())}.",
+            "Give that cache another database number, or use the backend "
+            "fencepost.integrations.django.FencepostCache.",
+            id="fencepost.W002",
+        )
+        for alias, location in locations.other_redis_caches().items()
+        # A TransitionCache clears its old cache key by key.
+        if location == own and alias not in locations.old_caches()
+    ]
+
+
+def check_eviction(**_: object) -> list[Any]:
+    """Ask the server whether it may evict likes or tasks. Only ``check --deploy`` runs this."""
+    features = _durable_features()
+    if not features or project_settings().get("OPTIONS", {}).get("eviction_check") == "off":
+        return []
+    try:
+        policies = _eviction_policies()
+    except (FencepostError, ImproperlyConfigured) as error:
+        # This is no warning, because a build machine may run the checks without a server.
+        return [checks.Info(f"The eviction policy was not checked: {error}", id="fencepost.I001")]
+    return [
+        checks.Warning(
+            f"The server's maxmemory-policy is {policy}, so {risk}.",
+            f"{eviction.FIX.capitalize()}.",
+            id="fencepost.W003",
+        )
+        for policy in sorted(policies)
+        for feature, risk in eviction.risks(policy).items()
+        if feature in features
+    ]
+
+
+def _eviction_policies() -> set[str]:
+    """Return the policies of all primaries."""
+    client = get_client()
+    client.command("PING")  # A cluster's nodes are known after the first call.
+    policies = set()
+    for key in one_key_per_primary(client.endpoint):
+        call = Call("info", ("INFO", "memory"), bytes.decode, (key,), resend=True)
+        match = re.search(r"maxmemory_policy:([\w-]+)", run_sync(client.port.run(call)))
+        if match is None:
+            raise Refused("the server does not report it; ask your provider for noeviction")
+        policies.add(match[1])
+    return policies
+
+
+def _durable_features() -> dict[str, str]:
+    """Return the features that keep unsaved work in Redis, each with Django's word for that work."""
+    try:
+        config = project_settings()
+    except ImproperlyConfigured:  # check_settings reports it.
+        return {}
+    features = {}
+    if config.get("LIKES"):
+        features["likes"] = "likes"
+    backends = [each.get("BACKEND", "") for each in getattr(settings, "TASKS", {}).values()]
+    if config.get("OUTBOX") or any(map(_is_fencepost_backend, backends)):
+        features["jobs"] = "tasks"
+    return features
+
+
+def _is_fencepost_backend(path: str) -> bool:
+    try:
+        return any(base.__module__.startswith("fencepost.") for base in import_string(path).__mro__)
+    except ImportError:  # Django reports an invalid backend.
+        return False

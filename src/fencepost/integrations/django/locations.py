@@ -1,0 +1,76 @@
+"""Compare the servers that the settings name, without connecting to them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+from urllib.parse import parse_qsl, urlsplit
+
+from django.conf import settings
+from django.utils.module_loading import import_string
+
+from fencepost.integrations.django.clients import configured_location, project_settings
+from fencepost.wire.address import DEFAULT_PORT
+
+_LOOPBACK: Final = re.compile(r"^(127\.0\.0\.1|\[::1\]|)(?=:|$)")
+
+
+class Location(NamedTuple):
+    """A server and its database number. A server is a host and port, a socket or a Sentinel service."""
+
+    server: str
+    database: str
+
+
+def own_location() -> Location | None:
+    """Return where likes and tasks are stored, or None if no URL is configured."""
+    return _parse(configured_location(), project_settings().get("OPTIONS", {}))
+
+
+def other_redis_caches() -> dict[str, Location | None]:
+    """Return the aliases in ``CACHES`` whose ``clear()`` is that of another Redis backend."""
+    return {
+        alias: _parse(config.get("LOCATION"), config.get("OPTIONS", {}))
+        for alias, config in settings.CACHES.items()
+        if _is_other_redis_backend(config["BACKEND"])
+    }
+
+
+def old_caches() -> set[str]:
+    """Return the aliases that a ``TransitionCache`` names as its ``OLD_CACHE``."""
+    named = {each.get("OPTIONS", {}).get("OLD_CACHE") for each in settings.CACHES.values()}
+    return named.intersection(settings.CACHES)
+
+
+def _is_other_redis_backend(path: str) -> bool:
+    try:
+        module = import_string(path).clear.__module__
+    except (ImportError, AttributeError):  # Django reports an invalid backend.
+        return False
+    return "redis" in module or "valkey" in module
+
+
+def _parse(location: object, configured: Mapping[str, Any]) -> Location | None:
+    if isinstance(location, list | tuple) and location:
+        location = location[0]  # The others are replicas.
+    if not isinstance(location, str) or not location:
+        return None
+    try:
+        url = urlsplit(re.split(r"[;,]\s*(?=[a-z+]+://)", location)[0])
+    except ValueError:
+        return None
+    options = {name.lower(): value for name, value in configured.items()}
+    query = dict(parse_qsl(url.query))
+    host = url.netloc.rpartition("@")[2]
+    path = url.path.strip("/").split("/")
+    number = path.pop() if path[-1].isdigit() else None
+    if url.scheme == "unix":
+        server = url.path
+    elif "sentinel" in url.scheme:
+        server = options.get("master_name") or "".join(path)
+    elif "sentinels" in options:  # django-redis has the service's name in place of the host.
+        server = host.partition(":")[0]
+    else:
+        server = _LOOPBACK.sub("localhost", host.lower()).removesuffix(f":{DEFAULT_PORT}")
+    return Location(server, str(query.get("db") or number or options.get("db") or 0))

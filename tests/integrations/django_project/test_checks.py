@@ -1,0 +1,60 @@
+"""System checks for settings that would lose pending likes and tasks."""
+
+import pytest
+from django.core import checks
+
+from fencepost.integrations.django import get_client
+from support.servers.valkey import ServerProcess
+
+REDIS = "django.core.cache.backends.redis.RedisCache"
+DJANGO_REDIS = "django_redis.cache.RedisCache"
+
+
+def reported(deploy=False):
+    found = checks.run_checks(include_deployment_checks=deploy)
+    return [each.id for each in found if each.id.startswith("fencepost")]
+
+
+@pytest.mark.parametrize(
+    ("own", "backend", "location", "options", "warns"),
+    [
+        ("redis://localhost", REDIS, "redis://:secret@127.0.0.1:6379/0", {}, True),
+        ("redis://a.invalid/2", REDIS, ["redis://a.invalid", "redis://b.invalid"], {"db": 2}, True),
+        ("unix:///missing?db=1", DJANGO_REDIS, "unix:///missing?db=1", {}, True),
+        (
+            "redis+sentinel://a.invalid/main/1",
+            DJANGO_REDIS,
+            "redis://main/1",
+            {"SENTINELS": []},
+            True,
+        ),
+        ("redis://a.invalid", REDIS, "redis://a.invalid/1", {}, False),
+        ("redis://a.invalid", REDIS, "redis://a.invalid:6380", {}, False),
+        (
+            "redis://a.invalid",
+            "fencepost.integrations.django.FencepostCache",
+            "redis://a.invalid",
+            {},
+            False,
+        ),
+    ],
+)
+def test_cache_that_would_clear_tasks_is_reported(
+    configure, own, backend, location, options, warns
+):
+    cache = {"BACKEND": backend, "LOCATION": location, "OPTIONS": options}
+    configure(FENCEPOST={"LOCATION": own}, CACHES={"default": cache})
+    assert reported() == (["fencepost.W002"] if warns else [])
+    configure(TASKS={})
+    assert reported() == []
+
+
+def test_deployment_check_reports_an_unsafe_eviction_policy(configure):
+    with ServerProcess("valkey") as server:
+        options = {"timeout": 30, "reconnect_timeout": 0.01}
+        configure(FENCEPOST={"LOCATION": server.unix_url, "OPTIONS": options})
+        assert reported(deploy=True) == []
+        get_client().command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+        assert reported(deploy=True) == ["fencepost.W003"]
+        assert reported() == []
+    assert reported(deploy=True) == ["fencepost.I001"]
