@@ -1,4 +1,4 @@
-"""The test runner that projects name in TEST_RUNNER."""
+"""The test runner that projects name in TEST_RUNNER, and the plugin for pytest-django."""
 
 import os
 import subprocess
@@ -6,46 +6,119 @@ import sys
 
 import pytest
 
+from fencepost import Client
+from support.servers.valkey import ServerProcess
+
 SETTINGS = """
+import multiprocessing, os
+multiprocessing.set_start_method(os.environ["START_METHOD"], force=True)
+URL = os.environ["SITE_URL"] or None
 SECRET_KEY = "x"
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
-INSTALLED_APPS = ["fencepost.integrations.django", "integrations.django_project.forum"]
-DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}}}}
-CACHES = {{"default": {{"BACKEND": "fencepost.integrations.django.FencepostCache"}}}}
-LIKES = {{"posts": {{"MODEL": "forum.Post_fans", "ITEM": "post", "USER": "member"}}}}
-FENCEPOST = {{"LOCATION": {url!r}, "OPTIONS": {{"namespace": {namespace!r}}}, "LIKES": LIKES}}
+INSTALLED_APPS = ["fencepost.integrations.django", "integrations.django_project.forum", "startup"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}}
+CACHES = {
+    "default": {"BACKEND": "fencepost.integrations.django.FencepostCache"},
+    "other": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": URL},
+}
+LIKES = {"posts": {"MODEL": "forum.Post_fans", "ITEM": "post", "USER": "member"}}
+FENCEPOST = {"LOCATION": URL, "DEFAULTS": "0.8", "LIKES": LIKES}
 TEST_RUNNER = "fencepost.testing.django.runner.FencepostRunner"
 """
-TESTS = """
+STARTUP = """
+from django.core import checks
 from django.core.cache import cache
+from django.db.models.signals import post_migrate
+
+def use_cache(**_):
+    cache.set("key", "start-up")
+    return []
+
+checks.register(use_cache)
+post_migrate.connect(use_cache)
+"""
+TESTS = """
+from django.core.cache import cache, caches
 from django.test import TestCase
+from fencepost.integrations.django.likes import get_likes
 from integrations.django_project.like_site import counts, liked_post, members
 
+likes = get_likes("posts")
+
 class First(TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        cls.post = liked_post(pending=members(1))
+
     def test_one(self):
         assert cache.add("key", "test")
-        assert counts(liked_post(pending=members(2))) == (2, 2, 2)
+        assert caches["other"].add("key", "test")
+        assert likes.like(self.post.pk, members(1)[0].pk).count == 2
+        assert counts(self.post) == (2, 2, 2)
 
     test_two = test_one
 
 class Second(First):
     pass
 """
+FAILING_SUBTEST = """
+    def test_numbers(self):
+        with self.subTest(number=7):
+            self.assertEqual(7, 8)
+"""
+DJANGO = ["django", "test"]
+PARALLEL = [*DJANGO, "--parallel", "2"]
+PYTEST = [
+    "pytest",
+    "-p",
+    "pytest_django.plugin",
+    "-p",
+    "fencepost.testing.django.plugin",
+    "tests.py",
+]
 
 
-@pytest.mark.parametrize("processes", [pytest.param("1", marks=pytest.mark.extended), "2"])
-def test_every_test_gets_an_empty_server(tmp_path, cache, server_url, namespace, processes):
-    cache.set("key", "live")
-    (tmp_path / "settings.py").write_text(SETTINGS.format(url=server_url, namespace=namespace))
-    (tmp_path / "tests.py").write_text(TESTS)
-    done = subprocess.run(
-        [sys.executable, "-m", "django", "test", "--settings=settings", "--parallel", processes],
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr + done.stdout
-    assert "Ran 4 tests" in done.stderr
-    assert cache.get("key") == "live"
+@pytest.fixture
+def run(tmp_path):
+    (tmp_path / "settings.py").write_text(SETTINGS)
+    (tmp_path / "startup").mkdir()
+    (tmp_path / "startup/__init__.py").write_text(STARTUP)
+
+    def run(command, tests=TESTS, url="", start_method="fork"):
+        (tmp_path / "tests.py").write_text(tests)
+        env = {
+            **os.environ,
+            "PYTHONPATH": os.pathsep.join(sys.path),
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+            "DJANGO_SETTINGS_MODULE": "settings",
+            "FENCEPOST_URL": "",
+            "SITE_URL": url,
+            "START_METHOD": start_method,
+        }
+        done = subprocess.run(
+            [sys.executable, "-m", *command], cwd=tmp_path, env=env, capture_output=True, text=True
+        )
+        return done.returncode, done.stderr + done.stdout
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "command",
+    [PARALLEL, pytest.param(PYTEST, marks=pytest.mark.extended)],
+    ids=["django", "pytest"],
+)
+def test_every_test_gets_an_empty_server_and_the_configured_one_gets_nothing(run, command):
+    with ServerProcess("valkey") as server, Client.from_url(server.unix_url, timeout=30) as client:
+        client.command("CONFIG", "RESETSTAT")
+        code, output = run(command, url=server.unix_url)
+        assert code == 0, output
+        assert "Ran 4 tests" in output or "4 passed" in output
+        assert b"total_connections_received:0" in client.command("INFO", "stats")
+
+
+@pytest.mark.extended
+def test_failing_subtest_is_reported_by_a_spawned_worker_without_a_url(run):
+    _, output = run(PARALLEL, TESTS + FAILING_SUBTEST, start_method="spawn")
+    for expected in ("(number=7)", "AssertionError: 7 != 8", "Ran 5 tests", "FAILED (failures=1)"):
+        assert expected in output, output

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Iterator
 from typing import Any
+from unittest import TestCase, mock
 
 from django.test.runner import DiscoverRunner, ParallelTestSuite, RemoteTestRunner
-from django.test.utils import iter_test_cases
 
 from fencepost.testing.django import Isolation
 
@@ -15,34 +16,70 @@ __all__ = ["FencepostRunner"]
 
 
 @contextlib.contextmanager
-def _isolated(suite: Any) -> Iterator[None]:
-    with Isolation() as isolation:
-        for test in iter_test_cases(suite):
-            test.addCleanup(isolation.reset)
+def _resetting(isolation: Isolation) -> Iterator[None]:
+    """Empty the server now, and after each test that runs in the block."""
+    run = TestCase.run
+
+    # Nothing is stored on the test, because Django pickles it to report a subtest.
+    def run_and_reset(test: TestCase, result: Any = None) -> Any:
+        try:
+            return run(test, result)
+        finally:
+            isolation.reset()
+
+    isolation.reset()
+    with mock.patch.object(TestCase, "run", run_and_reset):
         yield
 
 
+@functools.cache
+def _isolate_worker() -> Isolation:
+    """Give a process of ``--parallel`` a server of its own, which stops with that process."""
+    return Isolation().__enter__()
+
+
+def _before_django_setup(*_: object) -> None:
+    _isolate_worker()
+
+
 class _WorkerRunner(RemoteTestRunner):
-    """Runs one test class in a process of ``--parallel``, on a server of its own."""
+    """Runs one test class in a process of ``--parallel``."""
 
     def run(self, test: Any) -> Any:
-        with _isolated(test):
+        with _resetting(_isolate_worker()):
             return super().run(test)
 
 
 class _ParallelSuite(ParallelTestSuite):
     runner_class = _WorkerRunner
+    process_setup = _before_django_setup  # Django calls it unless the worker is forked.
 
 
 class FencepostRunner(DiscoverRunner):
-    """Runs every test under ``Isolation``, with an empty server. It supports ``--parallel``.
+    """Runs discovery, migrations, checks and tests under ``Isolation``. It supports ``--parallel``.
 
     Set ``TEST_RUNNER = "fencepost.testing.django.runner.FencepostRunner"``.
     """
 
     parallel_test_suite = _ParallelSuite
+    _isolation: Isolation | None = None
+
+    def setup_test_environment(self, **kwargs: Any) -> None:
+        """Start the temporary server, before Django imports the tests."""
+        super().setup_test_environment(**kwargs)
+        self._isolation = Isolation().__enter__()
+
+    def teardown_test_environment(self, **kwargs: Any) -> None:
+        """Stop the temporary server."""
+        if self._isolation is not None:
+            self._isolation.__exit__()
+            self._isolation = None
+        super().teardown_test_environment(**kwargs)
 
     def run_suite(self, suite: Any, **kwargs: Any) -> Any:
-        """Run the tests on a temporary server."""
-        with contextlib.nullcontext() if isinstance(suite, _ParallelSuite) else _isolated(suite):
+        """Run each test on an empty server."""
+        with contextlib.ExitStack() as stack:
+            if not isinstance(suite, _ParallelSuite):
+                isolation = self._isolation or stack.enter_context(Isolation())
+                stack.enter_context(_resetting(isolation))
             return super().run_suite(suite, **kwargs)
