@@ -7,6 +7,7 @@ import uuid
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlmodel import AutoString
 
 from fencepost import AsyncClient, Client, Refused, Unavailable, UnknownItem
 from fencepost.jobs import outbox
@@ -432,3 +433,85 @@ def test_wrong_options_are_refused(site, options, message):
     site.create(value(), unique())
     with pytest.raises(Refused, match=message):
         site.store(**options)
+
+
+def decorator(stored, to_database, from_database):
+    class Decorated(sa.TypeDecorator):
+        impl = stored
+        cache_ok = True
+
+        def process_bind_param(self, value, dialect):
+            return None if value is None else to_database(value)
+
+        def process_result_value(self, value, dialect):
+            return None if value is None else from_database(value)
+
+    return Decorated()
+
+
+class Nested(sa.TypeDecorator):
+    impl = AutoString
+    cache_ok = True
+
+
+class PostId(int):
+    pass
+
+
+PREFIXED = decorator(sa.Integer, lambda text: int(text.removeprefix("post-")), "post-{}".format)
+
+
+@everywhere
+@pytest.mark.parametrize(
+    ("id_type", "post"),
+    [
+        (Nested(), "abc"),
+        (PREFIXED, "post-1"),
+        (decorator(sa.Integer, int, PostId), PostId(1)),
+        (decorator(sa.CHAR(32), lambda value: value.hex, uuid.UUID), uuid.UUID(int=7)),
+    ],
+    ids=["sqlmodel", "prefixed", "subclass", "uuid"],
+)
+def test_ids_may_have_a_type_decorator(site, attach, id_type, post):
+    site.create(unique(), ids=[post], id_type=id_type)
+    site.add(post, 1)
+    exercise(attach(), post)
+    assert site.select("post_id", "user_id") == [(post, 2), (post, 4)]
+
+
+@on_sqlite
+def test_id_that_its_type_rejects_or_changes_is_refused(site, attach):
+    site.create(unique(), ids=["post-1"], id_type=PREFIXED)
+    likes = attach()
+    for impossible in ("post-x", f"post-{2**70}"):
+        with pytest.raises(UnknownItem):
+            likes.like(impossible, 1)
+    with pytest.raises(Refused, match="into 'post-1'"):
+        likes.like("post-01", 1)
+
+
+@everywhere
+def test_where_matches_no_other_value_under_a_loose_collation(site, attach):
+    dialect = site.engine.dialect.name
+    collation = {"sqlite": "NOCASE", "postgresql": "C"}.get(dialect, "utf8mb4_general_ci")
+    site.create(sa.Column("kind", sa.String(9, collation)), unique())
+    kinds = {1: "a👍", 2: "a👎", 3: "A👍", 4: "a👍 "}
+    for user, kind in kinds.items():
+        site.add(1, user, kind=kind)
+    loose = site.run(site.rows.select().filter_by(kind="a👍"))
+    assert len(loose) > 1 or dialect == "postgresql"
+    likes = attach(where={"kind": "a👍"})
+    assert likes.status(1, 2) == LikeStatus(False, 1)
+    for user in kinds:
+        likes.unlike(1, user, durability="committed")
+    assert site.select("user_id") == [(2,), (3,), (4,)]
+    assert likes.like(1, 2, durability="committed").count == 1
+    assert dict(site.select("user_id", "kind"))[2] == "a👍"
+
+
+@on_sqlite
+@pytest.mark.parametrize("has_key", [True, False])
+def test_start_up_warns_that_only_a_unique_key_converts_downvotes(site, attach, caplog, has_key):
+    site.create(value(), *([unique()] if has_key else []))
+    attach(where={"value": 1})
+    assert ("cannot convert" in caplog.text) is not has_key

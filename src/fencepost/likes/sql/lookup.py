@@ -10,12 +10,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from sqlalchemy import BINARY, Column, ColumnElement, Connection, and_, cast, literal
-from sqlalchemy.dialects import mysql
+from sqlalchemy import (
+    BINARY,
+    ClauseElement,
+    Column,
+    ColumnElement,
+    Connection,
+    Dialect,
+    String,
+    Text,
+    and_,
+    cast,
+    literal,
+)
+from sqlalchemy.dialects import mysql, postgresql
 from sqlalchemy.exc import DBAPIError
 
 from fencepost._core.iterables import batches
-from fencepost.likes.sql.ids import holds_uuids
+from fencepost.likes.sql.ids import holds_uuids, on_postgresql
 from fencepost.likes.store import Id
 from fencepost.sql import dialects, failures
 
@@ -27,6 +39,24 @@ def equals(connection: Connection, column: Column[Any], value: Id) -> ColumnElem
     if not _is_collated(connection, column, value):
         return column == value
     return and_(column == value, _utf8_bytes(column) == _utf8_bytes(literal(value, column.type)))
+
+
+def holds(dialect: Dialect, column: Column[Any], value: Any) -> ColumnElement[bool]:
+    """Return the condition that a column of any type holds exactly a value of ``where``."""
+    equal: ColumnElement[bool] = column == value
+    stored = on_postgresql(column)
+    is_expression = isinstance(value, ClauseElement) or hasattr(value, "__clause_element__")
+    if value is None or is_expression or not isinstance(stored, String):
+        return equal
+    given = literal(value, column.type)
+    if dialects.is_mysql(dialect):
+        return and_(equal, _utf8_bytes(column) == _utf8_bytes(given))
+    if dialect.name == "sqlite":
+        return and_(equal, column.collate("binary") == given)
+    # PostgreSQL compares exactly by default, and a second condition would spoil its estimates.
+    if stored.collation or isinstance(stored, postgresql.CITEXT):
+        return and_(equal, cast(column, Text()).collate("C") == cast(given, Text()))
+    return equal
 
 
 def rows_in(

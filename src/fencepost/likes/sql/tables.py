@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NotRequired, TypeAlias, TypedDict
 
 from sqlalchemy import (
     BigInteger,
@@ -45,6 +45,7 @@ from fencepost.likes.sql.ids import (
     on_postgresql,
     with_text_ids,
 )
+from fencepost.likes.sql.lookup import holds
 from fencepost.sql import dialects
 
 if TYPE_CHECKING:
@@ -55,6 +56,10 @@ ColumnRef: TypeAlias = "ColumnElement[Any] | QueryableAttribute[Any]"
 Pairs: TypeAlias = list[tuple[Any, Any]]
 OnFlush: TypeAlias = Callable[[Connection, Pairs, Pairs], object]
 log = logging.getLogger("fencepost.likes")
+_NO_CONVERSION: Final = (
+    ". A like cannot convert a row such as a downvote either, so the user keeps both; add the key, or "
+    "delete that row first"
+)
 
 
 class TableOptions(TypedDict):
@@ -110,14 +115,17 @@ class LikeTables:
             raise Refused(
                 f"on_flush must be a plain function, even with an async engine, got {on_flush!r}"
             )
-        self.dialect, self.on_flush = dialect, on_flush
+        self.dialect = dialect
+        self.on_flush = on_flush
         self._resolve_items(item, count)
         self._resolve_likes(likes, like_item, like_user, liked_at)
         self._resolve_values(where, values, on_unlike)
         self.counts = (
             None if self.count is None else Counts(self.item, self.count, preserve_onupdate)
         )
-        self.is_like = and_(true(), *(column == value for column, value in self.where.items()))
+        self.is_like = and_(
+            true(), *(holds(dialect, column, value) for column, value in self.where.items())
+        )
         self.keys = UniqueKeys(self.like_item, self.like_user, self.where, self.values)
         self.number_of_likes: ColumnElement[int] = func.count()
         if not self.keys.is_declared:  # Rows without a user count too, as after SET NULL.
@@ -284,8 +292,10 @@ class UniqueKeys:
         where: Mapping[Column[Any], Any],
         values: Mapping[Column[Any], Any],
     ) -> None:
-        self._table, self._pair = item.table, {item.name, user.name}
-        self._where, self._values = where, values
+        self._table = item.table
+        self._pair = {item.name, user.name}
+        self._where = where
+        self._values = values
         kinds = PrimaryKeyConstraint | UniqueConstraint
         declared: list[Any] = [key for key in item.table.constraints if isinstance(key, kinds)]
         self.is_deferrable = any(key.deferrable for key in declared)
@@ -304,7 +314,8 @@ class UniqueKeys:
         """Return what the keys mean. The first call may query the database's catalogue."""
         if self._keys is not None:
             return self._keys
-        inspector, table = inspect(connection), self._table
+        inspector = inspect(connection)
+        table = self._table
         location = table.name, connection.schema_for_object(table)
         try:
             primary = inspector.get_pk_constraint(*location)["constrained_columns"]
@@ -323,8 +334,9 @@ class UniqueKeys:
         if not found and self._keys is None:
             log.warning(
                 "the table %s has no unique key on its item and user, so other code can store a "
-                "like twice; such rows count once, and an unlike removes them all",
+                "like twice; such rows count once, and an unlike removes them all%s",
                 table.name,
+                _NO_CONVERSION if self._where else "",
             )
         conflict = or_(*conditions) if conditions else None
         self._keys = Keys(bool(found), (self._pair, None) in found, conflict)
