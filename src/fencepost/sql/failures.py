@@ -160,8 +160,8 @@ def raise_if_table_missing(error: DBAPIError) -> None:
     if missing and "fencepost_" in message:
         raise Refused(
             "a fencepost table is missing, so nothing was applied; call create_tables() once or run "
-            "`fencepost db upgrade`. With SQLite, use a file, because each thread gets its own "
-            f"in-memory database. The database reported: {message}"
+            "`fencepost db upgrade`. In Django, run `manage.py migrate`. With SQLite, use a file, "
+            f"because each thread gets its own in-memory database. The database reported: {message}"
         ) from error
 
 
@@ -174,7 +174,8 @@ def raise_if_column_missing(error: DBAPIError) -> None:
     ):
         raise Refused(
             "a fencepost table is outdated, so nothing was applied; call create_tables() or run "
-            f"`fencepost db upgrade`. The database reported: {error.orig}"
+            "`fencepost db upgrade`. In Django, run `manage.py migrate`. "
+            f"The database reported: {error.orig}"
         ) from error
 
 

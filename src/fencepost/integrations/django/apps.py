@@ -43,17 +43,38 @@ class FencepostConfig(AppConfig):
 
 def create_tables(using: str, **_: object) -> None:
     """Create or upgrade the tables that the configured features need in one database."""
-    config = project_settings()
-    if config.get("OUTBOX") == using:
+    if schemas := _schemas(using):
         from fencepost.integrations.django.database import get_engine
-        from fencepost.jobs import outbox
+        from fencepost.sql import migrations
 
-        outbox.create_tables(get_engine(using))
-    for name in config.get("LIKES", ()):
-        from fencepost.integrations.django import likes
+        migrations.upgrade(get_engine(using), *schemas)
 
-        if database_of(name) == using:
-            likes.store_of(name).create_tables()
+
+def tables_are_current(using: str) -> bool:
+    """Return whether ``create_tables`` has nothing to do."""
+    if not (schemas := _schemas(using)):
+        return True
+    from fencepost.integrations.django.database import get_engine
+
+    with get_engine(using).connect() as connection:
+        statuses = [schema.status(connection) for schema in schemas]
+    return all(status.current and not status.absent for status in statuses)
+
+
+def _schemas(using: str) -> list[Any]:
+    config = project_settings()
+    schemas = []
+    if config.get("OUTBOX") == using:
+        from fencepost.jobs.outbox.tables import SCHEMA
+        from fencepost.sql import guards
+
+        schemas += [SCHEMA, guards.SCHEMA]
+    if using in map(database_of, config.get("LIKES", ())):
+        from fencepost.likes.sql import schema  # noqa: F401  # It adds itself to the list.
+        from fencepost.sql import fence
+
+        schemas += fence.journal_schemas
+    return schemas
 
 
 def forget_flushed_likes(using: str, **details: object) -> None:

@@ -1,14 +1,22 @@
-"""SQLAlchemy engines for Django's databases. Relays and likes run their own transactions on them."""
+"""SQLAlchemy engines for Django's databases. Relays and likes run their own transactions on them.
+
+The project's database backend opens each connection, so credentials, session settings and the signal
+``connection_created`` work as they do for the ORM. SQLAlchemy only pools the connections.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import os
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
-from sqlalchemy import URL, Engine, NullPool, QueuePool, create_engine
+from sqlalchemy import URL, Connection, Engine, NullPool, QueuePool, create_engine, event
+from sqlalchemy.exc import DisconnectionError
 
 _DRIVERS: Final = {
     "sqlite3.dbapi2": "sqlite+pysqlite",
@@ -17,8 +25,10 @@ _DRIVERS: Final = {
     "MySQLdb": "mysql+mysqldb",
     "pymysql": "mysql+pymysql",
 }
-# These parameters install Django's type conversions, which would conflict with SQLAlchemy's.
-_CONVERTERS: Final = ("context", "conv", "cursor_factory", "detect_types")
+MIN_CONNECTION_AGE = 10
+"""Seconds for which a connection is reused, even if ``CONN_MAX_AGE`` is lower."""
+_WRAPPER: Final = "fencepost_django_connection"
+_INODE: Final = "fencepost_inode"
 _engines: Final[dict[object, Engine]] = {}
 
 
@@ -29,7 +39,12 @@ def get_engine(using: str = DEFAULT_DB_ALIAS) -> Engine:
     """
     wrapper = connections[using]
     identity = (using, wrapper.settings_dict["NAME"])  # Django's test runner changes the name.
-    return _engines.get(identity) or _engines.setdefault(identity, _create_engine(wrapper.copy()))
+    return _engines.get(identity) or _engines.setdefault(identity, _create_engine(wrapper))
+
+
+def wrapper_of(connection: Connection) -> Any:
+    """Return the Django connection that has opened a connection of ``get_engine``."""
+    return connection.info[_WRAPPER]
 
 
 def _create_engine(wrapper: Any) -> Engine:
@@ -40,32 +55,83 @@ def _create_engine(wrapper: Any) -> Engine:
         )
     config = wrapper.settings_dict
     name = str(config["NAME"])
-    # An idle connection would prevent the test runner from dropping its database.
-    is_test = name.startswith(TEST_DATABASE_PREFIX) or name == config["TEST"]["NAME"]
     # The creator connects without this address. Journals use it to tell databases apart.
     given = {"host": config["HOST"], "port": config["PORT"], **config["OPTIONS"]}
-    host, port = given.get("unix_socket") or given["host"], str(given["port"])
+    host = given.get("unix_socket") or given["host"]
+    port = str(given["port"])
     address: Any = {
         "host": str(host) if host else None,
         "port": int(port) if port.isdigit() else None,
     }
-    return create_engine(
-        URL.create(driver, database=name, **({} if wrapper.vendor == "sqlite" else address)),
-        creator=lambda: _connect(wrapper),
-        poolclass=NullPool if is_test else QueuePool,
-    )
+    database = config["NAME"]
+
+    def connect(record: Any) -> Any:
+        opened = record.info[_WRAPPER] = _connect(wrapper, database)
+        return opened.connection
+
+    def reject_replaced_file(_connection: Any, record: Any, _proxy: Any) -> None:
+        inode = _inode(name)
+        if record.info.setdefault(_INODE, inode) != inode:
+            raise DisconnectionError  # The pool opens another connection.
+
+    url = URL.create(driver, database=name, **({} if wrapper.vendor == "sqlite" else address))
+    engine = create_engine(url, creator=connect, **_pool_options(config))
+    if wrapper.vendor == "sqlite":
+        event.listen(engine, "checkout", reject_replaced_file)
+    return engine
 
 
-def _connect(wrapper: Any) -> Any:
-    params = wrapper.get_connection_params()
-    connection = wrapper.Database.connect(
-        **{name: value for name, value in params.items() if name not in _CONVERTERS}
-    )
-    with contextlib.closing(connection.cursor()) as cursor:
-        if wrapper.vendor == "sqlite":
-            for statement in ("PRAGMA foreign_keys = ON", *wrapper.init_commands):
-                cursor.execute(statement)
-        elif role := wrapper.settings_dict["OPTIONS"].get("assume_role"):
-            cursor.execute("SELECT set_config('role', %s, false)", [role])
-    connection.commit()
-    return connection
+def _pool_options(config: dict[str, Any]) -> dict[str, Any]:
+    name = str(config["NAME"])
+    if name.startswith(TEST_DATABASE_PREFIX) or name == config["TEST"]["NAME"]:
+        return {"poolclass": NullPool}  # An idle connection would prevent dropping the database.
+    # Only a new connection notices that the host's name now leads to another server.
+    max_age = config["CONN_MAX_AGE"]
+    recycle = -1 if max_age is None else max(max_age, MIN_CONNECTION_AGE)
+    return {"poolclass": QueuePool, "pool_recycle": recycle, "pool_use_lifo": True}
+
+
+def _connect(template: Any, database: object) -> Any:
+    """Open a Django connection with the current settings, whose password may have been rotated."""
+    config = {**template.settings_dict, "NAME": database}
+    config["OPTIONS"] = dict(config["OPTIONS"])
+    # A request that held the last connection of Django's pool would wait for itself.
+    config["OPTIONS"].pop("pool", None)
+    wrapper = type(template)(config, template.alias)
+    wrapper.inc_thread_sharing()
+
+    def connect() -> None:
+        try:
+            wrapper.connect()
+            wrapper.commit()  # Without AUTOCOMMIT, receivers may have opened a transaction.
+            wrapper.set_autocommit(False)
+        except BaseException as error:
+            with contextlib.suppress(Error):
+                wrapper.close()
+            if isinstance(error, Error) and error.__cause__:  # SQLAlchemy needs the driver's error.
+                raise error.__cause__ from None
+            raise
+
+    if (
+        _is_on_event_loop()
+    ):  # The sync API may be called from an async view, where Django refuses to connect.
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(connect).result()
+    else:
+        connect()
+    return wrapper
+
+
+def _is_on_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _inode(path: str) -> int | None:
+    try:
+        return os.stat(path).st_ino
+    except OSError:
+        return None

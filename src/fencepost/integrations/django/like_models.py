@@ -15,6 +15,8 @@ from django.core.exceptions import FieldDoesNotExist, ImproperlyConfigured
 from django.db import connections, models, router
 from django.db.models.deletion import Collector, get_candidate_relations_to_delete
 from django.db.models.functions import Coalesce, Concat, Replace, Substr
+from django.db.models.lookups import Exact
+from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from fencepost._core.defaults import Defaults
@@ -28,6 +30,11 @@ _SETTINGS: Final = (
     *("MODEL", "ITEM", "ITEM_MODEL", "USER", "COUNT", "LIKED_AT"),
     *("WHERE", "VALUES", "ON_UNLIKE", "ON_FLUSH", "PRESERVE_ONUPDATE", "RECOUNT", "OPTIONS"),
 )
+_EXACT_TEXT: Final = {
+    "mysql": "CAST(CONVERT(%(expressions)s USING utf8mb4) AS BINARY)",
+    "postgresql": '(%(expressions)s COLLATE "C")',
+    "sqlite": "(%(expressions)s COLLATE BINARY)",
+}
 
 
 class LikeModels:
@@ -47,15 +54,16 @@ class LikeModels:
     """
 
     def __init__(self, name: str) -> None:
-        config, model = _config(name), _model(name, "MODEL")
-        self.name, self.config, self.model, self.using = name, config, model, database_of(name)
-        self.item, self.user = (
-            _field(model, config["ITEM"]),
-            _field(model, config.get("USER", "user")),
-        )
+        self.name = name
+        self.config = config = _config(name)
+        self.model = model = _model(name, "MODEL")
+        self.using = database_of(name)
+        self.item = _field(model, config["ITEM"])
+        self.user = _field(model, config.get("USER", "user"))
         self.content_type = None
         if isinstance(self.item, models.ForeignKey):
-            self.item_model, self.target = self.item.related_model, self.item.target_field
+            self.item_model = self.item.related_model
+            self.target = self.item.target_field
         elif "ITEM_MODEL" in config:
             if hasattr(self.item, "ct_field"):
                 self.content_type = _field(model, self.item.ct_field)
@@ -75,9 +83,9 @@ class LikeModels:
         if self.count is not None and self.target.primary_key:
             self.item_id = self.count.model._meta.pk
         self.liked_at = _field(model, config["LIKED_AT"]) if config.get("LIKED_AT") else None
-        self.where, self.values, self.on_unlike = (
-            _by_field(model, config, key) for key in ("WHERE", "VALUES", "ON_UNLIKE")
-        )
+        self.where = _by_field(model, config, "WHERE")
+        self.values = _by_field(model, config, "VALUES")
+        self.on_unlike = _by_field(model, config, "ON_UNLIKE")
         pair = {self.item, self.user}
         self.unique_sets = [key for key in _unique_sets(model) if pair <= key]
         self.is_unique = any(
@@ -121,6 +129,11 @@ class LikeModels:
         """The calling thread's connection."""
         return connections[self.using]
 
+    @property
+    def time_zone(self) -> Any:
+        """The zone of the times that the ORM stores or returns without one."""
+        return self.connection.timezone or timezone.get_default_timezone()
+
     def objects(self, model: Any) -> Any:
         """Return all rows of a model, whatever its default manager hides."""
         return model._base_manager.using(self.using).order_by()
@@ -132,8 +145,21 @@ class LikeModels:
     def likes(self, items: Iterable[Any] | None = None, users: Iterable[Any] | None = None) -> Any:
         """Return the like rows of the given items and users. None matches all."""
         filters = (f"{self.item.attname}__in", items), (f"{self.user.attname}__in", users)
-        rows = self.objects(self.model).filter(**self.conditions())
+        rows = self.objects(self.model).filter(self.is_like())
         return rows.filter(*(pair for pair in filters if pair[1] is not None))
+
+    def is_like(self) -> Any:
+        """Return the condition that a row is a like. Text matches exactly under any collation."""
+        vendor = self.connection.vendor
+        exact = [
+            Exact(
+                _exactly(models.F(field.attname), vendor),
+                _exactly(models.Value(value, field), vendor),
+            )
+            for field, value in self.where.items()
+            if value is not None and is_text(field) and (vendor == "mysql" or field.db_collation)
+        ]
+        return models.Q(*exact, **self.conditions())
 
     def conditions(self) -> dict[str, Any]:
         """Return the field values that make a row a like of this cache."""
@@ -185,7 +211,8 @@ class LikeModels:
         """Apply ``on_delete`` to the rows that refer to these likes."""
         if not self.has_dependents:
             return
-        likes, collector = list(rows), Collector(self.using)
+        likes = list(rows)
+        collector = Collector(self.using)
         collector.collect(likes, keep_parents=True)
         if others := collector.data.pop(self.model, set()).difference(likes):
             collector.data[self.model] = others
@@ -240,7 +267,7 @@ class LikeModels:
     def of_outer_item(self, rows: Any) -> Any:
         """Limit like rows in a subquery to those of the outer query's item."""
         item: Any = models.OuterRef(self.item_id.attname)
-        if isinstance(self.item, models.CharField | models.TextField):
+        if is_text(self.item):
             item = _as_text(item, self.target)
         return rows.filter((self.item.attname, item))
 
@@ -257,6 +284,15 @@ class LikeModels:
 def evaluate(values: Mapping[Any, Any]) -> dict[str, Any]:
     """Return ``VALUES`` or ``ON_UNLIKE`` as keyword arguments, with its functions called."""
     return {field.attname: value() if callable(value) else value for field, value in values.items()}
+
+
+def is_text(field: Any) -> bool:
+    """Return whether a field's column has a collation."""
+    return isinstance(field, models.CharField | models.TextField)
+
+
+def _exactly(text: Any, vendor: str) -> Any:
+    return models.Func(text, template=_EXACT_TEXT[vendor], output_field=models.TextField())
 
 
 def _as_text(item: Any, target: Any) -> Any:

@@ -1,46 +1,27 @@
 """Lets the ORM work inside a flush's transaction, for ``ON_FLUSH`` and for ``on_delete``.
 
-Such a store writes on connections that Django has opened, so they have its type conversions and
-session settings. SQLAlchemy pools them and runs the transactions. While application code runs, the
-connection replaces the thread's own one, and it appears to be in an ``atomic()`` block.
+While application code runs, the flush's connection replaces the thread's own one, and it appears to be
+in an ``atomic()`` block.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import logging
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
 from django.db import Error, connections, transaction
-from sqlalchemy import Connection, Engine, create_engine, event
+from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
+from fencepost.integrations.django.database import wrapper_of
 from fencepost.likes.sql.rows import AFTER_COMMIT
 from fencepost.sql import idle, transactions
 
 T = TypeVar("T")
 log = logging.getLogger("fencepost.likes")
 _MAX_REPEATS: Final = 2
-_WRAPPER: Final = "fencepost_django_connection"
-
-
-@functools.cache
-def engine_like(engine: Engine, using: str) -> Engine:
-    """Return an engine for the same database whose connections can be lent to the ORM."""
-    template = connections[using].copy()
-    template.settings_dict["OPTIONS"].pop("pool", None)
-
-    def connect(record: Any) -> Any:
-        wrapper = record.info[_WRAPPER] = template.copy()
-        wrapper.inc_thread_sharing()
-        wrapper.connect()
-        return wrapper.connection
-
-    created = create_engine(engine.url, creator=connect, poolclass=type(engine.pool))
-    event.listen(engine, "engine_disposed", lambda _: created.dispose())
-    return created
 
 
 def transact(engine: Engine, work: transactions.Work[T]) -> T:
@@ -99,9 +80,11 @@ def _within_idle_limit(wrapper: Any, seconds: float, work: Callable[[], T]) -> T
 @contextlib.contextmanager
 def lent(connection: Connection) -> Iterator[None]:
     """Make the ORM use this connection in the current thread."""
-    wrapper = connection.info[_WRAPPER]
-    own, connections[wrapper.alias] = connections[wrapper.alias], wrapper
-    wrapper.autocommit, wrapper.in_atomic_block, wrapper.needs_rollback = False, True, False
+    wrapper = wrapper_of(connection)
+    own = connections[wrapper.alias]
+    connections[wrapper.alias] = wrapper
+    wrapper.in_atomic_block = True
+    wrapper.needs_rollback = False
     wrapper.run_on_commit = []
     try:
         yield

@@ -22,7 +22,8 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 
 def statuses(schema: LikeModels, pending: Pending, user: Id | None) -> dict[Id, LikeStatus]:
     """Return the status of each item in ``pending`` that exists, with its changes applied."""
-    key, found = schema.item_id.attname, {}
+    key = schema.item_id.attname
+    found = {}
 
     def likes_by(users: Sequence[Id]) -> Any:
         return schema.of_outer_item(schema.likes(users=users))
@@ -62,18 +63,22 @@ def page(
         untimed = ids.filter(rest).order_by(f"-{key}")[:limit]
         return Listed([Like(convert(each), NO_TIME) for each in untimed], there)
     at = schema.liked_at.attname
-    origin = _UNIX_EPOCH if settings.USE_TZ else _UNIX_EPOCH.replace(tzinfo=None)
     if after is not None and after.at_us == NO_TIME:
         rest &= Q((at, None))
     elif after is not None:
-        moment = origin + after.at_us * _MICROSECOND
+        moment = _UNIX_EPOCH + after.at_us * _MICROSECOND
+        if not settings.USE_TZ:
+            moment = moment.astimezone(schema.time_zone).replace(tzinfo=None)
         rest = rest & Q((at, moment)) | Q((f"{at}__lt", moment)) | Q((at, None))
     if not schema.is_unique:  # List duplicate rows once, at their latest time.
         later = rows.filter((key, OuterRef(key)), (f"{at}__gt", OuterRef(at)))
         ids = ids.exclude(Exists(later))
     timed = ids.filter(rest).order_by(F(at).desc(nulls_last=True), f"-{key}").values_list(key, at)
-    listed = [
-        Like(convert(each), NO_TIME if time is None else (time - origin) // _MICROSECOND)
-        for each, time in timed[:limit]
-    ]
+    listed = [Like(convert(each), _microseconds(schema, time)) for each, time in timed[:limit]]
     return Listed(listed, there)
+
+
+def _microseconds(schema: LikeModels, time: datetime | None) -> int:
+    if time is None:
+        return NO_TIME
+    return (time.replace(tzinfo=time.tzinfo or schema.time_zone) - _UNIX_EPOCH) // _MICROSECOND

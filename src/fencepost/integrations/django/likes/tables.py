@@ -1,0 +1,190 @@
+"""Describes the models of a like cache as SQLAlchemy tables."""
+
+# Django documents Model._meta as public API.
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+from datetime import datetime, tzinfo
+from typing import Any, Final
+
+import sqlalchemy as sa
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections, models
+from django.db.backends.utils import split_identifier
+
+from fencepost.integrations.django.like_models import LikeModels, is_text
+
+_COLUMN_TYPES: Final = (  # Subclasses precede their bases.
+    (models.BigIntegerField, sa.BigInteger()),
+    (models.SmallIntegerField, sa.SmallInteger()),
+    (models.IntegerField, sa.Integer()),
+    (models.UUIDField, sa.Uuid()),
+    (models.TextField, sa.Text()),
+)
+
+
+class _FieldValue(sa.TypeDecorator[Any]):
+    """The type of a column that the store only writes and compares. Its field converts the values."""
+
+    impl = sa.types.NullType
+    cache_ok = True
+
+    def __init__(self, field: Any, using: str) -> None:
+        super().__init__()
+        self.field = field
+        self.using = using
+
+    def process_bind_param(self, value: Any, dialect: sa.Dialect) -> Any:
+        return self.field.get_db_prep_save(value, connections[self.using])
+
+
+class _FieldText(_FieldValue):
+    """A ``_FieldValue`` that the store compares exactly, whatever its collation."""
+
+    cache_ok = True
+
+    def load_dialect_impl(self, dialect: sa.Dialect) -> Any:
+        return sa.String(collation=self.field.db_collation)
+
+
+class _LocalTime(sa.TypeDecorator[datetime]):
+    """A time that SQLite or MySQL stores without its zone, as the ORM writes it."""
+
+    impl = sa.DateTime
+    cache_ok = True
+
+    def __init__(self, zone: tzinfo) -> None:
+        super().__init__()
+        self.zone = zone
+
+    def process_bind_param(self, value: datetime | None, dialect: sa.Dialect) -> datetime | None:
+        return value and value.astimezone(self.zone).replace(tzinfo=None)
+
+    def result_processor(self, dialect: sa.Dialect, coltype: Any) -> Any:
+        def convert(value: Any) -> Any:
+            # Django's SQLite connections parse the times of columns, but not those of expressions.
+            time = datetime.fromisoformat(value) if isinstance(value, str) else value
+            return time and time.replace(tzinfo=time.tzinfo or self.zone)
+
+        return convert
+
+
+class _PostgresTime(sa.TypeDecorator[datetime]):
+    """A time that is read in UTC. Without ``USE_TZ``, Django's connections would drop its offset."""
+
+    impl = sa.DateTime(timezone=True)
+    cache_ok = True
+
+    def column_expression(self, column: Any) -> Any:
+        return sa.func.timezone("UTC", sa.cast(column, self.impl_instance), type_=sa.DateTime())
+
+
+def item_table(schema: LikeModels) -> sa.Table:
+    """Return the table that holds the items' ids and counts."""
+    counts = [] if schema.count is None else [_column(schema.count)]
+    return _table(schema.item_id.model, _column(schema.item_id, primary_key=True), *counts)
+
+
+def where(schema: LikeModels) -> dict[str, Any]:
+    """Return the column values that make a row a like."""
+    values = by_column(schema.where)
+    if schema.content_type is not None:
+        values[schema.content_type.column] = _content_type_id(schema)
+    return values
+
+
+def by_column(values: dict[Any, Any]) -> dict[str, Any]:
+    """Key the values of fields by the names of their columns."""
+    return {field.column: value for field, value in values.items()}
+
+
+def _content_type_id(schema: Any) -> Any:
+    """Return a subquery, because building a store does no I/O and a test database has other ids."""
+    columns = (
+        sa.Column("id", sa.Integer),
+        sa.Column("app_label", sa.Text),
+        sa.Column("model", sa.Text),
+    )
+    types = _table(schema.content_type.related_model, *columns).c
+    meta = schema.item_model._meta
+    named = types.app_label == meta.app_label, types.model == meta.model_name
+    return sa.select(types.id).where(*named).scalar_subquery()
+
+
+def like_table(schema: LikeModels) -> sa.Table:
+    """Return the columns and the unique keys of the like model that a store needs."""
+    written = [field for field in (schema.item, schema.user, schema.liked_at) if field is not None]
+    given = {*schema.where, *schema.values, schema.content_type}
+    columns = [_column(schema.item), _column(schema.user)]
+    if schema.liked_at is not None:
+        columns.append(_time_column(schema, schema.liked_at))
+    for field in schema.model._meta.concrete_fields:
+        if field not in written and (
+            field in {*given, *schema.on_unlike} or not _database_fills(field)
+        ):
+            default = None if field in given or _database_fills(field) else _default(field)
+            column = sa.Column(
+                field.column,
+                (_FieldText if is_text(field) else _FieldValue)(field, schema.using),
+                primary_key=field.primary_key,
+                default=default,
+                onupdate=default if getattr(field, "auto_now", False) else None,
+            )
+            columns.append(column)
+    keys = [key for key in schema.unique_sets if key <= {*written, *given}]
+    unique = [sa.UniqueConstraint(*(field.column for field in key)) for key in keys]
+    # ON CONFLICT cannot use a deferrable key, so the store must know that there is one.
+    if any(getattr(each, "deferrable", None) for each in schema.model._meta.constraints):
+        unique.append(sa.UniqueConstraint(deferrable=True))
+    return _table(schema.model, *columns, *unique)
+
+
+def _table(model: Any, *contents: Any) -> sa.Table:
+    schema, name = split_identifier(model._meta.db_table)
+    return sa.Table(name, sa.MetaData(), *contents, schema=schema or None)
+
+
+def _column(field: Any, primary_key: bool = False) -> sa.Column[Any]:
+    return sa.Column(field.column, _type(field), nullable=field.null, primary_key=primary_key)
+
+
+def _time_column(schema: LikeModels, field: Any) -> sa.Column[Any]:
+    if not isinstance(field, models.DateTimeField):
+        raise ImproperlyConfigured(f"LIKED_AT must name a DateTimeField, but {field} is none")
+    on_postgres = schema.connection.vendor == "postgresql"
+    column_type = _PostgresTime() if on_postgres else _LocalTime(schema.time_zone)
+    return sa.Column(field.column, column_type, nullable=field.null)
+
+
+def _type(field: Any) -> Any:
+    if isinstance(field, models.ForeignKey):
+        return _type(field.target_field)
+    if isinstance(field, models.CharField):
+        return sa.String(field.max_length, field.db_collation)
+    for field_type, column_type in _COLUMN_TYPES:
+        if isinstance(field, field_type):
+            return column_type
+    raise ImproperlyConfigured(f"likes cannot use {field}, which is a {type(field).__name__}")
+
+
+def _database_fills(field: Any) -> bool:
+    if isinstance(field, models.AutoField) or field.generated:
+        return True
+    return not _has_python_default(field) and bool(field.null or field.has_db_default())
+
+
+def _has_python_default(field: Any) -> bool:
+    is_timestamp = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
+    return bool(is_timestamp or field.has_default())
+
+
+def _default(field: Any) -> Any:
+    """Return the value that ``save()`` would give a new row, or a function that computes it."""
+    if not _has_python_default(field) and field.get_default() is None:
+        raise ImproperlyConfigured(
+            f"{field} needs a default or null=True, or a value in WHERE or VALUES"
+        )
+    if field.has_default() and isinstance(field.default, bool | int | str):
+        return field.default
+    return lambda: field.pre_save(field.model(), add=True)
