@@ -7,6 +7,7 @@ import uuid
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import DeclarativeBase
 from sqlmodel import AutoString
 
 from fencepost import AsyncClient, Client, Refused, Unavailable, UnknownItem
@@ -515,3 +516,54 @@ def test_start_up_warns_that_only_a_unique_key_converts_downvotes(site, attach, 
     site.create(value(), *([unique()] if has_key else []))
     attach(where={"value": 1})
     assert ("cannot convert" in caplog.text) is not has_key
+
+
+@everywhere
+@pytest.mark.parametrize("form", ["column", "function", "query"])
+def test_values_may_depend_on_the_item(site, attach, form):
+    site.create(value(), sa.Column("thread", sa.Integer, nullable=False), unique("thread"))
+    posts = site.posts.c
+    site.run(site.posts.update().values(total=posts.id * 10))
+    site.add(2, 8, value=-1, thread=20)
+    thread = {
+        "column": posts.total,
+        "function": lambda post, user: post * 10,
+        "query": lambda post, user: sa.select(posts.total).where(posts.id == post),
+    }
+    likes = attach(where={"value": 1}, values={"thread": thread[form]})
+    for post, user in ((1, 7), (2, 7), (2, 8)):
+        likes.like(post, user)
+    assert likes.drain(60) == 0
+    assert site.select("thread", "user_id", "value") == [(10, 7, 1), (20, 7, 1), (20, 8, 1)]
+
+
+@on_sqlite
+def test_values_may_copy_an_attribute_of_the_user(site, attach):
+    class Base(DeclarativeBase):
+        metadata = site.metadata
+
+    class User(Base):
+        __tablename__ = "users"
+        id = sa.Column(sa.Integer, primary_key=True)
+        tenant = sa.Column("tenant_name", sa.Text)
+
+    site.create(sa.Column("tenant", sa.Text), sa.ForeignKeyConstraint(["user_id"], ["users.id"]))
+    site.run(User.__table__.insert().values(id=7, tenant_name="north"))
+    attach(values={"tenant": User.tenant}).like(1, 7, durability="committed")
+    assert site.select("tenant") == [("north",)]
+    with pytest.raises(Refused, match="can copy columns of the item"):
+        site.store(values={"tenant": site.totals.c.n})
+    with pytest.raises(Refused, match=r"or \(item, user\)"):
+        site.store(values={"tenant": lambda user: user})
+
+
+@on_sqlite
+def test_value_that_fails_for_one_like_does_not_stop_the_others(site, attach):
+    site.create(value(), unique())
+    likes = attach(values={"value": lambda post, user: 6 // user})
+    for user in (0, 2, 3):
+        likes.like(1, user)
+    assert likes.drain(60) == 0
+    assert site.select("value") == [(2,), (3,)]
+    [letter] = likes.dead_letters()
+    assert "ZeroDivisionError" in letter.reason

@@ -16,6 +16,7 @@ from django.forms import inlineformset_factory
 from django.utils import timezone
 
 from fencepost import Refused
+from fencepost.integrations.django.like_models import LikeModels
 from fencepost.integrations.django.likes import get_async_likes, get_likes
 from fencepost.likes import LikeStatus
 from fencepost.testing.django import FencepostTestMixin
@@ -329,6 +330,8 @@ def test_text_that_is_no_id_is_refused(text):
         ({"WHERE": {}}, "needs a default"),
         ({"WHERE": {"valu": 1}}, "no field named 'valu'"),
         ({"WHERE": {"value": [1, 2]}}, "one fixed value"),
+        ({"WHERE": {}, "VALUES": {"value": F("story__votes")}}, "Cannot resolve keyword 'votes'"),
+        ({"WHERE": {}, "VALUES": {"value": F("upvotes")}}, "must start with"),
         ({"ON_UNLIKE": {"value": 1}}, "would stay a like"),
         ({"ON_FLUSH": "missing.hook"}, "cannot be imported"),
         ({"COUNT": "likes"}, "no field named 'likes'"),
@@ -340,3 +343,43 @@ def test_system_check_reports_wrong_settings(site, configure, change, message):
     configure(FENCEPOST={**settings.FENCEPOST, "LIKES": {"votes": votes}})
     (error,) = checks.run_checks()
     assert message in error.msg
+
+
+def thumbs_up(configure, recipient):
+    config = {
+        "MODEL": "legacy.Emoji",
+        "ITEM": "story",
+        "WHERE": {"symbol": "👍"},
+        "VALUES": {"recipient": recipient, "weight": F("user__given")},
+    }
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": {"thumbs": config}})
+    return get_likes("thumbs")
+
+
+@on_every_database
+@pytest.mark.parametrize("form", ["path", "function"])
+def test_values_may_depend_on_the_item_and_the_user(site, configure, form):
+    def author(story, _user):
+        return site.Story.objects.get(pk=story).author
+
+    likes = thumbs_up(configure, F("story__author") if form == "path" else author)
+    authors = site.people(2)
+    fan = site.Person.objects.create(given=5)
+    for each in authors:
+        likes.like(site.Story.objects.create(author_id=each).pk, fan.pk)
+    assert likes.drain(60) == 0
+    rows = site.Emoji.objects.order_by("story").values_list("recipient", "weight")
+    assert list(rows) == [(each, 5) for each in authors]
+
+
+@on_every_database
+def test_where_matches_no_other_emoji(site, configure):
+    likes = thumbs_up(configure, F("user"))
+    ann, bob = site.people(2)
+    story = site.Story.objects.create()
+    for user, symbol in ((ann, "👍"), (bob, "👎")):
+        story.emoji_set.create(user_id=user, symbol=symbol, recipient_id=user, weight=1)
+    assert likes.status(story.pk, bob) == LikeStatus(False, 1)
+    likes.unlike(story.pk, bob, durability="committed")
+    assert [row.user_id for row in LikeModels("thumbs").likes()] == [ann]
+    assert story.emoji_set.count() == 2

@@ -349,9 +349,13 @@ def _by_field(model: Any, config: Mapping[str, Any], key: str) -> dict[Any, Any]
         )
     found = {_field(model, name): value for name, value in values.items()}
     for field, value in found.items():
-        if hasattr(value, "resolve_expression") or not getattr(field, "concrete", False):
+        is_path = key == "VALUES" and type(value) is models.F
+        if (hasattr(value, "resolve_expression") and not is_path) or not getattr(
+            field, "concrete", False
+        ):
             raise ImproperlyConfigured(
-                f"{key} needs ordinary fields and values, but {field} is given {value!r}"
+                f"{key} needs ordinary fields and values, but {field} is given {value!r}. VALUES "
+                "also takes F() and functions of the item and the user"
             )
     return found
 

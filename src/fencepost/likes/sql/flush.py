@@ -219,7 +219,7 @@ class BatchWriter:
             if self.reads.find_likes(connection, [*wanted]) != set(filter(wanted.get, wanted)):
                 raise NoEffect(tables.likes)
         for item, change in unseen:
-            row = self._rows.trial_row((item, change.user, times.get(change.version)))
+            row = self._rows.trial_row(connection, (item, change.user, times.get(change.version)))
             require_absent(connection, tables.likes, row)
         return changed
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from sqlalchemy import Column, Connection, and_, bindparam, delete, insert, update
@@ -21,6 +21,7 @@ from fencepost.journal.policy import describe
 from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.sqlite import NotEncodable
 from fencepost.likes.sql.tables import LikeTables, Pairs
+from fencepost.likes.sql.values import PerLike
 from fencepost.likes.store import Change, Id
 from fencepost.sql import failures, idle
 
@@ -33,7 +34,7 @@ AFTER_COMMIT: Final = "fencepost_after_commit"
 
 
 class HookFailed(Refused):
-    """The ``on_flush`` hook raised an error, so its changes were rolled back."""
+    """The ``on_flush`` hook or a function of ``values`` raised an error, so its changes were rolled back."""
 
 
 class RowWriter:
@@ -72,13 +73,21 @@ class RowWriter:
         call_hook(connection, tables, added, removed)
         return len(added) + len(removed), written == len(added) + len(removed)
 
-    def trial_row(self, like: NewLike) -> dict[str, Any]:
+    def trial_row(self, connection: Connection, like: NewLike) -> dict[str, Any]:
         """Return all values of a new like."""
-        return self._row(like) | _fixed(self._tables.values)
+        return self._rows(connection, [like])[0] | _fixed(self._tables.values)
 
-    def _row(self, like: NewLike) -> dict[str, Any]:
-        """Return the values of a new like that differ between rows."""
-        return dict(zip(self._keys, like, strict=False)) | _computed(self._tables.values)
+    def _rows(self, connection: Connection, likes: list[NewLike]) -> list[dict[str, Any]]:
+        """Return the values of new likes that differ between rows."""
+        values = self._tables.values
+        rows = [dict(zip(self._keys, like, strict=False)) | _computed(values) for like in likes]
+        for column, value in values.items():
+            if isinstance(value, PerLike):
+                with _application_code(connection, self._tables, f"the value for {column.key}"):
+                    results = value.compute(connection, [like[:2] for like in likes])
+                for row, result in zip(rows, results, strict=True):
+                    row[column.key] = result
+        return rows
 
     def _remove(self, connection: Connection, pairs: Pairs) -> int:
         marks = self._tables.on_unlike
@@ -106,10 +115,10 @@ class RowWriter:
             return {key: value for key, value in values.items() if key not in kept}
 
         statement = update(tables.likes).where(self._pair, conflict)
+        converted = [like for like in new if like[:2] in found]
         rows = [
-            {"p_item": like[0], "p_user": like[1], **assigned(self._row(like))}
-            for like in new
-            if like[:2] in found
+            {"p_item": like[0], "p_user": like[1], **assigned(row)}
+            for like, row in zip(converted, self._rows(connection, converted), strict=True)
         ]
         result = connection.execute(statement.values(assigned(_fixed(tables.values))), rows)
         return result.rowcount, [like for like in new if like[:2] not in found]
@@ -118,7 +127,7 @@ class RowWriter:
         if self._reads.sqlite is not None and not self._tables.has_python_defaults:
             with contextlib.suppress(NotEncodable):
                 return self._reads.sqlite.insert(connection, new)
-        return connection.execute(self._insert, [*map(self._row, new)]).rowcount
+        return connection.execute(self._insert, self._rows(connection, new)).rowcount
 
     def _add_to_counts(self, connection: Connection, deltas: Mapping[Id, int]) -> None:
         counts = self._tables.counts
@@ -142,16 +151,23 @@ def call_hook(connection: Connection, tables: LikeTables, added: Pairs, removed:
     """
     if tables.on_flush is None or not (added or removed):
         return
+    with _application_code(connection, tables, "on_flush"):
+        tables.on_flush(connection, [*added], [*removed])
+
+
+@contextlib.contextmanager
+def _application_code(connection: Connection, tables: LikeTables, name: str) -> Iterator[None]:
+    """Run the application's code in a flush, with the errors of ``call_hook``."""
     vars(connection).update(commit=_refuse_to_end, rollback=_refuse_to_end)
     try:
-        with idle.application_code(connection, f"on_flush of {tables.likes.name}"):
-            tables.on_flush(connection, [*added], [*removed])
+        with idle.application_code(connection, f"{name} of {tables.likes.name}"):
+            yield
     except DBAPIError as error:
         if failures.is_retryable(error) or failures.is_locked(error):
             raise
-        raise HookFailed(f"on_flush failed: {failures.message(error)}") from error
+        raise HookFailed(f"{name} failed: {failures.message(error)}") from error
     except Exception as error:
-        raise HookFailed(f"on_flush raised {describe(error)}") from error
+        raise HookFailed(f"{name} raised {describe(error)}") from error
     finally:
         del vars(connection)["commit"], vars(connection)["rollback"]
 
@@ -161,7 +177,11 @@ def _refuse_to_end() -> None:
 
 
 def _fixed(values: Mapping[Column[Any], Any]) -> dict[str, Any]:
-    return {column.key: value for column, value in values.items() if not callable(value)}
+    return {
+        column.key: value
+        for column, value in values.items()
+        if not (callable(value) or isinstance(value, PerLike))
+    }
 
 
 def _computed(values: Mapping[Column[Any], Any]) -> dict[str, Any]:

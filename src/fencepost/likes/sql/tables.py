@@ -46,6 +46,8 @@ from fencepost.likes.sql.ids import (
     with_text_ids,
 )
 from fencepost.likes.sql.lookup import holds
+from fencepost.likes.sql.values import Pairs as Pairs
+from fencepost.likes.sql.values import PerLike, resolve, takes_pair
 from fencepost.sql import dialects
 
 if TYPE_CHECKING:
@@ -53,7 +55,6 @@ if TYPE_CHECKING:
 
 
 ColumnRef: TypeAlias = "ColumnElement[Any] | QueryableAttribute[Any]"
-Pairs: TypeAlias = list[tuple[Any, Any]]
 OnFlush: TypeAlias = Callable[[Connection, Pairs, Pairs], object]
 log = logging.getLogger("fencepost.likes")
 _NO_CONVERSION: Final = (
@@ -165,6 +166,8 @@ class LikeTables:
         if like_item is None:
             like_item = self._default_like_item(like_user)
         self.like_item = self._like_column("like_item", like_item)
+        # The copy of the table below cannot follow its foreign keys.
+        self._declared_user = self._like_column("like_user", like_user)
         self.of_item = self.like_item == self.item
         if needs_text(self.item, self.like_item):
             self.like_item = with_text_ids(self.like_item, self.item_ids.kind)
@@ -188,11 +191,16 @@ class LikeTables:
         for column, value in self.where.items():
             if callable(value) or isinstance(value, list | tuple | set | frozenset | dict):
                 raise Refused(f"where= needs one fixed value for {column.key!r}, got {value!r}")
-        others = self._by_column("values", values)
+        others = {
+            column: resolve(value, self.item, self._declared_user)
+            for column, value in self._by_column("values", values).items()
+        }
         if both := sorted(column.key for column in others.keys() & self.where.keys()):
             raise Refused(f"where= already sets {both[0]!r}; remove it from values=")
         self.values = self.where | others
         self.on_unlike = self._by_column("on_unlike", on_unlike)
+        if any(map(takes_pair, self.on_unlike.values())):
+            raise Refused("the functions of on_unlike= take no arguments")
         if on_unlike is not None and not any(
             _differs(value, self.where[column])
             for column, value in self.on_unlike.items()
@@ -248,7 +256,7 @@ class LikeTables:
                     "values=, or set server_default=FetchedValue() if the database fills it"
                 )
         computed = [
-            *map(callable, self.values.values()),
+            *(callable(value) or isinstance(value, PerLike) for value in self.values.values()),
             *(is_python_default(c.default) for c in others),
         ]
         return any(computed) or (self.counts is not None and self.counts.has_python_onupdate)
@@ -348,6 +356,8 @@ class UniqueKeys:
             return None
         conditions: list[Any] = []
         for column in self._table.c:
+            if isinstance(self._values.get(column), PerLike):
+                continue  # The rows of one item and user have the same value.
             if column.name in names - self._pair:
                 if (value := self._new_value(column)) is None:
                     return None

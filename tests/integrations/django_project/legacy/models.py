@@ -65,3 +65,16 @@ class Reaction(models.Model):
     user = models.ForeignKey(Person, models.CASCADE)
     source = models.GenericIPAddressField()
     deleted = models.DateTimeField(null=True)
+
+
+class Emoji(models.Model):
+    """Its required fields repeat those of its story and its user."""
+
+    story = models.ForeignKey(Story, models.CASCADE)
+    user = models.ForeignKey(Person, models.CASCADE)
+    symbol = models.CharField(max_length=4)
+    recipient = models.ForeignKey(Person, models.CASCADE, related_name="+")
+    weight = models.IntegerField()
+
+    class Meta:
+        unique_together = (("story", "user"),)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, TypeVar, TypeVarTuple
 from uuid import UUID
 
@@ -15,9 +16,10 @@ import sqlalchemy as sa
 from fencepost._core.iterables import batches
 from fencepost.integrations.django.database import get_engine
 from fencepost.integrations.django.like_models import LikeModels, Pairs
-from fencepost.integrations.django.likes import orm, queries, tables
+from fencepost.integrations.django.likes import orm, queries, tables, values
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import SqlLikes
+from fencepost.likes.sql.values import PerLike
 from fencepost.likes.store import Cursor, Id, Listed
 
 T = TypeVar("T")
@@ -35,6 +37,10 @@ class ModelStore(SqlLikes):
         count = schema.count
         liked_at = schema.liked_at
         items = tables.item_table(schema)
+        computed = {
+            field: PerLike(partial(_compute_with_orm, compute))
+            for field, compute in values.per_like(schema).items()
+        }
         has_hook = schema.config.get("ON_FLUSH") is not None
         if schema.has_dependents:
             self._before_delete = self._delete_dependents
@@ -47,7 +53,7 @@ class ModelStore(SqlLikes):
             like_user=schema.user.column,
             liked_at=None if liked_at is None else liked_at.column,
             where=tables.where(schema),
-            values=tables.by_column(schema.values),
+            values=tables.by_column(schema.values | computed),
             on_unlike=tables.by_column(schema.on_unlike) or None,
             on_flush=self._call_hook if has_hook else None,
             preserve_onupdate=schema.config.get("PRESERVE_ONUPDATE"),
@@ -128,6 +134,13 @@ class ModelStore(SqlLikes):
             for item, of_item in users.items():
                 for batch in batches(of_item):
                     self.schema.delete_dependents(self.schema.likes([item], batch))
+
+
+def _compute_with_orm(
+    compute: values.Compute, connection: sa.Connection, pairs: Pairs
+) -> list[Any]:
+    with orm.lent(connection):
+        return compute(pairs)
 
 
 def _converted(value: Any, kind: type[Any]) -> Any:

@@ -151,7 +151,9 @@ def _column(field: Any, primary_key: bool = False) -> sa.Column[Any]:
 
 def _time_column(schema: LikeModels, field: Any) -> sa.Column[Any]:
     if not isinstance(field, models.DateTimeField):
-        raise ImproperlyConfigured(f"LIKED_AT must name a DateTimeField, but {field} is none")
+        raise ImproperlyConfigured(
+            f"LIKED_AT must name a DateTimeField, but {field} is a {type(field).__name__}"
+        )
     on_postgres = schema.connection.vendor == "postgresql"
     column_type = _PostgresTime() if on_postgres else _LocalTime(schema.time_zone)
     return sa.Column(field.column, column_type, nullable=field.null)
@@ -183,7 +185,8 @@ def _default(field: Any) -> Any:
     """Return the value that ``save()`` would give a new row, or a function that computes it."""
     if not _has_python_default(field) and field.get_default() is None:
         raise ImproperlyConfigured(
-            f"{field} needs a default or null=True, or a value in WHERE or VALUES"
+            f"{field} needs a default or null=True, or a value in WHERE or VALUES. To copy it from "
+            "the item, use a value such as F('post__thread')"
         )
     if field.has_default() and isinstance(field.default, bool | int | str):
         return field.default
