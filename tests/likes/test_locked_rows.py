@@ -1,18 +1,21 @@
 """Flushes beside rows that another transaction has locked."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 import sqlalchemy as sa
 
-from fencepost import Overloaded, Unavailable
+from fencepost import Overloaded
 from fencepost.likes import LikeStatus, SqlLikes, fallback
 from fencepost.likes.protocol import flush
-from fencepost.likes.sql.row_locks import LockedItems
+from fencepost.likes.sql import row_locks
 from fencepost.likes.store import Change, CommitRequest, Committed, ItemBatch, ShardId
 from fencepost.sql import dialects
 from fencepost.sql.types import exact_string
-from support.until import until
+from support.servers.databases import wait_for_lock
+from support.until import until, until_sync
 from support.worlds.likes import (
     TABLES,
     activities,
@@ -133,15 +136,65 @@ async def test_reader_waits_for_the_lock_if_too_many_changes_are_pending(
     assert await reading == LikeStatus(True, 1)
 
 
-def test_connection_lost_in_the_search_for_locks_is_unavailable(store, monkeypatch):
-    def disconnect(self, connection, *_):
-        connection.exec_driver_sql("SELECT pg_terminate_backend(pg_backend_pid())")
+def with_karma(store):
+    """Return a function that flushes a like of each item. Its hook needs Cy's row for item 1."""
 
-    monkeypatch.setattr(LockedItems, "recent", lambda self, batches: batches)
-    monkeypatch.setattr(LockedItems, "_with_locked_user", disconnect)
-    batches = [ItemBatch(1, True, (Change("cy", True, (1, 1)),))]
-    with pytest.raises(Unavailable, match="nothing was applied"):
-        store.commit_unlocked(ShardId("likes:test", 0, 1), 1, 1, batches)
+    def hook(connection, added, removed):
+        try:
+            if any(item == 1 for item, _ in added):
+                connection.execute(LOCKS["user"].with_for_update())
+        except sa.exc.DBAPIError as error:
+            raise RuntimeError("no karma") from error
+
+    hooked = SqlLikes(store.engine, **TABLES, on_flush=hook)
+    shard = ShardId("likes:test", 0, 1)
+    hooked.raise_epoch(shard, hooked.epoch(shard), 1)
+    batches = [ItemBatch(item, True, (Change("ann", True, (1, item)),)) for item in (1, 2, 3)]
+    return lambda: hooked.commit_unlocked(shard, 1, 1, batches)
+
+
+@on_servers
+def test_lock_that_a_hook_needs_delays_one_item_and_makes_no_dead_letter(store):
+    flush_all = with_karma(store)
+    with store.engine.begin() as connection:
+        connection.execute(LOCKS["user"].with_for_update())
+        assert flush_all() == Committed(changed=2, locked=(1,))
+    assert flush_all() == Committed(changed=1, skipped=2)
+
+
+@on_servers
+def test_blocked_item_queues_for_its_lock_and_holds_no_other_item(store, monkeypatch):
+    monkeypatch.setattr(row_locks, "TURN_WAITS", (60,))
+    flush_all = with_karma(store)
+    with ThreadPoolExecutor() as threads:
+        with store.engine.begin() as connection:
+            connection.execute(LOCKS["user"].with_for_update())
+            flushing = threads.submit(flush_all)
+            until_sync(lambda: rows_of(store.engine, 3))
+            wait_for_lock(store.engine, flushing)
+            connection.execute(activities.select().where(activities.c.id == 2).with_for_update())
+        assert flushing.result() == Committed(changed=3)
+
+
+async def test_stuck_items_neither_starve_a_busy_one_nor_use_up_the_time(monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(row_locks, "time", clock)
+    needed_wait = dict.fromkeys(range(5), 3600) | {5: 0.4}
+
+    async def commit(batches, wait):
+        if any(needed_wait[batch.item] > wait for batch in batches):
+            clock.now += wait
+            raise sa.exc.OperationalError("", (), Exception(1205))
+        return Committed()
+
+    items = row_locks.LockedItems("posts")
+    batches = [ItemBatch(item, True, ()) for item in needed_wait]
+    rests = 0
+    while 5 in (await items.commit(batches, commit)).locked:
+        clock.now += 2
+        rests += 2
+        assert rests < 60
+    assert rests > 0.75 * clock.now
 
 
 async def test_control_waiting_for_a_locked_row_stalls_its_batch(store, open_likes, monkeypatch):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from functools import cache, partial
@@ -36,13 +37,26 @@ _brief_wait: Final = ContextVar("fencepost_brief_lock_wait", default="")
 
 
 @contextlib.contextmanager
-def brief_lock_waits() -> Iterator[None]:
-    """Make the writes in the block give up on a lock after 0.25 s, or after 1 s on MySQL."""
-    token = _brief_wait.set("250ms")
+def brief_lock_waits(seconds: float = 0.25) -> Iterator[None]:
+    """Make the writes in the block give up on a lock after ``seconds``, or after 1 s on MySQL."""
+    token = _brief_wait.set(f"{seconds * 1000:.0f}ms")
     try:
         yield
     finally:
         _brief_wait.reset(token)
+
+
+def limit_lock_waits(connection: Connection, seconds: float) -> None:
+    """Set the lock timeout for the rest of a write transaction from ``begin``.
+
+    MariaDB counts whole seconds, so it does not wait at all below 0.1 s. MySQL waits at least 1 s.
+    """
+    if connection.dialect.name == "postgresql":
+        connection.exec_driver_sql(f"SET LOCAL lock_timeout = {seconds * 1000:.0f}")
+    elif is_mysql(connection.dialect):
+        no_wait = seconds < 0.1 and getattr(connection.dialect, "is_mariadb", False)
+        whole = 0 if no_wait else math.ceil(seconds)
+        connection.exec_driver_sql(f"SET @@session.innodb_lock_wait_timeout = {whole}")
 
 
 def lock_wait_parameters() -> dict[str, str]:

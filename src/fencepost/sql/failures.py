@@ -36,6 +36,7 @@ _MYSQL_CONFLICTS: Final = (
     3101,  # group replication conflict
 )
 _MYSQL_LOCK_TIMEOUT: Final = 1205
+_MYSQL_NOWAIT: Final = 3572
 _MYSQL_CONCURRENT_DDL: Final = (1412, 1684)
 _MYSQL_DENIED: Final = (1044, 1142, 1290)  # on the database, on a table, read-only server
 _MYSQL_READ_ONLY: Final = (1290, 1792, 1836)  # server option, transaction, storage engine
@@ -184,5 +185,12 @@ def is_locked(error: DBAPIError) -> bool:
     return (
         sqlite_code(error) == sqlite3.SQLITE_BUSY
         or sqlstate(error) == _LOCK_NOT_AVAILABLE
-        or mysql_code(error) in (_MYSQL_LOCK_TIMEOUT, *_MYSQL_CONCURRENT_DDL)
+        or mysql_code(error) in (_MYSQL_LOCK_TIMEOUT, _MYSQL_NOWAIT, *_MYSQL_CONCURRENT_DDL)
     )
+
+
+def is_lock_conflict(error: BaseException) -> bool:
+    """Return whether another transaction caused the error, by a lock timeout or a deadlock."""
+    if not isinstance(error, DBAPIError) or error.connection_invalidated:
+        return False
+    return is_locked(error) or is_retryable(error)

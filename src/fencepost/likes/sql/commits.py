@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -17,7 +18,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from fencepost._core.port import run_sync
-from fencepost.errors import FencepostError, OutcomeUnknown
+from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
 from fencepost.journal.policy import (
     Control,
     Decision,
@@ -31,7 +32,7 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import dead_letters
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.flush import BatchWriter, GroupWriter
-from fencepost.likes.sql.row_locks import LockedItems
+from fencepost.likes.sql.row_locks import BRIEF_WAIT, LockedItems, lock_conflict
 from fencepost.likes.sql.rows import AFTER_COMMIT, Changes, HookFailed
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, Id, Ids, ItemBatch
@@ -59,24 +60,28 @@ class Commits:
         self._transact, self._autocommit = transact, autocommit
         self._policy = FailurePolicy()
         self._groups = GroupWriter(tables, writer, ids)
-        self._locked = LockedItems(tables, writer.reads)
+        self._locked = LockedItems(tables.items.name)
 
     async def commit(
-        self, shard: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self,
+        shard: ShardId,
+        epoch: int,
+        fence: int,
+        batches: Sequence[ItemBatch],
+        lock_wait: float | None = None,
     ) -> Committed:
-        """Implement ``LikeStore.commit``."""
-        writer, claim = self._writer, (shard, epoch, fence, batches)
-        done: Committed | None = None
+        """Implement ``LikeStore.commit``. ``lock_wait`` limits each wait for the application."""
+        claim = (shard, epoch, fence, batches)
+        write = partial(self._writer.commit, lock_wait=lock_wait)
         try:
-            if writer.single_statement is not None:
-                done = await self._autocommit(lambda db: writer.try_single_statement(db, *claim))
-            result: Committed = done or await self._transact(lambda db: writer.commit(db, *claim))
+            done = await self._try_single_statement(claim, lock_wait)
+            result: Committed = done or await self._transact(lambda db: write(db, *claim))
         except Exception as error:
             if not _may_concern_a_change(error):
                 raise
             isolate = partial(self._isolate, shard, batches, {})
             try:
-                return await self._restarting(lambda db: writer.commit(db, *claim, isolate))
+                return await self._restarting(lambda db: write(db, *claim, isolate))
             except FencepostError:
                 if isinstance(error, OutcomeUnknown):  # The first attempt may have committed.
                     raise error from error.__cause__
@@ -84,21 +89,41 @@ class Commits:
         self.record_success(batches, result.changed)
         return result
 
+    async def _try_single_statement(
+        self, claim: tuple[ShardId, int, int, Sequence[ItemBatch]], lock_wait: float | None
+    ) -> Committed | None:
+        writer = self._writer
+        if writer.single_statement is None:
+            return None
+        done: Committed | None = None
+        try:
+            with nullcontext() if lock_wait is None else dialects.brief_lock_waits(BRIEF_WAIT):
+                done = await self._autocommit(lambda db: writer.try_single_statement(db, *claim))
+        except Unavailable as error:
+            # Only a transaction can wait longer for another flusher than for the application.
+            if lock_wait is None or not lock_conflict(error):
+                raise
+        return done
+
     async def commit_unlocked(
         self, shard: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         """Implement ``LikeStoreExtensions.commit_unlocked``."""
         commit = partial(self.commit, shard, epoch, fence)
-        try:
-            return await self._locked.commit(batches, commit, self._transact)
-        except TransactionLost as lost:  # The search for locked rows has lost its connection.
-            raise not_applied(lost.error) from lost.error
+        if self._tables.dialect.name == "sqlite":  # It has one lock for all rows.
+            return await commit(batches)
+        return await self._locked.commit(batches, commit)
 
     async def commit_many(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
         """Implement ``LikeStoreExtensions.commit_many``."""
         free = {n: r for n, r in enumerate(requests) if not self._locked.recent(r.batches)}
-        with dialects.brief_lock_waits():
-            applied = await self._transact(partial(self._groups.commit, [*free.values()]))
+        try:
+            with dialects.brief_lock_waits():
+                applied = await self._transact(partial(self._groups.commit, [*free.values()]))
+        except Unavailable as error:
+            if self._tables.dialect.name == "sqlite" or not lock_conflict(error):
+                raise
+            return [None] * len(requests)
         batches = [batch for request in free.values() for batch in request.batches]
         self.record_success(batches, sum(done.changed for done in applied if done))
         results: dict[int, Committed | None] = dict(zip(free, applied, strict=True))
@@ -186,7 +211,7 @@ def _may_concern_a_change(error: Exception) -> bool:
     if not isinstance(cause, DBAPIError):
         return cause is not None and not isinstance(cause, PoolTimeout)
     lost_commit = isinstance(error, OutcomeUnknown) and cause.statement in (None, "COMMIT")
-    return not lost_commit and not failures.is_locked(cause)
+    return not lost_commit and not failures.is_lock_conflict(cause)
 
 
 def _rejection(rejected: ItemChange, error: Exception) -> DeadLetter:
@@ -268,7 +293,7 @@ class Isolation:
             self._inserted |= changed > sum(not change.liked for _, change in changes)
 
         error = self._attempt(frozenset(changes), save)
-        if error is not None and _met_other_transaction(error):
+        if error is not None and failures.is_lock_conflict(error):
             raise error  # The database has not rejected anything.
         return error
 
@@ -281,7 +306,7 @@ class Isolation:
             error = self._fatal.get(step) or attempt(self._connection, work, keep=keep)
         except TransactionLost as lost:
             # MySQL rolls back after a deadlock. Neither that nor a slow hook is the step's fault.
-            if _met_other_transaction(lost.error) or isinstance(lost.error, IdleTimeout):
+            if failures.is_lock_conflict(lost.error) or isinstance(lost.error, IdleTimeout):
                 raise lost.error from None
             self._fatal[step] = lost.error
             raise
@@ -339,13 +364,6 @@ class Isolation:
         self._apply(self._connection, {item: [Change(user, False, (0, 0))]})
         if liked:
             self._apply(self._connection, {item: [Change(user, True, (0, 0))]})
-
-
-def _met_other_transaction(error: Exception) -> bool:
-    """Return whether an error is a lock timeout or a deadlock, as between two flushers' hooks."""
-    if not isinstance(error, DBAPIError) or error.connection_invalidated:
-        return False
-    return failures.is_locked(error) or failures.is_retryable(error)
 
 
 def _checking_foreign_keys(connection: Connection, tables: LikeTables, apply: Apply) -> Apply:

@@ -37,7 +37,7 @@ from fencepost.likes.sql.lookup import ids_in, rows_in
 from fencepost.likes.sql.postgres import PostgresWriter, array_literal, unnested
 from fencepost.likes.sql.postgres_single import Claim, SingleStatementFlush
 from fencepost.likes.sql.reads import Reads
-from fencepost.likes.sql.row_locks import can_skip_locked
+from fencepost.likes.sql.row_locks import BRIEF_WAIT, can_skip_locked
 from fencepost.likes.sql.rows import BeforeDelete, Changes, RowWriter
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.sqlite import NotEncodable
@@ -114,13 +114,20 @@ class BatchWriter:
         fence: int,
         batches: Sequence[ItemBatch],
         isolate: Isolate | None = None,
+        lock_wait: float | None = None,
     ) -> Committed:
-        """Apply a batch. With ``isolate``, apply it in pieces and report the rejected changes."""
+        """Apply a batch. With ``isolate``, apply it in pieces and report the rejected changes.
+
+        ``lock_wait`` applies once the fence is locked. Until then, the transaction blocks nobody.
+        """
         scope = scope_of(shard)
         if outdated := fencing.advance(connection, scope, epoch, fence):
             return Committed(refused=outdated)
         batches = sorted(batches, key=lambda batch: batch.item)
-        committed = self.lock_items(connection, scope, [batch.item for batch in batches])
+        if lock_wait is not None:
+            dialects.limit_lock_waits(connection, lock_wait)
+        items = [batch.item for batch in batches]
+        committed = self.lock_items(connection, scope, items, nowait=lock_wait == BRIEF_WAIT)
         orphans = tuple(batch.item for batch in batches if batch.item not in committed)
         batches = [batch for batch in batches if batch.item in committed]
         fresh, skipped = unsaved(batches, committed)
@@ -166,10 +173,10 @@ class BatchWriter:
         )
 
     def lock_items(
-        self, connection: Connection, scope: str, items: Sequence[Id]
+        self, connection: Connection, scope: str, items: Sequence[Id], *, nowait: bool = False
     ) -> dict[Id, Version]:
         """Lock the items' rows, and return the committed version of each that is not gone."""
-        committed = self._lock_rows(connection, scope, items)
+        committed = self._lock_rows(connection, scope, items, nowait)
         if len(committed) < len(items) and may_hide_rows(connection, self._tables.items):
             # Their changes fail when the count is updated, instead of being dropped.
             hidden = [item for item in items if item not in committed]
@@ -178,7 +185,7 @@ class BatchWriter:
         return committed
 
     def _lock_rows(
-        self, connection: Connection, scope: str, items: Sequence[Id]
+        self, connection: Connection, scope: str, items: Sequence[Id], nowait: bool
     ) -> dict[Id, Version]:
         """Lock the items' rows in order, and return the committed version of each found."""
         keys = [self._ids.item_key(item) for item in items]
@@ -190,9 +197,9 @@ class BatchWriter:
                     connection, dict.fromkeys(items, scope), keys
                 )
         column = self._tables.item
-        existing = ids_in(
-            connection, select(column).order_by(column).with_for_update(), column, items
-        )
+        nowait = nowait and can_skip_locked(connection)  # MySQL's shortest timeout is a second.
+        query = select(column).order_by(column).with_for_update(nowait=nowait)
+        existing = ids_in(connection, query, column, items)
         committed = self.reads.committed_versions(connection, scope, existing)
         return {item: committed.get(item, (0, 0)) for item in existing}
 
@@ -306,6 +313,7 @@ class GroupWriter:
         scopes = [scope_of(request.place) for request in requests]
         rows = connection.execute(_LOCK_FENCES, {"scopes": scopes})
         stored = {scope: (epoch, fence) for scope, epoch, fence in rows.all()}
+        dialects.limit_lock_waits(connection, BRIEF_WAIT)
         refusals = [*map(outdated, map(stored.get, scopes), requests)]
         current: dict[str, CommitRequest] = {}
         for scope, request, refusal in zip(scopes, requests, refusals, strict=True):

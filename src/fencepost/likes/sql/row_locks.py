@@ -1,9 +1,12 @@
-"""Keeps a row that the application has locked from stalling the other items of a flush.
+"""Makes a flush give way to the application's locks.
 
-A flush waits only briefly for a lock. It then finds the items that need a locked row, and commits
-without them. The row can be that of the item, of a like, or of a user that a foreign key refers to.
-For a few seconds, later flushes test those items first instead of waiting. After that they wait again,
-so a row that many short transactions lock in turn is still flushed.
+A flush barely waits for a lock, whether its own statement, a hook, a trigger or a foreign key needs
+it. It rolls back, halves the batch and commits the parts that are free. A transaction that holds the
+rows of many items thus does not wait long enough to stall them or to cause a deadlock.
+
+A row that many short transactions lock in turn may never be free. A blocked item therefore gets a
+*turn*: a transaction of its own that queues for its locks, as a like in plain SQL would. Turns that
+time out may use only a small share of the time, because other items wait meanwhile.
 """
 
 from __future__ import annotations
@@ -11,27 +14,32 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
-from functools import partial
-from typing import Any, Final
+from dataclasses import dataclass, replace
+from typing import Final
 
-from sqlalchemy import Connection, column, inspect, select, table, tuple_
+from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
-from fencepost.likes.sql.lookup import ids_in, rows_in
-from fencepost.likes.sql.reads import Reads
-from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Committed, Id, ItemBatch
 from fencepost.observe import OnceAMinute
-from fencepost.sql import controls, dialects, failures
+from fencepost.sql import dialects, failures
+from fencepost.sql.fence import fences
 
 log = logging.getLogger("fencepost.likes")
-_REMEMBER: Final = 5.0
-Pairs = Sequence[tuple[Id, Id]]
+Commit = Callable[[Sequence[ItemBatch], float], Awaitable[Committed]]
+"""Commits batches in one transaction, which waits up to the given seconds for each lock."""
+
+BRIEF_WAIT: Final = 0.02
+TURN_WAITS = (0.25, 0.5, 1.0, 2.0)
+"""The lock wait of an item's successive turns."""
+_REST_AFTER_TURN: Final = 4  # No turn starts for this multiple of the time that one has wasted.
+_SEARCH_TIME: Final = 1.0  # The seconds that one flush may waste on finding blocked items.
+_RETRY_TIME: Final = 0.1  # The same for items that were blocked before.
+_REMEMBER: Final = 10.0
 
 
 def can_skip_locked(connection: Connection) -> bool:
-    """Return whether the database locks single rows and supports SKIP LOCKED."""
+    """Return whether the database locks single rows and supports SKIP LOCKED and NOWAIT."""
     dialect = connection.dialect
     if not dialects.is_mysql(dialect):
         return dialect.name == "postgresql"
@@ -39,111 +47,157 @@ def can_skip_locked(connection: Connection) -> bool:
     return (dialect.server_version_info or ()) >= needed
 
 
-def timed_out(error: Exception) -> bool:
-    """Return whether a transaction failed because it waited too long for a lock."""
+def lock_conflict(error: Exception) -> DBAPIError | None:
+    """Return the lock timeout or deadlock that has ended a transaction, if there is one."""
     cause = error if isinstance(error, DBAPIError) else error.__cause__
-    return isinstance(cause, DBAPIError) and failures.is_locked(cause)
+    return cause if isinstance(cause, DBAPIError) and failures.is_lock_conflict(cause) else None
+
+
+@dataclass(slots=True)
+class _Blocked:
+    """When an item was last left out and last tried, and how many of its turns have timed out."""
+
+    seen_at: float
+    tried_at: float = 0.0
+    failed_turns: int = 0
+
+
+class _Parts:
+    """The transactions of one flush. They share a fencing token, because an equal one passes.
+
+    Attributes:
+        done: The sum of their results.
+        saved: The items that they have committed.
+        wasted: The seconds spent in transactions that were blocked.
+    """
+
+    def __init__(self, commit: Commit) -> None:
+        self._commit = commit
+        self.done = Committed()
+        self.saved: set[Id] = set()
+        self.wasted = 0.0
+
+    async def try_commit(self, batches: Sequence[ItemBatch], wait: float) -> bool:
+        """Commit batches unless the token is outdated. Return false if a lock has blocked them."""
+        if self.done.refused:
+            return True
+        started = time.monotonic()
+        try:
+            part = await self._commit(batches, wait)
+        except Exception as error:
+            conflict = lock_conflict(error)
+            # Every part needs the shard's fence row, so splitting cannot avoid that one.
+            if conflict is None or fences.name in (conflict.statement or ""):
+                raise
+            self.wasted += time.monotonic() - started
+            return False
+        self.saved.update(batch.item for batch in batches)
+        self.done = part if part.refused else _combined(self.done, part)
+        return True
+
+
+def _combined(total: Committed, part: Committed) -> Committed:
+    retries = {done.retry for done in (total, part) if not all(each.kept for each in done.poison)}
+    return Committed(
+        changed=total.changed + part.changed,
+        skipped=total.skipped + part.skipped,
+        orphans=total.orphans + part.orphans,
+        poison=total.poison + part.poison,
+        retry=min(retries, key=("full", "outage", "grace").index, default=part.retry),
+    )
 
 
 class LockedItems:
-    """Finds the items that need a locked row, and remembers them for a few seconds."""
+    """Commits around the blocked items of the table ``name``, and remembers them for a while."""
 
-    def __init__(self, tables: LikeTables, reads: Reads) -> None:
-        self._tables, self._reads = tables, reads
-        self._has_row_locks = tables.dialect.name != "sqlite"
-        self._user_keys: list[Any] | None = None
-        self._until: dict[Id, float] = {}
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._blocked: dict[Id, _Blocked] = {}
+        self._next_turn = 0.0
         self._log = OnceAMinute()
 
     def recent(self, batches: Sequence[ItemBatch]) -> list[ItemBatch]:
-        """Return the batches whose items were locked a moment ago."""
-        until, now = self._until, time.monotonic()
-        return [batch for batch in batches if until.get(batch.item, 0) > now] if until else []
+        """Return the batches whose items were blocked in their last flush."""
+        blocked = self._blocked
+        return [batch for batch in batches if batch.item in blocked] if blocked else []
 
-    async def commit(
-        self,
-        batches: Sequence[ItemBatch],
-        commit: Callable[[Sequence[ItemBatch]], Awaitable[Committed]],
-        transact: Callable[[Any], Awaitable[list[Id]]],
-    ) -> Committed:
-        """Implement ``commit_unlocked`` with a store's ``commit`` and its write transactions."""
+    async def commit(self, batches: Sequence[ItemBatch], commit: Commit) -> Committed:
+        """Implement ``LikeStoreExtensions.commit_unlocked``."""
+        parts = _Parts(commit)
+        known = self._blocked
+        suspects = [batch for batch in batches if batch.item in known]
+        suspects.sort(key=lambda batch: known[batch.item].tried_at)
+        others = [batch for batch in batches if batch.item not in known]
 
-        async def commit_without(candidates: Sequence[ItemBatch]) -> Committed:
-            locked = await transact(partial(self.find, candidates)) if candidates else []
-            if not locked:
-                return await commit(batches)
-            done = await commit([batch for batch in batches if batch.item not in locked])
-            return replace(done, locked=tuple(locked))
+        blocked = await _search(parts, others) if others or not suspects else []
+        limit = parts.wasted + _RETRY_TIME
+        for batch in suspects:
+            if parts.wasted < limit:
+                known[batch.item].tried_at = time.monotonic()
+                await parts.try_commit([batch], BRIEF_WAIT)
+        blocked += [batch for batch in suspects if batch.item not in parts.saved]
+        self._update(blocked, parts.saved)
+        if blocked:
+            await self._give_turns(parts, blocked)
 
-        try:
-            with dialects.brief_lock_waits():
-                return await commit_without(self.recent(batches))
-        except Exception as error:
-            if not self._has_row_locks or not timed_out(error):
-                raise
-        return await commit_without(batches)  # Any other lock gets the usual timeout.
-
-    def find(self, batches: Sequence[ItemBatch], connection: Connection) -> list[Id]:
-        """Return the items that need a row which another transaction has locked, without waiting."""
-        if not can_skip_locked(connection):
-            return []
-        items, now = [batch.item for batch in batches], time.monotonic()
-        pairs = [(batch.item, change.user) for batch in batches for change in batch.changes]
-        found = _locked_ids(connection, self._tables.item, items, key_share=True)
-        # Locking these rows needs a privilege that a flush does not, so a failure is ignored.
-        for probe in (self._with_locked_like, self._with_locked_user):
-            controls.attempt(connection, partial(probe, connection, pairs, found))
-        locked, free = [item for item in items if item in found], set(items) - found
-        kept = {item: at for item, at in self._until.items() if at > now and item not in free}
-        self._until = dict.fromkeys(locked, now + _REMEMBER) | kept  # Threads never see it change.
-        if locked and self._log.due(now):
+        locked = tuple(batch.item for batch in batches if batch.item not in parts.saved)
+        if not locked or parts.done.refused:
+            return parts.done
+        if self._log.due(time.monotonic()):
             log.warning(
                 "another transaction has locked the row of item %r in %r, or a row that its likes "
                 "need; they stay in the journal until the lock is released",
                 locked[0],
-                self._tables.items.name,
+                self._name,
             )
-        return locked
+        return replace(parts.done, locked=locked)
 
-    def _with_locked_like(self, connection: Connection, pairs: Pairs, found: set[Id]) -> None:
-        """Add the items for which one of the like rows is locked to ``found``."""
-        key = self._tables.like_item, self._tables.like_user
-        existing = self._reads.find_likes(connection, pairs)
-        query = select(*key).where(self._tables.is_like).with_for_update(skip_locked=True)
-        free = {
-            (str(item), user)
-            for item, user in rows_in(connection, query, tuple_(*key), [*existing])
+    async def _give_turns(self, parts: _Parts, blocked: Sequence[ItemBatch]) -> None:
+        """Let items queue for their locks. Those with the fewest failed turns have priority."""
+        known = self._blocked
+        fewest = min((state.failed_turns for state in known.values()), default=0)
+        wait = TURN_WAITS[min(fewest, len(TURN_WAITS) - 1)]
+        deadline = time.monotonic() + _SEARCH_TIME
+        for batch in blocked:
+            state = known.get(batch.item)
+            started = time.monotonic()
+            if not self._next_turn <= started < deadline:
+                break
+            if state is None or state.failed_turns > fewest:
+                continue
+            if not await parts.try_commit([batch], wait):
+                state.failed_turns += 1
+                now = time.monotonic()
+                self._next_turn = now + _REST_AFTER_TURN * (now - started)
+        self._update((), parts.saved)
+
+    def _update(self, blocked: Sequence[ItemBatch], saved: set[Id]) -> None:
+        now = time.monotonic()
+        states = dict(self._blocked)  # Other threads may be reading the current dictionary.
+        for batch in blocked:
+            states.setdefault(batch.item, _Blocked(now)).seen_at = now
+        self._blocked = {
+            item: state
+            for item, state in states.items()
+            if item not in saved and now - state.seen_at < _REMEMBER
         }
-        found.update(item for item, user in existing if (str(item), user) not in free)
-
-    def _with_locked_user(self, connection: Connection, pairs: Pairs, found: set[Id]) -> None:
-        """Add the items for which a foreign key check would wait for a user's row to ``found``."""
-        if self._user_keys is None:
-            self._user_keys = self._read_user_keys(connection)
-        users = [*{user for _, user in pairs}]
-        # Some supported versions of SQLAlchemy cannot combine MySQL's shared lock with SKIP LOCKED.
-        shared = not dialects.is_mysql(connection.dialect)
-        for key in self._user_keys:
-            locked = _locked_ids(connection, key, users, read=shared, key_share=True)
-            found.update(item for item, user in pairs if user in locked)
-
-    def _read_user_keys(self, connection: Connection) -> list[Any]:
-        """Return the columns that the user column refers to. The application's Table may omit them."""
-        likes, user = self._tables.likes, self._tables.like_user
-        keys = inspect(connection).get_foreign_keys(likes.name, connection.schema_for_object(likes))
-        return [
-            table(
-                key["referred_table"],
-                column(key["referred_columns"][0], user.type),
-                schema=key["referred_schema"],
-            ).c[0]
-            for key in keys
-            if key["constrained_columns"] == [user.name]
-        ]
 
 
-def _locked_ids(connection: Connection, key: Any, ids: Sequence[Id], **mode: Any) -> set[Id]:
-    """Return the ids whose rows exist but cannot be locked in the given mode."""
-    query = select(key)
-    free = set(ids_in(connection, query.with_for_update(skip_locked=True, **mode), key, ids))
-    return set(ids_in(connection, query, key, [other for other in ids if other not in free]))
+async def _search(parts: _Parts, batches: Sequence[ItemBatch]) -> list[ItemBatch]:
+    """Commit batches in ever smaller parts, and return those that are blocked alone.
+
+    The search ends early if many items are blocked. The next flush continues without those found.
+    """
+    stack = [batches]
+    blocked: list[ItemBatch] = []
+    while stack:
+        part = stack.pop()
+        if await parts.try_commit(part, BRIEF_WAIT):
+            continue
+        if blocked and parts.wasted > _SEARCH_TIME:
+            break
+        if middle := len(part) // 2:
+            stack += [part[middle:], part[:middle]]
+        else:
+            blocked += part
+    return blocked

@@ -14,8 +14,9 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from sqlalchemy import Column, Connection, and_, bindparam, delete, insert, update
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, OperationalError
 
+from fencepost._core.iterables import causes
 from fencepost.errors import Refused
 from fencepost.journal.policy import describe
 from fencepost.likes.sql.reads import Reads
@@ -162,14 +163,28 @@ def _application_code(connection: Connection, tables: LikeTables, name: str) -> 
     try:
         with idle.application_code(connection, f"{name} of {tables.likes.name}"):
             yield
-    except DBAPIError as error:
-        if failures.is_retryable(error) or failures.is_locked(error):
-            raise
-        raise HookFailed(f"{name} failed: {failures.message(error)}") from error
     except Exception as error:
+        if isinstance(error, DBAPIError) and error.connection_invalidated:
+            raise
+        if conflict := _lock_conflict_behind(error, connection):
+            raise conflict from conflict.orig
+        if isinstance(error, DBAPIError):
+            raise HookFailed(f"{name} failed: {failures.message(error)}") from error
         raise HookFailed(f"{name} raised {describe(error)}") from error
     finally:
         del vars(connection)["commit"], vars(connection)["rollback"]
+
+
+def _lock_conflict_behind(error: Exception, connection: Connection) -> DBAPIError | None:
+    """Find a lock timeout or a deadlock, even if the hook has wrapped it or used the driver."""
+    for cause in causes(error):
+        if isinstance(cause, connection.dialect.loaded_dbapi.Error):
+            wrapped = OperationalError(None, None, cause)
+            if failures.is_lock_conflict(wrapped):
+                return wrapped
+        elif isinstance(cause, DBAPIError) and failures.is_lock_conflict(cause):
+            return cause
+    return None
 
 
 def _refuse_to_end() -> None:
