@@ -100,7 +100,7 @@ class LikesApi:
     def count_requests(self) -> list[int]:
         """Return live counters of [single requests, pipelines]."""
         counts = [0, 0]
-        port = getattr(self.likes, "_request_io", self.likes._io)
+        port = self.likes._engine.waits.request_io
         run, all_ = port._run, port._all
 
         def counting_run(call: Any) -> Any:

@@ -11,7 +11,8 @@ from sqlalchemy import event
 
 from fencepost._core.script import Call
 from fencepost.errors import UnknownItem
-from fencepost.likes import LikeOptions, LikeStatus, LikeStore, SqlLikes, aio, base, sync
+from fencepost.likes import LikeOptions, LikeStatus, LikeStore, SqlLikes
+from fencepost.likes.engine import source, waits
 from support.until import until
 from support.worlds.likes import TABLES, activities, add_item, drifted, likes_table, rows_of
 
@@ -46,10 +47,9 @@ def add_items(engine, items):
 async def test_concurrent_misses_share_a_statement(
     open_likes, engine, method, control, monkeypatch
 ):
-    monkeypatch.setattr(base, "_SLOW_LOOKUP", math.inf)
+    monkeypatch.setattr(source, "_SLOW_LOOKUP", math.inf)
     if control:
-        for module in (aio, sync):
-            monkeypatch.setattr(module, "MAX_GROUP", 1)
+        monkeypatch.setattr(waits, "MAX_GROUP", 1)
     reads, resume = [], threading.Event()
 
     class Store(SqlLikes):
@@ -59,7 +59,7 @@ async def test_concurrent_misses_share_a_statement(
             return super().statuses(request)
 
     def queued():
-        groups = [*likes.api._lookup_groups, *likes.api._load_groups]
+        groups = [*likes.api._engine.source._lookup_groups, *likes.api._engine.source._load_groups]
         queues = [
             [g._queue] if hasattr(g, "_queue") else [s.queue for s in g._loops.values()]
             for g in groups
@@ -183,7 +183,7 @@ async def test_drain_lets_shards_share_transactions(
     open_likes, engine, batch_items, shared, transactions
 ):
     likes, items = open_likes(shards=8, batch_items=batch_items), add_items(engine, range(2, 34))
-    likes.api._shares_commits = shared
+    likes.api._engine.flushing.shares_commits = shared
     for item in items:
         await likes.like(item, "cay")
     statements = record_statements(engine)

@@ -8,7 +8,8 @@ import redis
 from sqlalchemy import text
 
 from fencepost import OutcomeUnknown, Refused
-from fencepost.likes import SqlLikes, base
+from fencepost.likes import SqlLikes
+from fencepost.likes.engine import writer
 from fencepost.likes.protocol import committer
 from support.until import until
 from support.worlds.likes import TABLES, add_item, drifted, rows_of
@@ -36,7 +37,7 @@ class Store(SqlLikes):
 @pytest.fixture
 def store(engine, monkeypatch):
     """A store whose callers always share, and whose turns outlast the test."""
-    monkeypatch.setattr(base, "_MIN_SHARING_CALLERS", 1)
+    monkeypatch.setattr(writer, "_MIN_SHARING_CALLERS", 1)
     monkeypatch.setattr(committer, "TURN_MS", 60_000)
     monkeypatch.setattr(committer, "POLL", 20.0)  # Waiters depend on notifications.
     for item in ITEMS[1:]:
@@ -75,7 +76,7 @@ async def test_one_process_commits_for_those_that_wait(open_likes, store, engine
         asyncio.ensure_future(committed(likes, engine, item, f"u{item}"))
         for item, likes in zip(ITEMS[1:], processes[1:], strict=True)
     ]
-    turn, queue, receipts = processes[0].api._committer.keys
+    turn, queue, receipts = processes[0].api._engine.writer._commits._committer.keys
     await until(lambda: raw.hlen(queue) == len(others))
     assert not any(call.done() for call in others)
     store.unblocked.set()
@@ -88,7 +89,7 @@ async def test_one_process_commits_for_those_that_wait(open_likes, store, engine
 
 
 async def test_few_callers_commit_without_a_turn(open_likes, store, engine, monkeypatch):
-    monkeypatch.setattr(base, "_MIN_SHARING_CALLERS", 3)
+    monkeypatch.setattr(writer, "_MIN_SHARING_CALLERS", 3)
     likes = open_likes(store)
     await asyncio.gather(*(committed(likes, engine, item, "ann") for item in (1, 2)))
     assert store.shared == []
@@ -97,7 +98,7 @@ async def test_few_callers_commit_without_a_turn(open_likes, store, engine, monk
 async def test_turn_of_a_crashed_process_expires(open_likes, store, engine, raw, monkeypatch):
     monkeypatch.setattr(committer, "POLL", 0.01)
     likes = open_likes(store)
-    turn, queue, _ = likes.api._committer.keys
+    turn, queue, _ = likes.api._engine.writer._commits._committer.keys
     raw.set(turn, "crashed")
     waiting = asyncio.ensure_future(committed(likes, engine, 1, "ann"))
     await until(lambda: raw.hlen(queue))
@@ -110,14 +111,16 @@ async def test_caller_commits_itself_if_no_turn_comes(open_likes, store, raw, mo
     monkeypatch.setattr(committer, "TURN_MS", 10)
     monkeypatch.setattr(committer, "POLL", 0.01)
     likes = open_likes(store)
-    raw.set(likes.api._committer.keys[0], "another process always wins", ex=600)
+    raw.set(
+        likes.api._engine.writer._commits._committer.keys[0], "another process always wins", ex=600
+    )
     assert (await committed(likes, store.engine, 1, "ann")).changed
     assert store.shared == []
 
 
 async def test_unreadable_request_is_left_to_its_sender(open_likes, store, engine, raw):
     likes = open_likes(store)
-    raw.hset(likes.api._committer.keys[1], "newer", '{"format": 2}')
+    raw.hset(likes.api._engine.writer._commits._committer.keys[1], "newer", '{"format": 2}')
     assert (await committed(likes, engine, 1, "ann")).changed
     assert store.shared == [{"ann"}]
 

@@ -402,7 +402,9 @@ async def test_callers_share_transactions_one_at_a_time(
 
 def waiting_in(likes: Any) -> int:
     """How many callers wait for the next group."""
-    return sum(len(loop.queue) for loop in likes._commit_groups[0]._loops.values())
+    return sum(
+        len(loop.queue) for loop in likes._engine.writer._commits._shard_groups[0]._loops.values()
+    )
 
 
 def test_threads_share_transactions_one_at_a_time(
@@ -422,7 +424,7 @@ def test_threads_share_transactions_one_at_a_time(
             first = pool.submit(caller, "first")
             assert store.begun.wait(30)
             others = [pool.submit(caller, f"u{number}") for number in range(15)]
-            group = likes._commit_groups[0]
+            group = likes._engine.writer._commits._shard_groups[0]
             until_sync(lambda: len(group._queue) == 15)
             assert not first.done()
             store.unblocked.set()
@@ -1107,6 +1109,10 @@ async def test_check_rejects_a_wrong_shard_count_or_eviction_policy(
 
 
 def test_invalid_replication_options_are_rejected() -> None:
-    for invalid in ({"replicas": 0}, {"replicated": "tape"}, {"replicas": -1, "replicated": "aof"}):
+    for invalid in (
+        {"replicas": 0, "replicated": "memory"},
+        {"replicated": "tape"},
+        {"replicas": -1, "replicated": "aof"},
+    ):
         with pytest.raises(Refused):
             LikeOptions(**invalid)  # type: ignore[arg-type]

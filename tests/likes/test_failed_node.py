@@ -20,7 +20,7 @@ async def like_and_kill(likes, nodes, engine):
     """Leave a like pending on each node, kill one, and return the items (healthy, lost)."""
     items = {}
     for item in range(2, 40):
-        key = likes.api._shards[likes.api._find(item)[1]].keys.due
+        key = likes.api._shards[likes.api._engine.shards.find(item)[1]].keys.due
         items.setdefault(nodes.owner(nodes.execute(0, "CLUSTER", "KEYSLOT", key)), item)
     for item in items.values():
         add_item(engine, item)

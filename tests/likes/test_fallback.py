@@ -18,7 +18,8 @@ from fencepost import (
     Unavailable,
     UnknownItem,
 )
-from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, fallback
+from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
+from fencepost.likes.engine import fallback
 from support.servers.valkey import ServerProcess
 from support.until import until
 from support.worlds.likes import TABLES, add_item, rows_of

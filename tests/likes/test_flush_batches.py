@@ -86,7 +86,9 @@ async def test_shards_that_exceed_their_share_of_a_transaction_share_another(
     if control:
         monkeypatch.setattr(flusher, "_flush_group", share_once)
     likes = open_likes(shards=4, flush_delay=0, batch_changes=20)
-    by_shard = {likes.api._find(item)[1]: item for item in add_items(engine, range(2, 42))}
+    by_shard = {
+        likes.api._engine.shards.find(item)[1]: item for item in add_items(engine, range(2, 42))
+    }
     for number, item in by_shard.items():
         for user in range(7 if number < 2 else 1):
             await likes.like(item, f"u{user}")
@@ -127,7 +129,7 @@ async def test_changes_that_become_due_during_a_slow_transaction_share_the_next(
 
     def make_half_due_at(ms):
         for item in items[20:]:
-            client.command("ZADD", likes.api._shard_of(str(item)).keys.due, ms, item)
+            client.command("ZADD", likes.api._engine.shards.of(str(item)).keys.due, ms, item)
 
     def take_ten_minutes():
         make_half_due_at(0)

@@ -111,14 +111,14 @@ def test_control_liked_by_without_hints_needs_a_flush(client: Client, likes: Lik
 
 @only_sqlite
 def test_like_succeeds_when_its_hint_fails(client: Client, likes: Likes) -> None:
-    client.command("SET", likes._hint("ann"), "wrong type")
+    client.command("SET", likes._engine.shards.hint_key("ann"), "wrong type")
     assert likes.like(1, "ann").changed
     assert likes.status(1, "ann").liked
 
 
 @only_sqlite
 def test_old_hints_of_an_active_user_are_trimmed(client: Client, likes: Likes) -> None:
-    key = likes._hint("ann")
+    key = likes._engine.shards.hint_key("ann")
     run_sync(client.port.all(hint(key, "1", time.time() - 61)))
     likes.like(2, "ann")
     assert client.command("ZRANGE", key, 0, -1) == [b"2"]

@@ -8,7 +8,8 @@ import pytest
 import sqlalchemy as sa
 
 from fencepost import Overloaded
-from fencepost.likes import LikeStatus, SqlLikes, fallback
+from fencepost.likes import LikeStatus, SqlLikes
+from fencepost.likes.engine import fallback
 from fencepost.likes.protocol import flush
 from fencepost.likes.sql import row_locks
 from fencepost.likes.store import Change, CommitRequest, Committed, ItemBatch, ShardId

@@ -53,7 +53,7 @@ async def test_changes_lost_to_flushall_are_reported(store: SqlLikes) -> None:
             await likes.like(3, "ann")
             await client.command("FLUSHALL")
             assert (await likes.status(1, "cid")).count == 2, "the item is reloaded from SQL"
-            await asyncio.gather(*likes._reports)
+            await asyncio.gather(*likes._engine.waits.spawned)
             assert [(event.count, set(event.items)) for event in lost_in(events)] == [
                 (3, {"1", "2", "3"})
             ]
@@ -66,7 +66,7 @@ async def test_losses_in_idle_shards_are_reported(store: SqlLikes) -> None:
     with ServerProcess("valkey") as server:
         async with AsyncClient.from_url(server.url) as client:
             likes = client.likes("activities", store=store, options=options)
-            assert len({likes._find(item)[1] for item in (1, 2, 3)}) == 3
+            assert len({likes._engine.shards.find(item)[1] for item in (1, 2, 3)}) == 3
             for item in (1, 2, 3):
                 await likes.like(item, "ann")
             await client.command("FLUSHALL")
@@ -82,7 +82,7 @@ async def test_changes_that_survive_a_restart_are_not_reported(store: SqlLikes) 
             await likes.like(1, "ann")
             server.restart()
             assert (await likes.status(1, "ann")).liked, "the journal came back and was flushed"
-            await asyncio.gather(*likes._reports)
+            await asyncio.gather(*likes._engine.waits.spawned)
             assert lost_in(events) == []
 
 
@@ -103,7 +103,7 @@ async def test_superseded_changes_are_not_reported(
         await client.command("DEL", likes._shards[0].keys.epoch_record)
         assert not (await likes.status(1, "ann")).liked
         await likes.like(2, "ann")
-        await asyncio.gather(*likes._reports)
+        await asyncio.gather(*likes._engine.waits.spawned)
         assert lost_in(events) == []
 
 

@@ -45,7 +45,7 @@ async def likes(server_url: str, namespace: str, engine: Engine) -> AsyncIterato
 
 def calls_of(likes: AsyncLikes, lost: str = "") -> Counter[str]:
     """Count calls by name. A ``set`` with several changes is "merged". ``lost`` gets no replies."""
-    port, counts = likes._request_io, Counter[str]()
+    port, counts = likes._engine.waits.request_io, Counter[str]()
     run = port._run
 
     async def counting(call: Any) -> Any:
@@ -73,14 +73,16 @@ async def test_concurrent_likes_take_two_calls_and_get_distinct_counts(likes: As
 async def test_control_unmerged_likes_take_a_call_each(
     likes: AsyncLikes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(likes._batcher, "put", send_changes)
+    monkeypatch.setattr(likes._engine.writer, "_send", send_changes)
     counts = calls_of(likes)
     await asyncio.gather(*(likes.like(1, f"u{n}") for n in range(50)))
     assert counts == {"set": 50}
 
 
 async def test_returning_callers_are_merged_again(likes: AsyncLikes) -> None:
-    likes._pressure.next_poll = float("inf")  # A caller that polls the backlog misses its batch.
+    likes._engine.flushing.pressure.next_poll = float(
+        "inf"
+    )  # A caller that polls the backlog misses its batch.
     counts = calls_of(likes)
 
     async def clicks(user: str) -> None:

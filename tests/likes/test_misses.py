@@ -147,7 +147,7 @@ def test_items_are_loaded_although_each_event_loop_ends(server_url, namespace, e
 async def test_large_item_is_loaded_while_small_ones_keep_arriving(open_likes, engine, monkeypatch):
     monkeypatch.setattr(loader, "_LIKERS_PER_BATCH", 100)
     add_item(engine, 2, *LIKERS)
-    queue, loads = open_likes().api._loader, []
+    queue, loads = open_likes().api._engine.source.loader, []
 
     async def record(io, items, **_):
         loads.extend(items)
@@ -166,7 +166,7 @@ async def test_large_item_is_loaded_while_small_ones_keep_arriving(open_likes, e
 
 @pytest.mark.parametrize(("count", "due"), [(None, True), (1000, False)], ids=["likes", "reads"])
 async def test_likes_pay_for_a_load_sooner_than_reads(open_likes, count, due):
-    queue, shared_by = open_likes().api._loader, 100
+    queue, shared_by = open_likes().api._engine.source.loader, 100
     queue.charge({"1": 1000}, shared_by, 0)
     for _ in range(10):
         queue.charge({"1": count}, shared_by, 0)
@@ -213,7 +213,7 @@ async def test_slow_statement_does_not_hold_up_other_misses(open_likes, engine):
     slow = asyncio.ensure_future(likes.status_many([2]))
     try:
         await until(started.is_set)
-        await until(lambda: likes.api._lookup_group_index(likes.api._io.now()))
+        await until(lambda: likes.api._engine.source._lookup_group_index(likes.api._io.now()))
         assert await likes.status(1) == LikeStatus(False, 0)
         assert not slow.done()
     finally:

@@ -9,7 +9,7 @@ import pytest
 
 from fencepost.errors import Refused, UnknownItem
 from fencepost.likes import LikeStatus
-from fencepost.likes.protocol import pages
+from fencepost.likes.protocol import cached
 from fencepost.likes.protocol.layout import viewer_of
 from fencepost.wire.base import BaseServer
 from likes.explored.mutants import edited
@@ -78,7 +78,7 @@ async def requests_for_a_page(likes, engine, monkeypatch, *, warm=True):
 async def test_warm_page_is_one_mget(open_likes, engine, monkeypatch, warm):
     likes = open_likes(shards=16)
     requests = await requests_for_a_page(likes, engine, monkeypatch, warm=warm)
-    expected = ["MGET"] * (16 if likes.api._pages.per_shard else 1)
+    expected = ["MGET"] * (16 if likes.api._engine.cache.per_shard else 1)
     assert ([request[0] for request in requests] == expected) is warm
 
 
@@ -113,8 +113,8 @@ async def test_long_page_keeps_its_order(open_likes, engine):
 async def test_page_is_split_by_shard_on_a_cluster(open_likes, engine, cluster, hidden):
     items = add_items(engine, range(2, 60))
     likes = open_likes(url=cluster.url, shards=16)
-    assert likes.api._pages.per_shard
-    likes.api._pages.per_shard = not hidden
+    assert likes.api._engine.cache.per_shard
+    likes.api._engine.cache.per_shard = not hidden
     await likes.unlike(50, "ann")
     expected = dict.fromkeys(items, LikeStatus(True, 2)) | {50: LikeStatus(False, 1)}
     assert await likes.status_many(items, "ann") == expected
@@ -128,9 +128,9 @@ async def test_reader_notices_that_one_server_has_slots(open_likes, engine, clus
         await likes.check()
         if len({shard.known.server for shard in likes.api._shards}) == 1:
             break
-    likes.api._pages.per_shard = False
+    likes.api._engine.cache.per_shard = False
     assert await likes.status_many(items, "ann") == dict.fromkeys(items, LikeStatus(True, 2))
-    assert likes.api._pages.per_shard
+    assert likes.api._engine.cache.per_shard
 
 
 @pytest.mark.parametrize("per_shard", [False, True])
@@ -138,7 +138,7 @@ async def test_reader_notices_that_one_server_has_slots(open_likes, engine, clus
 async def test_concurrent_pages_get_their_own_answers(open_likes, engine, per_shard, cached):
     items = [add_item(engine, item, f"u{item}") for item in range(2, 12)]
     likes = open_likes(memory=None if cached == "likers" else 0)
-    likes.api._pages.per_shard = per_shard
+    likes.api._engine.cache.per_shard = per_shard
     requests = [(items[:n], user) for n in items for user in (f"u{n}", None, "u2")]
     await likes.preload(items if cached == "likers" else [])
     for item in items if cached == "counts" else ():
@@ -185,7 +185,7 @@ async def test_remembered_head_is_used_only_while_it_is_current(
     await likes.preload([2])
     assert await likes.status(2, "ann") == LikeStatus(True, 1)
     right = await change(likes, likes.api._shards[0].keys, client, engine)
-    with edited("pages._unchanged", [(check, "True")]) if control else contextlib.nullcontext():
+    with edited("cached._unchanged", [(check, "True")]) if control else contextlib.nullcontext():
         found = await likes.status(2, user)
     assert (found == LikeStatus(user is not None, right.count)) is not control
 
@@ -196,7 +196,7 @@ async def test_head_of_an_earlier_epoch_is_not_remembered(open_likes, engine, cl
     likes = open_likes(shards=1)
     await likes.preload([2])
     right = await start_new_epoch(likes, likes.api._shards[0].keys, client, engine)
-    unchecked = edited("pages.PageReader._interpret", [(" and cached is not None", "")])
+    unchecked = edited("cached.CacheReader._interpret", [(" and cached is not None", "")])
     with unchecked if control else contextlib.nullcontext():
         assert await likes.status(2, "ann") == right
     assert (await likes.status(2, "ann") == right) is not control
@@ -212,12 +212,12 @@ async def test_id_that_equals_a_remembered_one_is_still_refused(open_likes, alia
 
 
 async def test_process_remembers_a_bounded_number_of_heads(open_likes, engine, monkeypatch):
-    monkeypatch.setattr(pages, "_MAX_REMEMBERED", 4)
+    monkeypatch.setattr(cached, "_MAX_REMEMBERED", 4)
     likes, items = open_likes(), add_items(engine, range(2, 22))
     await likes.preload(items[:10])
     for _ in range(2):
         assert await likes.status_many(items, "ann") == dict.fromkeys(items, LikeStatus(True, 2))
-        assert 0 < len(likes.api._pages._remembered) <= 4
+        assert 0 < len(likes.api._engine.cache._remembered) <= 4
 
 
 async def test_page_requests_the_keys_that_loads_write(open_likes, engine, namespace, monkeypatch):

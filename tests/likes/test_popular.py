@@ -212,7 +212,7 @@ async def test_outgrown_item_is_queued_again_only_after_more_growth(
 ):
     """An item that the budget refuses keeps dropping buckets. The second case is the control."""
     monkeypatch.setattr(loader, "_MIN_GROWTH", growth)
-    queue = open_likes().api._loader
+    queue = open_likes().api._engine.source.loader
     assert sum(queue.queue_outgrown("1", count) for count in range(100, 130)) == loads
 
 
@@ -393,7 +393,7 @@ async def test_forget_user_removes_the_id_from_every_key(open_likes, engine, sto
         await likes.preload([2])
     await likes.like(2, "zelda")
     assert "zelda" in str(stored())
-    keys = likes.api._shards[likes.api._find(2)[1]].keys
+    keys = likes.api._shards[likes.api._engine.shards.find(2)[1]].keys
     if state == "bucket lost":
         client.command("DEL", keys.bucket("2", zlib.crc32(b"zelda") & 15))
     elif state in ("head lost", "new epoch"):

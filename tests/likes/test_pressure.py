@@ -558,7 +558,7 @@ async def test_likes_between_polls_send_no_extra_commands(engine: Engine) -> Non
             )
             await likes.preload([1])
             await likes.like(1, "u")
-            likes._pressure.next_poll = float("inf")
+            likes._engine.flushing.pressure.next_poll = float("inf")
             before = await client.command("INFO", "commandstats")
             for number in range(50):
                 await likes.set(1, f"v{number}", liked=True)

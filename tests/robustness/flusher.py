@@ -29,7 +29,7 @@ async def main(data: str, url: str, namespace: str, database: str, broken_ack: s
     async with open_client(settings) as client:
         likes = open_likes(client, open_store(engine))
         if broken_ack:
-            for shard in likes._flush_shards:
+            for shard in likes._engine.flushing.shards:
                 object.__setattr__(shard, "scripts", BROKEN_ACK)
         async with likes.flusher(drain=0.0):
             print("flushing", flush=True)

@@ -17,6 +17,7 @@ from fencepost.campus.logs import log
 from fencepost.errors import ConfigMismatch, FencepostError
 from fencepost.jobs import outbox
 from fencepost.journal.stalls import Stall, read_stalls
+from fencepost.likes.base import engine_of
 from fencepost.likes.sql import schema as likes_schema
 from fencepost.sql import fence, guards
 
@@ -66,7 +67,7 @@ async def _is_replaced(campus: Campus) -> bool:
     """Return whether another database has adopted the journal."""
     try:
         async with asyncio.timeout(PROBE_TIMEOUT):
-            await campus.likes._owner.verify(campus.client.port)  # noqa: SLF001
+            await engine_of(campus.likes).shards.owner.verify(campus.client.port)
     except (FencepostError, SQLAlchemyError, TimeoutError) as error:
         return isinstance(error, ConfigMismatch)  # The other probes report an outage.
     return False

@@ -25,6 +25,7 @@ from fencepost.campus.service import Campus
 from fencepost.campus.web.render import zone
 from fencepost.errors import ConfigMismatch, FencepostError, Refused, Unavailable
 from fencepost.hotkeys import HotKeysOptions
+from fencepost.likes.base import engine_of
 from fencepost.server import installation, start
 from fencepost.server.directory import server_folder
 from fencepost.server.format import ensure_format
@@ -126,7 +127,7 @@ def _inspect_database(engine: Engine, namespace: str) -> int | None:
 async def _require_own_database(client: AsyncClient, likes: AsyncLikes, *, is_new: bool) -> None:
     """Refuse a database that does not belong with the server. It need not have any tables."""
     try:
-        await likes._owner.examine(client.port)  # noqa: SLF001
+        await engine_of(likes).shards.owner.examine(client.port)
     except Refused as error:
         if isinstance(error, ConfigMismatch) or not is_new:
             raise

@@ -162,7 +162,9 @@ def _parse_ids(cache: AnyLikes, item: str | None, user: str | None) -> tuple[Id 
         except ValueError:
             raise click.BadParameter(f"{text!r} is not a valid id", param_hint=option) from None
 
-    store = cache._store  # noqa: SLF001
+    from fencepost.likes.base import engine_of
+
+    store = engine_of(cache).shards.store
     return parse("--item", item, store.item_id), parse("--user", user, store.user_id)
 
 

@@ -12,7 +12,7 @@ from typing import Final
 from fencepost._core.port import Port
 from fencepost._core.tick_batch import TickBatcher
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes.protocol.pages import Page, PageReader, Route, Values
+from fencepost.likes.protocol.cached import PageKeys, Route, Values, read_merged, read_split
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import Changes, send_changes
 from fencepost.likes.scripts import SetReply
@@ -41,23 +41,23 @@ class LikeBatcher(TickBatcher[_Key, _Arguments, _Replies]):
         return [[*islice(replies, len(request[-1]))] for request in batch]
 
 
-class PageBatcher(TickBatcher[Route, tuple[Port, Page], Values]):
+class PageBatcher(TickBatcher[Route, tuple[Port, PageKeys], Values]):
     """Lets concurrent pages share their requests, where each needs one per shard."""
 
-    def __init__(self, reader: PageReader) -> None:
+    def __init__(self, shards: Sequence[Shard]) -> None:
         super().__init__(max_batch=32)  # The server reads one batch while the next is prepared.
-        self._reader = reader
+        self._shards = shards
 
-    def put(self, io: Port, route: Route, page: Page) -> Awaitable[Values]:
-        """Read a page as ``PageReader.read_split`` does, but in a batch if possible."""
+    def put(self, io: Port, route: Route, page: PageKeys) -> Awaitable[Values]:
+        """Read a page as ``read_split`` does, but in a batch if possible."""
         if len(page.items) > _MAX_MERGED_PAGE:
-            return self._reader.read_split(io, route, page)
+            return read_split(self._shards, io, route, page)
         return self.submit(route, (io, page))
 
-    def send_one(self, key: Route, request: tuple[Port, Page]) -> Awaitable[Values]:
-        return self._reader.read_split(request[0], key, request[1])
+    def send_one(self, key: Route, request: tuple[Port, PageKeys]) -> Awaitable[Values]:
+        return read_split(self._shards, request[0], key, request[1])
 
     def send_batch(
-        self, key: Route, batch: Sequence[tuple[Port, Page]]
+        self, key: Route, batch: Sequence[tuple[Port, PageKeys]]
     ) -> Awaitable[Sequence[Values]]:
-        return self._reader.read_merged(batch[0][0], key, [page for _, page in batch])
+        return read_merged(self._shards, batch[0][0], key, [page for _, page in batch])

@@ -14,6 +14,7 @@ from fencepost.cache.write_behind import AsyncWriteBehind, WriteBehind
 from fencepost.client import AsyncClient, Client
 from fencepost.errors import Refused
 from fencepost.likes import AsyncLikes, Likes, LikeStore
+from fencepost.likes.base import engine_of, set_engine
 from fencepost.wire.config import configure
 
 
@@ -64,8 +65,7 @@ def _reset(component: Any, stores: Mapping[str, LikeStore]) -> None:
     # A journal remembers epochs that the next test's database may lack, so it is constructed again.
     construct = component.__init__
     if isinstance(component, Likes | AsyncLikes):
-        store = stores.get(component.name, component._store)
-        construct(component._client, component.name, store=store, options=component.options)
+        set_engine(component, engine_of(component).rebuilt(stores.get(component.name)))
     elif isinstance(component, WriteBehind | AsyncWriteBehind):
         shard = component._shards[0]
         construct(component._cache, shard.save, shard.store, component.options)

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from fencepost._core.keys import like_shard
@@ -19,10 +20,11 @@ from fencepost.journal.protocol import ERA
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import audit, committer, durable, lifecycle, misses
 from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.cached import CacheReader
 from fencepost.likes.protocol.flush import acknowledge
 from fencepost.likes.protocol.likers import Sizes, load_likers
 from fencepost.likes.protocol.load import load_many
-from fencepost.likes.protocol.pages import Misses, PageReader
+from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.rows import RowQuery
 from fencepost.likes.protocol.shard import LoadRequest, Masks
 from fencepost.likes.protocol.state import Shard, ShardEpoch
@@ -340,14 +342,15 @@ class LikesWorld:
                 )
                 for o in others
             ]
-            return (await reader.look_up(io, [*sharing, lookup]))[-1]
+            return (await misses.look_up(io, False, [*sharing, lookup]))[-1]
 
         shard = self.own(shard)
-        shared = Misses(look_up, partial(load_many, io), lambda *_: None)
-        reader = PageReader([shard], shared, False)
-        found = await reader.read(
-            io, reader.locate(self.items), None if user is None else str(user)
+        shared = SimpleNamespace(
+            look_up=look_up, load=partial(load_many, io), charge=lambda *_: None
         )
+        cache = CacheReader([shard], per_shard=False)
+        reader = PageReader([shard], cache, shared)
+        found = await reader.read(io, cache.locate(self.items), None if user is None else str(user))
         return [status and (status.liked, status.count) for status in found]
 
     def page(self, user: int | None = 1, *others: misses.Lookup, tries: int = 1) -> Protocol:

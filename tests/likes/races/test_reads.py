@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost import AsyncClient, Client
 from fencepost.errors import UnknownItem
-from fencepost.likes import AsyncSqlLikes, LikeOptions, aio
+from fencepost.likes import AsyncSqlLikes, LikeOptions
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.store import Statuses, StatusRequest
 from likes.races.common_design import SENTINEL, CommonDesign
@@ -196,7 +196,7 @@ def test_unknown_ids_are_looked_up_in_batches(lab: Lab) -> None:
 
 @pytest.mark.race(number=38)
 def test_control_unknown_ids_take_a_query_each(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(aio, "MAX_GROUP", 1)
+    monkeypatch.setattr("fencepost.likes.engine.waits.MAX_GROUP", 1)
     assert like_unknown_ids(lab) >= 105
 
 

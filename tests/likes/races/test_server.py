@@ -79,7 +79,7 @@ async def test_restart_without_its_data(engine: Engine) -> None:
             assert (await likes.like(3, "bob", durability="committed")).count == 2
             server.restart()
             assert await likes.status(1, "bob") == LikeStatus(False, 1)
-            await asyncio.gather(*likes._reports)
+            await asyncio.gather(*likes._engine.waits.spawned)
             assert await likes.status(2, "ann") == LikeStatus(True, 1)
             assert await likes.status(3, "bob") == LikeStatus(True, 2)
             assert (await likes.like(1, "bob")).changed  # the second click counts, once
@@ -204,7 +204,7 @@ async def test_client_follows_the_failover_and_reports_the_loss(pair: Pair, engi
         await likes.like(3, "eve", durability="committed")
         pair.fail_over()
         assert await likes.status(1, "cid") == LikeStatus(True, 3)
-        await asyncio.gather(*likes._reports)
+        await asyncio.gather(*likes._engine.waits.spawned)
         assert await likes.status(2, "ann") == LikeStatus(True, 1)
         assert await likes.status(3, "eve") == LikeStatus(True, 2)
         assert await likes.drain() == 0
@@ -476,7 +476,7 @@ def test_user_index_in_another_slot(engine: Engine, server_url: str, namespace: 
         assert likes.status(2, "bob").liked
         assert likes.drain() == 0
         assert likes.liked_by("bob").items == [2, 1]
-        client.command("DEL", likes._hint("bob"))
+        client.command("DEL", likes._engine.shards.hint_key("bob"))
         assert likes.liked_by("bob").items == [2, 1]
 
 

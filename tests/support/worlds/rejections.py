@@ -1,7 +1,5 @@
 """Likes and write-behind on one SQLite file that rejects chosen users and keys."""
 
-from functools import partial
-
 from sqlalchemy import text
 
 from fencepost.journal.flusher import drain_all
@@ -17,9 +15,12 @@ async def flush_until_it_fails(likes):
 
     Unlike ``AsyncLikes.drain``, this never interrupts a slow flush, which would stay in progress.
     """
-    flush, within = partial(likes._flush, likes._io), 0.02
+    flush = likes._engine.flushing.flush
+    within = 0.02
     while True:
-        left = await drain_all(likes._io, likes._shards, flush, likes._flush_stats, within)
+        left = await drain_all(
+            likes._io, likes._shards, flush, likes._engine.flushing.stats, within
+        )
         if not left or (await likes.backlog()).failure:
             return left
         within *= 2  # A busy machine may not have started a flush in time.

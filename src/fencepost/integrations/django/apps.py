@@ -83,10 +83,10 @@ def forget_flushed_likes(using: str, **details: object) -> None:
     if "plan" in details or _is_test_database(connections[using]):
         return
     for schema in map(LikeModels, project_settings().get("LIKES", ())):
-        from fencepost.integrations.django.likes import get_likes
+        from fencepost.integrations.django.likes import api, get_likes
 
         if schema.using == using and not schema.objects(schema.item_model).exists():
-            get_likes(schema.name)._cleanup.forget_all()  # noqa: SLF001
+            api.forget_all(get_likes(schema.name))
 
 
 def _is_test_database(connection: Any) -> bool:

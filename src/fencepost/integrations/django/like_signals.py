@@ -30,9 +30,9 @@ _schemas: Final[list[LikeModels]] = []
 
 
 def _submit(deletions: Deletions) -> None:
-    from fencepost.integrations.django.likes import get_likes  # It needs the sql extra.
+    from fencepost.integrations.django.likes import api, get_likes  # It needs the sql extra.
 
-    get_likes(deletions.name)._cleanup.submit(deletions)
+    api.submit_deletions(get_likes(deletions.name), deletions)
 
 
 def connect(setting: str = "FENCEPOST", **_: object) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any, Final
 from unittest import mock
 
@@ -15,12 +14,13 @@ from asgiref.sync import sync_to_async
 from django.db import IntegrityError, models, transaction
 from django.utils import timezone
 
-from fencepost._core.port import Port
 from fencepost.integrations.django import likes as registry
 from fencepost.integrations.django.like_models import LikeModels, evaluate
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.journal.protocol import ShardId
-from fencepost.likes import AsyncLikes
+from fencepost.likes import Durability, LikeResult
+from fencepost.likes.base import engine_of, set_engine
+from fencepost.likes.engine.assembly import LikeEngine
 from fencepost.likes.store import Change, Committed, Id, Inspected, ItemBatch, Poisoned, Snapshot
 
 _CONVERSIONS: Final = ("item_key", "user_key", "item_id", "user_id", "in_transaction", "excluded")
@@ -34,33 +34,47 @@ def write_through(epochs: dict[object, int]) -> Iterator[None]:
     instance = registry._instance
 
     def convert(likes: Any) -> Any:
-        if not isinstance(likes._store, _OrmStore):
-            construct = partial(likes.__init__, likes._client, likes.name, options=likes.options)
-            stack.callback(construct, store=likes._store)
-            store = _OrmStore(likes._store.schema, epochs, isinstance(likes, AsyncLikes))
-            # A background load could not see the test's transaction.
-            construct(store=store, options=replace(likes.options, memory=0))
-            stack.enter_context(mock.patch.object(likes, "_set", partial(_set_and_save, likes)))
+        original = engine_of(likes)
+        if not isinstance(original.shards.store, _OrmStore):
+            set_engine(likes, _test_engine(original, epochs))
+            stack.callback(set_engine, likes, original.rebuilt())
         return likes
 
     with contextlib.ExitStack() as stack:
         for likes in list(registry._instances.values()):
-            if not likes._client.closed:
+            if not engine_of(likes).client.closed:
                 convert(likes)
         with mock.patch.object(registry, "_instance", lambda *args: convert(instance(*args))):
             yield
 
 
-async def _set_and_save(
-    likes: Any, io: Port, item: Id, user: Id, liked: bool, durability: str, *send: Any
-) -> Any:
-    if durability == "replicated":  # The temporary server has no replicas.
-        durability = "behind"
-    result = await type(likes)._set(likes, io, item, user, liked, durability, *send)
-    key, number = likes._find(item)
-    await likes._flush(io, number, [key])
-    await likes._invalidate(io, item)  # A savepoint may still roll the row back.
-    return result
+def _test_engine(original: Any, epochs: dict[object, int]) -> LikeEngine:
+    shards = original.shards
+    is_async = original.waits.is_async
+    store: Any = _OrmStore(shards.store.schema, epochs, is_async)
+    # A background load could not see the test's transaction.
+    options = replace(shards.options, memory=0)
+    build = LikeEngine.for_asyncio if is_async else LikeEngine.for_threads
+    engine = build(original.client, shards.name, store, options)
+    engine.wrap_writer(_SavingWriter)
+    return engine
+
+
+class _SavingWriter:
+    """Wraps an engine's writer, and saves each change before the call returns."""
+
+    def __init__(self, engine: LikeEngine) -> None:
+        self._engine = engine
+        self._writer = engine.writer
+
+    async def set(self, item: Any, user: Any, liked: bool, durability: Durability) -> LikeResult:
+        if durability == "replicated":  # The temporary server has no replicas.
+            durability = "behind"
+        result = await self._writer.set(item, user, liked, durability)
+        key, number = self._engine.shards.find(item)
+        await self._engine.flushing.flush(number, [key])
+        await self._engine.maintenance.invalidate(item)  # A savepoint may still roll the row back.
+        return result
 
 
 class _OrmStore:

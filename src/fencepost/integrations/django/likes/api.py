@@ -13,17 +13,18 @@ from asgiref.sync import sync_to_async
 from django.db import models, transaction
 
 from fencepost._context import SyncContext
+from fencepost._core.port import run_sync
 from fencepost._core.text import printable
 from fencepost.errors import Refused, UnknownItem
 from fencepost.integrations.django import like_deletions
 from fencepost.integrations.django.likes import queries
 from fencepost.integrations.django.likes.atomic import AtomicBlock
-from fencepost.integrations.django.likes.cleanup import Cleanup
 from fencepost.integrations.django.likes.store import ModelStore
-from fencepost.likes import AsyncLikes, LikeOptions, LikeStatus
-from fencepost.likes.fallback import FAILURES
+from fencepost.likes import AsyncLikes, LikeOptions, Likes, LikeStatus
+from fencepost.likes.base import LikesBase, engine_of
+from fencepost.likes.engine.assembly import LikeEngine
+from fencepost.likes.engine.fallback import FAILURES
 from fencepost.likes.store import Id
-from fencepost.likes.transactions import TransactionLikes
 from fencepost.observe import LogLimit
 
 M = TypeVar("M")
@@ -32,7 +33,7 @@ _fallback_log: Final = LogLimit(interval=60.0)
 _NO_LIKES: Final = LikeStatus(False, 0)
 
 
-class ModelLikes(TransactionLikes):
+class ModelLikes(Likes):
     """``Likes`` for Django models, which also works inside transactions. Use ``get_likes``."""
 
     _store: ModelStore
@@ -45,8 +46,8 @@ class ModelLikes(TransactionLikes):
         store: ModelStore,
         options: LikeOptions | None = None,
     ) -> None:
-        super().__init__(client, name, store=store, options=options, caller=AtomicBlock(store))
-        self._cleanup = Cleanup(self)
+        engine = LikeEngine.for_threads(client, name, store, options, AtomicBlock(store))
+        LikesBase.__init__(self, engine)
 
     def attach(
         self, objects: Iterable[M], user: Any = None, *, to_attr: str = "like_status"
@@ -80,21 +81,23 @@ class ModelLikes(TransactionLikes):
             return
         item = store.item_id(store.item_key(item))
         (remove or partial(store.remove_item, self._shards[0].shard_id, item))()
-        like_deletions.after_commit(store.schema, self._cleanup.submit, items=[item])
+        like_deletions.after_commit(store.schema, partial(submit_deletions, self), items=[item])
 
     def forget_user(self, user: Id) -> int:
         """Remove a user's likes and dead letters, but keep the user. Return the likes removed."""
-        store, schema = self._store, self._store.schema
-        if not store.in_transaction():
+        store = self._store
+        schema = store.schema
+        caller = self._engine.transaction
+        if caller is None or not store.in_transaction():
             return super().forget_user(user)
         user = store.user_id(store.user_key(user))
-        removed = self.blocked_likes_of(user, schema.item_ids(schema.likes(users=[user])))
+        removed = caller.blocked_likes_of(user, schema.item_ids(schema.likes(users=[user])))
         if removed is None:
             return super().forget_user(user)
         saved = like_deletions.lock_liked_items(schema, user)
         schema.add_to_counts(saved, -1)
         schema.remove(schema.likes(users=[user]))
-        like_deletions.after_commit(schema, self._cleanup.submit, changed=saved)
+        like_deletions.after_commit(schema, partial(submit_deletions, self), changed=saved)
         transaction.on_commit(partial(super().forget_user, user), schema.using)
         return removed
 
@@ -123,6 +126,17 @@ class AsyncModelLikes(AsyncLikes):
             return page.attach(await self.status_many(page.items, page.user))
         except FAILURES as error:
             return await sync_to_async(page.attach_from_sql)(error)
+
+
+def submit_deletions(likes: ModelLikes, deletions: like_deletions.Deletions) -> None:
+    """Update Redis after the ORM has committed deletions."""
+    cleanup = engine_of(likes).deletions
+    run_sync(cleanup.submit(deletions.items, deletions.users, deletions.changed))
+
+
+def forget_all(likes: ModelLikes) -> None:
+    """Empty the like cache of a database that was emptied."""
+    run_sync(engine_of(likes).deletions.forget_all())
 
 
 class _Page:

@@ -17,33 +17,21 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
-from fencepost._context import SyncContext
-from fencepost._core import commands, validate
 from fencepost._core.port import Port, run_sync
-from fencepost.errors import FencepostError, Refused, UnknownItem
-from fencepost.likes.base import DURABILITIES, Durability, ItemT
-from fencepost.likes.fallback import WouldBlock
-from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import state
-from fencepost.likes.protocol.durable import ChangeRequest
-from fencepost.likes.protocol.load import load_many
-from fencepost.likes.protocol.shard import LoadRequest, LoadResult, unknown_item
+from fencepost.errors import FencepostError, UnknownItem
+from fencepost.likes.engine.fallback import ReadFallback
+from fencepost.likes.engine.reader import ItemT, StatusReader
+from fencepost.likes.engine.shards import ShardSet
+from fencepost.likes.engine.waits import CallerLocks, WouldBlock
+from fencepost.likes.engine.writer import Durability, LikeWriter, validate_change
+from fencepost.likes.protocol.shard import unknown_item
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.protocol.users import pending_items
-from fencepost.likes.store import Id, LikeStore
-from fencepost.likes.sync import Likes
+from fencepost.likes.store import Id
 
 
-class CallerTransaction(Protocol):
+class CallerTransaction(CallerLocks, Protocol):
     """The calling thread's own database transaction, as a framework knows it."""
-
-    @property
-    def is_open(self) -> Callable[[], bool]:
-        """Return whether the caller is in a transaction."""
-
-    @property
-    def blocks_reads(self) -> Callable[[], bool]:
-        """Return whether even a read on another connection could wait for it."""
 
     @property
     def has_new_users(self) -> Callable[[], bool]:
@@ -52,9 +40,6 @@ class CallerTransaction(Protocol):
     @property
     def user_is_missing(self) -> Callable[[Id], bool]:
         """Return whether a user does not exist."""
-
-    def may_hold_locks(self, items: Sequence[Id]) -> bool:
-        """Return whether a flush of the items could wait for it."""
 
     def statuses(
         self, pending: Mapping[Id, Mapping[Id, bool]], user: Id | None
@@ -72,7 +57,7 @@ class CallerTransaction(Protocol):
 class DeferredChange:
     """A change that waits for its caller's commit."""
 
-    likes: TransactionLikes
+    likes: InTransaction
     item: Id
     user: Id
     liked: bool
@@ -83,95 +68,95 @@ class DeferredChange:
         if self.likes.caller.user_is_missing(self.user):
             return
         with contextlib.suppress(UnknownItem):
-            self.likes.set(self.item, self.user, liked=self.liked, durability=self.durability)
+            run_sync(self.likes.set(self.item, self.user, self.liked, self.durability))
 
 
-class TransactionLikes(Likes):
-    """A like cache whose reads and changes work inside the transaction that ``caller`` describes."""
+class InTransaction:
+    """Wraps a sync reader and writer, so that they work inside the transaction of ``caller``."""
 
     def __init__(
         self,
-        client: SyncContext,
-        name: str,
-        *,
-        store: LikeStore,
-        options: LikeOptions | None,
         caller: CallerTransaction,
+        shards: ShardSet,
+        reader: StatusReader,
+        writer: LikeWriter,
+        fallback: ReadFallback,
+        io: Port,
     ) -> None:
-        super().__init__(client, name, store=store, options=options)
         self.caller = caller
+        self._shards = shards
+        self._store = shards.store
+        self._reader = reader
+        self._writer = writer
+        self._fallback = fallback
+        self._io = io
 
     def blocked_likes_of(self, user: Id, saved: Iterable[Id]) -> int | None:
         """Count a user's likes if removing them could wait for the caller. Otherwise return None.
 
         ``saved`` are the items of the user's rows.
         """
-        store, key, items = self._store, self._store.user_key(user), {*self._deferred(), *saved}
-        for shard in self._shards:
+        store = self._store
+        key = store.user_key(user)
+        items = {*self._deferred(), *saved}
+        for shard in self._shards.all:
             items.update(map(store.item_id, run_sync(pending_items(self._io, shard, key))))
         if not self._deferred() and not self.caller.may_hold_locks([*items]):
             return None
-        statuses = run_sync(self._read_uncached(self._io, [*items], user))
+        statuses = run_sync(self._read_uncached([*items], user))
         return sum(status.liked for status in statuses.values())
 
-    async def _set(
-        self,
-        io: Port,
-        item: Any,
-        user: Any,
-        liked: bool,
-        durability: Durability,
-        send: state.SendChanges = state.send_changes,
-        sheds: int = 8,
-    ) -> LikeResult:
+    async def set(self, item: Any, user: Any, liked: bool, durability: Durability) -> LikeResult:
+        """Apply a change now, or after the commit if it could wait for the transaction."""
         store = self._store
         if not self.caller.is_open():
-            return await super()._set(io, item, user, liked, durability, send, sheds)
-        if not isinstance(liked, bool):
-            raise Refused(f"liked must be True or False, got {liked!r}")
-        validate.choice("durability", durability, DURABILITIES)
-        item, user = self._item_id(item), store.user_id(store.user_key(user))
+            return await self._writer.set(item, user, liked, durability)
+        validate_change(liked, durability)
+        item = self._item_id(item)
+        user = store.user_id(store.user_key(user))
         if not (
             item in self._deferred()  # Changes to one item must stay in order.
             or self.caller.has_new_users()
             or (durability == "committed" and self.caller.may_hold_locks([item]))
         ):
             with contextlib.suppress(WouldBlock, UnknownItem):
-                return await super()._set(io, item, user, liked, durability, send, sheds)
-        before = (await self._read_uncached(io, [item], user)).get(item)
+                return await self._writer.set(item, user, liked, durability)
+        before = (await self._read_uncached([item], user)).get(item)
         if before is None:
             raise unknown_item(store.item_key(item))
         self.caller.on_commit(DeferredChange(self, item, user, liked, durability))
         return LikeResult(liked, max(0, before.count + liked - before.liked), liked != before.liked)
 
-    async def _status_many(
-        self, io: Port, items: Iterable[ItemT], user: Any, *, charge: bool = True
+    async def status_many(
+        self, items: Iterable[ItemT], user: Any, *, charge: bool = True
     ) -> dict[ItemT, LikeStatus]:
+        """Return the statuses as the caller's transaction sees them."""
         store = self._store
         if not self.caller.is_open():
-            return await super()._status_many(io, items, user, charge=charge)
-        wanted, deferred = list(items), self._deferred()
+            return await self._reader.status_many(items, user, charge=charge)
+        wanted = list(items)
+        deferred = self._deferred()
         try:
-            cached = await super()._status_many(io, wanted, user, charge=charge)
+            cached = await self._reader.status_many(wanted, user, charge=charge)
         except WouldBlock:
             cached = {}
             if charge:
                 self.caller.on_commit(partial(self._warm, wanted, user))
         if len(cached) == len(wanted) and not deferred:
             return cached
-        ids: dict[Any, Id] = {i: self._item_id(i) for i in filter(self._is_possible, wanted)}
+        ids: dict[Any, Id] = {i: self._item_id(i) for i in filter(self._shards.is_possible, wanted)}
         found: dict[Id, LikeStatus] = {
             ids[item]: status for item, status in cached.items() if ids[item] not in deferred
         }
         user_id = None if user is None else store.user_id(store.user_key(user))
-        found |= await self._read_uncached(io, [*{*ids.values()} - found.keys()], user_id)
+        found |= await self._read_uncached([*{*ids.values()} - found.keys()], user_id)
         return {item: found[item_id] for item, item_id in ids.items() if item_id in found}
 
-    async def _read_uncached(
-        self, io: Port, items: Sequence[Id], user: Id | None
-    ) -> dict[Id, LikeStatus]:
+    async def _read_uncached(self, items: Sequence[Id], user: Id | None) -> dict[Id, LikeStatus]:
         """Read the journals and then the rows. A change that is flushed in between is in both."""
-        store, deferred = self._store, self._deferred()
+        io = self._io
+        store = self._store
+        deferred = self._deferred()
         keys = [*map(store.item_key, items)]
         journals = await self._fallback.journal(io, partial(self._fallback.pending, io, keys))
         pending: dict[Id, dict[Id, bool]] = {item: {} for item in items}
@@ -182,7 +167,7 @@ class TransactionLikes(Likes):
     def _warm(self, items: Sequence[Any], user: Id | None) -> None:
         if not self.caller.is_open():  # A test may run the callback without a commit.
             with contextlib.suppress(FencepostError):
-                self.status_many(items, user)
+                run_sync(self.status_many(items, user))
 
     def _deferred(self) -> dict[Id, dict[Id, bool]]:
         """Return the changes that wait for the caller's commit, by item and user."""
@@ -194,34 +179,3 @@ class TransactionLikes(Likes):
 
     def _item_id(self, item: Any) -> Id:
         return self._store.item_id(self._store.item_key(item))
-
-    # These are the steps at which a read or a change uses another connection.
-
-    async def _join_read(self, group: Any, request: Any) -> Any:
-        if self.caller.blocks_reads():
-            raise WouldBlock
-        return await super()._join_read(group, request)
-
-    async def _join_load(self, requests: Sequence[LoadRequest]) -> Sequence[LoadResult]:
-        store, io = self._store, self._io
-        if not self.caller.is_open():
-            return await super()._join_load(requests)
-        if self.caller.blocks_reads():
-            raise WouldBlock
-        journals = [commands.read("EXISTS", r.shard.keys.journal(r.item)) for r in requests]
-        pending = [r for r, n in zip(requests, await io.all(journals), strict=True) if n]
-        items = self._pages.locate([store.item_id(request.item) for request in pending])
-        # An item that has pending changes but no head is flushed before it is loaded.
-        _, uncached = await self._pages.read_cached(io, items)
-        dirty = [items[n].id for n in uncached]
-        if dirty and self.caller.may_hold_locks([*dirty]):
-            raise WouldBlock
-        # A shared load could be flushing an item that this transaction has locked.
-        return await load_many(io, requests, self._rows_for_likes)
-
-    async def _set_under_pressure(
-        self, io: Port, number: int, request: ChangeRequest
-    ) -> LikeResult | None:
-        if self.caller.may_hold_locks([self._store.item_id(request.item)]):
-            raise WouldBlock
-        return await super()._set_under_pressure(io, number, request)

@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.iterables import batches
-from fencepost._core.keys import shard_number, user_of
+from fencepost._core.keys import user_of
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import (
@@ -30,19 +30,22 @@ from fencepost.errors import (
     ServerError,
     Unavailable,
 )
-from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked, ReadRows
-from fencepost.likes.protocol.pages import Item
+from fencepost.likes.engine.shards import ShardSet
+from fencepost.likes.engine.source import SqlReads
+from fencepost.likes.engine.waits import WouldBlock
+from fencepost.likes.protocol.cached import Item
+from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked
 from fencepost.likes.protocol.rows import RowQuery
-from fencepost.likes.protocol.shard import Shard, shard_of
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import read_version
 from fencepost.observe import LogLimit
+from fencepost.wire.endpoint import Endpoint, endpoint_for_key
 from fencepost.wire.retry import from_server, with_fallback
 
 T = TypeVar("T")
-Statuses = Sequence[LikeStatus | None]
+PageStatuses = Sequence[LikeStatus | None]
 """A status per item, or None for an item that does not exist."""
-Read = Callable[[list[Item]], Awaitable[Statuses]]
+Read = Callable[[list[Item]], Awaitable[PageStatuses]]
 Pending = Mapping[tuple[str, str], bool]
 """The unflushed state of each (item, user)."""
 
@@ -55,51 +58,27 @@ FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded, ServerError, Refused
 """The errors of a read whose arguments are valid. ``Refused`` then concerns the setup."""
 
 
-class WouldBlock(Refused):
-    """The next step could wait for the caller's transaction. Nothing was applied."""
-
-    def __init__(self) -> None:
-        super().__init__("this call would wait for your transaction; use transaction.on_commit()")
-
-
 class ReadFallback:
-    """The fallback of one like cache.
+    """The fallback of one like cache. ``endpoint`` shows which server stores a shard."""
 
-    Args:
-        shards: All shards of the like cache.
-        server_of: Returns the server that stores a key.
-        read_rows: Reads SQL, in a statement that concurrent callers share.
-        check_format: Rejects a shard whose journal has a newer format.
-
-    Attributes:
-        unopened: The numbers of the shards whose last attempt to open has not succeeded.
-    """
-
-    def __init__(
-        self,
-        shards: Sequence[Shard],
-        server_of: Callable[[str], object],
-        read_rows: ReadRows,
-        check_format: Callable[[Port, int], Awaitable[None]],
-    ) -> None:
-        self._check_format = check_format
-        self._shards, self._shard_of = shards, partial(shard_of, shards)
-        self._loads = shards[0].options.on_down == "load"
+    def __init__(self, shards: ShardSet, source: SqlReads, endpoint: Endpoint) -> None:
+        self._shards = shards
+        self._source = source
+        self._endpoint = endpoint
+        self._loads = shards.options.on_down == "load"
         self._log = LogLimit(interval=60.0)
-        self._server_of, self._read_rows = server_of, read_rows
-        self.unopened: set[int] = set()
         self._refusal: Refused | None = None
         self._refused_until = 0.0
 
     def recent_refusal(self, io: Port) -> Refused | None:
         """Return the reason why no shard could be opened, until another attempt is due."""
-        if self._refusal and (io.now() >= self._refused_until or any(self._shards[0].epochs)):
+        if self._refusal and (io.now() >= self._refused_until or any(self._shards.epochs)):
             self._refusal = None
         return self._refusal
 
     async def statuses(
         self, io: Port, items: list[Item], user: str | None, read: Read, error: Exception
-    ) -> Statuses:
+    ) -> PageStatuses:
         """Return the statuses that ``read``, which uses the cache, could not return for ``error``."""
         if isinstance(error, WouldBlock):
             raise error
@@ -109,11 +88,13 @@ class ReadFallback:
         if (found := await self._recover(io, items, user, read, error)) is not None:
             return found
         if isinstance(error, ConfigMismatch):  # It concerns all nodes.
-            return await self._from_sql(io, [item.key for item in items], user, {})
+            return await self._from_sql([item.key for item in items], user, {})
         # Each node of a cluster is read separately, so that its failure affects only its own items.
         groups: dict[object, list[Item]] = {}
         for item in items:
-            server = self._server_of(self._shards[item.shard].keys.epoch_record)
+            server = endpoint_for_key(
+                self._endpoint, self._shards.all[item.shard].keys.epoch_record
+            )
             groups.setdefault(server, []).append(item)
         statuses: dict[str, LikeStatus | None] = {}
         for group in groups.values():
@@ -122,9 +103,7 @@ class ReadFallback:
                 found = None if len(groups) == 1 else await read(group)
             except FAILURES as failure:
                 found = await self._recover(io, group, user, read, failure)
-            statuses.update(
-                zip(keys, found or await self._from_sql(io, keys, user, {}), strict=True)
-            )
+            statuses.update(zip(keys, found or await self._from_sql(keys, user, {}), strict=True))
         return [statuses[item.key] for item in items]
 
     async def journal(self, io: Port, read: Callable[[], Awaitable[T]]) -> T | None:
@@ -133,9 +112,10 @@ class ReadFallback:
 
     async def _recover(
         self, io: Port, items: list[Item], user: str | None, read: Read, error: Exception
-    ) -> Statuses | None:
+    ) -> PageStatuses | None:
         """Return statuses that include the pending changes, or None if their server is down."""
-        deadline, keys = io.now() + _LOCK_WAIT, [item.key for item in items]
+        deadline = io.now() + _LOCK_WAIT
+        keys = [item.key for item in items]
         while not _hides_journal(error):
             if isinstance(error, ClientClosed | WouldBlock):
                 raise error
@@ -150,7 +130,7 @@ class ReadFallback:
                 if self._can_help(keys, pending, error):
                     if _is_rejection(error):
                         self._warn(io, "and the journal", error)
-                    return await self._from_sql(io, keys, user, pending)
+                    return await self._from_sql(keys, user, pending)
             if self._loads and _is_rejection(error):
                 break
             if not isinstance(error, ItemLocked) or io.now() >= deadline:
@@ -178,21 +158,22 @@ class ReadFallback:
     def _warn(self, io: Port, how: str, error: Exception) -> None:
         if self._log.due(io.now(), (how, _is_rejection(error) and type(error))):
             message = "likes %r: reading SQL %s; the server cannot be used: %s"
-            log.warning(message, self._shards[0].name, how, printable(error))
+            log.warning(message, self._shards.name, how, printable(error))
 
     def _can_help(self, items: Sequence[str], pending: Pending, error: Exception) -> bool:
         """Return whether a snapshot and the journal can do better than the load that failed."""
-        if pending and "snapshot_many" not in self._shards[0].extensions:
+        if pending and not self._shards.supports("snapshot_many"):
             return False  # A flush between separate transactions would be counted twice.
         # Opening a shard writes to SQL too. Without any write, the snapshot itself has failed.
-        closed = any(self._shard_of(item).shard_id.shard in self.unopened for item in items)
+        closed = any(
+            self._shards.of(item).shard_id.shard in self._shards.unopened for item in items
+        )
         return bool(pending) or closed or isinstance(error, Overloaded) or _is_rejection(error)
 
     async def pending(self, io: Port, items: Sequence[str], limit: float = math.inf) -> Pending:
         """Return the items' unflushed states, or raise ``Overloaded`` if there are over ``limit``."""
-        for number in {shard_number(item, len(self._shards)) for item in items}:
-            await self._check_format(io, number)
-        journals = {item: self._shard_of(item).keys.journal(item) for item in items}
+        await self._shards.check_format(io, items)
+        journals = {item: self._shards.of(item).keys.journal(item) for item in items}
         sizes = await io.all([commands.read("HLEN", key) for key in journals.values()])
         if sum(sizes) > limit:
             raise Overloaded("too many changes are pending to read these items without the cache")
@@ -205,14 +186,15 @@ class ReadFallback:
         }
 
     async def _from_sql(
-        self, io: Port, items: Sequence[str], user: str | None, pending: Pending
-    ) -> Statuses:
-        unique, found = [*dict.fromkeys(items)], dict[str, LikeStatus]()
+        self, items: Sequence[str], user: str | None, pending: Pending
+    ) -> PageStatuses:
+        unique = [*dict.fromkeys(items)]
+        found: dict[str, LikeStatus] = {}
         for batch in map(dict.fromkeys, batches(unique, MAX_LOAD_BATCH)):
             changes = {pair: liked for pair, liked in pending.items() if pair[0] in batch}
-            shards = {item: self._shard_of(item) for item in batch}
+            shards = {item: self._shards.of(item) for item in batch}
             own = set() if user is None else {(item, user) for item in batch}
-            rows = await self._read_rows(io, RowQuery(shards, set(batch), {*own, *changes}))
+            rows = await self._source.rows(RowQuery(shards, set(batch), {*own, *changes}))
             counts = {item: n for item in batch if (n := rows.counts[item]) is not None}
             for pair, liked in changes.items():
                 if pair[0] in counts:

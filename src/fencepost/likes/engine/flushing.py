@@ -1,0 +1,108 @@
+"""Saves a like cache's pending changes, and watches its backlog."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+
+from fencepost._core.port import Port
+from fencepost.errors import FencepostError, Unavailable
+from fencepost.journal.background import Work
+from fencepost.journal.backpressure import Backpressure, read_level
+from fencepost.journal.flusher import FlushStats, Periodic, drain_all, flush_forever
+from fencepost.journal.throttle import Throttle
+from fencepost.likes.engine.shards import ShardSet
+from fencepost.likes.engine.source import SqlReads
+from fencepost.likes.engine.waits import Waits
+from fencepost.likes.protocol import committer, marks
+from fencepost.likes.protocol.flush import FlushReport, flush_items
+from fencepost.likes.protocol.requests import serve
+from fencepost.wire.retry import with_fallback
+
+R = TypeVar("R")
+
+
+class Flushing:
+    """The flush side of a like cache.
+
+    Attributes:
+        shards: The shards for flushes, which leave a locked item out instead of waiting.
+        shares_commits: Whether the store can save several shards in one transaction.
+        stats: What this process has flushed.
+        pressure: This process's view of the backlog.
+        throttle: Delays likes while a busy flusher is behind.
+    """
+
+    def __init__(self, shards: ShardSet, source: SqlReads, waits: Waits) -> None:
+        options = shards.options
+        self.shards = [replace(shard, waits_for_locks=False) for shard in source.shards]
+        self.shares_commits = shards.supports("commit_many", "snapshot_many")
+        self.stats = FlushStats(FlushReport())
+        self.throttle = Throttle(
+            f"{shards.all[0].keys.tag}:T", options.throttle_after, options.batch_changes
+        )
+        self.pressure = Backpressure(options, options.shards, throttle=self.throttle)
+        self._waiting_shards = source.shards
+        self._owner = shards.owner
+        self._waits = waits
+        self._io = waits.io
+
+    def count(self, report: FlushReport) -> None:
+        """Add a flush to ``stats``."""
+        self.stats.done += report
+
+    async def poll_backlog(self, io: Port) -> None:
+        """Update ``pressure`` if that is due."""
+        if io.now() >= self.pressure.next_poll:
+            # The poll reaches every node, but only the caller's own request may fail or delay it.
+            with contextlib.suppress(FencepostError), with_fallback():
+                await read_level(io, self.shards, self.pressure)
+
+    async def flush(self, number: int, items: Sequence[str]) -> FlushReport:
+        """Save items of one shard."""
+        report = await flush_items(self._io, self.shards[number], items)
+        self.count(report)
+        await self._owner.refresh(self._io)
+        return report
+
+    async def flush_together(self, due: Mapping[int, Sequence[str]]) -> dict[int, FlushReport]:
+        """Save items of several shards in one transaction."""
+        reports = await committer.flush_together(self._io, self._waiting_shards, due)
+        for report in reports.values():
+            self.count(report)
+        await self._owner.refresh(self._io)
+        return reports
+
+    def loop(self) -> Work:
+        """Return the work of a flusher."""
+        io = self._io
+        shards = self._waiting_shards
+        periodic = (
+            Periodic("dashboard request", 1.0, partial(serve, io, shards)),
+            Periodic(
+                "dead letter sync", 5.0, partial(marks.remove_obsolete, io, shards), elastic=True
+            ),
+        )
+        together = self.flush_together if self.shares_commits else None
+        loop = partial(flush_forever, periodic=periodic, together=together)
+        return partial(loop, io, shards, self.flush, self.stats, self.pressure)
+
+    async def drain(self, within: float) -> int:
+        """Flush all pending changes. Return the number of items left after ``within`` seconds."""
+        io = self._io
+        deadline = io.now() + within
+
+        async def limited(flush: Callable[..., Awaitable[R]], *args: Any) -> R:
+            try:
+                return await self._waits.within(deadline - io.now(), flush(*args))
+            except TimeoutError:
+                raise Unavailable(f"not flushed within {within:g} s") from None
+
+        flush = partial(limited, self.flush)
+        together = partial(limited, self.flush_together) if self.shares_commits else None
+        return await drain_all(
+            io, self._waiting_shards, flush, self.stats, within, together=together
+        )

@@ -1,0 +1,97 @@
+"""Invalidates, deletes, audits and repairs. The public methods of the same names document these."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from fencepost._core import validate
+from fencepost._core.port import Port
+from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Overloaded, Refused, Unavailable
+from fencepost.likes.backlog import Backlog, read_backlog
+from fencepost.likes.engine.shards import ShardSet
+from fencepost.likes.engine.source import SqlReads
+from fencepost.likes.engine.waits import Waits
+from fencepost.likes.protocol import lifecycle, marks, replay, users
+from fencepost.likes.protocol.audit import AuditReport, audit_all
+from fencepost.likes.store import DeadLetter, Id
+from fencepost.wire.health import Health
+from fencepost.wire.owed import Owed
+from fencepost.wire.retry import with_fallback
+
+log = logging.getLogger("fencepost.likes")
+
+
+class Maintenance:
+    """The operations of a like cache that no page and no like needs."""
+
+    def __init__(self, shards: ShardSet, source: SqlReads, health: Health, waits: Waits) -> None:
+        self._shards = shards
+        self._store = shards.store
+        self._source = source
+        self._health = health
+        self._io = waits.io
+        self._request_io = waits.request_io
+        self._owed = Owed(
+            f"likes {shards.name!r}", log, self._drop, lambda key: shards.of(key).keys.due
+        )
+
+    async def preload(self, items: Iterable[Any]) -> int:
+        if isinstance(items, str | bytes):
+            raise Refused(f"items must be a collection of item ids, got the string {items!r}")
+        return await self._source.loader.preload(
+            self._request_io, [*map(self._store.item_key, items)]
+        )
+
+    async def invalidate(self, item: Any) -> None:
+        entries = {self._store.item_key(item): None}
+        if not self._shards.options.retry_invalidations:
+            await self._drop(self._io, entries)
+            return
+        try:
+            with with_fallback():
+                await self._drop(self._io, entries)
+        except (Unavailable, OutcomeUnknown, Overloaded) as error:
+            if isinstance(error, ClientClosed | Denied):  # Waiting does not cure these.
+                raise
+            self._health.owe(self._owed, entries, error)
+
+    async def forget_item(self, item: Any, remove: Callable[[], Any] | None) -> None:
+        key, number = self._shards.find(item)
+        shard = self._source.shards[number]
+        await lifecycle.forget_item(self._io, shard, key, remove)
+        await lifecycle.forget_dead_letters(self._io, shard, key)
+        await marks.remove_obsolete(self._io, [shard])
+
+    async def forget_user(self, user: Any) -> int:
+        removed = await users.forget_user(self._io, self._source.shards, self._store.user_key(user))
+        await marks.remove_obsolete(self._io, self._source.shards)
+        return removed
+
+    async def dead_letters(self, limit: int) -> list[DeadLetter]:
+        validate.integer("limit", limit, 1)
+        return list(await self._io.call(self._store.poison, self._source.shards[0].shard_id, limit))
+
+    async def audit(
+        self, sample: int | None, repair: bool, progress: Callable[[int], None] | None
+    ) -> AuditReport:
+        if sample is not None:
+            validate.integer("sample", sample, 1)
+        report = await audit_all(self._io, self._source.shards, sample, repair, progress)
+        self._shards.counters.totals["differences"] += len(report.differences)
+        return report
+
+    async def replay_dead_letters(self, item: Id | None, user: Id | None) -> int:
+        return await replay.replay(self._io, self._source.shards, item, user)
+
+    async def discard_dead_letters(self, item: Id | None, user: Id | None) -> int:
+        return await replay.discard(self._io, self._source.shards, item, user)
+
+    async def backlog(self) -> Backlog:
+        return await read_backlog(self._io, self._shards.all)
+
+    async def _drop(self, io: Port, items: Iterable[str]) -> None:
+        for key in items:
+            await self._shards.check_format(io, [key])
+            await lifecycle.invalidate(io, self._shards.of(key), key)

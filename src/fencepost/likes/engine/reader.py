@@ -1,0 +1,75 @@
+"""Answers reads of statuses: from the cache, from SQL for misses, or through the fallback."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from itertools import compress
+from typing import Any, Protocol, TypeVar
+from uuid import UUID
+
+from fencepost.errors import UnknownItem
+from fencepost.likes.engine.accesses import Accesses
+from fencepost.likes.engine.fallback import FAILURES, PageStatuses, ReadFallback
+from fencepost.likes.engine.shards import ShardSet
+from fencepost.likes.engine.source import SqlReads
+from fencepost.likes.engine.waits import Waits
+from fencepost.likes.protocol.cached import CacheReader
+from fencepost.likes.protocol.pages import PageReader
+from fencepost.likes.protocol.state import LikeStatus
+
+ItemT = TypeVar("ItemT", int, str, UUID)
+
+
+class StatusReader(Protocol):
+    """A ``Reader``, or an object that wraps one."""
+
+    async def status_many(
+        self, items: Iterable[ItemT], user: Any, *, charge: bool = True
+    ) -> dict[ItemT, LikeStatus]:
+        """Return the statuses of the items that exist. With ``charge``, misses can cause loads."""
+
+
+class Reader:
+    """Validates the ids of a page, and reads it."""
+
+    def __init__(
+        self,
+        shards: ShardSet,
+        cache: CacheReader,
+        source: SqlReads,
+        fallback: ReadFallback,
+        accesses: Accesses,
+        waits: Waits,
+    ) -> None:
+        self._shards = shards
+        self._cache = cache
+        self._pages = PageReader(shards.all, cache, source)
+        self._fallback = fallback
+        self._accesses = accesses
+        self._io = waits.request_io
+
+    async def status_many(
+        self, items: Iterable[ItemT], user: Any, *, charge: bool = True
+    ) -> dict[ItemT, LikeStatus]:
+        """Return the statuses of the items that exist. With ``charge``, misses can cause loads."""
+        io = self._io
+        user_key = None if user is None else self._shards.store.user_key(user)
+        ids: list[Any] = [*items]
+        try:
+            located = self._cache.locate(ids)
+        except UnknownItem:
+            ids = [*filter(self._shards.is_possible, ids)]
+            located = self._cache.locate(ids)
+        self._accesses.count_reads(located)
+        statuses: PageStatuses = ()
+        error: Exception | None = self._fallback.recent_refusal(io)
+        if error is None:
+            try:
+                statuses = await self._pages.read(io, located, user_key, charge)
+            except FAILURES as failure:
+                error = failure
+        if error is not None:
+            read = partial(self._pages.read, io, user=user_key, charge=charge)
+            statuses = await self._fallback.statuses(io, located, user_key, read, error)
+        return dict(compress(zip(ids, statuses, strict=True), statuses))

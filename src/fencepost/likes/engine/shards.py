@@ -1,0 +1,212 @@
+"""The shards of one like cache: their epochs, their opening and their format."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from fencepost._context import ClientContext
+from fencepost._core import commands, keys
+from fencepost._core.port import Port
+from fencepost.errors import Denied, FencepostError, Unavailable, UnknownItem
+from fencepost.journal.loss import LossLog
+from fencepost.journal.protocol import ShardEpoch, ShardId, open_now, read_record
+from fencepost.likes.engine.waits import Waits
+from fencepost.likes.ledger import Ledger, report_lost
+from fencepost.likes.options import LikeOptions
+from fencepost.likes.protocol import lifecycle, marks, upgrade
+from fencepost.likes.protocol.shard import NEW_FORMAT, OLD_FORMAT, Masks, Shard, shard_of
+from fencepost.likes.stats import LikeCounters
+from fencepost.likes.store import LikeStore
+from fencepost.observe import Hook, OnceAMinute
+from fencepost.sql.owner import owner_of
+
+log = logging.getLogger("fencepost.likes")
+_MAX_MASKS: Final = 100_000
+
+
+class ShardSet:
+    """Opens the shards, and notices when one of them has lost data.
+
+    Attributes:
+        all: The shards by number.
+        epochs: The last known epoch of each shard, or None if it must be opened.
+        unopened: The numbers of the shards whose last attempt to open has not succeeded.
+        owner: Keeps the journal with its server and its database.
+        ledger: The latest changes that this process has acknowledged.
+        counters: The totals of the shards' events.
+    """
+
+    def __init__(
+        self, client: ClientContext, name: str, store: LikeStore, options: LikeOptions, waits: Waits
+    ) -> None:
+        count = options.shards
+        self.name = name
+        self.namespace = client.namespace
+        self.store = store
+        self.options = options
+        self.counters = LikeCounters(client.hook)
+        self.ledger = Ledger(count)
+        self.epochs: list[ShardEpoch | None] = [None] * count
+        self.unopened: set[int] = set()
+        self._waits = waits
+        self._loss_log = LossLog(partial(self.ledger.start_check, self._start_loss_report))
+        self._last_opened = [""] * count  # Unlike `epochs`, this is kept when an epoch ends.
+        self._checking_all_shards = False
+        self._upgrade_logged = False
+        self.all = self._make_shards()
+        self.owner = owner_of(self.all, client)
+        self.owner.epochs = self.epochs
+
+    def _make_shards(self) -> list[Shard]:
+        # The scope includes the namespace, so that two namespaces can share a database.
+        scope = f"likes:{keys.escape(self.namespace)}:{keys.escape(self.name)}"
+        make = partial(
+            Shard,
+            name=self.name,
+            store=self.store,
+            options=self.options,
+            hook=Hook(self.counters.record),
+            epochs=self.epochs,
+            masks=Masks(_MAX_MASKS),
+            rejection_log=OnceAMinute(),
+            stall_log=OnceAMinute(),
+            orphan_log=OnceAMinute(),
+        )
+        shards = []
+        for number in range(self.options.shards):
+            group = self._waits.group(partial(self._open_for_callers, number))
+            shard = make(
+                keys=keys.like_shard(self.namespace, self.name, number),
+                shard_id=ShardId(scope, number, self.options.shards),
+                shared_open=partial(self._waits.join_read, group, None),
+            )
+            shards.append(shard)
+        return shards
+
+    def supports(self, *extensions: str) -> bool:
+        """Return whether the store has these members of ``LikeStoreExtensions``."""
+        return self.all[0].extensions.issuperset(extensions)
+
+    def of(self, key: str) -> Shard:
+        """Return the shard that holds an item's key."""
+        return shard_of(self.all, key)
+
+    def find(self, item: Any) -> tuple[str, int]:
+        """Return an item's key and its shard number."""
+        key = self.store.item_key(item)
+        return key, keys.shard_number(key, len(self.all))
+
+    def is_possible(self, item: Any) -> bool:
+        """Return whether the item's column can store its id."""
+        try:
+            self.store.item_key(item)
+        except UnknownItem:
+            return False
+        return True
+
+    def hint_key(self, user: str) -> str:
+        """Return the key of a user's recent likes. See ``LikeOptions.hints``."""
+        return keys.like_hint(self.namespace, self.name, user)
+
+    async def check_format(self, io: Port, items: Iterable[str] | None = None) -> None:
+        """Reject a newer journal format in the items' shards, or in all. This does not need SQL."""
+        count = len(self.all)
+        numbers = range(count) if items is None else {keys.shard_number(i, count) for i in items}
+        for number in numbers:
+            if self.epochs[number] is None:
+                await read_record(io, self.all[number])
+
+    async def invalidate_all(self, io: Port) -> None:
+        """Drop the cached state of every item."""
+        await self.check_format(io)
+        await lifecycle.invalidate_all(io, self.all)
+
+    async def finish_upgrade(self, io: Port, undo: bool) -> None:
+        """Open every shard in the new format, or with ``undo`` in the old one."""
+
+        async def reopen(number: int) -> ShardEpoch | None:
+            wanted = OLD_FORMAT if undo else NEW_FORMAT
+            known = await self._open(io, number, wanted)
+            return known and self.all[number].remember(known)
+
+        await upgrade.switch_format(io, self.all, reopen)
+
+    async def adopt_database(self, io: Port) -> None:
+        """Move the journal to the store's database."""
+        await self.owner.adopt(io)
+        await self.check(io)
+
+    async def check(self, io: Port) -> None:
+        """Verify the setup, and open every shard."""
+        if self.options.replicated == "aof":
+            await self._waits.check_replication(self.all[0].keys.barrier)
+        pending = await io.all([commands.read("ZCARD", shard.keys.due) for shard in self.all])
+        await self.check_format(io)
+        problems = await self._warn_about_role(io)
+        await self.owner.examine(io)
+        # Start with the largest backlog. It rejects a wrong database before anything is changed.
+        for number in sorted(range(len(pending)), key=lambda number: -pending[number]):
+            try:
+                await self.all[number].open(io, verify=True)
+            except Unavailable:
+                # Opening a new shard writes to SQL. A process that only reads leaves that to others.
+                if not problems:
+                    raise
+        if self._loss_log.source_restored:
+            # Shards that show no sign of the restore can hold stale items too.
+            with contextlib.suppress(Denied):  # A server that forbids SCAN must still be usable.
+                await self.invalidate_all(io)
+            self._loss_log.source_restored = False
+
+    async def _warn_about_role(self, io: Port) -> Sequence[str]:
+        """Log and return the reasons why the store's database role cannot flush."""
+        examine = self.all[0].optional("write_problems")
+        problems: Sequence[str] = await io.call(examine) if examine else ()
+        for problem in problems:
+            log.warning(
+                "This process may be unable to save the likes of %r. %s", self.name, problem
+            )
+        return problems
+
+    async def _open_for_callers(
+        self, number: int, callers: Sequence[None]
+    ) -> list[ShardEpoch | None]:
+        return [await self._open(self._waits.request_io, number)] * len(callers)
+
+    async def _open(self, io: Port, number: int, wanted_format: str = "") -> ShardEpoch | None:
+        shard = self.all[number]
+        self.unopened.add(number)
+        known = await open_now(io, shard, 0, self._loss_log, self.owner.bind, wanted_format)
+        self.unopened.discard(number)
+        if known is None:
+            return None
+        await marks.restore_marks(io, shard, known.epoch)
+        previous = self._last_opened[number]
+        self._last_opened[number] = known.epoch
+        if previous not in ("", known.epoch):
+            self._start_loss_report(number)
+        if known.format == OLD_FORMAT and not wanted_format and not self._upgrade_logged:
+            self._upgrade_logged = True
+            log.warning("likes %r: %s", self.name, upgrade.UNFINISHED)
+        return known
+
+    def _start_loss_report(self, number: int) -> None:
+        self._waits.spawn(self._report_losses(self._waits.io, number))
+
+    async def _report_losses(self, io: Port, number: int) -> None:
+        """Report a shard's lost changes, and check the other shards, which may be idle."""
+        await report_lost(io, self.all[number], self.ledger)
+        if self._checking_all_shards:
+            return
+        self._checking_all_shards = True
+        try:
+            for other in range(len(self.all)):
+                if self.ledger.has_changes(other):
+                    with contextlib.suppress(FencepostError):  # Its next caller will retry.
+                        await self.all[other].open(io, verify=True)
+        finally:
+            self._checking_all_shards = False

@@ -1,0 +1,232 @@
+"""Applies likes and unlikes, and waits for the durability that the caller has chosen."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Awaitable, Sequence
+from functools import partial
+from typing import Any, Final, Literal, Protocol
+
+from fencepost._core import validate
+from fencepost._core.port import Port
+from fencepost.errors import FencepostError, Overloaded, Refused
+from fencepost.journal.backpressure import Level
+from fencepost.journal.protocol import ShardEpoch
+from fencepost.likes.batching import LikeBatcher
+from fencepost.likes.engine.accesses import Accesses
+from fencepost.likes.engine.flushing import Flushing
+from fencepost.likes.engine.shards import ShardSet
+from fencepost.likes.engine.source import SqlReads
+from fencepost.likes.engine.waits import Waits, WouldBlock
+from fencepost.likes.options import MAX_CHANGES_PER_CALL
+from fencepost.likes.protocol import committer, durable, lists, state
+from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
+from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.state import LikeResult
+from fencepost.wire.resp import is_out_of_memory
+
+Durability = Literal["behind", "replicated", "committed"]
+"""Where a change must be stored before the call returns. See ``AsyncLikes.set``."""
+DURABILITIES: Final = ("behind", "replicated", "committed")
+# With fewer concurrent callers in a process, a transaction each is quicker than taking turns.
+_MIN_SHARING_CALLERS = 3
+_LINGER: Final = 0.25  # The fraction of a commit's duration that the next one waits for callers.
+_MAX_SHEDS: Final = 8
+
+
+class LikeWriter(Protocol):
+    """A ``Writer``, or an object that wraps one."""
+
+    async def set(self, item: Any, user: Any, liked: bool, durability: Durability) -> LikeResult:
+        """Set whether a user likes an item."""
+
+
+def validate_change(liked: object, durability: Durability) -> None:
+    """Raise ``Refused`` for an invalid argument of ``set``."""
+    if not isinstance(liked, bool):
+        raise Refused(f"liked must be True or False, got {liked!r}")
+    if durability != "behind":
+        validate.choice("durability", durability, DURABILITIES)
+
+
+class Writer:
+    """The path of a like."""
+
+    def __init__(
+        self,
+        shards: ShardSet,
+        source: SqlReads,
+        flushing: Flushing,
+        accesses: Accesses,
+        waits: Waits,
+    ) -> None:
+        self._shards = shards
+        self._source = source
+        self._flushing = flushing
+        self._accesses = accesses
+        self._waits = waits
+        self._io = waits.request_io
+        self._commits = Commits(source, flushing, waits)
+        self._batcher = LikeBatcher(MAX_CHANGES_PER_CALL)
+        self._send: state.SendChanges = self._batcher.put if waits.is_async else state.send_changes
+        self._sets = 0
+        self._changes = 0
+
+    def stats(self) -> dict[str, int]:
+        """Return the counters of writes."""
+        return {
+            "sets": self._sets,
+            "changes": self._changes,
+            "throttled": self._flushing.throttle.pauses,
+            "merged": self._batcher.callers,
+            "merges": self._batcher.calls,
+            "groups": self._commits.groups,
+        }
+
+    async def set(self, item: Any, user: Any, liked: bool, durability: Durability) -> LikeResult:
+        """Set whether a user likes an item."""
+        validate_change(liked, durability)
+        key, number = self._shards.find(item)
+        user_key = self._shards.store.user_key(user)
+        self._accesses.count_write(key)
+
+        io = self._io
+        shard = self._source.shards[number]
+        flushing = self._flushing
+        pressure = flushing.pressure
+        if flushing.throttle.active and durability != "committed":
+            await flushing.throttle.pause(io)
+        if shard.known is None:
+            await shard.open(io)
+        # The level is nearly always CALM, which is falsy. That avoids slow enum lookups.
+        if pressure.level and pressure.level is Level.REFUSE:
+            await flushing.poll_backlog(io)
+            if pressure.level is Level.REFUSE:
+                raise pressure.refusal()
+
+        sheds = 0
+        while True:
+            try:
+                result = await self._apply(shard, key, user_key, liked, durability)
+                break
+            except Overloaded as error:
+                # A full server costs hits before it costs likes.
+                if sheds == _MAX_SHEDS or not is_out_of_memory(error):
+                    raise
+                if not await self._source.loader.budget.shed(io, shard):
+                    raise
+                sheds += 1
+
+        self._sets += 1
+        if result.changed:
+            self._changes += 1
+            self._shards.ledger.record(number, key, user_key, result.version)
+            if liked and shard.options.hints:
+                with contextlib.suppress(FencepostError):  # The like itself has been applied.
+                    await io.all(lists.hint(self._shards.hint_key(user_key), key, time.time()))
+        if io.now() >= pressure.next_poll:  # Checked here too, to avoid creating a coroutine.
+            await flushing.poll_backlog(io)
+        return result
+
+    def _apply(
+        self, shard: Shard, item: str, user: str, liked: bool, durability: Durability
+    ) -> Awaitable[LikeResult]:
+        if durability == "committed":
+            return self._commits.set_committed(shard, ChangeRequest(item, user, liked), self._send)
+        if durability == "replicated":
+            return self._set_replicated(shard, item, user, liked)
+        level = self._flushing.pressure.level
+        if level and level >= Level.JOIN:
+            return self._set_under_pressure(shard, item, user, liked)
+        return state.set_like(self._io, shard, item, user, liked, self._send)
+
+    async def _set_replicated(self, shard: Shard, item: str, user: str, liked: bool) -> LikeResult:
+        server = ""
+
+        def send_and_note(io: Port, shard: Shard, known: ShardEpoch, *rest: Any) -> Any:
+            nonlocal server
+            server = known.server  # Only the server that applied the change can confirm it.
+            return self._send(io, shard, known, *rest)
+
+        await self._waits.check_replication(shard.keys.barrier)
+        result = await state.set_like(self._io, shard, item, user, liked, send_and_note)
+        await self._waits.wait_for_replication(shard.keys.barrier, server)
+        return result
+
+    async def _set_under_pressure(
+        self, shard: Shard, item: str, user: str, liked: bool
+    ) -> LikeResult:
+        """Apply a change, and wait for its commit unless commits are failing."""
+        caller = self._waits.caller
+        if caller is not None and caller.may_hold_locks([shard.store.item_id(item)]):
+            raise WouldBlock
+        pressure = self._flushing.pressure
+        if self._io.now() >= pressure.no_join_before:
+            request = ChangeRequest(item, user, liked, must_commit=False)
+            change = await self._commits.try_commit(shard, request)
+            if change.outcome is Outcome.UNKNOWN:
+                pressure.no_join_before = self._io.now() + 1.0
+            if change.result is not None:
+                return change.result
+        return await state.set_like(self._io, shard, item, user, liked, self._send)
+
+
+class Commits:
+    """Lets the callers that wait for SQL share transactions. ``groups`` counts those."""
+
+    def __init__(self, source: SqlReads, flushing: Flushing, waits: Waits) -> None:
+        self.groups = 0
+        self._flushing = flushing
+        self._waits = waits
+        numbers = range(len(source.shards))
+        self._shard_groups = [waits.group(partial(self._commit_shard, n), _LINGER) for n in numbers]
+        self._shared_group = waits.group(self._commit_shared, _LINGER)
+        on_outcomes = partial(waits.deliver_early, self._shared_group)
+        self._committer = committer.Committer(
+            source.shards, waits.waiter, on_outcomes, flushing.count
+        )
+        self._callers: set[object] = set()  # An object per caller that waits for a commit.
+
+    async def set_committed(
+        self, shard: Shard, request: ChangeRequest, send: state.SendChanges
+    ) -> LikeResult:
+        """Apply a change, and return once SQL has it."""
+        io = self._waits.request_io
+        join = partial(self._join_shard, shard)
+        caller = object()
+        self._callers.add(caller)
+        try:
+            if self._flushing.shares_commits and len(self._callers) >= _MIN_SHARING_CALLERS:
+                share = partial(self._waits.join_write, self._shared_group)
+                return await committer.set_shared(io, shard, request, send, share, join)
+            return await durable.set_committed(io, shard, request, join)
+        finally:
+            self._callers.discard(caller)
+
+    async def try_commit(self, shard: Shard, request: ChangeRequest) -> ChangeResult:
+        """Apply a change in its shard's next transaction, and return whatever became of it."""
+        join = partial(self._join_shard, shard)
+        try:
+            return await durable.set_in_group(self._waits.request_io, shard, request, join)
+        except Overloaded:
+            return ChangeResult(Outcome.UNKNOWN)
+
+    def _join_shard(self, shard: Shard, request: ChangeRequest) -> Awaitable[ChangeResult]:
+        return self._waits.join_write(self._shard_groups[shard.shard_id.shard], request)
+
+    async def _commit_shard(
+        self, number: int, requests: Sequence[ChangeRequest]
+    ) -> Sequence[ChangeResult]:
+        shard = self._flushing.shards[number]
+        on_commit = partial(self._waits.deliver_early, self._shard_groups[number])
+        results, report = await durable.commit_group(self._waits.io, shard, requests, on_commit)
+        self.groups += 1
+        self._flushing.count(report)
+        return results
+
+    def _commit_shared(
+        self, changes: Sequence[committer.AppliedChange]
+    ) -> Awaitable[Sequence[str]]:
+        self.groups += 1
+        return self._committer.commit(self._waits.io, changes)
