@@ -70,7 +70,10 @@ async def test_like_reads_fall_back_at_once(client, tmp_path):
 
 
 @pytest.mark.parametrize("client", [Client], indirect=True)
-async def test_commit_returns_at_once_and_its_invalidation_follows(client, own_server, caplog):
+async def test_commit_returns_after_the_grace_and_its_invalidation_follows(
+    client, own_server, caplog
+):
+    client.health.grace = 0.1
     engine = sa.create_engine("sqlite://")
     with Session(engine) as session:
         session.execute(sa.text("SELECT 1"))
@@ -169,3 +172,33 @@ async def test_cluster_command_without_an_obvious_key_keeps_its_fallback(kind):
             with pytest.raises((Unavailable, OutcomeUnknown)):
                 await (asyncio.to_thread(run_sync, work) if kind is Client else work)
         await call(client.aclose if kind is AsyncClient else client.close)
+
+
+async def test_invalidation_waits_out_a_short_restart_while_reads_fall_back(client, own_server):
+    client.health.grace = HOUR
+    cache = client.cache("prices", retry_invalidations=True)
+    assert await call(cache.get, "a", lambda: 1) == 1
+    invalidation = asyncio.ensure_future(call(cache.invalidate, "a"))
+    await until(lambda: client.transport().backoff.failures > 3)
+    assert await call(cache.get, "b", lambda: 2) == 2
+    assert not invalidation.done()
+    await asyncio.to_thread(own_server.start)
+    await invalidation
+    assert not cache._owed.by_server
+    assert await call(client.command, "DBSIZE")
+
+
+async def test_long_outage_delays_no_invalidation_and_close_waits(client, own_server, caplog):
+    cache = client.cache("prices", retry_invalidations=True)
+    client.health.grace = 0  # This outage has no grace left.
+    await call(cache.get, "a", lambda: 1)
+    client.health.grace = HOUR
+    await call(cache.invalidate, "a")
+    close = client.aclose if isinstance(client, AsyncClient) else client.close
+    closing = asyncio.ensure_future(call(close))
+    await until(lambda: not client.health._thread.running)
+    await asyncio.to_thread(own_server.start)
+    await closing
+    assert "was lost" not in caplog.text
+    with Client.from_url(own_server.url) as other:
+        assert other.command("DBSIZE")

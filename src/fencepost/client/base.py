@@ -220,7 +220,12 @@ class BaseClient(ABC):
             self._check_open(for_services=True)
             if self._lock_services is None:
                 self._lock_services = LockServices(
-                    self.endpoint, self.wire_options, self.hook, self.subscriber, self.namespace
+                    self.endpoint,
+                    self.wire_options,
+                    self.hook,
+                    self.subscriber,
+                    self.namespace,
+                    self.health.peers,
                 )
             return self._lock_services
 

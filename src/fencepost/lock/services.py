@@ -14,6 +14,7 @@ from fencepost.lock.lease.renewer import LeaseRenewer
 from fencepost.lock.protocol import AcquireCleanup, Renewal, maintain
 from fencepost.lock.sweep import Sweeper
 from fencepost.wire.factory import open_sync
+from fencepost.wire.sharing import Peers
 
 if TYPE_CHECKING:
     from fencepost.observe import Hook
@@ -59,8 +60,9 @@ class LockServices(Services):
         hook: Hook,
         subscriber: Subscriber,
         namespace: str,
+        peers: Peers | None = None,
     ) -> None:
-        transport = _ServerRenewalTransport(endpoint, options, hook)
+        transport = _ServerRenewalTransport(endpoint, options, hook, peers)
         self._sweeper = Sweeper([endpoint], options, namespace)
         super().__init__(LeaseRenewer(transport, options.timeout, hook, self._sweeper), subscriber)
         self._endpoint, self._options, self._hook = endpoint, options, hook
@@ -92,8 +94,10 @@ class LockServices(Services):
 class _ServerRenewalTransport:
     """A ``RenewalTransport`` with a dedicated connection to one server or cluster."""
 
-    def __init__(self, endpoint: Endpoint, options: WireOptions, hook: Hook) -> None:
-        self._server = open_sync(endpoint, options, hook)
+    def __init__(
+        self, endpoint: Endpoint, options: WireOptions, hook: Hook, peers: Peers | None
+    ) -> None:
+        self._server = open_sync(endpoint, options, hook, peers=peers)
 
     def maintain(
         self, renewals: Sequence[Renewal], cleanups: Sequence[AcquireCleanup], timeout: float

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.health import Health
     from fencepost.wire.options import WireOptions
+    from fencepost.wire.sharing import Peers
     from fencepost.wire.transport import AsyncTransport, Transport
 
 
@@ -30,14 +31,22 @@ def open_async(
 
 
 def open_sync(
-    endpoint: Endpoint, options: WireOptions, hook: Hook, health: Health | None = None
+    endpoint: Endpoint,
+    options: WireOptions,
+    hook: Hook,
+    health: Health | None = None,
+    peers: Peers | None = None,
 ) -> Transport:
-    """Create a transport for the threads of one process. It connects on first use."""
+    """Create a transport for the threads of one process. It connects on first use.
+
+    Requests pass the client's ``health``. A background service passes ``health.peers`` instead, so
+    that it can borrow their connections if the server refuses its own.
+    """
     if isinstance(endpoint, Slots):
         from fencepost.wire.cluster.sync import SyncCluster
 
-        return SyncCluster(endpoint, options, hook, health)
-    return SyncServer(endpoint, options, hook, health)
+        return SyncCluster(endpoint, options, hook, health, peers)
+    return SyncServer(endpoint, options, hook, health, peers)
 
 
 def open_tracker(

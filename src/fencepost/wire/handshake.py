@@ -143,6 +143,12 @@ async def _read_info(address: Address, send: Pipeline) -> dict[str, str]:
         if not _is_rejected(reply):
             _check(reply, address, "refused the credentials")
             info |= _fields(reply)
+    if not info:
+        # A server that rejects everything for a while, as over a quota, does not forbid INFO.
+        # This connection would stay without the server's identity after the server has recovered.
+        [pong] = await send([PING])
+        if _code(pong) == "ERR" and str(pong) == str(reply):
+            raise handshake_failed(str(address), str(pong))
     return info
 
 

@@ -1,41 +1,50 @@
 """A client's record of which servers are down, and the thread that finds out when they are back.
 
-The transport writes the record. A server is down from the moment that it refuses a connection, says
-that it is not ready, or lets a call time out. An error reply or one reset connection is no outage.
+The transport writes the record. A server is down from the moment that a call can get no connection to
+it, is told that it is not ready, or times out. An error reply or one reset connection is no outage, and
+neither is a refused connection while another one is open.
 
-While a server is down, a call that has a fallback fails at once, and other calls still try. One
-thread probes the server, so that no request waits for a probe. It applies the owed invalidations
-before it ends the outage, so reads that resume cannot return a value that this process has removed.
+While a server is down, a read that has a fallback fails at once. An invalidation waits during the grace
+period, and is owed after it. Other calls still try. One thread probes the server, on the requests'
+connections if they have any. It applies the owed invalidations before it ends the outage, so reads that
+resume cannot return a value that this process has removed.
 """
 
 from __future__ import annotations
 
 import atexit
 import contextlib
+import math
 import threading
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from time import monotonic
+from functools import cached_property
+from time import monotonic, sleep
 from typing import Any, Final, Protocol
 
 from fencepost._core import commands
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.forks import PerProcess
+from fencepost._core.script import Call
 from fencepost._core.sync import SyncPort
 from fencepost.errors import Denied, FencepostError, OutcomeUnknown, Unavailable
 from fencepost.observe import Hook
 from fencepost.wire.endpoint import Endpoint, endpoint_for_key, one_key_per_primary
 from fencepost.wire.options import WireOptions
 from fencepost.wire.owed import Entries, Owed
-from fencepost.wire.retry import blame_server
+from fencepost.wire.retry import Fallback, blame_server, fallback_of
+from fencepost.wire.sharing import Peers
 from fencepost.wire.transport import Transport
 
 RECOVERED: Final = "the server has recovered"
 _PROBES: Final = Backoff(0.05, 0.25)
 _QUIET_ROUNDS: Final = 10  # About two seconds, in which a server can start without a warning.
 _CLOSE_WAIT: Final = 0.2  # A probe of an unresponsive server ends later, by its own timeout.
+_CLOSE_PAUSE: Final = 0.05
+_MAX_GRACE: Final = 10.0
+_OpenTransport = Callable[[Endpoint, WireOptions, Hook, None, Peers], Transport]
 
 
 class _Client(Protocol):
@@ -52,13 +61,22 @@ class Outage:
 
     Attributes:
         error: The latest failure.
+        grace_ends: The ``monotonic()`` time from which invalidations no longer wait.
         confirmed: Whether a call has waited for the server in vain, for as long as it could.
         timed_out: Whether that call ended at its timeout.
     """
 
     error: FencepostError
+    grace_ends: float
     confirmed: bool = False
     timed_out: bool = False
+
+    def rejects(self, call: Call[Any]) -> bool:
+        """Return whether the sender of a call would now rather fail than wait."""
+        when = fallback_of(call)
+        if when is Fallback.AFTER_GRACE:
+            return monotonic() >= self.grace_ends
+        return when is Fallback.AT_ONCE
 
     def rejection(self) -> FencepostError:
         """Return the error for a call that is not sent because of this outage."""
@@ -76,12 +94,13 @@ class Health(PerProcess):
     Attributes:
         failing: Whether a server is down or an invalidation is owed. A hit tests only this.
         outages: The servers that are down, by endpoint.
+        peers: The pools that carry the client's requests.
     """
 
-    def __init__(
-        self, client: _Client, open_transport: Callable[[Endpoint, WireOptions, Hook], Transport]
-    ) -> None:
-        self._client, self._open_transport = weakref.ref(client), open_transport
+    def __init__(self, client: _Client, open_transport: _OpenTransport) -> None:
+        self._client = weakref.ref(client)
+        self._open_transport = open_transport
+        self.peers = Peers()
         self.outages: dict[Endpoint, Outage] = {}
         self._thread = BackgroundThread("fencepost-health", self._step)
         self._log = FailureLog("the probe of the server")
@@ -94,6 +113,13 @@ class Health(PerProcess):
         self.outages.clear()  # The transports hold this dict.
         self._owed: set[Owed] = set()
         self._watchers: set[Callable[[bool, str], None]] = set()
+
+    @cached_property
+    def grace(self) -> float:
+        """Seconds at the start of an outage in which invalidations wait for the server."""
+        client = self._client()  # Flask's client gets its options after it is created.
+        options = WireOptions() if client is None else client.wire_options
+        return min(options.timeout, options.reconnect_timeout, _MAX_GRACE)
 
     def outage(self, key: str) -> Outage | None:
         """Return the outage of the server that stores ``key``, if it is down."""
@@ -119,12 +145,16 @@ class Health(PerProcess):
     ) -> None:
         """Record that a server is down. ``Outage`` describes the arguments."""
         with self._lock:
-            outage = self.outages.setdefault(server, Outage(error))
+            outage = self.outages.setdefault(server, Outage(error, monotonic() + self.grace))
             # A copy has no traceback, which would keep the caller's objects alive.
             outage.error = (Denied if isinstance(error, Denied) else Unavailable)(str(error))
             if confirmed:
-                outage.confirmed, outage.timed_out = True, timed_out
-            started, self.failing = self.failing and self._thread.running, True
+                outage.confirmed = True
+                outage.timed_out = timed_out
+            if timed_out:  # The outage began when that call did.
+                outage.grace_ends = -math.inf
+            started = self.failing and self._thread.running
+            self.failing = True
         if not started and not self._start():
             self._end_outage(server)  # Nothing else would end it.
 
@@ -142,7 +172,8 @@ class Health(PerProcess):
         """
         with self._lock:
             owed.add(entries, self._server_of, monotonic(), share)
-            new, self.failing = owed not in self._owed, True
+            new = owed not in self._owed
+            self.failing = True
             self._owed.add(owed)
             _owing.add(self)
         if new:
@@ -151,14 +182,14 @@ class Health(PerProcess):
             self._start()  # If that fails, reads of these keys stay blocked until the next attempt.
 
     def close(self) -> None:
-        """Make a last attempt at the owed invalidations, and log those that are lost."""
+        """Retry the owed invalidations for one grace period, and log those that are lost."""
         self._thread.stop(_CLOSE_WAIT)
         if self._owed and (client := self._client()) is not None and not client.closed:
-            with contextlib.closing(self._connect(client)) as transport:
-                silent = {
-                    server for server, outage in self.outages.copy().items() if outage.timed_out
-                }
-                self._apply_owed(transport, silent)
+            deadline = monotonic() + self.grace
+            self._recover(client, deadline)
+            while self._owed and monotonic() + _CLOSE_PAUSE < deadline:
+                sleep(_CLOSE_PAUSE)
+                self._recover(client, deadline)
         for owed in self._owed.copy():
             if owed.by_server:
                 owed.log_loss("the client was closed")
@@ -187,23 +218,28 @@ class Health(PerProcess):
 
     def _connect(self, client: _Client) -> Transport:
         options = replace(client.wire_options, reconnect_timeout=0.001)  # One attempt per call.
-        return self._open_transport(client.endpoint, options, Hook())
+        peers = replace(self.peers, preferred=True)
+        return self._open_transport(client.endpoint, options, Hook(), None, peers)
 
     def _step(self) -> float | None:
         client = self._client()
         if client is None or client.closed:
             self.close()
         elif self.failing:
-            with contextlib.closing(self._connect(client)) as transport:
-                down = set(self.outages.copy())
-                self._apply_owed(transport, down)  # These must not wait for another node's probe.
-                if back := self._probe(client, transport, down):
-                    self._apply_owed(transport, down - back)
-            for server in back:
-                self._end_outage(server)
-            self._update()
+            self._recover(client)
         self._rounds = self._rounds + 1 if self.failing else 0
         return _PROBES.delay(self._rounds - 1, jitter()) if self._rounds else None
+
+    def _recover(self, client: _Client, deadline: float = math.inf) -> None:
+        """Probe once, and apply what is owed. A failure after ``deadline`` ends the round."""
+        with contextlib.closing(self._connect(client)) as transport:
+            down = set(self.outages.copy())
+            self._apply_owed(transport, down, deadline)  # These must not wait for a node's probe.
+            if back := self._probe(client, transport, down):
+                self._apply_owed(transport, down - back, deadline)
+        for server in back:
+            self._end_outage(server)
+        self._update()
 
     def _probe(self, client: _Client, transport: Transport, down: set[Endpoint]) -> set[Endpoint]:
         """Return the servers that reply again, or that are no longer primaries of the cluster."""
@@ -220,12 +256,14 @@ class Health(PerProcess):
                     self._log.failed(reply)
         return back
 
-    def _apply_owed(self, transport: Transport, down: set[Endpoint]) -> None:
+    def _apply_owed(self, transport: Transport, down: set[Endpoint], deadline: float) -> None:
         io = SyncPort(transport.run, transport.all, transport.server_ms)
         for owed in self._owed.copy():
             for server in owed.by_server.copy():
                 if not (down if server is None else server in down):
                     owed.apply(io, server)
+                    if server in owed.by_server and monotonic() > deadline:
+                        return
             with self._lock:
                 if owed.by_server or owed not in self._owed:
                     continue

@@ -22,6 +22,7 @@ from fencepost.errors import (
     Overloaded,
     Refused,
     ScriptMissing,
+    ServerError,
     Unavailable,
 )
 from fencepost.wire import resp
@@ -29,7 +30,18 @@ from fencepost.wire import resp
 RECONNECT: Final = Backoff(0.02, 1.0)
 MIN_ATTEMPT_SECONDS: Final = 0.01
 """An attempt with less time than this would turn a clear rejection into an unknown outcome."""
-_has_fallback: Final = ContextVar("fencepost_has_fallback", default=False)
+_DEFERRABLE_PAUSE: Final = 0.1  # The longest pause, so that a call notices a restart in time.
+
+
+class Fallback(Enum):
+    """When the sender of a call stops waiting for a server that is down."""
+
+    NEVER = auto()
+    AT_ONCE = auto()
+    AFTER_GRACE = auto()
+
+
+_fallback: Final = ContextVar("fencepost_fallback", default=Fallback.NEVER)
 
 
 class with_fallback:
@@ -39,17 +51,30 @@ class with_fallback:
     """
 
     __slots__ = ("_token",)
+    _when = Fallback.AT_ONCE
 
     def __enter__(self) -> None:
-        self._token = _has_fallback.set(True)
+        self._token = _fallback.set(self._when)
 
     def __exit__(self, *exception: object) -> None:
-        _has_fallback.reset(self._token)
+        _fallback.reset(self._token)
 
 
-def has_fallback(call: Call[Any]) -> bool:
-    """Return whether the sender of a call would rather fail than wait for a server that is down."""
-    return call.fallback or _has_fallback.get()
+class deferrable(with_fallback):
+    """Make the calls of this block wait only until an outage has lasted for ``Health.grace``.
+
+    This suits a change that is owed if it fails. Its process may end before the server returns, so
+    it waits out a short restart. In a long outage, it fails at once.
+    """
+
+    __slots__ = ()
+    _when = Fallback.AFTER_GRACE
+
+
+def fallback_of(call: Call[Any]) -> Fallback:
+    """Return the fallback of the enclosing block, or else that of the call."""
+    when = _fallback.get()
+    return Fallback.AT_ONCE if when is Fallback.NEVER and call.fallback else when
 
 
 def is_outage(error: FencepostError) -> bool:
@@ -57,6 +82,15 @@ def is_outage(error: FencepostError) -> bool:
     if type(error) is resp.NotReady:
         return error.code != "TRYAGAIN"  # That concerns only the keys of a migrating slot.
     return type(error) in (Unavailable, Denied)
+
+
+def is_temporary(error: BaseException) -> bool:
+    """Return whether a failed change can succeed later, without a change to the configuration."""
+    if isinstance(error, ServerError):  # A hosted server replies with errors while over its quota.
+        return error.code not in ("NOPERM", "NOAUTH", "WRONGTYPE")
+    if isinstance(error, ClientClosed | Denied):
+        return False
+    return isinstance(error, Unavailable | OutcomeUnknown | Overloaded)
 
 
 def blame_server(error: FencepostError) -> FencepostError:
@@ -109,6 +143,8 @@ class RetryState:
         else:
             earlier, self._failures = self._failures, self._failures + 1
         self.pause = RECONNECT.delay(earlier, jitter()) if earlier else 0.0
+        if fallback_of(call) is Fallback.AFTER_GRACE:
+            self.pause = min(self.pause, _DEFERRABLE_PAUSE)
         if action is None or self.pause + MIN_ATTEMPT_SECONDS >= left:
             raise blame_server(self._final_error(error, retryable=action is not None))
         return action

@@ -9,11 +9,12 @@ from django.core.signals import request_started
 from django.db import transaction
 
 from fencepost import Unavailable
-from fencepost.integrations.django import get_client
+from fencepost.integrations.django import clients, get_client
 from fencepost.integrations.django.cache import missed
 from fencepost.integrations.django.clients import get_guard
 from fencepost.wire import owed
 from integrations.django_project.like_site import on_sqlite
+from support.servers.hosted import QUOTA, HostedServer
 from support.servers.valkey import ServerProcess
 from support.until import until_sync
 
@@ -29,7 +30,8 @@ CHANGES = {
 
 
 @pytest.fixture(autouse=True)
-def own_server(configure):
+def own_server(configure, monkeypatch):
+    monkeypatch.setattr(clients, "_GRACE", 0.01)
     with ServerProcess("valkey", aof="always") as own_server:
         configure(FENCEPOST={"LOCATION": own_server.unix_url})
         yield own_server
@@ -172,3 +174,46 @@ def test_deletion_after_a_commit_is_repeated(own_server, database, cache):
         own_server.kill()
     recover(own_server)
     assert cache.get("k") is None
+
+
+def test_deletion_waits_out_a_short_restart_and_a_page_does_not(own_server, lenient):
+    lenient.set("k", "old")
+    guard = get_guard()
+    guard.health.grace = 3600
+    own_server.kill()
+    assert lenient.get("header") is None
+    lenient.set_many({"header": 1, "page": 2})
+    with ThreadPoolExecutor(1) as thread:
+        deletion = thread.submit(lenient.delete, "k")
+        until_sync(lambda: guard.client.transport().backoff.failures > 7)
+        own_server.restart()
+        assert deletion.result() is True
+    until_sync(lambda: not guard.health.failing)
+
+
+def test_error_replies_are_ignored_like_an_outage(own_server, configure, make_cache, caplog):
+    with HostedServer(own_server) as hosted:
+        configure(FENCEPOST={"LOCATION": hosted.url})
+        cache = make_cache(OPTIONS={"IGNORE_EXCEPTIONS": True})
+        cache.set("k", "old")
+        hosted.error = QUOTA
+        assert cache.get("k") is None
+        assert cache.get_many(["k"]) == {}
+        assert cache.get_or_set("k", lambda: "new") == "new"
+        assert async_to_sync(cache.aget_or_set)("k", lambda: "new") == "new"
+        assert cache.delete("k") is False
+        assert QUOTA in caplog.text
+        hosted.error = ""
+        until_sync(lambda: not get_guard().health.failing)
+        assert cache.get("k") is None
+
+
+async def test_async_calls_borrow_the_sync_connection_at_the_limit(
+    own_server, configure, make_cache
+):
+    with HostedServer(own_server, limit=1) as hosted:
+        configure(FENCEPOST={"LOCATION": hosted.url})
+        cache = make_cache()
+        cache.set("k", "cached")
+        assert await cache.aget("k") == "cached"
+        assert hosted.refused == 1

@@ -24,18 +24,15 @@ from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.entry import Entry
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.clear import clear
-from fencepost.cache.protocol.context import UNREACHABLE
 from fencepost.cache.protocol.write import WriteResult
 from fencepost.errors import (
     ClientClosed,
     ConfigMismatch,
-    Denied,
     FencepostError,
-    Overloaded,
     Refused,
 )
 from fencepost.wire.owed import Entries
-from fencepost.wire.retry import with_fallback
+from fencepost.wire.retry import deferrable, is_temporary
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -141,11 +138,11 @@ class Writes(CacheBase[T]):
             yield
             return
         try:
-            with with_fallback():
+            with deferrable():
                 yield
-        except (ClientClosed, Denied):
-            raise  # Waiting does not cure these.
-        except (*UNREACHABLE, Overloaded) as error:
+        except FencepostError as error:
+            if not is_temporary(error):
+                raise
             self._health.owe(self._owed, entries, error)
             self._drop_entries(entries)
 
@@ -167,13 +164,13 @@ class Writes(CacheBase[T]):
 
     async def _block(self, invalidation: Invalidation) -> None:
         """Begin an invalidation that may be grouped with those of other caches."""
-        with contextlib.suppress(FencepostError), with_fallback():  # The next step reports it.
+        with contextlib.suppress(FencepostError), deferrable():  # The next step reports it.
             keys, tags = invalidation.keys, invalidation.tags
             invalidation.block = await write.block(self._io, self._context, keys, tags)
 
     async def _unblock(self, invalidation: Invalidation) -> None:
         if invalidation.block:
-            with contextlib.suppress(FencepostError), with_fallback():  # The block expires.
+            with contextlib.suppress(FencepostError), deferrable():  # The block expires.
                 keys, tags = invalidation.keys, invalidation.tags
                 await write.unblock(self._io, self._context, keys, tags, invalidation.block)
 
@@ -182,7 +179,7 @@ class Writes(CacheBase[T]):
         keys = invalidation.keys
         entries = {**keys, **_tag_entries(invalidation.tags)}
         try:
-            with with_fallback():
+            with deferrable():
                 await self._change(keys, lambda io, _: self._remove(io, entries))
         except (ClientClosed, Refused) as error:
             self._owed.log_loss(error)

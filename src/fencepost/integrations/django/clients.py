@@ -31,6 +31,7 @@ from fencepost.wire.transport import AsyncTransport
 CLIENT_OPTIONS: Final = ClientKwargs.__optional_keys__
 _STALL_TIMEOUT: Final = 8.0  # A request waits out a stall, as it does with other backends.
 _RECONNECT_TIMEOUT: Final = 0.25
+_GRACE: Final = 2.0  # A deletion waits out a restart, because its process may be about to end.
 _thread_local = threading.local
 T = TypeVar("T")
 
@@ -102,6 +103,8 @@ def guard_for(location: str | Path | None, options: Mapping[str, Any]) -> Guard:
     if "socket_timeout=" not in str(location):
         defaults["timeout"] = _STALL_TIMEOUT
     clients = clients_for(location, {**defaults, **options})
+    if clients not in _guards and "reconnect_timeout" not in options:
+        clients.sync.health.grace = min(_GRACE, clients.sync.wire_options.timeout)
     return _guards.get(clients) or _guards.setdefault(clients, Guard(*clients))
 
 

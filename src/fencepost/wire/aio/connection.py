@@ -140,6 +140,11 @@ class AsyncConnection(asyncio.BufferedProtocol):
         self.offset_ms = 0.0
         self.on_capacity: Callable[[], None] | None = None
 
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop that the connection belongs to."""
+        return self._loop
+
     # Requests
 
     def send(self, packed: bytes) -> asyncio.Future[Any]:

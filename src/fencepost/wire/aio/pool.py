@@ -16,11 +16,13 @@ from fencepost.errors import Overloaded, Unavailable
 from fencepost.observe import Connected, Disconnected, Hook
 from fencepost.wire import resp
 from fencepost.wire.address import Address
+from fencepost.wire.aio.bridge import BridgedConnection
 from fencepost.wire.aio.connection import AsyncConnection, open_connection
 from fencepost.wire.endpoint import Endpoint
 from fencepost.wire.failures import closed, handshake_failed, no_connection
 from fencepost.wire.options import WireOptions
 from fencepost.wire.retry import ConnectBackoff
+from fencepost.wire.sharing import Loan
 
 
 class AsyncPool:
@@ -83,6 +85,20 @@ class AsyncPool:
             if self._waiters:
                 # Deferred, so that the caller's request is counted if it sends one.
                 asyncio.get_running_loop().call_soon(self._admit)
+
+    def can_lend(self, endpoint: Endpoint) -> bool:
+        """Return whether the pool has a connection to ``endpoint`` whose loop is running."""
+        connection = self.connection
+        if connection is None or endpoint != self._endpoint:
+            return False
+        return connection.loop.is_running()
+
+    def lend(self, deadline: float) -> Loan | None:
+        """Return the connection for use in the calling thread, or None if its loop is blocked."""
+        if (connection := self.connection) is None:
+            return None
+        bridged = BridgedConnection(connection)
+        return Loan(bridged, lambda _: None) if bridged.responds(deadline) else None
 
     def disconnect_if_idle(self) -> bool:
         """Close the connection unless it is in use, and return whether the pool is now empty."""

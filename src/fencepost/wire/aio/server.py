@@ -16,9 +16,10 @@ from typing import Any, Final, TypeVar
 
 from fencepost._core.aio import clock, new_task
 from fencepost._core.script import Call
-from fencepost.errors import FencepostError
+from fencepost.errors import ClientClosed, FencepostError, OutcomeUnknown, Unavailable
 from fencepost.observe import Hook
 from fencepost.wire.address import Address
+from fencepost.wire.aio.connection import AsyncConnection
 from fencepost.wire.aio.pool import AsyncPool, ignore_result
 from fencepost.wire.base import BaseServer
 from fencepost.wire.endpoint import Endpoint, discovered_primary, is_ready
@@ -27,10 +28,12 @@ from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
 from fencepost.wire.resp import ASKING, BULK_BYTES
 from fencepost.wire.retry import ConnectBackoff
+from fencepost.wire.sharing import Sharing, halfway_to, request
 from fencepost.wire.transport import AsyncTransport
 
 T = TypeVar("T")
 _MAX_LARGE_KEYS: Final = 1024
+_NOT_SENT: Final = object()
 
 
 class AsyncServer(BaseServer, AsyncTransport):
@@ -50,6 +53,10 @@ class AsyncServer(BaseServer, AsyncTransport):
         self._pool = AsyncPool(endpoint, options, hook)
         self._bulk_pool = AsyncPool(endpoint, options, hook)
         self._pools = (self._pool, self._bulk_pool)
+        self._sharing = Sharing(endpoint, None if health is None else health.peers)
+        if health is not None:
+            for pool in self._pools:
+                health.peers.add(pool)
         self._large_keys: dict[Any, None] = {}  # Keys whose last value was large, oldest first.
         self._starting: asyncio.Task[Address] | None = None
         self._offset_ms = (time() - clock()) * 1000
@@ -124,7 +131,15 @@ class AsyncServer(BaseServer, AsyncTransport):
     async def attempt(self, call: Call[Any], deadline: float, source: bool, asking: bool) -> Any:
         large_request = _size(call) > BULK_BYTES
         bulk = large_request or _key(call) in self._large_keys
-        connection = await (self._bulk_pool if bulk else self._pool).acquire(deadline)
+        pool = self._bulk_pool if bulk else self._pool
+        connection = await self._acquire(pool, deadline)
+        if connection is None:
+            reply = await asyncio.to_thread(self._attempt_on_loan, call, deadline, source, asking)
+            if isinstance(reply, FencepostError):
+                raise reply
+            if reply is not _NOT_SENT:
+                return reply
+            connection = await pool.acquire(deadline)
         packed = self._encode(call, connection, source)
         if asking:
             connection.send(ASKING).add_done_callback(ignore_result)
@@ -141,6 +156,43 @@ class AsyncServer(BaseServer, AsyncTransport):
         elif bulk:
             self._large_keys.pop(_key(call), None)
         return reply
+
+    async def _acquire(self, pool: AsyncPool, deadline: float) -> AsyncConnection | None:
+        """Return a connection of this loop, or None if the call must borrow another thread's."""
+        sharing = self._sharing
+        if pool.connection is not None or self._closed or not sharing.lenders():
+            return await pool.acquire(deadline)
+        if not sharing.active:
+            try:
+                return await pool.acquire(halfway_to(deadline))
+            except ClientClosed:
+                raise
+            except Unavailable as error:
+                sharing.refused(error)
+        for other in self._pools:
+            if other.connection is not None:
+                connection = await other.acquire(deadline)
+                sharing.report(connection.server)
+                return connection
+        return None
+
+    def _attempt_on_loan(self, call: Call[Any], deadline: float, source: bool, asking: bool) -> Any:
+        """Return the reply on a peer's connection, or ``_NOT_SENT``. This blocks."""
+        loan = self._sharing.borrow(deadline) if monotonic() < deadline else None
+        if loan is None:
+            return _NOT_SENT
+        reply = None
+        try:
+            packed = self._encode(call, loan.connection, source)
+            reply = request(loan.connection, packed, deadline, asking)
+        finally:
+            loan.release(reply)
+        return reply
+
+    def record_end(self, call: Call[Any], error: FencepostError, timed_out: bool) -> None:
+        if timed_out and isinstance(error, OutcomeUnknown):
+            self.disconnect_if_idle()  # The other connection would cost a timeout too.
+        super().record_end(call, error, timed_out)
 
     def _expire(self, future: asyncio.Future[Any]) -> None:
         if not future.done():

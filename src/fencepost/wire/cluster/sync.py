@@ -18,6 +18,7 @@ from fencepost.wire.failures import no_connection
 from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
 from fencepost.wire.resp import Moved
+from fencepost.wire.sharing import Peers
 from fencepost.wire.sync.server import Chunk, SyncServer
 from fencepost.wire.transport import Transport
 
@@ -38,13 +39,19 @@ class SyncCluster(Transport):
         options: Timeouts and limits, which apply to each node.
         hook: Receives connection events.
         health: The client's record of outages. A transport without one always tries.
+        peers: The pools that a transport without ``health`` borrows from if it cannot connect.
     """
 
     def __init__(
-        self, endpoint: Slots, options: WireOptions, hook: Hook, health: Health | None = None
+        self,
+        endpoint: Slots,
+        options: WireOptions,
+        hook: Hook,
+        health: Health | None = None,
+        peers: Peers | None = None,
     ) -> None:
         self.endpoint = endpoint
-        self.nodes = Nodes(endpoint, lambda node: SyncServer(node, options, hook, health))
+        self.nodes = Nodes(endpoint, lambda node: SyncServer(node, options, hook, health, peers))
         self._call_timeout = options.timeout
 
     def run(self, call: Call[T]) -> T:

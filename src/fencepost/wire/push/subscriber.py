@@ -45,6 +45,11 @@ class Subscriber(PushConnection):
         self._connected = False
         self._last_used = 0.0
 
+    @property
+    def failing(self) -> bool:
+        """Whether the last attempt to connect has failed, so that no confirmation is due."""
+        return self._thread.failure_log.failures > 0
+
     def add(
         self, channel: str, message: str, notify: Callable[[], None], ready: Callable[[], None]
     ) -> None:

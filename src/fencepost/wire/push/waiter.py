@@ -49,7 +49,7 @@ class AsyncWaiter(_Waiter):
     async def listen(self) -> None:
         """Subscribe, and wait briefly for the server's confirmation."""
         self._subscriber.add(self._channel, self._message, self.notify, self._confirm_threadsafe)
-        if not self._ready:
+        if not self._ready and not self._subscriber.failing:
             await self._sleep(SUBSCRIBE_TIMEOUT)
 
     async def wait(self, seconds: float) -> None:
@@ -102,7 +102,8 @@ class SyncWaiter(_Waiter):
     def listen(self) -> None:
         """Subscribe, and wait briefly for the server's confirmation."""
         self._subscriber.add(self._channel, self._message, self.notify, self._ready.set)
-        self._ready.wait(SUBSCRIBE_TIMEOUT)
+        if not self._subscriber.failing:
+            self._ready.wait(SUBSCRIBE_TIMEOUT)
 
     def wait(self, seconds: float) -> None:
         """Wait up to ``seconds`` for a notification since the previous wait."""

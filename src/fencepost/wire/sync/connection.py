@@ -44,6 +44,7 @@ class Connection:
 
     Attributes:
         lost: Why the connection ended, or "" while it is open.
+        timed_out: Whether it ended because a reply did not arrive in time.
         used: When the last reply arrived.
         checked_at: When the server's role was last checked.
     """
@@ -59,6 +60,7 @@ class Connection:
         "info",
         "lost",
         "server",
+        "timed_out",
         "used",
     )
 
@@ -77,6 +79,7 @@ class Connection:
         self.server = server
         self.info = ServerInfo("", (), 3)
         self.lost = ""
+        self.timed_out = False
         self.used = self.checked_at = monotonic()
 
     def request(self, packed: bytes, deadline: float) -> Any:
@@ -221,6 +224,7 @@ class Connection:
             self.close("the request was interrupted")
             raise error
         if isinstance(error, TimeoutError):
+            self.timed_out = True
             self.close(f"no answer within {self._call_timeout:g} s")
         else:
             self.close(str(error) or type(error).__name__)

@@ -3,6 +3,8 @@
 The most recently used connection is reused first. Threads that find the pool exhausted wait in
 order of arrival. Taking and returning an idle connection needs no lock, because ``list.pop`` and
 ``list.append`` are atomic.
+
+The pool is also exhausted while the server refuses further connections. See ``wire.sharing``.
 """
 
 from __future__ import annotations
@@ -10,16 +12,19 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
+from functools import partial
 from time import monotonic
+from typing import Any
 
 from fencepost._core.aio import clock
-from fencepost.errors import OutcomeUnknown, Overloaded, Unavailable
+from fencepost.errors import ClientClosed, OutcomeUnknown, Overloaded, Unavailable
 from fencepost.observe import Connected, Disconnected, Hook
 from fencepost.wire import resp
 from fencepost.wire.endpoint import Endpoint, resolve
 from fencepost.wire.failures import closed, no_connection
 from fencepost.wire.options import WireOptions
 from fencepost.wire.retry import ConnectBackoff
+from fencepost.wire.sharing import BlockingConnection, Loan, Peers, Sharing, halfway_to
 from fencepost.wire.sync.connection import Connection, open_connection
 
 
@@ -42,13 +47,17 @@ class Pool:
         endpoint: Resolves the server's address for each new connection.
         options: Timeouts and limits.
         hook: Receives connection events.
+        peers: The pools to borrow from if this one can open no connection.
 
     Attributes:
         offset_ms: The server's clock minus ``clock()``, in milliseconds.
         clock_synced_at: When ``offset_ms`` was measured.
     """
 
-    def __init__(self, endpoint: Endpoint, options: WireOptions, hook: Hook) -> None:
+    def __init__(
+        self, endpoint: Endpoint, options: WireOptions, hook: Hook, peers: Peers | None = None
+    ) -> None:
+        self._sharing = Sharing(endpoint, peers)
         self._endpoint = endpoint
         self._options = options
         self._hook = hook
@@ -68,6 +77,8 @@ class Pool:
         self._size = 0  # Connections that are open or being opened.
         self.backoff = ConnectBackoff(min(self._options.timeout, self._options.reconnect_timeout))
         self._lost_one = False
+        self._loans: dict[BlockingConnection, Loan] = {}
+        self._sharing.reset()
 
     @property
     def connected(self) -> bool:
@@ -80,20 +91,45 @@ class Pool:
             return None
         return self._verify(connection)
 
-    def acquire(self, deadline: float) -> Connection:
-        """Return an idle or new connection, or wait for one to be released.
+    def acquire(self, deadline: float) -> BlockingConnection:
+        """Return an idle, new or borrowed connection, or wait for one to be released.
 
         Raises:
             Overloaded: All connections stayed busy until the deadline.
-            Unavailable: No connection could be opened.
+            Unavailable: No connection could be opened, and none could be shared.
         """
-        while (connection := self._claim(deadline)) is not None:
-            if self._verify(connection):
-                return connection
-        return self._open(deadline)
+        sharing = self._sharing
+        if self._all or self._closed or not sharing.lenders():
+            return self._acquire_own(deadline)
+        if not sharing.active:
+            try:
+                return self._acquire_own(halfway_to(deadline))
+            except Unavailable as error:
+                self._check_open()
+                sharing.refused(error)
+        loan = sharing.borrow(deadline)
+        if loan is None:
+            return self._acquire_own(deadline)
+        self._loans[loan.connection] = loan
+        return loan.connection
 
-    def release(self, connection: Connection, error: object = None) -> None:
+    def can_lend(self, endpoint: Endpoint) -> bool:
+        """Return whether the pool has an open connection to ``endpoint``."""
+        return self.connected and endpoint == self._endpoint
+
+    def lend(self, deadline: float) -> Loan | None:
+        """Return a connection for another pool's call, or None if none is usable in time."""
+        try:
+            connection = self._acquire_own(deadline)
+        except (Unavailable, Overloaded):
+            return None
+        return Loan(connection, partial(self.release, connection))
+
+    def release(self, connection: Any, error: object = None) -> None:
         """Return a connection. It is discarded if it ended or ``error`` shows a demotion."""
+        if self._loans and (loan := self._loans.pop(connection, None)):
+            loan.release(error)
+            return
         demoted = error is not None and isinstance(error, resp.NotPrimary)
         if not (connection.lost or demoted or self._closed):
             self._idle.append(connection)
@@ -110,7 +146,7 @@ class Pool:
             if self._hook.listener is not None:
                 unanswered = int(isinstance(error, OutcomeUnknown))
                 self._hook.listener(Disconnected(connection.server, connection.lost, unanswered))
-        if demoted:  # The idle connections lead to the same server.
+        if demoted or connection.timed_out:  # The idle connections would fail in the same way.
             self._discard_idle(connection.lost)
 
     def disconnect_if_idle(self) -> bool:
@@ -133,6 +169,26 @@ class Pool:
             for connection in self._all - set(self._idle):
                 connection.interrupt(resp.CLOSED_BY_CLIENT)
         self._serve_waiters()
+
+    def _acquire_own(self, deadline: float) -> Connection:
+        while True:
+            connection = self._claim(deadline)
+            if connection is None:
+                try:
+                    # Some proxies leave a connection beyond their limit unanswered.
+                    return self._open(halfway_to(deadline) if self._all else deadline)
+                except Unavailable as error:
+                    if not self._all or isinstance(error, ClientClosed):
+                        raise
+                    self._sharing.refused(error)
+            elif self._verify(connection):
+                self._sharing.report(connection.server)
+                return connection
+
+    def _may_grow(self) -> bool:
+        if self._all and self._sharing.active:
+            return False
+        return self._size < self._options.max_connections
 
     def _pop_idle(self) -> Connection | None:
         try:
@@ -166,7 +222,7 @@ class Pool:
             if not self._waiters:
                 if connection := self._pop_idle():
                     return connection
-                if self._size < self._options.max_connections:
+                if self._may_grow():
                     self._size += 1
                     return None
             waiter = _Waiter()
@@ -175,6 +231,8 @@ class Pool:
             self._serve_waiters()  # A connection may have been released since the check above.
             waiter.lock.acquire(timeout=max(deadline - monotonic(), 0))
             self._check_open()
+            if not waiter.served and self._sharing.refusal:
+                raise no_connection(self._options.timeout, self._sharing.refusal)
             if not waiter.served:
                 raise Overloaded(
                     f"all {self._size} connections were busy for {self._options.timeout:g} s. "
@@ -208,6 +266,7 @@ class Pool:
         with self._lock:
             self._all.add(connection)
             self.backoff.reset()
+            self._sharing.reset()
             self.offset_ms, self.clock_synced_at = info.offset_ms, monotonic()
             reconnect, self._lost_one = self._lost_one, False
         if self._closed:
@@ -257,7 +316,7 @@ class Pool:
             while self._waiters:
                 connection = self._pop_idle()
                 if connection is None:
-                    if self._size >= self._options.max_connections and not self._closed:
+                    if not self._may_grow() and not self._closed:
                         return
                     self._size += 1
                 waiter = self._waiters.popleft()

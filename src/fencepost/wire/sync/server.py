@@ -32,7 +32,7 @@ from fencepost.wire.handshake import read_time
 from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
 from fencepost.wire.retry import MIN_ATTEMPT_SECONDS, ConnectBackoff
-from fencepost.wire.sync.connection import Connection
+from fencepost.wire.sharing import BlockingConnection, Peers, request
 from fencepost.wire.sync.pool import Pool
 from fencepost.wire.transport import Transport
 
@@ -51,7 +51,7 @@ _SLOW_WAKEUP: Final = 0.004  # A slower wake-up means that a CPU-bound thread ho
 class Chunk(NamedTuple):
     """Calls that have been sent and whose replies have not been read."""
 
-    connection: Connection
+    connection: BlockingConnection
     calls: Sequence[Call[Any]]
 
 
@@ -63,13 +63,21 @@ class SyncServer(BaseServer, Transport):
         options: Timeouts and limits.
         hook: Receives connection events.
         health: The client's record of outages. A transport without one always tries.
+        peers: The pools that a transport without ``health`` borrows from if it cannot connect.
     """
 
     def __init__(
-        self, endpoint: Endpoint, options: WireOptions, hook: Hook, health: Health | None = None
+        self,
+        endpoint: Endpoint,
+        options: WireOptions,
+        hook: Hook,
+        health: Health | None = None,
+        peers: Peers | None = None,
     ) -> None:
         super().__init__(endpoint, options, health)
-        self._pool = Pool(endpoint, options, hook)
+        self._pool = Pool(endpoint, options, hook, peers if health is None else health.peers)
+        if health is not None:
+            health.peers.add(self._pool)
         self._started = False
         self.forget()
 
@@ -233,11 +241,7 @@ class SyncServer(BaseServer, Transport):
         reply = None
         try:
             packed = self._encode(call, connection, source)
-            if asking:
-                replies = connection.request_all((resp.ASKING, packed), deadline)
-                _, reply = _pad(replies, 2, connection)
-            else:
-                reply = connection.request(packed, deadline)
+            reply = request(connection, packed, deadline, asking)
         except FencepostError as error:
             reply = error
         finally:
@@ -284,7 +288,7 @@ class SyncServer(BaseServer, Transport):
         self._main_thread = threading.main_thread().ident
 
 
-def _pad(replies: list[Any], count: int, connection: Connection) -> list[Any]:
+def _pad(replies: list[Any], count: int, connection: BlockingConnection) -> list[Any]:
     """Add an ``OutcomeUnknown`` for each of ``count`` replies that did not arrive."""
     return replies + [lost(connection.lost) for _ in range(count - len(replies))]
 

@@ -21,6 +21,7 @@ from fencepost.integrations.django.cache.base import SERVER_FAILURES, Timeout
 from fencepost.integrations.django.cache.extras import ContainerMethods, ExtraMethods
 from fencepost.integrations.django.cache.protocol import MISSING, Expiry
 from fencepost.port import Cancelled, Port, run_sync
+from fencepost.wire.retry import deferrable
 
 # Any other default may contain a lazy queryset, so storing it counts as a load.
 _CONSTANTS: Final = (str, bytes, int, float, type(None))
@@ -323,7 +324,8 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
     def _revoke_loads(self, names: list[str]) -> None:
         try:
-            self._run(0, protocol.delete, names, True)
+            with deferrable():
+                self._run(0, protocol.delete, names, True)
         except SERVER_FAILURES as error:  # The transaction has committed, so it must not fail.
             missed.record(self._options.guard, protocol.delete, [names], error)
 

@@ -6,6 +6,7 @@ import logging
 import math
 import re
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
@@ -28,6 +29,7 @@ from fencepost.integrations.django.cache.protocol import Expiry
 from fencepost.integrations.django.cache.sessions import create_session
 from fencepost.observe import OnceAMinute
 from fencepost.port import run_sync
+from fencepost.wire.retry import deferrable
 
 T = TypeVar("T")
 F = TypeVar("F")
@@ -36,6 +38,7 @@ _Operation: TypeAlias = Callable[..., Coroutine[Any, Any, T]]
 
 log = logging.getLogger("fencepost.django")
 SERVER_FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded, ServerError)
+_PORT_RULE: Final = nullcontext()
 _failure_warning: Final = OnceAMinute()
 
 
@@ -84,19 +87,27 @@ class CacheBase(BaseCache):
     def _run(self, fallback: F, operation: _Operation[T], *args: Any) -> T | F:
         """Run an operation, and return ``fallback`` after a server failure that is ignored."""
         try:
-            return run_sync(operation(self._io, *args))
+            with self._outage_rule(operation, args):
+                return run_sync(operation(self._io, *args))
         except SERVER_FAILURES as error:
             self._record_or_raise(error, operation, args)
             return fallback
 
     async def _arun(self, fallback: F, operation: _Operation[T], *args: Any) -> T | F:
         try:
-            return await operation(self._aio, *args)
+            with self._outage_rule(operation, args):
+                return await operation(self._aio, *args)
         except SynchronousOnlyOperation:  # Pickling met a lazy queryset, so nothing was sent.
             return await sync_to_async(self._run)(fallback, operation, *args)
         except SERVER_FAILURES as error:
             self._record_or_raise(error, operation, args)
             return fallback
+
+    def _outage_rule(self, operation: object, args: Sequence[Any]) -> AbstractContextManager[None]:
+        """Let an invalidation whose failure would be ignored wait out a short restart."""
+        if self._options.ignore_exceptions and missed.waits_for_restart(operation, args):
+            return deferrable()
+        return _PORT_RULE
 
     def _record_or_raise(self, error: Exception, operation: object, args: Sequence[Any]) -> None:
         if not self._ignores(error) or operation is create_session:

@@ -37,6 +37,16 @@ def record_read(guard: Guard, names: Collection[str]) -> None:
     _unread.set(earlier | outages if len(earlier) < _MAX_UNREAD else outages)
 
 
+def waits_for_restart(operation: object, args: Sequence[Any]) -> bool:
+    """Return whether an operation of ``protocol`` is an invalidation rather than part of a read."""
+    if operation is protocol.set_many or operation is protocol.replace:
+        # After a failed read, a request may fill keys that it has not read, as cache_page does.
+        return args[-2] == 0 or not _unread.get()
+    if operation is protocol.touch:
+        return bool(args[1] == 0)
+    return operation is protocol.delete or operation is protocol.delete_matching
+
+
 def record(
     guard: Guard, operation: object, args: Sequence[Any], error: Exception, refills: bool = True
 ) -> None:
