@@ -12,6 +12,8 @@ from datetime import timedelta
 from uuid import uuid4
 from fencepost import AsyncClient, Client
 from fencepost.cache import Loaded, NearOptions
+from fencepost.likes import SqlLikes
+from fencepost.likes import SQLLikes  # mistake
 from fencepost.local import LocalCache
 
 minute = timedelta(minutes=1)

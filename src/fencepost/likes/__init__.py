@@ -36,9 +36,11 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
-    if name in ("AsyncSqlLikes", "SqlLikes"):  # Imported lazily, because SQLAlchemy is optional.
-        from fencepost.likes.sql import store as sql
+if not TYPE_CHECKING:  # A type checker would take this function to mean that every name exists.
 
-        return getattr(sql, name)
-    raise AttributeError(name)
+    def __getattr__(name: str) -> Any:
+        if name in ("AsyncSqlLikes", "SqlLikes"):  # SQLAlchemy is optional.
+            from fencepost.likes.sql import store as sql
+
+            return getattr(sql, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
