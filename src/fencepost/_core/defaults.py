@@ -38,7 +38,9 @@ VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
         "schedule": {"retries": 10, "hold_on_timeout": True},
         "task": {"retries": 60, "hold_on_timeout": True},
     },
-    "0.8": {},
+    "0.8": {
+        "likes": {"list_pending": True},
+    },
 }
 
 

@@ -248,6 +248,19 @@ def adopt(as_json: bool, **options: Any) -> None:
     run_command(run, options)
 
 
+@likes.command("discard-journal")
+@_common_options
+@click.confirmation_option(prompt="Delete all pending likes permanently?")
+def discard_journal(as_json: bool, **options: Any) -> None:
+    """Delete the pending changes and cached items, after the database was reset."""
+
+    async def run(cache: AnyLikes) -> None:
+        items = await call(cache.discard_journal)
+        show(as_json, {"discarded": items}, [f"discarded the pending changes of {items} items"])
+
+    run_command(run, options)
+
+
 @likes.command("finish-upgrade")
 @_common_options
 @click.option("--undo", is_flag=True, help="Admit the earlier releases again, before a rollback.")

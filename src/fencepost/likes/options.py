@@ -11,6 +11,9 @@ from fencepost._core import option
 from fencepost._core.option import Seconds
 from fencepost.errors import Refused
 
+Durability = Literal["behind", "replicated", "committed"]
+"""Where a change must be stored before the call returns. See ``AsyncLikes.set``."""
+DURABILITIES: Final = ("behind", "replicated", "committed")
 MAX_CHANGES_PER_CALL: Final = 128
 """The limit on likes in one script call, during which the server does nothing else."""
 
@@ -46,6 +49,10 @@ class LikeOptions:
     long as the previous query took, and at most 50 ms.
 
     Args:
+        durability: Where a like or unlike is stored before its call returns, unless the call says
+            otherwise. Choose ``"committed"`` if your own queries read the like table.
+        list_pending: Whether ``liked_by`` includes likes that are not in SQL yet. The default is False,
+            or True with ``defaults="0.8"``.
         shards: The number of hash slots that items are spread over. It is fixed at first use.
         ttl: How long an item stays cached after its last load or like.
         max_age: The age at which an item is loaded again, however often it changes. It is at least
@@ -80,7 +87,7 @@ class LikeOptions:
         unknown_rate: Has no effect, for the same reason.
         forget_ttl: Has no effect, for the same reason.
         hints: Record each user's likes for a minute, so that ``liked_by`` lists them before their
-            flush. This adds a round trip per like. ``liked_by(pending=True)`` avoids that cost.
+            flush. This adds a round trip per like. ``list_pending`` avoids that cost.
         replicas: The number of replicas that ``durability="replicated"`` waits for.
         replicated: ``"memory"`` waits until the replicas have received the change. ``"aof"`` waits
             until it is on their disks and on the primary's, and allows ``replicas=0``. Servers that
@@ -130,6 +137,8 @@ class LikeOptions:
     memory: int | None = option.integer(None, 0, 10**15)
     trust_count: bool | None = option.choice(None)
     retry_invalidations: bool | None = option.choice(None)
+    durability: Durability = option.choice("behind", DURABILITIES)
+    list_pending: bool | None = option.choice(None)
     load_limit: Seconds = option.alias("load_timeout")
 
     @property

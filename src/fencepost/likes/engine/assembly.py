@@ -81,7 +81,7 @@ class LikeEngine:
         self.reader: StatusReader = self.transaction or self._reader
         self.writer: LikeWriter = self.transaction or self._writer
         self._wrappers: list[Callable[[LikeEngine], LikeWriter]] = []
-        self.lists = Lists(shards, self.reader, fallback, waits)
+        self.lists = Lists(shards, self.reader, self.transaction, fallback, waits)
         self.maintenance = Maintenance(shards, source, client.health, waits)
         self.deletions = DeletionCleanup(shards, self.maintenance, client.health, waits.io)
 

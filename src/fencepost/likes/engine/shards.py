@@ -140,6 +140,18 @@ class ShardSet:
         await self.owner.adopt(io)
         await self.check(io)
 
+    async def discard_journal(self, io: Port) -> int:
+        """Drop all pending changes and cached items. Return the number of items with changes."""
+        await self.check_format(io)
+        await io.call(self.store.epoch, self.all[0].shard_id)  # It fails without usable tables.
+        discarded = 0
+        for shard in self.all:
+            discarded += await lifecycle.discard_journal(io, shard)
+        await self.check(io)
+        with contextlib.suppress(Denied):  # Without SCAN, a reset has ended every epoch anyway.
+            await self.invalidate_all(io)
+        return discarded
+
     async def check(self, io: Port) -> None:
         """Verify the setup, and open every shard."""
         if self.options.replicated == "aof":

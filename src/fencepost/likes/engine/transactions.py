@@ -23,7 +23,8 @@ from fencepost.likes.engine.fallback import ReadFallback
 from fencepost.likes.engine.reader import ItemT, StatusReader
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.waits import CallerLocks, WouldBlock
-from fencepost.likes.engine.writer import Durability, LikeWriter, validate_change
+from fencepost.likes.engine.writer import LikeWriter, validate_change
+from fencepost.likes.options import Durability
 from fencepost.likes.protocol.shard import unknown_item
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.protocol.users import pending_items
@@ -105,6 +106,10 @@ class InTransaction:
             return None
         statuses = run_sync(self._read_uncached([*items], user))
         return sum(status.liked for status in statuses.values())
+
+    def deferred_by(self, user: Id) -> dict[Id, bool]:
+        """Return the user's changes that wait for the commit, by item."""
+        return {item: users[user] for item, users in self._deferred().items() if user in users}
 
     async def set(self, item: Any, user: Any, liked: bool, durability: Durability) -> LikeResult:
         """Apply a change now, or after the commit if it could wait for the transaction."""

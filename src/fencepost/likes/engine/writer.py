@@ -6,7 +6,7 @@ import contextlib
 import time
 from collections.abc import Awaitable, Sequence
 from functools import partial
-from typing import Any, Final, Literal, Protocol
+from typing import Any, Final, Protocol
 
 from fencepost._core import validate
 from fencepost._core.port import Port
@@ -19,16 +19,13 @@ from fencepost.likes.engine.flushing import Flushing
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import Waits, WouldBlock
-from fencepost.likes.options import MAX_CHANGES_PER_CALL
+from fencepost.likes.options import DURABILITIES, MAX_CHANGES_PER_CALL, Durability
 from fencepost.likes.protocol import committer, durable, lists, state
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import LikeResult
 from fencepost.wire.resp import is_out_of_memory
 
-Durability = Literal["behind", "replicated", "committed"]
-"""Where a change must be stored before the call returns. See ``AsyncLikes.set``."""
-DURABILITIES: Final = ("behind", "replicated", "committed")
 # With fewer concurrent callers in a process, a transaction each is quicker than taking turns.
 _MIN_SHARING_CALLERS = 3
 _LINGER: Final = 0.25  # The fraction of a commit's duration that the next one waits for callers.

@@ -16,13 +16,15 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.errors import FencepostError, OutcomeUnknown
-from fencepost.journal.protocol import ShardEpoch, retries_exhausted
+from fencepost.journal.protocol import ShardEpoch, all_dirty, retries_exhausted
 from fencepost.likes.protocol.flush import claim_call
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.scripts import DISCARD
 
 
 async def invalidate(io: Port, shard: Shard, item: str) -> None:
@@ -100,6 +102,19 @@ async def discard(io: Port, shard: Shard, item: str) -> None:
     await _run_when_open(
         io, shard, lambda known: shard.scripts.forget(names, (known.epoch, item), known.server)
     )
+
+
+async def discard_journal(io: Port, shard: Shard) -> int:
+    """Drop all pending changes of a shard, without SQL. Return the number of their items."""
+    keys = shard.keys
+    items = await all_dirty(io, shard)
+    for batch in batches(items):
+        # The cached state goes first, because it includes the changes.
+        await drop(io, [(shard, item) for item in batch])
+        await io.all(
+            [DISCARD((keys.journal(item), keys.due, keys.since), (item,)) for item in batch]
+        )
+    return len(items)
 
 
 async def forget_dead_letters(io: Port, shard: Shard, item: str) -> None:

@@ -18,7 +18,6 @@ import binascii
 import reprlib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import compress
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -116,12 +115,16 @@ async def overlay(io: Port, shard: Shard, item: str) -> dict[Id, bool]:
     return {shard.store.user_id(user_of(field)): read_version(entry)[0] for field, entry in newest}
 
 
-async def pending_likes(
+async def pending_changes(
     io: Port, shards: Sequence[Shard], items: Sequence[str], user: str
-) -> list[Id]:
-    """Return those of ``items`` for which the journal holds a like by the user."""
-    pairs = [(shard_of(shards, item), item, user) for item in items]
-    return [*map(shards[0].store.item_id, compress(items, await pending_states(io, pairs)))]
+) -> dict[Id, bool]:
+    """Return the user's pending state for each of ``items`` that has one."""
+    states = await pending_states(io, [(shard_of(shards, item), item, user) for item in items])
+    return {
+        shards[0].store.item_id(item): state
+        for item, state in zip(items, states, strict=True)
+        if state is not None
+    }
 
 
 async def pending_states(io: Port, pairs: Sequence[tuple[Shard, str, str]]) -> list[bool | None]:
@@ -134,8 +137,8 @@ async def pending_states(io: Port, pairs: Sequence[tuple[Shard, str, str]]) -> l
     return [read_version(entry)[0] if entry else None for (entry,) in entries]
 
 
-async def recently_dirty(io: Port, shards: Sequence[Shard]) -> list[str]:
-    """Return a bounded number of dirty items from all shards, the most recently dirtied first."""
+async def recently_dirty(io: Port, shards: Sequence[Shard]) -> tuple[list[str], bool]:
+    """Return a bounded number of dirty items, the latest first, and whether there are no others."""
     last = _MAX_PENDING // len(shards)
     replies = await io.all(
         [
@@ -144,10 +147,14 @@ async def recently_dirty(io: Port, shards: Sequence[Shard]) -> list[str]:
         ]
     )
     dirty_since: dict[bytes, Any] = {}
+    complete = True
     for reply in filter(None, replies):
         nested = isinstance(reply[0], list)  # RESP3 nests the pairs, and RESP2 does not.
-        dirty_since.update(reply if nested else zip(reply[::2], reply[1::2], strict=True))
-    return [item.decode() for item in sorted(dirty_since, key=lambda i: -float(dirty_since[i]))]
+        of_shard = dict(reply if nested else zip(reply[::2], reply[1::2], strict=True))
+        complete &= len(of_shard) <= last
+        dirty_since |= of_shard
+    latest = sorted(dirty_since, key=lambda item: -float(dirty_since[item]))
+    return [item.decode() for item in latest], complete
 
 
 def hint(key: str, item: str, at: float) -> list[Call[Any]]:

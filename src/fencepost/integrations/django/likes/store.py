@@ -59,6 +59,11 @@ class ModelStore(SqlLikes):
             preserve_onupdate=schema.config.get("PRESERVE_ONUPDATE"),
         )
 
+    @property
+    def may_have_orphans(self) -> bool:
+        """Whether like rows can outlive their item."""
+        return not (self.schema.item.is_relation and self.schema.item.db_constraint)
+
     def item_key(self, item: Any) -> str:
         """Return an item id as it appears in Redis keys. As in the ORM, "1" and 1 are the same."""
         ids = self._tables.item_ids
@@ -82,6 +87,12 @@ class ModelStore(SqlLikes):
         column = self._tables.item
         query = sa.select(column).where(column.in_(items)).with_for_update(skip_locked=True)
         return len(self._write(lambda connection: connection.execute(query).all())) == len(items)
+
+    def existing(self, items: Sequence[Id]) -> list[Id]:
+        """Return the given items that exist."""
+        if not (self.write_through or self.excluded()):
+            return super().existing(items)
+        return list(self.schema.items(items).values_list(self.schema.item_id.attname, flat=True))
 
     def likers(
         self, item: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()

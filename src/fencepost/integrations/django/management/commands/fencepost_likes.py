@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 _ACTIONS: Final = ("status", "drain", "audit", "repair", "dead-letters", "replay", "finish-upgrade")
 _CONFIRMED: Final = {
     "discard": "Delete all dead letters permanently?",
+    "discard-journal": "Delete all pending likes permanently?",
     "adopt": "Save all pending and future likes to this database?",
 }
 
@@ -29,7 +30,8 @@ class Command(BaseCommand):
     help = (
         "Show pending likes (status), save them now (drain), compare or fix counts (audit, "
         "repair), list, save or delete the changes that the database rejected (dead-letters, replay, "
-        "discard), move the journal to this database (adopt), change its shards (reshard), or start "
+        "discard), move the journal to this database (adopt), delete it after a database reset "
+        "(discard-journal), change its shards (reshard), or start "
         "to cache likers once no process of release 0.5 or earlier is left (finish-upgrade). "
         "Exits 1 if a problem remains."
     )
@@ -54,9 +56,8 @@ class Command(BaseCommand):
             raise CommandError("reshard needs --shards, and no other action takes it")
         if options["undo"] and action != "finish-upgrade":
             raise CommandError("only finish-upgrade takes --undo")
-        asks = action in _CONFIRMED and not options["noinput"] and sys.stdin.isatty()
-        if asks and input(f"{_CONFIRMED[action]} [y/N] ").lower() not in ("y", "yes"):
-            raise CommandError("nothing was changed")
+        if action in _CONFIRMED and not options["noinput"] and not _confirm(action):
+            raise CommandError("nothing was changed; confirm with yes, or pass --noinput")
         from fencepost.integrations.django.likes import get_likes  # It needs the sql extra.
 
         try:
@@ -74,6 +75,8 @@ class Command(BaseCommand):
             summary = f"adopted the database; {likes.backlog().items} items are pending"
         elif action == "discard":
             summary = f"{likes.discard_dead_letters()} dead letters discarded"
+        elif action == "discard-journal":
+            summary = f"discarded the pending changes of {likes.discard_journal()} items"
         elif action == "reshard":
             from fencepost.resharding import reshard
 
@@ -110,3 +113,12 @@ class Command(BaseCommand):
         for line in (summary, *problems):
             self.stdout.write(f"{likes.name}: {printable(line)}")
         return action == "repair" or not problems
+
+
+def _confirm(action: str) -> bool:
+    if action in ("adopt", "discard") and not sys.stdin.isatty():
+        return True  # Scripts may run these two without --noinput.
+    try:
+        return input(f"{_CONFIRMED[action]} [y/N] ").lower() in ("y", "yes")
+    except EOFError:
+        return False
