@@ -9,7 +9,7 @@ from django.core.cache import cache
 from fencepost.integrations.django import get_redis_connection
 from fencepost.integrations.django.likes import get_async_likes, get_likes
 from fencepost.likes import LikeStatus
-from fencepost.testing.django import FencepostTestMixin
+from fencepost.testing.django import FencepostTestMixin, keep_likes_pending
 from integrations.django_project.like_site import (
     counts,
     liked_post,
@@ -87,3 +87,21 @@ def test_raw_client_of_a_module_is_redirected(namespace):
     run(Case)
     assert raw.get(namespace) == b"live"
     raw.connection_pool.disconnect()
+
+
+@on_sqlite
+def test_likes_can_stay_pending_as_in_production():
+    class Case(FencepostTestMixin, test.TestCase):
+        def test_pending(self):
+            likes = get_likes("posts")
+            ann, bob, cy = members(3)
+            with keep_likes_pending():
+                post = liked_post(saved=[ann], pending=[bob])
+                assert likes.liked_by(bob.pk, pending=True).items == [post.pk]
+                assert likes.status(post.pk, cy.pk) == LikeStatus(False, 2)
+                assert list(post.fans.all()) == [ann]
+                assert counts(post) == (2, 2, 2)
+            likes.like(post.pk, cy.pk)
+            assert post.fans.count() == 3
+
+    assert run(Case) == 1

@@ -54,6 +54,7 @@ class First(TestCase):
         assert cache.add("key", "test")
         assert caches["other"].add("key", "test")
         assert likes.like(self.post.pk, members(1)[0].pk).count == 2
+        assert self.post.fans.count() == 1  # The tests run with --pending-likes.
         assert counts(self.post) == (2, 2, 2)
 
     test_two = test_one
@@ -66,8 +67,7 @@ FAILING_SUBTEST = """
         with self.subTest(number=7):
             self.assertEqual(7, 8)
 """
-DJANGO = ["django", "test"]
-PARALLEL = [*DJANGO, "--parallel", "2"]
+PARALLEL = ["django", "test", "--parallel", "2"]
 PYTEST = [
     "pytest",
     "-p",
@@ -96,7 +96,11 @@ def run(tmp_path):
             "START_METHOD": start_method,
         }
         done = subprocess.run(
-            [sys.executable, "-m", *command], cwd=tmp_path, env=env, capture_output=True, text=True
+            [sys.executable, "-m", *command, "--pending-likes"],
+            cwd=tmp_path,
+            env=env,
+            capture_output=True,
+            text=True,
         )
         return done.returncode, done.stderr + done.stdout
 

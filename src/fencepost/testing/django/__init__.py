@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterator
 from importlib.util import find_spec
 from typing import Any, ClassVar, Final, Self
 from unittest import TestCase, mock
@@ -20,7 +21,7 @@ from fencepost.integrations.django.cache.transition import OldCache
 from fencepost.testing.attach import attach, close, reopen
 from fencepost.testing.scratch import ScratchServer
 
-__all__ = ["FencepostTestMixin", "Isolation"]
+__all__ = ["FencepostTestMixin", "Isolation", "keep_likes_pending"]
 
 _LOCAL_CACHE: Final = "django.core.cache.backends.locmem.LocMemCache"
 _VALUE_OPTIONS: Final = ("serializer", "compressor")  # Other options may name servers or passwords.
@@ -29,6 +30,16 @@ _VALUE_OPTIONS: Final = ("serializer", "compressor")  # Other options may name s
 def allow_missing_url() -> contextlib.AbstractContextManager[object]:
     """Let clients be created without a URL. They reach no server until they are isolated."""
     return mock.patch.object(clients, "fallback_location", f"unix://{os.devnull}")
+
+
+@contextlib.contextmanager
+def keep_likes_pending() -> Iterator[None]:
+    """Leave the likes of a block pending, as they are in production just after a click.
+
+    Use it in an isolated test. ``drain()`` saves the likes. A ``"committed"`` like is saved at once.
+    """
+    with mock.patch("fencepost.testing.django.likes.keep_pending", True):
+        yield
 
 
 class Isolation:
@@ -48,7 +59,7 @@ class Isolation:
     def __enter__(self) -> Self:
         self._urls: dict[Client | AsyncClient, str] = {}
         self._databases: dict[object, int] = {}
-        self._epochs: dict[object, int] = {}
+        self._epochs: dict[Any, int] = {}
         create = clients._create
         with contextlib.ExitStack() as stack:
             self._stack = stack
@@ -61,9 +72,11 @@ class Isolation:
             # A TestCase never commits, so it would never run these callbacks.
             enter(mock.patch.object(like_deletions, "schedule", lambda _, callback: callback()))
             if find_spec("sqlalchemy"):
-                from fencepost.testing.django.likes import write_through
+                from fencepost.testing.django.likes import epochs, write_through
 
-                enter(write_through(self._epochs))
+                self._epochs = epochs
+                stack.callback(epochs.clear)
+                enter(write_through())
             for pair in list(clients._clients.values()):
                 self._redirect(pair)
             self._redirect_other_caches()

@@ -17,6 +17,7 @@ from django.utils import timezone
 from fencepost.integrations.django import likes as registry
 from fencepost.integrations.django.like_models import LikeModels, evaluate
 from fencepost.integrations.django.likes.store import ModelStore
+from fencepost.integrations.django.likes.values import per_like
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import Durability, LikeResult
 from fencepost.likes.base import engine_of, set_engine
@@ -24,19 +25,22 @@ from fencepost.likes.engine.assembly import LikeEngine
 from fencepost.likes.store import Change, Committed, Id, Inspected, ItemBatch, Poisoned, Snapshot
 
 _CONVERSIONS: Final = ("item_key", "user_key", "item_id", "user_id", "in_transaction", "excluded")
-_BORROWED: Final = ("likers", "liked_by", "remove_item")
-_QUERIES: Final = (*_BORROWED, "snapshot", "existing", "items", "sample", "inspect", "commit")
+_BORROWED: Final = ("likers", "liked_by", "existing", "remove_item")
+_QUERIES: Final = (*_BORROWED, "snapshot", "items", "sample", "inspect", "commit")
+epochs: Final[dict[ShardId, int]] = {}
+"""What the database would store about each shard. It is emptied together with the server."""
+keep_pending = False
 
 
 @contextlib.contextmanager
-def write_through(epochs: dict[object, int]) -> Iterator[None]:
+def write_through() -> Iterator[None]:
     """Give every existing and new like cache an ``_OrmStore`` until the block ends."""
     instance = registry._instance
 
     def convert(likes: Any) -> Any:
         original = engine_of(likes)
         if not isinstance(original.shards.store, _OrmStore):
-            set_engine(likes, _test_engine(original, epochs))
+            set_engine(likes, _test_engine(original))
             stack.callback(set_engine, likes, original.rebuilt())
         return likes
 
@@ -48,10 +52,10 @@ def write_through(epochs: dict[object, int]) -> Iterator[None]:
             yield
 
 
-def _test_engine(original: Any, epochs: dict[object, int]) -> LikeEngine:
+def _test_engine(original: Any) -> LikeEngine:
     shards = original.shards
     is_async = original.waits.is_async
-    store: Any = _OrmStore(shards.store.schema, epochs, is_async)
+    store: Any = _OrmStore(shards.store.schema, is_async)
     # A background load could not see the test's transaction.
     options = replace(shards.options, memory=0)
     build = LikeEngine.for_asyncio if is_async else LikeEngine.for_threads
@@ -61,7 +65,7 @@ def _test_engine(original: Any, epochs: dict[object, int]) -> LikeEngine:
 
 
 class _SavingWriter:
-    """Wraps an engine's writer, and saves each change before the call returns."""
+    """Wraps an engine's writer, and saves each change at once unless ``keep_pending`` is set."""
 
     def __init__(self, engine: LikeEngine) -> None:
         self._engine = engine
@@ -71,6 +75,8 @@ class _SavingWriter:
         if durability == "replicated":  # The temporary server has no replicas.
             durability = "behind"
         result = await self._writer.set(item, user, liked, durability)
+        if keep_pending:
+            return result
         key, number = self._engine.shards.find(item)
         await self._engine.flushing.flush(number, [key])
         await self._engine.maintenance.invalidate(item)  # A savepoint may still roll the row back.
@@ -80,30 +86,29 @@ class _SavingWriter:
 class _OrmStore:
     """A ``LikeStore`` without fencing or dead letters. A database error fails the test's call."""
 
-    def __init__(self, schema: LikeModels, epochs: dict[object, int], is_async: bool) -> None:
-        self.schema, self._epochs = schema, epochs
+    def __init__(self, schema: LikeModels, is_async: bool) -> None:
+        self.schema = schema
         real = ModelStore(schema)
         real.write_through = True
+        self.may_have_orphans = real.may_have_orphans
+        self._per_like = per_like(schema)
         for name in (*_CONVERSIONS, *_BORROWED):
             setattr(self, name, getattr(real, name))
         for name in _QUERIES if is_async else ():  # Only the test's thread has its transaction.
             setattr(self, name, sync_to_async(getattr(self, name)))
 
     def epoch(self, place: ShardId) -> int:
-        return self._epochs.get(place, 0)
+        return epochs.get(place, 0)
 
     def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         if unchanged := self.epoch(place) == seen:
-            self._epochs[place] = epoch
+            epochs[place] = epoch
         return unchanged
 
     def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         count, likers = self._read(item)
         complete = count is not None and max(count, len(likers)) <= full_max
         return Snapshot(self.epoch(place), count, likers if complete else None, user in likers)
-
-    def existing(self, items: Sequence[Id]) -> list[Id]:
-        return list(self._ids().filter((f"{self.schema.item_id.attname}__in", items)))
 
     def items(self, limit: int, after: Id | None) -> list[Id]:
         key = self.schema.item_id.attname
@@ -149,16 +154,19 @@ class _OrmStore:
             return False
         schema.add_to_counts([item], 1 if change.liked else -1)
         if change.liked:
-            self._add({schema.item.attname: item, schema.user.attname: change.user})
+            self._add(item, change.user)
             schema.call_hook([(item, change.user)], [])
         else:
             schema.remove(rows)
         return True
 
-    def _add(self, pair: dict[str, Id]) -> None:
+    def _add(self, item: Id, user: Id) -> None:
         """Insert a like, or convert the row that holds its unique key."""
-        schema, rows = self.schema, models.QuerySet(self.schema.model).using(self.schema.using)
-        values = schema.conditions() | evaluate(schema.values)
+        schema = self.schema
+        rows = models.QuerySet(schema.model).using(schema.using)
+        pair = {schema.item.attname: item, schema.user.attname: user}
+        computed = {field: compute([(item, user)])[0] for field, compute in self._per_like.items()}
+        values = schema.conditions() | evaluate(schema.values | computed)
         if schema.liked_at is not None:
             values[schema.liked_at.attname] = timezone.now()
         try:

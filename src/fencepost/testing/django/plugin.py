@@ -12,10 +12,19 @@ from typing import Final, TypeVar
 
 import pytest
 
-from fencepost.testing.django import Isolation, allow_missing_url
+from fencepost.testing.django import Isolation, allow_missing_url, keep_likes_pending
 
 T = TypeVar("T")
 _ISOLATION: Final = pytest.StashKey[Isolation]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add ``--pending-likes``."""
+    parser.addoption(
+        "--pending-likes",
+        action="store_true",
+        help="Keep the likes of each test pending until drain().",
+    )
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -34,7 +43,8 @@ def fencepost_django(pytestconfig: pytest.Config) -> Iterator[Isolation]:
     """The run's ``Isolation``. Its server is empty at the start of each test."""
     isolation = pytestconfig.stash[_ISOLATION]
     isolation.reset()
-    yield isolation
+    with keep_likes_pending() if pytestconfig.option.pending_likes else contextlib.nullcontext():
+        yield isolation
     isolation.reset()  # The next class's data must not meet this test's cache entries.
 
 

@@ -4,26 +4,28 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from argparse import ArgumentParser
 from collections.abc import Iterator
 from typing import Any
 from unittest import TestCase, mock
 
 from django.test.runner import DiscoverRunner, ParallelTestSuite, RemoteTestRunner
 
-from fencepost.testing.django import Isolation
+from fencepost.testing.django import Isolation, keep_likes_pending
 
 __all__ = ["FencepostRunner"]
 
 
 @contextlib.contextmanager
-def _resetting(isolation: Isolation) -> Iterator[None]:
+def _resetting(isolation: Isolation, pending_likes: bool) -> Iterator[None]:
     """Empty the server now, and after each test that runs in the block."""
     run = TestCase.run
 
     # Nothing is stored on the test, because Django pickles it to report a subtest.
     def run_and_reset(test: TestCase, result: Any = None) -> Any:
         try:
-            return run(test, result)
+            with keep_likes_pending() if pending_likes else contextlib.nullcontext():
+                return run(test, result)
         finally:
             isolation.reset()
 
@@ -45,9 +47,15 @@ def _before_django_setup(*_: object) -> None:
 class _WorkerRunner(RemoteTestRunner):
     """Runs one test class in a process of ``--parallel``."""
 
+    pending_likes = False
+
     def run(self, test: Any) -> Any:
-        with _resetting(_isolate_worker()):
+        with _resetting(_isolate_worker(), self.pending_likes):
             return super().run(test)
+
+
+class _PendingWorkerRunner(_WorkerRunner):
+    pending_likes = True
 
 
 class _ParallelSuite(ParallelTestSuite):
@@ -63,6 +71,20 @@ class FencepostRunner(DiscoverRunner):
 
     parallel_test_suite = _ParallelSuite
     _isolation: Isolation | None = None
+
+    def __init__(self, *args: Any, pending_likes: bool = False, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.pending_likes = pending_likes
+
+    @classmethod
+    def add_arguments(cls, parser: ArgumentParser) -> None:
+        """Add ``--pending-likes`` to the options of ``manage.py test``."""
+        super().add_arguments(parser)
+        parser.add_argument(
+            "--pending-likes",
+            action="store_true",
+            help="Keep the likes of each test pending until drain().",
+        )
 
     def setup_test_environment(self, **kwargs: Any) -> None:
         """Start the temporary server, before Django imports the tests."""
@@ -81,5 +103,7 @@ class FencepostRunner(DiscoverRunner):
         with contextlib.ExitStack() as stack:
             if not isinstance(suite, _ParallelSuite):
                 isolation = self._isolation or stack.enter_context(Isolation())
-                stack.enter_context(_resetting(isolation))
+                stack.enter_context(_resetting(isolation, self.pending_likes))
+            elif self.pending_likes:
+                suite.runner_class = _PendingWorkerRunner
             return super().run_suite(suite, **kwargs)
