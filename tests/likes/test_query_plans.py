@@ -13,7 +13,14 @@ from sqlalchemy import create_engine, event, select
 
 from fencepost.likes import SqlLikes
 from fencepost.likes.sql import sqlite
-from fencepost.likes.store import Change, CommitRequest, ItemBatch, ShardId, SnapshotRequest
+from fencepost.likes.store import (
+    Change,
+    CommitRequest,
+    ItemBatch,
+    ShardId,
+    SnapshotRequest,
+    StatusRequest,
+)
 from support.worlds.likes import TABLES, activities, add_item, likes_table, metadata, rows_of
 
 LIKES = int(os.environ.get("PLAN_LIKES", "60000"))
@@ -223,3 +230,16 @@ def test_sqlite_stores_user_ids_exactly(engine, user):
     for fence, liked in enumerate((True, True, False), 1):
         store.commit(SHARD, 1, fence, [ItemBatch(1, True, (Change(user, liked, (1, fence)),))])
         assert rows_of(engine, 1) == ({user} if liked else set())
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+def test_postgres_keeps_one_plan_for_short_arrays(store):
+    populate(store.engine)
+    for item in range(LIKES // 4, LIKES // 4 + 20):
+        store.snapshot(SHARD, item, "u5", 100)
+        store.statuses(StatusRequest([SHARD], [item], [(item, "u5")], None))
+    query = "SELECT generic_plans FROM pg_prepared_statements WHERE statement ~ 'unnest'"
+    with store.engine.connect() as connection:
+        reuses = connection.exec_driver_sql(query).scalars().all()
+    assert len(reuses) == 2
+    assert all(reuses)

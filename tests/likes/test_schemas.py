@@ -562,22 +562,28 @@ def test_a_transaction_on_the_only_connection_is_left_alone(client: Client) -> N
     engine.dispose()
 
 
-async def test_asyncpg_sends_a_flush_in_a_transaction(
-    server_url: str, namespace: str, postgres_url: str
+@pytest.mark.parametrize(
+    "disabled", ["statement_cache_size", "prepared_statement_cache_size", None]
+)
+async def test_asyncpg_uses_a_transaction_only_without_its_statement_caches(
+    server_url: str, namespace: str, postgres_url: str, disabled: str | None
 ) -> None:
     """asyncpg sends a statement and its values separately, which PgBouncer could split up."""
     plain = create_engine(postgres_url)
     app = Application(plain, Uuid, Uuid)
     item, user = uuid.uuid4(), uuid.uuid4()
     app.write(item)
-    engine = create_async_engine(make_url(postgres_url).set(drivername="postgresql+asyncpg"))
+    engine = create_async_engine(
+        make_url(postgres_url).set(drivername="postgresql+asyncpg"),
+        connect_args={disabled: 0} if disabled else {},
+    )
 
     def within(connection: Connection) -> Any:
         connection.execute(text("SELECT 1"))
         driver: Any = connection.connection.driver_connection
         return driver.is_in_transaction()
 
-    assert await autocommit_async(engine, within)
+    assert await autocommit_async(engine, within) is bool(disabled)
     store = AsyncSqlLikes(engine, **app.tables())
     await store.create_tables()
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:

@@ -174,13 +174,21 @@ def discarding_if_read_only(connection: Connection) -> Iterator[None]:
 
 
 def _run_autocommit(connection: Connection, work: Work[T]) -> T:
-    if connection.dialect.driver != "asyncpg":
+    if connection.dialect.driver != "asyncpg" or _keeps_prepared_statements(connection):
         return work(connection.execution_options(isolation_level="AUTOCOMMIT"))
     # asyncpg sends a statement and its parameters separately. Outside a transaction, PgBouncer in
     # transaction mode could route them to different server connections.
     result = work(connection.execution_options(isolation_level="READ COMMITTED"))
     connection.commit()
     return result
+
+
+def _keeps_prepared_statements(connection: Connection) -> bool:
+    """Return whether both statement caches of asyncpg are on, so that no pooler loses a statement."""
+    pooled = connection.connection
+    cache = getattr(pooled.dbapi_connection, "_prepared_statement_cache", None)
+    config = getattr(pooled.driver_connection, "_config", None)
+    return cache is not None and bool(getattr(config, "statement_cache_size", 0))
 
 
 class _Attempts:

@@ -288,8 +288,9 @@ def _upsert_versions() -> Any:
 def unnested(name: str, types: Mapping[str, TypeEngine[Any]], *, numbered: bool = False) -> Any:
     """Return a table of the array parameters ``<name>_<column>``, optionally numbered as ``n``."""
     columns = [column(part, type_) for part, type_ in types.items()]
+    arrays = [hidden_array(f"{name}_{part}", type_) for part, type_ in types.items()]
     return (
-        func.unnest(*(array(f"{name}_{part}", type_) for part, type_ in types.items()))
+        func.unnest(*arrays)
         .table_valued(*columns, with_ordinality="n" if numbered else None)
         .render_derived(name=name)
     )
@@ -300,6 +301,11 @@ def array(name: str, type_: TypeEngine[Any]) -> Any:
     list.
     """
     return cast(bindparam(name, type_=Text()), ARRAY(type_))
+
+
+def hidden_array(name: str, type_: TypeEngine[Any]) -> Any:
+    """Return an array parameter in a subquery, so that the planner keeps one plan for all lengths."""
+    return select(array(name, type_)).scalar_subquery()
 
 
 def array_literal(values: Sequence[Id]) -> str:

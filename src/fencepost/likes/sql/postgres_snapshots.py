@@ -10,11 +10,11 @@ from typing import Any
 from uuid import UUID
 
 import msgspec
-from sqlalchemy import Connection, Integer, Text, any_, case, cast, func, null, select
+from sqlalchemy import Connection, Integer, Text, case, cast, func, null, select
 
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.ids import array_element_type
-from fencepost.likes.sql.postgres import Precompiled, array, array_literal, find_query, unnested
+from fencepost.likes.sql.postgres import Precompiled, array_literal, find_query, unnested
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Id, Snapshot, SnapshotRequest
 from fencepost.sql.fence import fences
@@ -39,7 +39,7 @@ class PostgresSnapshots:
         (document,) = statement.one(
             connection,
             {
-                "scopes": array_literal([*set(scopes)]),
+                "shards_scope": array_literal([*set(scopes)]),
                 "wanted_id": array_literal([*limits]),
                 "wanted_full_max": array_literal([*limits.values()]),
                 "given_item": array_literal([item for item, _ in pairs]),
@@ -83,8 +83,9 @@ def _query(tables: LikeTables, *, with_likers: bool) -> Any:
     items = select(func.json_agg(func.json_build_array(wanted.c.n, count, likers))).select_from(
         wanted.join(tables.items, tables.item == wanted.c.id)
     )
+    shards = unnested("shards", {"scope": Text()})
     epochs = select(func.json_object_agg(fences.c.scope, fences.c.epoch)).where(
-        fences.c.scope == any_(array("scopes", Text()))
+        fences.c.scope == shards.c.scope
     )
     liked = find_query(tables, tables.is_like)
     parts = epochs.scalar_subquery(), items.scalar_subquery(), func.array(liked.scalar_subquery())

@@ -12,17 +12,15 @@ from sqlalchemy import (
     bindparam,
     case,
     cast,
-    column,
     func,
     literal_column,
     select,
 )
-from sqlalchemy.types import TypeEngine
 
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.ids import array_element_type
 from fencepost.likes.sql.lookup import rows_in
-from fencepost.likes.sql.postgres import Precompiled, array, array_literal
+from fencepost.likes.sql.postgres import Precompiled, array_literal, unnested
 from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Statuses, StatusRequest
@@ -43,10 +41,10 @@ class StatusReads:
         scopes, tables = [*map(scope_of, places)], self._tables
         if self._statements:
             parameters = {
-                "scopes": array_literal(scopes),
-                "ids": array_literal(items),
-                "items": array_literal([item for item, _ in pairs]),
-                "members": array_literal([user for _, user in pairs]),
+                "shards_scope": array_literal(scopes),
+                "wanted_id": array_literal(items),
+                "pairs_item": array_literal([item for item, _ in pairs]),
+                "pairs_member": array_literal([user for _, user in pairs]),
                 "exact_up_to": limit,
             }
             (document,) = self._statements[limit is not None].one(connection, parameters)
@@ -79,13 +77,14 @@ def _count(tables: LikeTables, limit: Any) -> Any:
 def _query(tables: LikeTables, *, exact: bool) -> Any:
     """Build the query. Scalar subqueries make an index lookup per element and cannot become scans."""
     item_type, user_type = array_element_type(tables.item), array_element_type(tables.like_user)
-    shards, wanted = _given("shards", scopes=Text()), _given("wanted", ids=item_type)
-    pairs = _given("pairs", items=item_type, members=user_type)
-    epoch = select(fences.c.epoch).where(fences.c.scope == shards.c.scopes)
+    shards = unnested("shards", {"scope": Text()}, numbered=True)
+    wanted = unnested("wanted", {"id": item_type}, numbered=True)
+    pairs = unnested("pairs", {"item": item_type, "member": user_type}, numbered=True)
+    epoch = select(fences.c.epoch).where(fences.c.scope == shards.c.scope)
     limit = cast(bindparam("exact_up_to", None), BigInteger) if exact else None
-    count = select(_count(tables, limit)).where(tables.item == wanted.c.ids).correlate(wanted)
+    count = select(_count(tables, limit)).where(tables.item == wanted.c.id).correlate(wanted)
     row: Any = select(literal_column("true")).where(
-        tables.like_item == pairs.c["items"], tables.like_user == pairs.c.members, tables.is_like
+        tables.like_item == pairs.c.item, tables.like_user == pairs.c.member, tables.is_like
     )
     lists = (
         select(epoch.scalar_subquery()).select_from(shards).order_by(shards.c.n),
@@ -95,11 +94,3 @@ def _query(tables: LikeTables, *, exact: bool) -> Any:
     # The result is JSON text, because drivers differ in how they parse arrays.
     arrays = [func.array(values.scalar_subquery()) for values in lists]
     return select(cast(func.json_build_array(*arrays), Text()))
-
-
-def _given(name: str, **types: TypeEngine[Any]) -> Any:
-    """Return a numbered row per element of the array parameters."""
-    # A subquery hides an array's length, so that the planner keeps one plan for all lengths.
-    arrays = [select(array(key, type_)).scalar_subquery() for key, type_ in types.items()]
-    columns = [column(key, type_) for key, type_ in types.items()]
-    return func.unnest(*arrays).table_valued(*columns, with_ordinality="n").render_derived(name)
