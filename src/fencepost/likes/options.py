@@ -66,7 +66,7 @@ class LikeOptions:
             until ``finish_upgrade``.
         popular_memory: The earlier name of ``memory``. With 0, the likers of items above ``full_max``
             are not cached.
-        trust_count: Whether an uncached item shows its count column. Otherwise the rows of an item up
+        trust_count: Whether an item shows its count column. Otherwise the rows of an item up
             to ``full_max`` are counted, which hides a column that has drifted but costs the database
             more. The default is False, or True with ``defaults="0.5"``.
         flush_delay: The delay from an item's first pending change to its flush.

@@ -123,8 +123,9 @@ async def _read_snapshots(io: Port, first: Shard, query: RowQuery, full_max: int
             rows.counts[item] = last.count
         # A row whose user was set to NULL still counts, but only the head can represent it.
         if last.likers is not None and None not in last.likers and item in query.counted:
-            # Count the rows, so that the answer is right even if the count column has drifted.
-            rows.counts[item], rows.likers[item] = len(last.likers), last.likers
+            rows.likers[item] = last.likers
+            if not first.options.trust_count:  # A miss follows the same rule.
+                rows.counts[item] = len(last.likers)
         if last.likers is not None and users[item]:
             liked = set(last.likers)
         rows.liked.update((item, user) for user in users[item] if store.user_id(user) in liked)
