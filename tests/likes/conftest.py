@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -13,8 +14,10 @@ import sqlalchemy
 
 from fencepost import AsyncClient, Client
 from fencepost.likes import LikeOptions, SqlLikes
+from fencepost.likes.base import engine_of
 from fencepost.likes.sql import schema
 from fencepost.sql import fence
+from support.until import until
 from support.worlds.likes import (
     NEVER,
     TABLES,
@@ -89,20 +92,28 @@ def lab(make_lab: LabMaker) -> Lab:
 
 
 @pytest.fixture(params=["sync", "async"])
-async def open_likes(request, server_url, namespace, engine):
-    """Open the same like cache with a new client, as a restarted process would."""
+async def open_likes(request, server_url, namespace, engine, defaults):
+    """Open the same like cache with a new client, as a restarted process would.
+
+    Background loads wait until the test calls ``run_loads()`` or ``release_loads()``.
+    """
     async with contextlib.AsyncExitStack() as stack:
 
         def open_likes(store=None, url=server_url, client=None, **options):
-            settings = {"namespace": namespace, "timeout": 30, **(client or {})}
+            settings = {
+                "namespace": namespace,
+                "timeout": 30,
+                "defaults": defaults,
+                **(client or {}),
+            }
             if request.param == "sync":
                 client = stack.enter_context(Client.from_url(url, **settings))
             else:
                 client = AsyncClient.from_url(url, **settings)
                 stack.push_async_callback(client.aclose)
-            defaults = {"shards": 2, "flush_delay": NEVER, "load_timeout": 60, "commit_wait": 60}
+            usual = {"shards": 2, "flush_delay": NEVER, "load_timeout": 60, "commit_wait": 60}
             store = store or SqlLikes(engine, **TABLES)
-            likes = client.likes("posts", store=store, options=LikeOptions(**defaults | options))
+            likes = client.likes("posts", store=store, options=LikeOptions(**usual | options))
             return AwaitableLikes(likes, threads)
 
         threads = stack.enter_context(ThreadPoolExecutor(64))
@@ -113,7 +124,20 @@ class AwaitableLikes:
     """Makes the methods of either API awaitable. ``api`` is the wrapped object."""
 
     def __init__(self, api, threads):
-        self.api, self._threads = api, threads
+        self.api = api
+        self._threads = threads
+        self._source = engine_of(api).source
+        self._loads = self._source._background
+        self._source._background = SimpleNamespace(start=lambda: None, running=True)
+
+    def release_loads(self):
+        """Let background loads start by themselves from now on."""
+        self._source._background = self._loads
+
+    async def run_loads(self):
+        """Run the background loads that are due, and wait for them."""
+        self._loads.start()
+        await until(lambda: not self._loads.running)
 
     def __getattr__(self, name):
         method = getattr(self.api, name)

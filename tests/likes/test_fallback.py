@@ -20,6 +20,7 @@ from fencepost import (
 )
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.engine import fallback
+from support.defaults import original_defaults
 from support.servers.valkey import ServerProcess
 from support.until import until
 from support.worlds.likes import TABLES, add_item, rows_of
@@ -152,6 +153,7 @@ async def test_on_down_load_reads_sql_until_redis_is_back(open_likes, engine, ow
     assert rows_of(engine, 2) == {"old"}
 
 
+@original_defaults
 async def test_reads_raise_by_default_while_redis_is_down(open_likes, engine, own_server):
     likes = open_likes(url=own_server.url, client={"reconnect_timeout": 0.01})
     await change(likes, engine)
@@ -183,6 +185,7 @@ def test_on_down_is_validated():
         LikeOptions(on_down="sql")
 
 
+@original_defaults
 async def test_invalidation_in_an_outage_is_applied_when_the_server_returns(
     open_likes, engine, own_server
 ):

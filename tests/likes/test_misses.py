@@ -8,6 +8,7 @@ import sqlalchemy as sa
 
 from fencepost import AsyncClient, Client, Overloaded, Refused
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, budget, loader
+from fencepost.likes.base import engine_of
 from likes.test_batching import BasicStore, add_items, record_statements
 from support.servers.valkey import ServerProcess
 from support.until import until
@@ -33,16 +34,12 @@ def cached(client):
     return read
 
 
-async def settled(likes):
-    await until(lambda: not likes.api.stats()["popular_pending"])
-
-
 async def test_first_read_caches_nothing(open_likes, engine, cached):
     add_item(engine, 2, *LIKERS)
     likes = open_likes()
     page = await likes.status_many([2, 9, 1], "u7")
     assert page == {2: LikeStatus(True, 1000), 1: LikeStatus(False, 0)}
-    await settled(likes)
+    await likes.run_loads()
     assert cached() == {}
     assert likes.api.stats()["misses"] == 2
 
@@ -90,7 +87,7 @@ async def test_count_column_is_trusted_only_with_the_new_defaults(
     assert (await likes.like(2, "cy")).count == count + 1
     await likes.drain()
     await likes.preload([2])
-    assert await likes.status(2, "cy") == LikeStatus(True, 3)
+    assert await likes.status(2, "cy") == LikeStatus(True, count + 1)
 
 
 def test_explicit_options_override_the_defaults(server_url, engine):
@@ -112,7 +109,7 @@ async def test_item_is_loaded_once_its_misses_have_paid_for_it(
         while item not in cached():
             misses[item] = misses.get(item, 0) + 1
             await likes.status(item, "ann")
-            await settled(likes)
+            await likes.run_loads()
     assert 2 == misses[2] < misses[3] < 10
     statements = record_statements(engine)
     assert await likes.status_many([2, 3], "u7") == {
@@ -126,10 +123,10 @@ async def test_likes_alone_pay_for_a_load(open_likes, engine, cached):
     add_item(engine, 2, *LIKERS[:50])
     likes = open_likes()
     assert (await likes.like(2, "ann")).count == 51
-    await settled(likes)
+    await likes.run_loads()
     assert cached() == {2: 0}
     assert (await likes.unlike(2, "u3")).count == 50
-    await settled(likes)
+    await likes.run_loads()
     assert cached() == {2: 50}
     assert await likes.status(2, "u3") == LikeStatus(False, 50)
 
@@ -187,6 +184,7 @@ async def test_callers_do_not_wait_for_a_load(open_likes, engine):
             return found
 
     likes = open_likes(Store(engine, **TABLES))
+    likes.release_loads()
     try:
         for _ in range(2):
             await likes.status(1, "ann")
@@ -195,7 +193,7 @@ async def test_callers_do_not_wait_for_a_load(open_likes, engine):
         assert await likes.status(1, "bob") == LikeStatus(False, 1)
     finally:
         resume.set()
-    await settled(likes)
+    await likes.run_loads()
     assert await likes.status(1, "ann") == LikeStatus(True, 1)
 
 
@@ -226,7 +224,7 @@ async def test_rows_of_a_large_item_are_not_counted_for_each_read(open_likes, en
     add_item(engine, 2, *LIKERS)
     likes = open_likes(SqlLikes(engine, **TABLES | {"count": None}), full_max=10, popular_memory=0)
     await likes.status(2, "ann")
-    await settled(likes)
+    await likes.run_loads()
     statements = record_statements(engine)
     assert await likes.status(2, "u7") == LikeStatus(True, 1000)
     assert (await likes.like(2, "ann", durability="committed")).count == 1001
@@ -239,7 +237,7 @@ async def test_liked_by_loads_nothing(open_likes, engine, cached):
     likes = open_likes()
     for _ in range(10):
         assert sorted((await likes.liked_by("ann")).items) == [*items]
-    await settled(likes)
+    await likes.run_loads()
     assert cached() == {}
 
 
@@ -269,7 +267,7 @@ async def test_one_budget_covers_small_and_large_items(open_likes, engine, cache
     assert 0 < loaded == sum(likers == 2 for likers in cached().values()) < 10
     assert await second.status_many(items, "ann") == dict.fromkeys(items, LikeStatus(True, 2))
     assert second.api.stats()["popular_over_budget"] >= 20
-    await settled(second)
+    await second.run_loads()
     await first.invalidate(40)
     assert await second.preload(items) > 2 * loaded
 
@@ -324,3 +322,30 @@ async def test_full_server_drops_likers_before_it_rejects_a_like(
         2: LikeStatus(False, 200),
         3: LikeStatus(True, 201),
     }
+
+
+async def test_shedding_keeps_items_with_pending_changes(open_likes, engine, cached):
+    """Without its head, an item must be flushed before its next like."""
+    items = add_items(engine, range(2, 6))
+    likes = open_likes(shards=1)
+    await likes.preload(items)
+    await likes.like(2, "cy")
+    parts = engine_of(likes.api)
+    assert await parts.source.loader.budget.shed(parts.waits.io, parts.shards.all[0])
+    assert cached() == {2: 3}
+
+
+@pytest.mark.parametrize(("trust_count", "count"), [(True, 40), (False, 2)])
+async def test_drifted_item_shows_one_count_whether_or_not_it_is_cached(
+    open_likes, engine, trust_count, count
+):
+    add_item(engine, 2, "ann", "bob")
+    with engine.begin() as connection:
+        connection.exec_driver_sql("UPDATE activities SET like_count = 40 WHERE id = 2")
+    likes = open_likes(trust_count=trust_count)
+    assert (await likes.status(2)).count == count
+    assert (await likes.like(2, "cy")).count == count + 1
+    assert await likes.preload([2]) == 1
+    assert (await likes.status(2)).count == count + 1
+    await likes.repair()
+    assert (await likes.status(2)).count == 3

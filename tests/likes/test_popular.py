@@ -19,7 +19,6 @@ from fencepost.likes.protocol.shard import LoadRequest
 from fencepost.likes.protocol.state import send_changes
 from fencepost.likes.scripts import SCRIPTS
 from likes.test_batching import BasicStore, record_statements
-from likes.test_misses import settled
 from support.until import until
 from support.worlds.likes import TABLES, add_item, field, likes_table, metadata, rows_of, without
 
@@ -63,11 +62,11 @@ def bucket_bytes(stored):
 
 async def view(likes, item, user=None):
     """Miss an item often enough for a load, wait for that, and return the loads so far."""
-    await settled(likes)
+    await likes.run_loads()
     await likes.status(item, user or "viewer")
     if not likes.api.stats()["popular_pending"]:
         await likes.status(item, user or "viewer")
-    await settled(likes)
+    await likes.run_loads()
     return likes.api.stats()["popular_loads"]
 
 
@@ -139,6 +138,7 @@ async def test_callers_do_not_wait_for_the_background_load(open_likes, engine):
 
     add_item(engine, 2, *LIKERS)
     likes = open_likes(Store(engine, **TABLES), **SMALL)
+    likes.release_loads()
     try:
         for _ in range(2):
             await likes.status(2)
@@ -183,7 +183,7 @@ async def test_buckets_grow_within_their_room_and_are_then_loaded_again(open_lik
 
     await asyncio.gather(*(likes.like(2, user) for user in new[300:]))
     await assert_likers(likes, 2, LIKERS[:200] + new, LIKERS[200:])
-    await settled(likes)
+    await likes.run_loads()
     assert await likes.preload([2]) == 1
     assert likes.api.stats()["popular_loads"] > 1
     assert 2 * loaded < bucket_bytes(stored) < int(stored()["S"][b"2"])
@@ -201,7 +201,7 @@ async def test_growing_item_is_loaded_again_before_anything_misses(
     assert await likes.preload([1]) == 1
     for user in users:
         await likes.like(1, user, durability=durability)
-        await settled(likes)
+        await likes.run_loads()
     await assert_likers(likes, 1, users)
     assert (likes.api.stats()["misses"] > 0) is control
 
@@ -309,7 +309,7 @@ async def test_user_keys_may_contain_spaces(open_likes, engine, others):
     likes = open_likes(PlainKeys(engine, **TABLES), **SMALL)
     await likes.unlike(2, "e f")  # The load finds these two changes in the journal.
     await likes.like(2, "g  h")
-    await settled(likes)  # Their misses start a background load, which could outlast preload().
+    await likes.run_loads()  # Their misses start a background load, which could outlast preload().
     assert await likes.preload([2]) == 1
     statements = record_statements(engine)
     assert (await likes.like(2, "b c")).changed

@@ -13,6 +13,7 @@ from fencepost.errors import ConfigMismatch, Refused
 from fencepost.journal.protocol import Incident
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.scripts import SCRIPTS
+from support.defaults import original_defaults
 from support.servers.valkey import ServerProcess
 from support.worlds.likes import TABLES, Lab, add_item, rows_of
 
@@ -156,6 +157,7 @@ def test_invalidate_all_affects_only_its_own_like_cache(client, engine, name):
     assert (own.stats()["cold_loads"], other.stats()["cold_loads"]) == (2, 1)
 
 
+@original_defaults
 async def test_newer_journal_format_is_rejected_and_left_untouched(
     open_likes, client, engine, namespace
 ):
