@@ -102,7 +102,7 @@ class PostgresWriter:
         }
         if tables.liked_at is not None:
             types["at"] = tables.liked_at.type
-        changes = select(unnested("given", types)).cte("want")
+        changes = select(unnested("given", types, one_plan=False)).cte("want")
         changed_rows, counts_updated = write_ctes(changes, tables, counts)
         counted = select(func.count()).select_from(changed_rows).scalar_subquery()
         self._statement = select(counted, counts_updated)
@@ -285,10 +285,22 @@ def _upsert_versions() -> Any:
     )
 
 
-def unnested(name: str, types: Mapping[str, TypeEngine[Any]], *, numbered: bool = False) -> Any:
-    """Return a table of the array parameters ``<name>_<column>``, optionally numbered as ``n``."""
+def unnested(
+    name: str,
+    types: Mapping[str, TypeEngine[Any]],
+    *,
+    numbered: bool = False,
+    one_plan: bool = True,
+) -> Any:
+    """Return a table of the array parameters ``<name>_<column>``, optionally numbered as ``n``.
+
+    With ``one_plan``, a subquery hides the arrays' length, so that PostgreSQL does not plan every
+    execution again. A statement that joins a large batch with itself needs the real length.
+    """
     columns = [column(part, type_) for part, type_ in types.items()]
-    arrays = [hidden_array(f"{name}_{part}", type_) for part, type_ in types.items()]
+    arrays = [array(f"{name}_{part}", type_) for part, type_ in types.items()]
+    if one_plan:
+        arrays = [select(each).scalar_subquery() for each in arrays]
     return (
         func.unnest(*arrays)
         .table_valued(*columns, with_ordinality="n" if numbered else None)
@@ -301,11 +313,6 @@ def array(name: str, type_: TypeEngine[Any]) -> Any:
     list.
     """
     return cast(bindparam(name, type_=Text()), ARRAY(type_))
-
-
-def hidden_array(name: str, type_: TypeEngine[Any]) -> Any:
-    """Return an array parameter in a subquery, so that the planner keeps one plan for all lengths."""
-    return select(array(name, type_)).scalar_subquery()
 
 
 def array_literal(values: Sequence[Id]) -> str:

@@ -100,6 +100,7 @@ class SingleStatementFlush:
                 "epoch": BigInteger(),
                 "seq": BigInteger(),
             },
+            one_plan=False,
         )
         version = and_(
             versions.c.scope == bindparam("of_scope"), versions.c.item == requested.c.key
@@ -143,7 +144,7 @@ class SingleStatementFlush:
         }
         if liked_at is not None:
             types["at"] = liked_at.type
-        given = unnested("given", types)
+        given = unnested("given", types, one_plan=False)
         changes = (
             select(*given.c, locked.c.key)
             .select_from(given.join(locked, locked.c.id == given.c.item))
