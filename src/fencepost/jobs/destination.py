@@ -86,6 +86,8 @@ class Destination:
         if client.closed:
             return
         field = f"{_USED_FIELD}:{destination_of(client)}"
-        transport = open_sync(client.endpoint, client.wire_options, client.hook)
+        transport = open_sync(
+            client.endpoint, client.wire_options, client.hook, peers=client.health.peers
+        )
         with contextlib.closing(transport):
             transport.run(commands.raw("HSET", self._keys.head, _USED_FIELD, 1, field, 1))

@@ -44,7 +44,9 @@ class Renewer:
 
     def __init__(self, queue: QueueBinding, worker: WorkerIdentity, attempts: Attempts) -> None:
         client = queue.client
-        self._transport = transport = open_sync(client.endpoint, client.wire_options, client.hook)
+        self._transport = transport = open_sync(
+            client.endpoint, client.wire_options, client.hook, peers=client.health.peers
+        )
         self._port = SyncPort(transport.run, transport.all, transport.server_ms)
         self._queue = queue.context
         self._hooks = queue.hooks

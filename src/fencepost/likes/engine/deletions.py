@@ -25,7 +25,7 @@ from fencepost.likes.protocol import layout, lifecycle
 from fencepost.likes.store import MAX_DEAD_LETTERS
 from fencepost.wire.health import Health
 from fencepost.wire.owed import Entries, Owed
-from fencepost.wire.retry import with_fallback
+from fencepost.wire.retry import deferrable, is_temporary
 
 log = logging.getLogger("fencepost.likes")
 
@@ -55,10 +55,10 @@ class DeletionCleanup:
             changed: Other items whose like rows have changed.
         """
         try:
-            with with_fallback():
+            with deferrable():
                 await self._apply(self._io, items, users, changed)
         except FencepostError as error:
-            if not isinstance(error, TRANSIENT_ERRORS):
+            if not (isinstance(error, TRANSIENT_ERRORS) or is_temporary(error)):
                 self._owed.log_loss(error)
                 return
             entries = [("item", each) for each in items | changed]

@@ -8,7 +8,10 @@ from typing import Any
 
 from fencepost._core import validate
 from fencepost._core.port import Port
-from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Overloaded, Refused, Unavailable
+from fencepost.errors import (
+    FencepostError,
+    Refused,
+)
 from fencepost.likes.backlog import Backlog, read_backlog
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
@@ -18,7 +21,7 @@ from fencepost.likes.protocol.audit import AuditReport, audit_all
 from fencepost.likes.store import DeadLetter, Id
 from fencepost.wire.health import Health
 from fencepost.wire.owed import Owed
-from fencepost.wire.retry import with_fallback
+from fencepost.wire.retry import deferrable, is_temporary
 
 log = logging.getLogger("fencepost.likes")
 
@@ -50,10 +53,10 @@ class Maintenance:
             await self._drop(self._io, entries)
             return
         try:
-            with with_fallback():
+            with deferrable():
                 await self._drop(self._io, entries)
-        except (Unavailable, OutcomeUnknown, Overloaded) as error:
-            if isinstance(error, ClientClosed | Denied):  # Waiting does not cure these.
+        except FencepostError as error:
+            if not is_temporary(error):
                 raise
             self._health.owe(self._owed, entries, error)
 
