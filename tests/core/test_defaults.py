@@ -32,9 +32,9 @@ def test_unknown_version_is_rejected(kind: type[Client], version: Any) -> None:
 
 def test_from_env_reads_the_version_unless_it_is_passed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FENCEPOST_URL", URL)
-    monkeypatch.setenv("FENCEPOST_DEFAULTS", "")
+    monkeypatch.setenv("FENCEPOST_DEFAULTS", " ")
     assert Client.from_env().defaults.version is None
-    monkeypatch.setenv("FENCEPOST_DEFAULTS", "0.5")
+    monkeypatch.setenv("FENCEPOST_DEFAULTS", " 0.5\r\n")
     assert Client.from_env().defaults.version == "0.5"
     assert Client.from_env(defaults=None).defaults.version is None
     assert Client.from_url(URL).defaults.version is None

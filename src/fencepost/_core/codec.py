@@ -268,7 +268,7 @@ class Codec(Generic[T]):
         return not (letter == self.plain != "p" and self._from_annotation)
 
     def _serialize(self, value: T, *, converted: bool = False) -> tuple[str, bytes, T]:
-        size, is_plain = measure(value)
+        size, is_plain = measure(value, keeps_references=bool(self._keys))
         self._check_size(size)
         if self._keys:
             return self._pickle(value)

@@ -19,6 +19,7 @@ from urllib.parse import unquote_to_bytes
 
 from msgspec import Struct
 
+from fencepost._core.text import brief
 from fencepost.errors import Refused
 
 MAX_ID_BYTES: Final = 200
@@ -36,7 +37,7 @@ def check_unicode(part: str) -> None:
     try:
         part.encode()
     except UnicodeEncodeError:
-        raise Refused(f"the id {part[:MAX_ID_BYTES]!r} is not valid Unicode") from None
+        raise Refused(f"the id {brief(part)} is not valid Unicode") from None
 
 
 def escape(part: str) -> str:
@@ -46,7 +47,7 @@ def escape(part: str) -> str:
         Refused: The part is empty, is not a string or is not valid Unicode.
     """
     if not isinstance(part, str):
-        raise Refused(f"a name or id must be a str, got {type(part).__name__} {part!r}")
+        raise Refused(f"a name or id must be a str, got {type(part).__name__} {brief(part)}")
     if not part:
         raise Refused("a name or id must not be empty")
     if not part.isascii():

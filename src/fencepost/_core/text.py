@@ -3,10 +3,30 @@
 from __future__ import annotations
 
 import re
+import reprlib
 from typing import Final
 
 # Control characters, line separators, bidirectional overrides and lone surrogates.
 _UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+
+
+class _BriefRepr(reprlib.Repr):
+    def repr_int(self, x: int, level: int) -> str:
+        if x.bit_length() > 256:  # repr() raises ValueError for thousands of digits.
+            return f"an integer of {x.bit_length()} bits"
+        return super().repr_int(x, level)
+
+
+_BRIEF: Final = _BriefRepr()
+_BRIEF.maxlevel = 2
+_BRIEF.maxstring = _BRIEF.maxother = 60
+_MAX_BRIEF: Final = 100
+
+
+def brief(value: object) -> str:
+    """Return a short ``repr`` of a rejected value, however large the value is."""
+    text = _BRIEF.repr(value)
+    return text if len(text) <= _MAX_BRIEF else f"{text[:_MAX_BRIEF]}..."
 
 
 def printable(value: object) -> str:

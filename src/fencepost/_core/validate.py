@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-import reprlib
 from collections.abc import Collection
 from datetime import timedelta
 from typing import TypeAlias, TypeVar
 from uuid import UUID
 
+from fencepost._core.text import brief
 from fencepost.errors import Refused
 
 T = TypeVar("T")
@@ -62,7 +62,10 @@ def key(name: str, value: object) -> str:
     if isinstance(value, str):
         return str.__str__(value)  # A subclass, such as an enum, may override __str__.
     if isinstance(value, int) and not isinstance(value, bool):
-        return str(int(value))
+        try:
+            return str(int(value))
+        except ValueError:
+            raise _rejected(name, "a shorter integer", value) from None
     if isinstance(value, UUID):
         return str(value)
     raise _rejected(name, "a str, an int or a UUID", value)
@@ -73,4 +76,4 @@ def _bounds(minimum: float, maximum: float) -> str:
 
 
 def _rejected(name: str, expected: str, value: object) -> Refused:
-    return Refused(f"{name} must be {expected}, got {reprlib.repr(value)}")
+    return Refused(f"{name} must be {expected}, got {brief(value)}")

@@ -20,7 +20,7 @@ import sys
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import chain, compress, repeat
+from itertools import chain, compress, islice, repeat
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
@@ -71,12 +71,16 @@ def minimum_size(value: Any) -> int:
     return measure(value)[0]
 
 
-def measure(value: Any) -> tuple[int, bool]:
+def measure(value: Any, *, keeps_references: bool = False) -> tuple[int, bool]:
     """Return ``minimum_size``, and whether the value certainly consists of ``PLAIN_TYPES`` only.
 
-    Each level of builtin data is measured at C speed.
+    Each level of builtin data is measured at C speed. ``keeps_references`` is for a format such as
+    pickle, which stores a shared container only once.
     """
-    size, parts, level, plain = 0, 0, [value], True
+    size = 0
+    parts = 0
+    level = [value]
+    plain = True
     for _ in range(_MAX_DEPTH):
         plain = plain and PLAIN_TYPES.issuperset(map(type, level))
         if not (plain or _BUILTIN.issuperset(map(type, level))):
@@ -89,7 +93,32 @@ def measure(value: Any) -> tuple[int, bool]:
             break
         if not (level := gc.get_referents(*level)):
             return size, plain
-    return size, False
+    return size if keeps_references else max(size, _expanded_size(value)), False
+
+
+def _expanded_size(value: Any) -> int:
+    """Return ``minimum_size`` by visiting each container once, however often it is referenced."""
+    sizes: dict[int, int] = {}
+    visited = []  # An id is unique only while its object exists.
+    pending: list[tuple[Any, list[Any] | None]] = [(value, None)]
+    while pending:
+        part, nested = pending.pop()
+        if nested is not None:
+            sizes[id(part)] += sum(sizes[id(each)] for each in nested)
+        elif id(part) not in sizes:
+            visited.append(part)
+            builtin = part if type(part) in _BUILTIN else _as_builtin(part)
+            contents = builtin if type(builtin) in CONTAINERS else ()
+            if type(builtin) is dict:
+                contents = chain(builtin, builtin.values())
+            children = [*islice(contents, _MAX_PARTS)]  # The limit bounds the memory.
+            leaves = [child for child in children if type(child) in _LEAVES]
+            sizes[id(part)] = sum(map(operator.length_hint, [builtin, *leaves]))
+            sizes[id(part)] += len("0.0") * operator.countOf(map(type, leaves), float)
+            nested = [child for child in children if type(child) not in _LEAVES]
+            pending.append((part, nested))
+            pending += {id(child): (child, None) for child in nested}.values()
+    return min(sizes[id(value)], sys.maxsize)
 
 
 def _as_builtin(part: Any) -> Any:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-import reprlib
 from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple, TypedDict
 
 from fencepost._core import keys, validate
+from fencepost._core.text import brief
 from fencepost._core.validate import Duration
 from fencepost.cache.format import NO_REVISION, TOKEN_CHARS, Header, encode
 from fencepost.cache.sessions import view_of
@@ -119,11 +119,11 @@ def cache_key(key: object) -> str:
 def tag_names(tags: Iterable[str]) -> tuple[str, ...]:
     """Validate tags and remove duplicates."""
     if isinstance(tags, str):
-        raise Refused(f"tags must be a list of strings, got the string {reprlib.repr(tags)}")
+        raise Refused(f"tags must be a list of strings, got the string {brief(tags)}")
     names = tuple(tags)
     for name in names:
         if not isinstance(name, str) or not 0 < len(name) <= MAX_TAG_CHARS:
             raise Refused(
-                f"a tag must be a string of 1 to {MAX_TAG_CHARS} characters, got {reprlib.repr(name)}"
+                f"a tag must be a string of 1 to {MAX_TAG_CHARS} characters, got {brief(name)}"
             )
     return tuple(dict.fromkeys(validate.key("tag", name) for name in names))

@@ -151,7 +151,7 @@ class BaseClient(ABC):
         namespace = os.environ.get("FENCEPOST_NAMESPACE", "")
         if namespace and use_env_namespace:
             options["namespace"] = namespace
-        options.setdefault("defaults", os.environ.get("FENCEPOST_DEFAULTS") or None)
+        options.setdefault("defaults", os.environ.get("FENCEPOST_DEFAULTS", "").strip() or None)
         client = cls(url, **options)
         if namespace not in ("", client.namespace) and "namespace" not in options:
             log.warning(

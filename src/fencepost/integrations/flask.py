@@ -48,6 +48,8 @@ class FlaskClient(Client):
     ) -> None:
         if defaults is None and app is not None:
             defaults = app.config.get("FENCEPOST_DEFAULTS")
+            if isinstance(defaults, str):
+                defaults = defaults.strip() or None
         super().__init__(None, namespace=namespace, defaults=defaults, observe=observe)
         self._app: Flask | None = None
         self._configured: Endpoint | None = None

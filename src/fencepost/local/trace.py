@@ -121,7 +121,7 @@ def _read_keys(
                 f"the lines contain {layout.delimiter!r}, but each whole line is used as a key; "
                 "pass --column for a table, or --format text to confirm"
             )
-    return filter(None, (line.rstrip("\r\n") for line in lines))
+    return (line.rstrip("\r\n") for line in lines if line.strip())
 
 
 @dataclass(frozen=True, slots=True)

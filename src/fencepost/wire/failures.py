@@ -23,8 +23,14 @@ def unreachable(address: str, error: Exception) -> Unavailable:
     """Return the error for a connection that could not be opened."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return Denied(
-            f"the certificate of {address} is not trusted: {error}. Nothing was sent; "
-            "set ssl_ca_certs to its CA and connect with the host name it was issued for"
+            f"the certificate of {address} is not trusted: {error}. Nothing was sent. "
+            "For a private CA, add ssl_ca_certs=/path/to/ca.pem to the URL's query. If the "
+            "certificate names another host, connect to that name or add ssl_check_hostname=false"
+        )
+    if isinstance(error, ssl.SSLError):
+        return Unavailable(
+            f"the TLS handshake with {address} failed: {error}. Nothing was sent. Use redis:// "
+            "for a port without TLS, or ssl_certfile and ssl_keyfile for a client certificate"
         )
     reason = str(error) or "timed out"  # asyncio's TimeoutError has no message.
     return Unavailable(f"no server answers at {address}: {reason}. Nothing was sent")

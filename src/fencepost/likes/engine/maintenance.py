@@ -8,6 +8,7 @@ from typing import Any
 
 from fencepost._core import validate
 from fencepost._core.port import Port
+from fencepost._core.text import brief
 from fencepost.errors import (
     FencepostError,
     Refused,
@@ -41,8 +42,9 @@ class Maintenance:
         )
 
     async def preload(self, items: Iterable[Any]) -> int:
-        if isinstance(items, str | bytes):
-            raise Refused(f"items must be a collection of item ids, got the string {items!r}")
+        unchecked: object = items
+        if isinstance(unchecked, str | bytes | int | float | None):
+            raise Refused(f"items must be a collection of item ids, got {brief(items)}")
         return await self._source.loader.preload(
             self._request_io, [*map(self._store.item_key, items)]
         )
