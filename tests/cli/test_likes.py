@@ -96,6 +96,13 @@ def test_status_reports_the_backlog(app: str) -> None:
     assert "2 items have 3 pending changes" in run("status", "--app", app).output
 
 
+def test_preload_caches_the_table_and_status_shows_it(app: str) -> None:
+    assert "no sweep" in run("status", "--app", app).output
+    assert "2 items are cached" in run("preload", "--app", app).output
+    usage = parsed(run("status", "--app", app, "--json"))["usage"]
+    assert (usage["sweep"], usage["swept"]) == ("complete", 2)
+
+
 def test_finish_upgrade_and_its_undo_show_in_the_status(app: str) -> None:
     for options in (["--undo"], []):
         result = run("finish-upgrade", "--app", app, "--json", *options)

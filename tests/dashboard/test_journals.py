@@ -97,3 +97,9 @@ def test_flusher_unlists_a_dead_letter_that_was_deleted_in_sql(client, rejection
     assert listed() == {"bob", "cy"}
     with rejections.likes.flusher():
         until_sync(lambda: listed() == {"cy"}, interval=0.1)
+
+
+async def test_memory_and_sweep_are_shown(visit, rejections):
+    rejections.likes.preload()
+    text = (await visit().get("/journal?kind=likes&name=posts")).text
+    assert "of 256.0 MB; the last sweep covered the whole table" in text

@@ -152,7 +152,11 @@ def test_like_lag(metrics, client, sqlite_url, request):
     likes.drain()
     assert metrics.value("likes_backlog_changes") == 0
     assert metrics.value("likes_flush_seconds_count") == 1
-    assert unexported(metrics, "likes", likes.stats()) == {"flushes", "flush_seconds"}
+    assert unexported(metrics, "likes", likes.stats()) == {
+        "flushes",
+        "flush_seconds",
+        "page_hit_ratio",
+    }
 
 
 def test_leader_changes_and_lost_leases(metrics, client, namespace):

@@ -197,7 +197,7 @@ async def test_growing_item_is_loaded_again_before_anything_misses(
 ):
     if control:
         monkeypatch.setattr(loader.Loader, "queue_outgrown", lambda *_: False)
-    likes, users = open_likes(), [f"{n:060}" for n in range(40)]  # The first room holds eight.
+    likes, users = open_likes(), [f"{n:060}" for n in range(40)]  # A room holds at least eight.
     assert await likes.preload([1]) == 1
     for user in users:
         await likes.like(1, user, durability=durability)
@@ -414,7 +414,7 @@ async def test_invalidate_frees_every_bucket(open_likes, engine, stored):
     await likes.preload([2])
     assert bucket_bytes(stored) > 1000
     await likes.invalidate(2)
-    assert stored().keys() == {"E", "S"}
+    assert stored().keys() == {"E"}
 
 
 def test_tokens_of_failed_loads_are_bounded(lab):

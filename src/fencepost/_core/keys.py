@@ -130,6 +130,16 @@ class LikeShard:
     def barrier(self) -> str:
         return f"{self.tag}:B"
 
+    @property
+    def reservations(self) -> str:
+        """Each item's share of the memory budget. Only shard 0 has this key."""
+        return f"{self.tag}:S"
+
+    @property
+    def sweep(self) -> str:
+        """The lease and the progress of the sweep. Only shard 0 has this key."""
+        return f"{self.tag}:sweep"
+
     def head(self, item: str) -> str:
         return f"{self.tag}:N:{item}"
 

@@ -32,3 +32,9 @@ def brief(value: object) -> str:
 def printable(value: object) -> str:
     """Return ``str(value)`` as one line, with control characters written as escapes."""
     return _UNSAFE.sub(lambda match: ascii(match[0])[1:-1], str(value))
+
+
+def progress_bar(done: int, total: int, width: int = 30) -> str:
+    """Return a bar for a terminal, such as ``[##--] 5 of 10``."""
+    filled = width * done // max(total, done, 1)
+    return f"[{'#' * filled:-<{width}}] {done:,} of {total:,}"

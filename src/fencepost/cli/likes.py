@@ -8,11 +8,13 @@ import copy
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from fencepost._core.keys import bounded
+from fencepost._core.text import progress_bar
 from fencepost.cli.campus import installation_options, make_settings
 from fencepost.cli.dead_letters import ListByDefault, all_option, require_selection, yes_option
 from fencepost.cli.likes_runner import call, enter, run_command
@@ -56,7 +58,7 @@ def _common_options(command: Any) -> Any:
 @likes.command()
 @_common_options
 def status(as_json: bool, **options: Any) -> None:
-    """Show the changes that are not yet in SQL, and why they wait."""
+    """Show the changes that are not yet in SQL, the memory in use and the sweep's progress."""
     from fencepost.likes.protocol.upgrade import UNFINISHED
 
     async def run(cache: AnyLikes) -> None:
@@ -67,7 +69,28 @@ def status(as_json: bool, **options: Any) -> None:
         lines = [summary if backlog.items else f"no pending changes {_location(cache)}"]
         if backlog.failure:
             lines.append(f"changes are waiting: {backlog.failure}")
-        show(as_json, backlog, [*lines, UNFINISHED] if backlog.needs_upgrade else lines)
+        usage = await call(cache.usage)
+        lines.append(UNFINISHED if backlog.needs_upgrade else str(usage))
+        show(as_json, {**asdict(backlog), "usage": asdict(usage)}, lines)
+
+    run_command(run, options)
+
+
+@likes.command()
+@_common_options
+def preload(as_json: bool, **options: Any) -> None:
+    """Cache the whole table now, newest items first, as far as it fits in the memory budget."""
+
+    def report(done: int, total: int) -> None:
+        show_progress(f"{progress_bar(done, total)} items", quiet=as_json)
+
+    async def run(cache: AnyLikes) -> None:
+        try:
+            await call(cache.preload, progress=report)
+        finally:
+            show_progress("", quiet=as_json)
+        usage = await call(cache.usage)
+        show(as_json, usage, [str(usage)])
 
     run_command(run, options)
 

@@ -11,6 +11,7 @@ from fencepost.likes.protocol.audit import Difference
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.state import FlushReport, LikeResult, LikeStatus
 from fencepost.likes.store import DeadLetter, LikeStore
+from fencepost.likes.sweep.record import CacheUsage
 from fencepost.likes.sync import Likes
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ __all__ = [
     "AsyncSqlLikes",
     "AuditReport",
     "Backlog",
+    "CacheUsage",
     "DeadLetter",
     "Difference",
     "Durability",

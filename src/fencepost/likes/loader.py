@@ -4,6 +4,8 @@ Each miss is charged to its item. An item is loaded once its misses have cost ab
 its load will, and never after only one. Loads can then at most double the cost of the misses, and an
 item that is read once takes no memory.
 
+With ``keep_warm`` and a table that fits, a missed item is new or was invalidated, and is loaded at once.
+
 An item that outgrows its room has about doubled, so its new likes have paid for the next load. It is
 queued without waiting for misses, and joins the next batch.
 """
@@ -31,6 +33,7 @@ from fencepost.likes.protocol.likers import load_likers
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
 from fencepost.likes.protocol.rows import RowQuery, read_rows
 from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard, shard_of
+from fencepost.likes.sweep.record import ask_for_room, read_progress
 
 log = logging.getLogger("fencepost.likes")
 
@@ -49,6 +52,7 @@ _LIKERS_PER_BATCH: Final = 20_000
 _MIN_GROWTH: Final = 1.25  # An outgrown item that stays without room is tried again at this factor.
 _FULL_BATCH: Final = 50
 _MAX_DELAYS: Final = 4
+_NEARLY_FULL: Final = 0.95  # Of the budget. From here on, swept items make room.
 BATCH_DELAY = 0.05
 
 
@@ -68,11 +72,15 @@ class Loader(PerProcess):
     """
 
     def __init__(self, shards: Sequence[Shard]) -> None:
-        self._shards, self._options = shards, shards[0].options
+        self._shards = shards
+        self._options = shards[0].options
         self._shard_of = partial(shard_of, shards)
         self.budget = MemoryBudget(shards)
-        self.misses = self.large = 0
-        self._explained, self._uncharged = False, _Charge(0.0, self._options.full_max)
+        self.misses = 0
+        self.large = 0
+        self._explained = False
+        self._loads_at_once = self._options.keep_warm
+        self._uncharged = _Charge(0.0, self._options.full_max)
         self._has_memory = bool(self._options.memory_budget)
         self._counts_rows = "counts_rows" in shards[0].extensions
         super().__init__()
@@ -93,25 +101,34 @@ class Loader(PerProcess):
 
         A count is None if it is cached and a like has missed only its user's state.
         """
-        cost, due = _LOOKUP + _STATEMENT / shared_by + _CALLER / (len(counts) or 1), False
+        cost = _LOOKUP + _STATEMENT / shared_by + _CALLER / (len(counts) or 1)
+        due = False
         with self._lock:
-            charged = self._charged
-            if now >= self._forget_at or len(charged) > _MAX_CHARGED:
-                charged.clear()  # Misses that are a TTL apart would not have become hits.
-                self._forget_at = now + self._options.ttl
             self.misses += len(counts)
-            for item, count in counts.items() if self._has_memory else ():
-                earlier = charged.get(item, self._uncharged)
-                size = earlier.count if count is None else count
-                spent = earlier.spent + cost + (_COLD_LIKE if count is None else 0.0)
-                charged[item] = _Charge(spent, size)
-                if earlier.spent and spent >= _LOAD + _LIKER * size:
-                    due = True
-                    if len(self._queue) < _MAX_QUEUED:
-                        self._queue[item] = size
-                elif self._counts_rows and not earlier.spent and (count or 0) > _COUNT_AT_ONCE:
-                    self._uncounted[item], due = 0, True
+            if not self._has_memory:
+                return False
+            if now >= self._forget_at or len(self._charged) > _MAX_CHARGED:
+                self._charged.clear()  # Misses that are a TTL apart would not have become hits.
+                self._forget_at = now + self._options.ttl
+            for item, count in counts.items():
+                due |= self._charge_item(item, count, cost)
         return due
+
+    def _charge_item(self, item: str, count: int | None, cost: float) -> bool:
+        earlier = self._charged.get(item, self._uncharged)
+        is_first = not earlier.spent
+        size = earlier.count if count is None else count
+        spent = earlier.spent + cost + (_COLD_LIKE if count is None else 0.0)
+        self._charged[item] = _Charge(spent, size)
+        is_due = self._loads_at_once if is_first else spent >= _LOAD + _LIKER * size
+        if is_due:
+            if len(self._queue) < _MAX_QUEUED:
+                self._queue[item] = size
+            return True
+        if self._counts_rows and is_first and (count or 0) > _COUNT_AT_ONCE:
+            self._uncounted[item] = 0
+            return True
+        return False
 
     def queue_outgrown(self, item: str, count: int) -> bool:
         """Queue an item that has used up its room. Return whether a load is due."""
@@ -139,7 +156,8 @@ class Loader(PerProcess):
     async def load_next(self, io: Port, *, scan: bool = True) -> None:
         """Load the next batch of the queue. Without ``scan``, a large item gets only its count."""
         with self._lock:
-            uncounted, batch = _first_batch(self._uncounted), _first_batch(self._queue)
+            uncounted = first_batch(self._uncounted)
+            batch = first_batch(self._queue)
         try:
             await self._load_counts(io, uncounted)
             await self._load_likers(io, await self._incomplete(io, batch), scan=scan)
@@ -159,7 +177,7 @@ class Loader(PerProcess):
             shards = {item: self._shard_of(item) for item in unique}
             rows = await read_rows(io, RowQuery(shards, set(shards)))
             left = {item: count for item in shards if (count := rows.counts[item]) is not None}
-            while batch := _first_batch(left):
+            while batch := first_batch(left):
                 missing = await self._incomplete(io, batch)
                 loaded += len(batch) - len(missing)
                 for _ in range(3):  # An item may need a flush first, or be invalidated meanwhile.
@@ -179,16 +197,20 @@ class Loader(PerProcess):
         if not usable or not self._has_memory:
             return 0, []
         scan &= self._options.loads_large_items and "scan_likers" in self._shards[0].extensions
-        reserve = partial(self.budget.reserve, io)
-        loads = await load_likers(io, usable, reserve, scan=scan, take_over=take_over)
-        done, again, dirty = 0, [], []
+        reserve = partial(self._reserve, io)
+        quiet = {item for item in items if item not in self._outgrown}
+        loads = await load_likers(io, usable, reserve, scan=scan, take_over=take_over, quiet=quiet)
+        done = 0
+        again = []
+        dirty = []
         for load in loads:
             shard, known, item, _ = load.request
             if (load.count or 0) > self._options.full_max:
                 self._charged[item] = _Charge(_LOOKUP, load.count or 0)
                 self._explain()
             if isinstance(load.reply, s.Filled):
-                done, self.large = done + 1, self.large + load.scanned
+                done += 1
+                self.large += load.scanned
             elif isinstance(load.reply, Closed):
                 shard.forget(known)
             elif isinstance(load.reply, s.Dirty):
@@ -199,6 +221,19 @@ class Loader(PerProcess):
                 again.append(item)
         await self._load_counts(io, dirty)  # This flushes them.
         return done, again
+
+    async def _reserve(self, io: Port, sizes: Mapping[str, int]) -> list[str]:
+        """Reserve memory. With ``keep_warm``, also ask the sweeper for more before it runs out."""
+        refused = await self.budget.reserve(io, sizes)
+        if self._options.keep_warm:
+            keys = self._shards[0].keys
+            progress, _ = await read_progress(io, keys)
+            self._loads_at_once = not progress.boundary
+            limit = await self.budget.limit(io)
+            wanted = [sizes[item] for item in refused if sizes[item] <= limit]
+            if wanted or await self.budget.used(io) > _NEARLY_FULL * limit:
+                await ask_for_room(io, keys, max(wanted, default=1))
+        return refused
 
     async def _load_counts(self, io: Port, items: Sequence[str]) -> None:
         requests = [await self._request(io, item) for item in items]
@@ -231,7 +266,7 @@ class Loader(PerProcess):
         return LoadRequest(shard, await shard.open(io), item, None)
 
 
-def _first_batch(counts: Mapping[str, int]) -> list[str]:
+def first_batch(counts: Mapping[str, int]) -> list[str]:
     """Return the first items, with a bounded number of likers unless one item alone has more."""
     batch: list[str] = []
     likers = 0

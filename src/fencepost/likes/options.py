@@ -57,7 +57,11 @@ class LikeOptions:
         ttl: How long an item stays cached after its last load or like.
         max_age: The age at which an item is loaded again, however often it changes. It is at least
             ``ttl``. If you pass only one of the two, the other follows.
-        memory: The bytes of server memory for the cached likers of all items. The default is 256 MB.
+        keep_warm: Whether a flusher loads the whole table in the background, as far as it fits in
+            ``memory``, and loads it again before it expires. Items then stay cached for ``max_age``
+            instead of ``ttl``. Give all processes the same value.
+        memory: The bytes of server memory for the cached likers of all items. The default is 256 MB,
+            and with ``keep_warm`` at most a quarter of the server's ``maxmemory``.
             With 0, nothing is loaded in the background.
         full_max: The most likers of an item that are read in one statement. Those of a larger item are
             read in pages. They are not cached at all if ``full_max`` or ``pairs_max`` is given without
@@ -139,7 +143,13 @@ class LikeOptions:
     retry_invalidations: bool | None = option.choice(None)
     durability: Durability = option.choice("behind", DURABILITIES)
     list_pending: bool | None = option.choice(None)
+    keep_warm: bool = option.choice(False)
     load_limit: Seconds = option.alias("load_timeout")
+
+    @property
+    def lifetime(self) -> float:
+        """The seconds for which a load or a like keeps an item's likers cached."""
+        return self.max_age if self.keep_warm else self.ttl
 
     @property
     def memory_budget(self) -> int:

@@ -368,6 +368,19 @@ class LikeStoreExtensions(Protocol):
         """Return what ``inspect`` would return for each item in ``users``, in order."""
         ...
 
+    def items_before(
+        self, limit: int, before: Id | None, after: Id | None = None
+    ) -> Sequence[Id] | Awaitable[Sequence[Id]]:
+        """Return up to ``limit`` item ids strictly between the bounds, in descending order.
+
+        None means no bound. This method lets a sweep start with the newest items.
+        """
+        ...
+
+    def count_items(self, limit: int) -> int | Awaitable[int]:
+        """Return the number of items, but at most ``limit``. It shows the progress of a sweep."""
+        ...
+
     def write_problems(self) -> Sequence[str] | Awaitable[Sequence[str]]:
         """Describe what would stop this process from flushing. ``check()`` logs each entry."""
         ...
@@ -398,6 +411,8 @@ REPLACES: Final = {
     "snapshot_many": ("snapshot",),
     "statuses": ("snapshot", "snapshot_many"),
     "scan_likers": ("snapshot",),
+    "items_before": ("items",),
+    "count_items": ("items",),
     "commit_many": ("commit",),
     "commit_unlocked": ("commit",),
     "inspect_many": ("inspect",),

@@ -350,7 +350,9 @@ class LikesWorld:
         )
         cache = CacheReader([shard], per_shard=False)
         reader = PageReader([shard], cache, shared)
-        found = await reader.read(io, cache.locate(self.items), None if user is None else str(user))
+        found, _ = await reader.read(
+            io, cache.locate(self.items), None if user is None else str(user)
+        )
         return [status and (status.liked, status.count) for status in found]
 
     def page(self, user: int | None = 1, *others: misses.Lookup, tries: int = 1) -> Protocol:

@@ -18,6 +18,7 @@ from fencepost._core.keys import (
 from fencepost.dashboard.queries.dead_letters import read_likes, write_shards
 from fencepost.dashboard.queries.discovery import Discovery
 from fencepost.journal.stalls import read_failure, score_of
+from fencepost.likes.sweep.record import CacheUsage, read_usage
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +33,7 @@ class JournalRow:
         dead_letters: The number of changes that the database rejected.
         failure: The error that keeps changes waiting, or an empty string.
         shards: The numbers of the shards in use.
+        usage: What a like cache has cached. It is None for write-behind.
     """
 
     kind: str
@@ -41,6 +43,7 @@ class JournalRow:
     dead_letters: int
     failure: str = ""
     shards: tuple[int, ...] = ()
+    usage: CacheUsage | None = None
 
     @property
     def feature(self) -> str:
@@ -71,7 +74,9 @@ async def read_journal(
     """Add up the backlog of the given shards."""
     io, name = client.port, unescape(stored)
     shards: list[LikeShard] | list[CacheShard]
+    usage = None
     if kind == "likes":
+        usage = await read_usage(io, like_shard(client.namespace, name, 0))
         shards = [like_shard(client.namespace, name, n) for n in numbers]
         dead_letters = len(await read_likes(client, name, numbers))
     else:
@@ -85,4 +90,4 @@ async def read_journal(
     )
     ages = [(io.server_ms() - float(score_of(reply))) / 1000 for reply in oldest if reply]
     lag, failure = max([0.0, *ages]), await read_failure(io, shards) if ages else ""
-    return JournalRow(kind, name, sum(sizes), lag, dead_letters, failure, tuple(numbers))
+    return JournalRow(kind, name, sum(sizes), lag, dead_letters, failure, tuple(numbers), usage)

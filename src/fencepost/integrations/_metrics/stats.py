@@ -87,6 +87,8 @@ _LIKES: Final = _define(
     "likes",
     counters={
         **_FLUSHER_COUNTERS,
+        "pages": "Reads of like statuses.",
+        "page_hits": "Reads of like statuses that needed no SQL.",
         "sets": "Like and unlike calls.",
         "changes": "Calls that changed a state.",
         "throttled": "Calls that were delayed so that the flusher could catch up.",

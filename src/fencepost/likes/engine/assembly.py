@@ -26,6 +26,7 @@ from fencepost.likes.protocol.cached import CacheReader
 from fencepost.likes.protocol.shard import unknown_item
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.store import LikeStore
+from fencepost.likes.sweep.sweeper import Sweeper
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.retry import with_fallback
 
@@ -39,6 +40,7 @@ class LikeEngine:
         cache: Reads of Redis.
         source: Shared reads of SQL, and background loads.
         flushing: Flushes and the backlog.
+        sweeper: Keeps the table cached.
         reader: Statuses.
         writer: Likes and unlikes.
         transaction: Wraps the reader and the writer, if ``caller`` describes the caller's transaction.
@@ -69,6 +71,7 @@ class LikeEngine:
         )
         self.source = source = SqlReads(shards, self.cache, waits)
         self.flushing = Flushing(shards, source, waits)
+        self.sweeper = Sweeper(shards.all, source.loader.budget, waits)
         fallback = ReadFallback(shards, source, client.endpoint)
         accesses = Accesses(client, name, merges=waits.is_async)
         self._reader = Reader(shards, self.cache, source, fallback, accesses, waits)
@@ -134,6 +137,7 @@ class LikeEngine:
         loader = self.source.loader
         pressure = self.flushing.pressure
         return {
+            **self._reader.stats(),
             **self._writer.stats(),
             "misses": loader.misses,
             "popular_loads": loader.large,

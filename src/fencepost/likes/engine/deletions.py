@@ -121,6 +121,7 @@ class DeletionCleanup:
             for item in compress(gone, await io.all(calls)):
                 await lifecycle.discard(io, shards[item], item)
         await layout.drop(io, [(shard, item) for item, shard in shards.items()])
+        await self._maintenance.free_memory(io, items)
 
 
 def _keys(convert: Callable[[Any], str], ids: Iterable[Any]) -> set[str]:

@@ -45,7 +45,7 @@ from fencepost.wire.retry import from_server, with_fallback
 T = TypeVar("T")
 PageStatuses = Sequence[LikeStatus | None]
 """A status per item, or None for an item that does not exist."""
-Read = Callable[[list[Item]], Awaitable[PageStatuses]]
+Read = Callable[[list[Item]], Awaitable[tuple[PageStatuses, bool]]]
 Pending = Mapping[tuple[str, str], bool]
 """The unflushed state of each (item, user)."""
 
@@ -100,7 +100,7 @@ class ReadFallback:
         for group in groups.values():
             keys = [item.key for item in group]
             try:
-                found = None if len(groups) == 1 else await read(group)
+                found = None if len(groups) == 1 else (await read(group))[0]
             except FAILURES as failure:
                 found = await self._recover(io, group, user, read, failure)
             statuses.update(zip(keys, found or await self._from_sql(keys, user, {}), strict=True))
@@ -137,7 +137,7 @@ class ReadFallback:
                 raise error
             await io.sleep(_LOCK_POLL)
             try:
-                return await read(items)
+                return (await read(items))[0]
             except FAILURES as failure:
                 error = failure
         if not self._loads:

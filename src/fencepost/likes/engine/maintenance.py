@@ -20,6 +20,7 @@ from fencepost.likes.engine.waits import Waits
 from fencepost.likes.protocol import lifecycle, marks, replay, users
 from fencepost.likes.protocol.audit import AuditReport, audit_all
 from fencepost.likes.store import DeadLetter, Id
+from fencepost.likes.sweep.record import CacheUsage, read_usage
 from fencepost.wire.health import Health
 from fencepost.wire.owed import Owed
 from fencepost.wire.retry import deferrable, is_temporary
@@ -66,6 +67,7 @@ class Maintenance:
         key, number = self._shards.find(item)
         shard = self._source.shards[number]
         await lifecycle.forget_item(self._io, shard, key, remove)
+        await self.free_memory(self._io, [key])
         await lifecycle.forget_dead_letters(self._io, shard, key)
         await marks.remove_obsolete(self._io, [shard])
 
@@ -93,6 +95,14 @@ class Maintenance:
     async def discard_dead_letters(self, item: Id | None, user: Id | None) -> int:
         return await replay.discard(self._io, self._source.shards, item, user)
 
+    async def usage(self) -> CacheUsage:
+        limit = self._shards.options.memory_budget
+        return await read_usage(self._io, self._shards.all[0].keys, limit)
+
+    async def free_memory(self, io: Port, items: Iterable[str]) -> None:
+        """Return the shares of dropped items to the memory budget."""
+        await self._source.loader.budget.release(io, items)
+
     async def backlog(self) -> Backlog:
         return await read_backlog(self._io, self._shards.all)
 
@@ -100,3 +110,4 @@ class Maintenance:
         for key in items:
             await self._shards.check_format(io, [key])
             await lifecycle.invalidate(io, self._shards.of(key), key)
+            await self.free_memory(io, [key])

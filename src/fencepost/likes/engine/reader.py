@@ -48,6 +48,13 @@ class Reader:
         self._fallback = fallback
         self._accesses = accesses
         self._io = waits.request_io
+        self._served = 0
+        self._hits = 0
+
+    def stats(self) -> dict[str, float]:
+        """Return the counters of reads."""
+        ratio = self._hits / self._served if self._served else 0.0
+        return {"pages": self._served, "page_hits": self._hits, "page_hit_ratio": ratio}
 
     async def status_many(
         self, items: Iterable[ItemT], user: Any, *, charge: bool = True
@@ -63,13 +70,17 @@ class Reader:
             located = self._cache.locate(ids)
         self._accesses.count_reads(located)
         statuses: PageStatuses = ()
+        is_hit = False
         error: Exception | None = self._fallback.recent_refusal(io)
         if error is None:
             try:
-                statuses = await self._pages.read(io, located, user_key, charge)
+                statuses, is_hit = await self._pages.read(io, located, user_key, charge)
             except FAILURES as failure:
                 error = failure
         if error is not None:
             read = partial(self._pages.read, io, user=user_key, charge=charge)
             statuses = await self._fallback.statuses(io, located, user_key, read, error)
+        if located:
+            self._served += 1
+            self._hits += is_hit
         return dict(compress(zip(ids, statuses, strict=True), statuses))

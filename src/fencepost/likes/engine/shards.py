@@ -123,7 +123,11 @@ class ShardSet:
     async def invalidate_all(self, io: Port) -> None:
         """Drop the cached state of every item."""
         await self.check_format(io)
+        first = self.all[0].keys
+        # In this order, an item that is loaded meanwhile keeps its share, or is swept again.
+        await io.run(commands.read("UNLINK", first.reservations))
         await lifecycle.invalidate_all(io, self.all)
+        await io.run(commands.read("UNLINK", first.sweep))
 
     async def finish_upgrade(self, io: Port, undo: bool) -> None:
         """Open every shard in the new format, or with ``undo`` in the old one."""

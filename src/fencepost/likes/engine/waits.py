@@ -85,6 +85,9 @@ class Waits(Protocol):
     ) -> BackgroundThread | BackgroundTask:
         """Return a thread or a task that repeats ``step`` once it is started."""
 
+    async def stop(self, background: Any) -> None:
+        """Stop a thread or a task that ``background`` has returned."""
+
     async def close(self) -> None:
         """Stop everything that ``background`` has returned."""
 
@@ -141,7 +144,10 @@ class ThreadWaits:
 
     async def close(self) -> None:
         for thread in list(self._threads):
-            thread.stop(timeout=1.0)  # A longer step ends once the client has closed.
+            await self.stop(thread)
+
+    async def stop(self, background: BackgroundThread) -> None:
+        background.stop(timeout=1.0)  # A longer step ends by itself.
 
     async def within(self, seconds: float, work: Awaitable[R]) -> R:
         return await work
@@ -198,7 +204,10 @@ class AsyncWaits:
 
     async def close(self) -> None:
         for task in list(self._tasks):
-            await task.stop()
+            await self.stop(task)
+
+    async def stop(self, background: BackgroundTask) -> None:
+        await background.stop()
 
     async def within(self, seconds: float, work: Awaitable[R]) -> R:
         async with asyncio.timeout(seconds):

@@ -20,6 +20,10 @@ for i = 3, #ARGV, 2 do
     if bytes == 0 then redis.call('HDEL', reservations, item) else redis.call('HSET', reservations, item, ARGV[i + 1]) end
   end
 end
-redis.call('HSET', reservations, '#', string.format('%.0f', total))
-redis.call('PEXPIRE', reservations, ttl_ms)
+if total == 0 then
+  redis.call('DEL', reservations)
+else
+  redis.call('HSET', reservations, '#', string.format('%.0f', total))
+  redis.call('PEXPIRE', reservations, ttl_ms)
+end
 return refused

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import zlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -39,8 +39,10 @@ Reserve = Callable[[Mapping[str, int]], Awaitable[Sequence[str]]]
 _MAX_PAGES: Final = 100  # Without an index on (item, user), each query sorts all the item's rows.
 _SLICE: Final = 2_000  # Ids that are processed before the process's other work gets a turn.
 _PAUSE: Final = 0.0001
-_KEY_BYTES: Final = 170  # The server's memory for a key with a TTL, beside the ids.
-_MIN_ROOM: Final = 512
+_KEY_BYTES: Final = 120  # The server's memory for a key with a TTL, beside its name and the ids.
+_SHARE_BYTES: Final = 40  # The same for an item's field in the budget.
+_GROWING_ROOM: Final = 512
+_QUIET_ROOM: Final = 64  # Most items never get another like. One that does is loaded again.
 _MIN_ID_BYTES: Final = 4
 
 
@@ -64,6 +66,7 @@ class Load:
         reply: The latest reply of a script. The load has succeeded if it ends with ``Filled``.
         count: The item's count, once SQL was read. It is None if the item does not exist.
         scanned: Whether the rows are read in pages. The head then keeps its count.
+        room: The bytes by which the buckets may grow. It is at least the size of the loaded ids.
         seen: The number of the log's elements that have been applied to ``buckets``.
     """
 
@@ -100,6 +103,7 @@ async def load_likers(
     *,
     scan: bool = True,
     take_over: bool = False,
+    quiet: Container[str] = (),
     sizes: Sizes = SIZES,
 ) -> list[Load]:
     """Try once to cache all likers of each item.
@@ -110,9 +114,13 @@ async def load_likers(
         reserve: The memory budget.
         scan: Whether to load items above ``full_max``. Otherwise they get only their count.
         take_over: Whether to stop another load of the same item, instead of leaving the item to it.
+        quiet: The items that are not known to grow. They reserve less room.
         sizes: The sizes of the steps.
     """
-    loads = [Load(request, io.token()) for request in requests]
+    loads = [
+        Load(request, io.token(), room=_QUIET_ROOM if request.item in quiet else _GROWING_ROOM)
+        for request in requests
+    ]
     await _send(io, loads, [_watch_call(load, take_over) for load in loads])
     started = [load for load in loads if isinstance(load.reply, s.Watching)]
     try:
@@ -190,7 +198,7 @@ async def _scan(io: Port, load: Load, reserve: Reserve, sizes: Sizes) -> list[by
     async def may_continue(id_bytes: int) -> bool:
         if not await io.run(commands.read("PEXPIRE", load.log, _log_ttl_ms(shard))):
             return False
-        return not await reserve({item: _memory_for(id_bytes, id_bytes // sizes.bucket)})
+        return not await reserve({item: _memory_for(load, id_bytes, id_bytes // sizes.bucket)})
 
     if not await may_continue(count * _MIN_ID_BYTES):
         return None
@@ -246,8 +254,11 @@ def join_ids(store: LikeStore, users: Sequence[Id]) -> bytes:
     return joined if joined.count(b" ") == len(keys) else b" ".join([*map(stored_id, keys), b""])
 
 
-def _memory_for(id_bytes: int, buckets: int) -> int:
-    return id_bytes + max(id_bytes, _MIN_ROOM) + (buckets + 1) * _KEY_BYTES
+def _memory_for(load: Load, id_bytes: int, buckets: int) -> int:
+    keys = (buckets + 1) * (
+        _KEY_BYTES + len(load.log)
+    )  # All its keys have names of about this size.
+    return id_bytes + max(id_bytes, load.room) + keys + _SHARE_BYTES + len(load.request.item)
 
 
 async def _store(
@@ -259,10 +270,11 @@ async def _store(
         id_bytes = sum(map(len, slices))
         # The buckets never get fewer, so a load overwrites all those of the previous one.
         mask = load.reply.mask | (1 << (max(0, id_bytes - 1) // sizes.bucket).bit_length()) - 1
-        load.buckets, load.room = await _spread(io, slices, mask), max(id_bytes, _MIN_ROOM)
+        load.buckets = await _spread(io, slices, mask)
+        load.room = max(id_bytes, load.room)
         for user_field, entry in load.pending.items():
             load.apply(user_field, entry.startswith(b"1"))
-        needed[item] = _memory_for(id_bytes, mask + 1)
+        needed[item] = _memory_for(load, id_bytes, mask + 1)
     refused = set(await reserve(needed)) if needed else ()
     # Each entry holds a load, its next bucket, and how often it has fallen behind its log.
     active = [(load, 0, 0) for item, (load, _) in items.items() if item not in refused]
@@ -312,7 +324,7 @@ def _store_call(load: Load, first: int, sizes: Sizes) -> Call[Any]:
     names = [keys.bucket(item, first + offset) for offset in range(len(piece))]
     count = "" if load.scanned else load.count or 0
     position = (load.seen, first, len(load.buckets) - 1, count, load.room)
-    lifetimes = milliseconds(options.ttl), milliseconds(options.max_age)
+    lifetimes = milliseconds(options.lifetime), milliseconds(options.max_age)
     return shard.scripts.store(
         (keys.epoch_record, keys.head(item), load.log, *names),
         (known.epoch, load.token, *position, *lifetimes, *(ids.decode() for ids in piece)),

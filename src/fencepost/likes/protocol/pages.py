@@ -41,6 +41,7 @@ class _Read:
     answers: list[Any]
     user: str | None
     charge: bool
+    used_sql: bool = False
 
 
 class PageReader:
@@ -59,17 +60,18 @@ class PageReader:
 
     async def read(
         self, io: Port, items: list[Item], user: str | None, charge: bool = True
-    ) -> list[LikeStatus | None]:
-        """Return each item's status, or None if it does not exist.
+    ) -> tuple[list[LikeStatus | None], bool]:
+        """Return each item's status or None for an unknown item, and whether no SQL was needed.
 
         Misses count towards a background load of their items if ``charge`` is true.
         """
         answers, missed = await self._cache.read(io, items, user)
-        if missed:
-            read = _Read(items, answers, user, charge)
-            for positions in batches(missed, MAX_LOAD_BATCH):
-                await self._resolve(io, read, positions)
-        return answers
+        if not missed:
+            return answers, True
+        read = _Read(items, answers, user, charge)
+        for positions in batches(missed, MAX_LOAD_BATCH):
+            await self._resolve(io, read, positions)
+        return answers, not read.used_sql
 
     async def _resolve(self, io: Port, read: _Read, missed: list[int]) -> None:
         """Replace the answers at these positions with statuses, or None for unknown items."""
@@ -106,6 +108,7 @@ class PageReader:
         """Answer items with at most a cached count. Return those of closed shards, and the dirty."""
         if not uncached:
             return [], []
+        read.used_sql = True
         found = await self._misses.look_up(Lookup(self._query(read, uncached), probe=True))
         if isinstance(found, Exception):
             raise copy_error(found)

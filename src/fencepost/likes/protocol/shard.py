@@ -139,7 +139,7 @@ class Shard:
     @property
     def reservations(self) -> str:
         """The key that records each item's share of the memory budget. Only shard 0 has it."""
-        return f"{self.keys.tag}:S"
+        return self.keys.reservations
 
     def head(self, known: ShardEpoch, item: str) -> str:
         """Return the key that holds an item's count in the epoch's format."""

@@ -207,6 +207,19 @@ class Reads:
             query = query.where(tables.item > after)
         return list(connection.execute(query).scalars())
 
+    def items_before(
+        self, connection: Connection, limit: int, before: Id | None, after: Id | None
+    ) -> list[Id]:
+        item = self._tables.item
+        query = select(item).where(item.is_not(None) if before is None else item < before)
+        if after is not None:
+            query = query.where(item > after)
+        return list(connection.scalars(query.order_by(item.desc()).limit(limit)))
+
+    def count_items(self, connection: Connection, limit: int) -> int:
+        first = select(self._tables.item).limit(limit).subquery()
+        return connection.scalar(select(func.count()).select_from(first)) or 0
+
     def sample(self, connection: Connection, count: int) -> list[Id]:
         tables = self._tables
         return list(

@@ -9,14 +9,23 @@ from typing import TYPE_CHECKING, Any, Final
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
-from fencepost._core.text import printable
+from fencepost._core.text import printable, progress_bar
 from fencepost.errors import FencepostError
 from fencepost.integrations.django.clients import project_settings
 
 if TYPE_CHECKING:
     from fencepost.likes import Likes
 
-_ACTIONS: Final = ("status", "drain", "audit", "repair", "dead-letters", "replay", "finish-upgrade")
+_ACTIONS: Final = (
+    "status",
+    "preload",
+    "drain",
+    "audit",
+    "repair",
+    "dead-letters",
+    "replay",
+    "finish-upgrade",
+)
 _CONFIRMED: Final = {
     "discard": "Delete all dead letters permanently?",
     "discard-journal": "Delete all pending likes permanently?",
@@ -33,6 +42,7 @@ class Command(BaseCommand):
         "discard), move the journal to this database (adopt), delete it after a database reset "
         "(discard-journal), change its shards (reshard), or start "
         "to cache likers once no process of release 0.5 or earlier is left (finish-upgrade). "
+        "The action preload caches the whole table. "
         "Exits 1 if a problem remains."
     )
 
@@ -67,6 +77,18 @@ class Command(BaseCommand):
         if failed:
             raise CommandError(f"problems remain in {', '.join(failed)}")
 
+    def _preload(self, likes: Likes) -> str:
+        def show(line: str) -> None:
+            if self.stdout.isatty():
+                self.stdout.write(f"\r\x1b[K{line}", ending="")
+                self.stdout.flush()
+
+        try:
+            likes.preload(progress=lambda done, total: show(f"{progress_bar(done, total)} items"))
+        finally:
+            show("")
+        return str(likes.usage())
+
     def _run(self, action: str, likes: Likes, options: dict[str, Any]) -> bool:
         """Print the outcome of an action, and return whether no problem remains."""
         problems: list[str] = []
@@ -90,8 +112,10 @@ class Command(BaseCommand):
 
             backlog = likes.backlog()
             summary = f"{backlog.items} items are pending, the oldest for {backlog.oldest:.1f} s"
-            summary += f"; {UNFINISHED}" if backlog.needs_upgrade else ""
+            summary += f"; {UNFINISHED}" if backlog.needs_upgrade else f"; {likes.usage()}"
             problems = [f"changes are waiting: {backlog.failure}"] if backlog.failure else []
+        elif action == "preload":
+            summary = self._preload(likes)
         elif action == "drain":
             left = likes.drain(30)
             summary, problems = f"{left} items are left", ["run status for the cause"] * bool(left)
