@@ -208,9 +208,9 @@ def defaults():
 
 
 @pytest.fixture
-def client(server_url: str, namespace: str) -> Iterator[Client]:
+def client(server_url: str, namespace: str, defaults: str | None) -> Iterator[Client]:
     """A sync client of the shared server."""
-    with Client.from_url(server_url, namespace=namespace) as client:
+    with Client.from_url(server_url, namespace=namespace, defaults=defaults) as client:
         yield client
 
 

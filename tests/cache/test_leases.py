@@ -24,6 +24,7 @@ from support.adapters.cache import (
     only_async,
     only_threads,
 )
+from support.defaults import original_defaults
 from support.forks import in_child
 from support.until import TIMEOUT, until, until_sync
 
@@ -78,6 +79,7 @@ async def test_load_is_cancelled_at_load_timeout(
 
 
 @only_async
+@original_defaults
 async def test_lost_lease_stops_its_load(make: Make, kind: str) -> None:
     api, other, loader = make(lease=1.5), make(), Loader(kind, "old", held=True)
     reading = asyncio.ensure_future(api.entry("k", loader.load))

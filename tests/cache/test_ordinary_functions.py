@@ -12,6 +12,7 @@ from fencepost._core.codec import Undecodable
 from fencepost._core.orm_rows import build_result_row
 from fencepost._core.values import minimum_size
 from fencepost.cache import Codec, SourceView
+from support.defaults import original_defaults
 
 SECRET = "a secret of sixteen characters"
 
@@ -33,6 +34,7 @@ def test_function_without_an_annotation_keeps_its_types(server_url, namespace):
         assert miss_and_hit(client.cache("c"), value) == (value, value)
 
 
+@original_defaults
 def test_warning_without_the_defaults_names_them(client, caplog):
     assert miss_and_hit(client.cache("c"), Decimal("1.50")) == ("1.50", "1.50")
     assert 'defaults="0.5"' in caplog.text
@@ -59,6 +61,7 @@ def record(request):
 
 
 @pytest.mark.parametrize("declared", ["class", "list", "nothing"])
+@original_defaults
 def test_records_of_drivers_come_back(client, record, declared):
     annotation = {"class": list[type(record)], "list": list}.get(declared)
     for (result,) in miss_and_hit(client.cache("c"), [record], annotation):

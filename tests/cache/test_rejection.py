@@ -19,6 +19,7 @@ from support.adapters.cache import (
     put,
     single_and_bulk,
 )
+from support.defaults import original_defaults
 
 
 @both_apis
@@ -140,6 +141,7 @@ async def test_wait_for_a_lagging_replica_ends(make: Make) -> None:
 @both_apis
 @single_and_bulk
 @pytest.mark.parametrize("cached", [True, False])
+@original_defaults
 async def test_last_rejected_value_is_discarded(make, open_client, bulk, cached):
     api, other, loads = make(), open_client().cache("products"), itertools.count(1)
 

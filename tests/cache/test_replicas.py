@@ -303,7 +303,7 @@ def replicated_url(request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.mark.parametrize(
     "options",
-    [{"replica_lag": 3}, {"near": None, "copies": 2, "replica_lag": 3},
+    [{"near": None}, {"copies": 2, "replica_lag": 3},
      {"near": None, "replica_lag": 0}, {"near": None, "replica_lag": True}],
 )  # fmt: skip
 def test_invalid_replica_options_are_rejected(options: dict[str, Any]) -> None:

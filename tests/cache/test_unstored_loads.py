@@ -87,6 +87,28 @@ async def test_caller_waits_for_at_most_two_loads_of_other_processes(make, bulk,
 
 
 @both_apis
+@pytest.mark.parametrize("wait", [None, 600])
+async def test_each_load_of_another_process_gets_its_full_time(make, monkeypatch, wait):
+    api = make(wait=wait, load_timeout=600)
+    rival = make()
+    owners = record_owners(api, monkeypatch)
+    now = api.client.port.now
+    # The first load seems to have taken all of its time when the second one appears.
+    monkeypatch.setattr(api.client.port, "now", lambda: now() + 600 * ("second" in owners))
+    await hold_lease(rival, "first")
+    reading = asyncio.ensure_future(api.get("k", lambda: "own"))
+    await until(lambda: "first" in owners)
+    await hold_lease(rival, "second")
+    await until(lambda: "second" in owners)
+    await rival.set("k", "theirs")
+    if wait is None:
+        assert await reading == "theirs"
+    else:
+        with pytest.raises(WaitTimeout):
+            await reading
+
+
+@both_apis
 async def test_caller_goes_on_waiting_if_its_own_load_lags(make, monkeypatch):
     api, rival = make(wait=600), make()
     owners = record_owners(api, monkeypatch)
