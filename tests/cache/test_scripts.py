@@ -589,9 +589,24 @@ def test_block_outlives_an_invalidation_but_not_its_deadline(key: Key) -> None:
     assert (key.run(claim), key.command("GET", key.keys.lease)) == (Won(), OLD.encode())
 
 
+def test_join_starts_awaits_or_takes_a_load(key: Key) -> None:
+    now = key.run(SCRIPTS.clock((key.keys.lease,), ()))
+    header = f"{now - 10},{now};"
+
+    def join(token, changed=now - 11, lease_ms=60_000):
+        keys = (key.keys.lease, key.keys.entry)
+        return key.run(SCRIPTS.join(keys, (header + token, changed, now - 1, lease_ms)))
+
+    assert join("a") == join("a") == Won()
+    assert join("b").owner == header + "a"
+    key.command("SET", key.keys.entry, header + "value")
+    assert join("b") == s.Value(f"{header}value".encode())
+    assert join("b", changed=now - 10, lease_ms=0) == s.Lost()
+
+
 def test_every_script_is_covered() -> None:
     assert {field.name for field in dataclasses.fields(SCRIPTS)} == {
         *("claim", "renew", "release", "publish", "invalidate", "set"),
         *("touch", "discard", "stamp", "write_begin", "write_end"),
-        *("expire_tag", "unchanged_for", "block"),
+        *("expire_tag", "unchanged_for", "block", "clock", "join"),
     }

@@ -149,6 +149,8 @@ class Scripts:
     stamp: Script[str]
     expire_tag: Script[Invalidated]
     unchanged_for: Script[float]
+    clock: Script[int]
+    join: Script[Won | Value | Wait | Lost]
     block: Script[Begun]
     write_begin: Script[Begun]
     write_end: Script[Published | Forgotten]
@@ -158,9 +160,10 @@ SCRIPTS: Final = Scripts(
     **{
         name: _load(name)
         for name in Scripts.__dataclass_fields__
-        if name not in ("stamp", "unchanged_for")
+        if name not in ("stamp", "unchanged_for", "clock")
     },
     stamp=load_script(__package__, "stamp", lambda reply: reply.decode()),
+    clock=load_script(__package__, "clock", int),
     unchanged_for=load_script(__package__, "unchanged_for", lambda micros: micros / 1e6),
 )
 

@@ -3,53 +3,16 @@
 The server's clock advances at any point, including between a request and its reply.
 """
 
-import dataclasses
-
 import pytest
 
-from fencepost._core import commands
-from fencepost.cache import SourceView
 from fencepost.cache.arguments import ReadOptions
-from fencepost.cache.protocol import refresh, write
+from fencepost.cache.protocol import refresh
 from fencepost.cache.protocol.lease import RefreshState
 from fencepost.cache.scripts import SCRIPTS
 from fencepost.testing import Scenario, expiry, explore, tick
 from support.explore import clean, found, mutate
-from support.worlds.cache import KEY, CacheWorld, Source, make_context
-
-NEVER_COMMITTED = 99
-
-
-@dataclasses.dataclass
-class Transaction(SourceView):
-    """A view and its port. The local clock has another origin than the server's."""
-
-    port: object
-    time: float = 0.0
-    began: float = 0.0
-    written: bool = False
-
-    def __getattr__(self, name):
-        return getattr(self.port, name)
-
-    async def read_clock(self):
-        seconds, _ = await self.port.run(commands.read("TIME"))
-        self.time = int(seconds) - 500.0
-
-    async def all(self, calls):
-        replies = await self.port.all(calls)
-        if calls[0].verb == "unchanged_for":
-            await self.read_clock()
-        return replies
-
-    def now(self):
-        return self.time
-
-    def age(self):
-        return self.time - self.began
-
-    def has_written(self):
-        return self.written
+from support.worlds.cache import KEY, CacheWorld, make_context
+from support.worlds.views import NEVER_COMMITTED, Transaction, tag_writer
 
 
 def request(world, *, tags=(), rolls_back=False):
@@ -64,17 +27,6 @@ def request(world, *, tags=(), rolls_back=False):
         read, state = ReadOptions(tags, view=view), RefreshState(view=view)
         result = await refresh.refresh(view, world.ctx, KEY, lambda: value, read, state=state)
         return result.value, result.published
-
-    return work
-
-
-def tag_writer(world):
-    def save():
-        world.source.state = Source(2)
-
-    async def work(io):
-        await io.call(save)
-        await write.invalidate_tags(io, world.ctx, ("g",))
 
     return work
 

@@ -11,6 +11,7 @@ from fencepost.integrations.django import get_async_client, get_client
 from fencepost.integrations.django.cache import protocol
 from fencepost.integrations.django.transactions import open_transaction
 from integrations.django_project.forum.models import Member
+from support.until import until_sync
 
 sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 count = Member.objects.count
@@ -129,6 +130,42 @@ def test_value_read_before_an_invalidation_is_not_stored(database, cache, querie
             assert cache.get_or_set(key, render) == native.get(key, render) == 0
     assert cache.get("count") is native.peek("count") is None
     assert cache.get("unchanged") == native.peek("unchanged").value == 0
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+@pytest.mark.parametrize("writes", [False, True])
+def test_outdated_waiters_share_a_load_unless_it_wrote(database, make_cache, monkeypatch, writes):
+    cache = make_cache(OPTIONS={"lease": 3600})
+    arrivals = []
+    loads = []
+    check_age = protocol._check_age
+
+    async def record_arrival(*args):
+        arrivals.append(proof := await check_age(*args))
+        # A slow round trip can leave the order of this arrival and the next load in doubt.
+        return proof and proof._replace(at=proof.at - 30)
+
+    def report():
+        loads.append(Member.objects.create() if writes else count())
+        return "report"
+
+    def first_load():
+        requests.extend(threads.submit(in_another_request, request) for _ in range(4))
+        until_sync(lambda: len(arrivals) == 4)
+        cache.delete("k")
+
+    @transaction.atomic
+    def request():
+        count()
+        return cache.get_or_set("k", report)
+
+    monkeypatch.setattr(protocol, "_check_age", record_arrival)
+    requests = []
+    with ThreadPoolExecutor(4) as threads:
+        cache.get_or_set("k", first_load)
+    assert [each.result() for each in requests] == ["report"] * 4
+    assert len(loads) == (4 if writes else 1)
+    assert cache.get("k") is None
 
 
 @sqlite_only

@@ -44,6 +44,7 @@ from fencepost.cache.protocol.refresh import (
     load_without_waiting,
     refresh_keys,
 )
+from fencepost.cache.protocol.view_check import Arrival, ViewCheck
 from fencepost.cache.view import current_view
 from fencepost.errors import RefreshRejected, ServerError, Unavailable, WaitTimeout
 
@@ -172,6 +173,7 @@ class Reads(CacheBase[T]):
             return (await self._bypass([key], load, read))[key]
         io, options = self._io, self.options
         deadline = began + options.max_wait
+        arrival = None
         for _ in range(max(options.rounds, _FLIGHTS_PER_READ)):
             if found is None:
                 found, failure = await self._lookup(key, read)
@@ -186,13 +188,17 @@ class Reads(CacheBase[T]):
                 # The caller may need the next load too, so each load gets the full wait.
                 deadline = io.now() + options.max_wait
             name = object() if options.coalesce == "none" else self._flight_name(key, read)
+            if failure is None and arrival is None and self._flights.find(name) is not None:
+                arrival, failure = await self._arrive(key, read)
             if read.view is not None and await self._starves_flight(name, read, deadline):
                 load = self._prepare(load, read, RefreshState())
                 own = await load_uncached(
                     io, self._context, {key: found}, load, read, "unpublished"
                 )
                 return own[key]
-            work = partial(self._refresh, {key: found}, load, read, failure, deadline)
+            work = partial(
+                self._refresh, {key: found}, load, read, failure, deadline, arrival=arrival
+            )
             found, max_wait = None, None if options.wait is None else max(deadline - io.now(), 0)
             try:
                 results, started = await self._share(name, work, max_wait, read)
@@ -208,6 +214,17 @@ class Reads(CacheBase[T]):
                 deadline = io.now() + options.max_wait
         work = partial(self._refresh, {key: NOT_FOUND}, load, read, failure, deadline)
         return (await self._run_unshared(work, read))[key]
+
+    async def _arrive(self, key: str, read: ReadOptions) -> tuple[Arrival | None, Exception | None]:
+        """Check a caller's view before it waits for a flight, and return the proof or the failure."""
+        if (view := current_view(read.view)) is None:
+            return None, None
+        try:
+            with self._with_fallback():
+                return await ViewCheck(self._io, self._context, view).arrival((key,), read), None
+        except SERVER_FAILURES as error:
+            self._server_failed(error)
+            return None, error
 
     async def _starves_flight(self, name: Hashable, read: ReadOptions, deadline: float) -> bool:
         """Return whether this caller holds a connection that a flight's loader seems to wait for.
@@ -245,13 +262,16 @@ class Reads(CacheBase[T]):
         failure: Exception | None,
         wait_until: float,
         state: RefreshState,
+        arrival: Arrival | None = None,
     ) -> dict[str, Result]:
         """Run the refresh protocol as a flight, and apply ``on_down`` if the server fails."""
         io, ctx = self._io, self._context
         if read.tags:
             for key in found:
                 check_header_size(key, read.tags)
-        load, state.wait_until = self._prepare(load, read, state), wait_until
+        load = self._prepare(load, read, state)
+        state.wait_until = wait_until
+        state.arrival = arrival
         if read.view is not None:
             ctx.borrowers[state.load] = read.view
         try:

@@ -21,6 +21,7 @@ from fencepost.cache.protocol.context import (
     Loader,
     run_all,
 )
+from fencepost.cache.protocol.view_check import Arrival
 from fencepost.cache.scripts import Lost
 from fencepost.cache.view import SourceView
 from fencepost.errors import FencepostError, LeaseLost, WaitTimeout
@@ -241,6 +242,7 @@ class RefreshState(Struct):
         waited_for: Number of loads that the caller waited for in vain before this refresh.
         wasted: Number of loads that the refresh had started when it became private.
         closed: Whether its load has no lease, and so cannot serve a caller that arrives now.
+        arrival: The proof that the view was current before the caller first waited or loaded.
     """
 
     leases: tuple[LoadLease, ...] = ()
@@ -261,6 +263,7 @@ class RefreshState(Struct):
     waited_for: int = 0
     wasted: int = 0
     closed: bool = False
+    arrival: Arrival | None = None
 
     def make_private(self) -> None:
         """Let the callers that share this refresh continue without it."""

@@ -41,7 +41,7 @@ from fencepost.cache.protocol.lease import (
     skips_queue,
 )
 from fencepost.cache.protocol.lookup import Lookup, Result
-from fencepost.cache.protocol.view_check import REQUEST_STATE, UNCOMMITTED, ViewCheck
+from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, REQUEST_STATE, UNCOMMITTED, ViewCheck
 from fencepost.cache.scripts import Older, Published, Rejected
 from fencepost.cache.sessions import earlier_rows
 from fencepost.cache.view import current_view
@@ -225,6 +225,10 @@ async def load_and_publish(
             check = None if state.view is None else ViewCheck(io, ctx, state.view)
             if check is not None and (private := private | await check.private_keys(tokens, tags)):
                 await release_keys(io, ctx, state, private)
+                if state.arrival and private == dict.fromkeys(tokens, OLD_SNAPSHOT):
+                    return dict.fromkeys(tokens, Rejected(OLD_SNAPSHOT))  # It can share a load.
+            elif check is not None and not (state.arrival or read.bulk):
+                state.arrival = await check.arrival(tokens, read)  # This needs no round trip.
             state.loads += not repeated
             candidates = await call_loader(io, ctx, tokens, load, read, previous)
             if marked := {key: REQUEST_STATE for key in candidates if candidates[key].private}:
@@ -378,6 +382,24 @@ async def call_loader(
     return candidates
 
 
+async def load_without_lease(
+    io: Port, ctx: CacheContext, pending: Mapping[str, Lookup], load: Loader, read: ReadOptions
+) -> tuple[dict[str, Candidate], ViewCheck | None]:
+    """Call the loader within ``max_loads``, and return its values and the check of its view."""
+    limiter = limiter_for(ctx, read)
+    if limiter is not None and not await io.call(limiter.acquire, not skips_queue(ctx, read)):
+        limiter = None
+    try:
+        tokens = dict.fromkeys(pending, "")
+        previous = previous_entry(pending, read)
+        check = None if (view := current_view(read.view)) is None else ViewCheck(io, ctx, view)
+        candidates = await call_loader(io, ctx, tokens, load, read, previous)
+    finally:
+        if limiter is not None:
+            limiter.release()
+    return candidates, check
+
+
 async def load_uncached(
     io: Port,
     ctx: CacheContext,
@@ -390,16 +412,7 @@ async def load_uncached(
 
     Nothing proves here that an earlier snapshot is current, so its results are private.
     """
-    limiter = limiter_for(ctx, read)
-    if limiter is not None and not await io.call(limiter.acquire, not skips_queue(ctx, read)):
-        limiter = None
-    try:
-        tokens, previous = dict.fromkeys(pending, ""), previous_entry(pending, read)
-        check = None if (view := current_view(read.view)) is None else ViewCheck(io, ctx, view)
-        candidates = await call_loader(io, ctx, tokens, load, read, previous)
-    finally:
-        if limiter is not None:
-            limiter.release()
+    candidates, check = await load_without_lease(io, ctx, pending, load, read)
     if read.bypass:
         return {key: candidates[key].private_result(ctx, key, UNCOMMITTED) for key in candidates}
     results, private = {}, check is not None and check.needs_proof()

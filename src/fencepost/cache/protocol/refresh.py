@@ -11,7 +11,7 @@ These properties hold even if processes pause or crash and replies are lost:
    time is not before their call, so they never miss an invalidation by another process.
 4. A rejected value is discarded. Renewal never recreates a lease.
 5. A refresh never waits for a limiter slot while it owns a lease, or for a lease while it has a slot.
-6. A load from an outdated or uncommitted view reaches only its own caller; see ``view_check``.
+6. A load from an outdated or uncommitted view is never cached; see ``view_check`` and ``handoff``.
 7. A caller waits for at most two loads that are not stored. It then loads without a lease, next to
    the others. A key that always changes or a loader that always fails thus builds no queue.
 
@@ -31,6 +31,7 @@ from fencepost._core.port import Port
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.entry import Status
 from fencepost.cache.format import TOKEN_CHARS, TOKEN_RANGE, UNSAVED, is_unsaved
+from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import CacheContext, Loader, new_token, run_all
 from fencepost.cache.protocol.lease import (
     SHARED_LOADS,
@@ -49,8 +50,9 @@ from fencepost.cache.protocol.lookup import (
     evaluate,
     still_usable,
 )
+from fencepost.cache.protocol.outdated import is_outdated, load_outdated
 from fencepost.cache.protocol.publish import load_and_publish, load_uncached, previous_entry
-from fencepost.cache.protocol.view_check import ViewCheck
+from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, ViewCheck
 from fencepost.cache.scripts import Wait, Won
 from fencepost.errors import FencepostError, Overloaded, RefreshRejected, Refused, WaitTimeout
 
@@ -94,59 +96,51 @@ async def refresh_keys(
             source kept returning an older revision for ``wait`` seconds.
         Overloaded: The entries kept changing without becoming fresh.
     """
-    options, pending = ctx.options, dict(found)
+    options = ctx.options
+    pending = dict(found)
     results: dict[str, Result] = {}
-    deadline = state.wait_until or io.now() + options.max_wait
-    owners: dict[str, set[str]] = {}
-    waits = changes = blocks = 0
-    lag_left = 0.0 if read.optional else options.max_wait
+    budget = _WaitBudget(io, options, read, state)
     try:
         while pending:
-            status: Status = "reread" if state.loads else "waited" if waits else "hit"
+            status: Status = "reread" if state.loads else "waited" if budget.waits else "hit"
             busy = await _claim(io, ctx, pending, results, read, status, state)
             if state.leases:
                 if await admit(io, ctx, read, state):
-                    lag_left = min(lag_left, deadline - io.now())
-                    if await _load(io, ctx, pending, results, load, read, state, lag_left > 0):
-                        pause = _LAG_BACKOFF.delay(state.lag_waits, io.chance())
-                        await io.sleep(max(min(pause, deadline - io.now()), 0.0))
-                        state.lag_waits, lag_left = state.lag_waits + 1, lag_left - pause
+                    if await _load(io, ctx, pending, results, load, read, state, budget.may_lag()):
+                        await budget.wait_for_source()
                 elif read.optional and not read.background:
                     break
                 else:
-                    deadline = io.now() + options.max_wait  # Queuing for a slot does not count.
+                    budget.restart()  # Queuing for a slot does not count.
                 continue
             state.release_slot()
             if not busy:
-                changes += 1
-                if pending and changes > options.rounds * _CHANGES_PER_ROUND:
-                    raise Overloaded(f"{next(iter(pending))!r} changed {changes} times in one read")
+                if pending:
+                    budget.count_change(next(iter(pending)))
                 continue
             if read.optional:
                 break
-            key, reply = next(iter(busy.items()))
-            if not all(each.owner for each in busy.values()) and blocks < _BLOCK_POLLS:
-                await io.sleep(POLL_BACKOFF.delay(blocks, io.chance()))
-                blocks += 1
+            if not all(each.owner for each in busy.values()) and await budget.wait_for_writer():
                 continue
-            if options.wait is None and not (state.lag_waits or reply.owner in owners.get(key, ())):
-                deadline = io.now() + options.max_wait  # Each load may take its full time.
-            if spent := _waited_enough(owners, busy, state):
+            key, reply = next(iter(busy.items()))
+            budget.restart_for_new_load(key, reply.owner)
+            if spent := budget.spent_keys(busy):
                 results |= await last_load(io, ctx, spent, load, read, state)
                 pending = {name: pending[name] for name in pending if name not in results}
                 if lagging := spent.keys() & pending.keys():
-                    if io.now() >= deadline:
-                        raise rejection_error(min(lagging), "older", state.claimed_at)
-                    state.lag_waits, blocks = state.lag_waits + 1, 0
+                    budget.count_lag(min(lagging))
             elif entries := _pop_unshared(ctx, pending, busy):
                 results |= await load_without_waiting(io, ctx, entries, load, read, reply.owner)
             elif starves_a_loader(ctx, read):
                 return results | await load_uncached(io, ctx, pending, load, read, "unpublished")
-            elif (remaining := deadline - io.now()) <= 0:
+            elif (remaining := budget.remaining()) <= 0:
                 return results | await after_timeout(io, ctx, pending, load, read, reply.owner)
             else:
-                await _wait(io, ctx, key, state, waits, min(remaining, reply.left_ms / 1000 + 0.01))
-                waits += 1
+                if state.view is not None and not (budget.waits or state.arrival):
+                    state.arrival = await ViewCheck(io, ctx, state.view).arrival(pending, read)
+                timeout = min(remaining, reply.left_ms / 1000 + 0.01)
+                await _wait(io, ctx, key, state, budget.waits, timeout)
+                budget.waits += 1
     except Exception as error:
         await release_after(io, ctx, state, error)
         raise
@@ -155,20 +149,80 @@ async def refresh_keys(
     return results
 
 
-def _waited_enough(
-    owners: dict[str, set[str]], busy: Mapping[str, Wait], state: RefreshState
-) -> dict[str, str]:
-    """Record who has each lease, and return the keys to load without one, with the reason."""
-    spent = {}
-    for key, reply in busy.items():
-        if not reply.owner:
-            spent[key] = "writing"
-            continue
-        owners.setdefault(key, set()).add(reply.owner)
-        # If the source lags, a load of this caller's own would not help.
-        if state.waited_for + len(owners[key]) > SHARED_LOADS and not state.lag_waits:
-            spent[key] = "contended"
-    return spent
+class _WaitBudget:
+    """The deadline and the counters that bound the waiting of one refresh."""
+
+    def __init__(
+        self, io: Port, options: CacheOptions, read: ReadOptions, state: RefreshState
+    ) -> None:
+        self._io = io
+        self._options = options
+        self._state = state
+        self._deadline = state.wait_until or io.now() + options.max_wait
+        self._lag_left = 0.0 if read.optional else options.max_wait
+        self._owners: dict[str, set[str]] = {}  # The leases that each key has waited for.
+        self._changes = 0
+        self._blocks = 0
+        self.waits = 0
+
+    def remaining(self) -> float:
+        return self._deadline - self._io.now()
+
+    def restart(self) -> None:
+        self._deadline = self._io.now() + self._options.max_wait
+
+    def restart_for_new_load(self, key: str, owner: str) -> None:
+        """Give each load its full time, unless ``wait`` limits the total."""
+        known = owner in self._owners.get(key, ())
+        if self._options.wait is None and not (self._state.lag_waits or known):
+            self.restart()
+
+    def may_lag(self) -> bool:
+        """Return whether there is time to wait for a source that is behind the cache."""
+        self._lag_left = min(self._lag_left, self.remaining())
+        return self._lag_left > 0
+
+    async def wait_for_source(self) -> None:
+        pause = _LAG_BACKOFF.delay(self._state.lag_waits, self._io.chance())
+        await self._io.sleep(max(min(pause, self.remaining()), 0.0))
+        self._state.lag_waits += 1
+        self._lag_left -= pause
+
+    async def wait_for_writer(self) -> bool:
+        """Pause while a writer blocks a key. Return false if the block has lasted too long."""
+        if self._blocks >= _BLOCK_POLLS:
+            return False
+        await self._io.sleep(POLL_BACKOFF.delay(self._blocks, self._io.chance()))
+        self._blocks += 1
+        return True
+
+    def count_lag(self, key: str) -> None:
+        """Record that a load without a lease returned an older revision."""
+        if self.remaining() <= 0:
+            raise rejection_error(key, "older", self._state.claimed_at)
+        self._state.lag_waits += 1
+        self._blocks = 0
+
+    def count_change(self, key: str) -> None:
+        """Record that an entry changed without becoming fresh."""
+        self._changes += 1
+        if self._changes > self._options.rounds * _CHANGES_PER_ROUND:
+            raise Overloaded(f"{key!r} changed {self._changes} times in one read")
+
+    def spent_keys(self, busy: Mapping[str, Wait]) -> dict[str, str]:
+        """Record who has each lease, and return the keys to load without one, with the reason."""
+        state = self._state
+        spent = {}
+        for key, reply in busy.items():
+            if not reply.owner:
+                spent[key] = "writing"
+                continue
+            owners = self._owners.setdefault(key, set())
+            owners.add(reply.owner)
+            # If the source lags, a load of this caller's own would not help.
+            if state.waited_for + len(owners) > SHARED_LOADS and not state.lag_waits:
+                spent[key] = "contended"
+        return spent
 
 
 def _pop_unshared(
@@ -247,11 +301,15 @@ async def _load(
     options = ctx.options
     outcomes = await load_and_publish(io, ctx, load, read, previous_entry(pending, read), state)
     state.leases = ()
-    exhausted, lagging = {}, False
+    exhausted = {}
+    outdated = {}
+    lagging = False
     for key, outcome in outcomes.items():
         found = pending.pop(key)
         if isinstance(outcome, Result):
             results[key] = outcome
+        elif outcome.reason == OLD_SNAPSHOT:
+            outdated[key] = found
         elif outcome.reason == "unreachable":
             exhausted[key] = outcome.reason
         elif options.on_rejected == "reread" and outcome.reason == "older" and wait_for_source:
@@ -269,6 +327,8 @@ async def _load(
             results[key] = stale
         else:
             raise rejection_error(key, outcome.reason, state.claimed_at)
+    if outdated and state.arrival:
+        results |= await load_outdated(io, ctx, outdated, load, read, state, state.arrival)
     if exhausted:
         results |= await last_load(io, ctx, exhausted, load, read, state)
     for key, reason in exhausted.items():
@@ -343,7 +403,12 @@ async def last_load(
     outcome = "unreachable" if "unreachable" in reasons.values() else "unpublished"
     state.closed = True
     dismiss_waiters_if_private(io, ctx, state)
-    for key, result in (await load_uncached(io, ctx, missing, load, read, outcome)).items():
+    arrival = state.arrival if outcome == "unpublished" else None
+    if arrival and state.view and await is_outdated(io, ctx, state.view, missing, arrival.tags):
+        loaded = await load_outdated(io, ctx, missing, load, read, state, arrival)
+    else:
+        loaded = await load_uncached(io, ctx, missing, load, read, outcome)
+    for key, result in loaded.items():
         result.reason = reasons[key]
         if ctx.options.shards:
             result.as_of = state.claimed_at  # Only the claim proved that no write was left unsaved.

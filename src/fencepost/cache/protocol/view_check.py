@@ -2,7 +2,8 @@
 
 Every invalidation and write stores its time on the server for ``remember`` seconds. A load is
 *private* if its view has uncommitted changes, or began before the last change of its key, the last
-invalidation of one of its tags, or the last ``clear()``. Only its own caller receives its value.
+invalidation of one of its tags, or the last ``clear()``. Its value is not cached. Only its own
+caller receives it, and the waiters for which ``handoff`` proves it recent enough.
 
 The check runs after the lease was granted and the tag versions were read, so those two cover every
 later change. Only durations cross the network. The process compares them after the server's reply,
@@ -13,9 +14,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from fencepost._core.port import Port
+from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext
 from fencepost.cache.view import SourceView
 
@@ -25,26 +27,45 @@ REQUEST_STATE: Final = "request_state"
 _MEASUREMENTS: Final = 3
 
 
+class Arrival(NamedTuple):
+    """The proof that a caller's view was current after its call began. The times are local.
+
+    Attributes:
+        at: When the check started.
+        changed: The latest possible time of the last change before then.
+        began: When the view began, which is after ``changed``.
+        tags: The tags whose changes were checked, in addition to those of the caller's keys.
+    """
+
+    at: float
+    changed: float
+    began: float
+    tags: tuple[str, ...] = ()
+
+
 class ViewCheck:
     """The check of one loader call. Create it before the call, which may end the transaction."""
 
     def __init__(self, io: Port, ctx: CacheContext, view: SourceView) -> None:
-        self._io, self._ctx, self._view = io, ctx, view
+        self._io = io
+        self._ctx = ctx
+        self._view = view
         self.started = io.now()
-        self._began, self._written = math.inf, False
+        self.began = math.inf
+        self._written = False
         self._changed: dict[str, float] = {}  # The latest possible local time of each last change.
         self._observe()
 
     def _observe(self) -> None:
         now, age = self._io.now(), self._view.age()
         if age is not None:
-            self._began = min(self._began, now - age)
+            self.began = min(self.began, now - age)
         self._written = self._written or self._view.has_written()
 
     def needs_proof(self) -> bool:
         """Return whether the view has written or predates this check."""
         self._observe()
-        return self._written or self._began <= self.started
+        return self._written or self.began <= self.started
 
     async def private_keys(self, keys: Collection[str], tags: Iterable[str]) -> dict[str, str]:
         """Return the keys whose load is private, each with the reason."""
@@ -53,7 +74,7 @@ class ViewCheck:
         if self._written:
             return dict.fromkeys(keys, UNCOMMITTED)
         ctx = self._ctx
-        if self.started - self._began >= ctx.options.remember:
+        if self.started - self.began >= ctx.options.remember:
             ctx.recorder.warn_old_session(ctx.name, self.started)
             return dict.fromkeys(keys, OLD_SNAPSHOT)
         own = {key: ctx.keys(key).meta for key in keys}
@@ -65,8 +86,30 @@ class ViewCheck:
         return {
             key: OLD_SNAPSHOT
             for key, name in own.items()
-            if max(latest, self._changed[name]) >= self._began
+            if max(latest, self._changed[name]) >= self.began
         }
+
+    async def arrival(self, keys: Collection[str], read: ReadOptions) -> Arrival | None:
+        """Return the proof that lets a caller share a load if its view becomes outdated later."""
+        if read.optional or read.newer_than or self._ctx.options.coalesce == "none":
+            return None
+        # The waiters could hold every connection of the pool, so a loader must have its own.
+        if not (self.needs_proof() and self._view.has_connection()):
+            return None
+        if await self.private_keys(keys, read.tags):
+            return None
+        return Arrival(self.started, max(self._changed.values()), self.began, read.tags)
+
+    def has_written(self) -> bool:
+        """Return whether the view has had uncommitted changes."""
+        self._observe()
+        return self._written
+
+    async def tags_unchanged(self, tags: Iterable[str]) -> bool:
+        """Return whether none of ``tags`` was invalidated since the view began."""
+        names = [self._ctx.tag_meta(tag) for tag in tags]
+        await self._measure(names)
+        return all(self._changed[name] < self.began for name in names)
 
     async def _measure(self, names: list[str]) -> None:
         """Read the times of the last changes, again if a slow reply leaves the order in doubt."""
@@ -79,4 +122,4 @@ class ViewCheck:
             ages = dict(zip(names, await io.all(calls), strict=True))
             received = io.now()
             self._changed.update((name, received - age) for name, age in ages.items())
-            names = [name for name, age in ages.items() if sent < self._began + age <= received]
+            names = [name for name, age in ages.items() if sent < self.began + age <= received]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import Final
 
 from fencepost.wire.cluster.slots import slot_of, tag_of, tag_within
@@ -17,6 +18,12 @@ def of_entry(key: str) -> str:
     if "}" in tag:
         tag = tag_within(slot_of(key), slot_of(key))
     return f"{of_namespace(key)}:{{{tag}}}:{key}"
+
+
+def of_waiters(key: str) -> str:
+    """Return the prefix of the keys through which waiters share a load after a change."""
+    digest = hashlib.blake2b(key.encode(), digest_size=16).hexdigest()
+    return f"{key.partition(':')[0]}:django-waiters:{{{digest}}}"
 
 
 def of_namespace(key: str) -> str:

@@ -12,7 +12,8 @@ The first part of a marker's TTL is a lease, during which other callers wait. Th
 duplicate work, so it needs no renewal and no background thread.
 
 A loader in a transaction can read rows from before its marker. Each deletion therefore leaves a
-change record, and a load is not published if its transaction is older than that record.
+change record, and a load is not published if its transaction is older than that record. Waiters
+that a change has outdated in this way share one load through ``fencepost.cache.protocol.handoff``.
 
 As in ``fencepost.cache``, a caller waits for at most two loads that are not stored.
 """
@@ -26,7 +27,9 @@ from importlib.resources import files
 from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 from fencepost._core.iterables import batches
+from fencepost.cache.protocol.handoff import Handoff
 from fencepost.cache.protocol.lease import SHARED_LOADS
+from fencepost.cache.protocol.view_check import Arrival
 from fencepost.cache.view import SourceView
 from fencepost.errors import FencepostError, Refused, ServerError
 from fencepost.integrations.django.cache import changes, serializer
@@ -218,9 +221,13 @@ async def get_or_load(
     """
     if key in _unstored and getattr(view, "writing", False):
         lease = 0  # This load will not be stored either, so it neither waits nor makes others wait.
-    marker, invalid = b"L" + io.token().encode(), b""
-    deadline, pause = io.now() + SHARED_LOADS * lease, _FIRST_POLL
-    ttl_ms, owners = int(lease * 1000) + _GRACE_MS, set()
+    marker = b"L" + io.token().encode()
+    invalid = b""
+    deadline = io.now() + SHARED_LOADS * lease
+    pause = _FIRST_POLL
+    ttl_ms = int(lease * 1000) + _GRACE_MS
+    owners = set()
+    arrival = None
     while True:
         state, stored = await io.run(CLAIM((key,), (marker, invalid, ttl_ms, _GRACE_MS)))
         if state == b"VALUE":
@@ -231,6 +238,8 @@ async def get_or_load(
         owners.add(stored)
         if state == b"LOAD" or len(owners) > SHARED_LOADS or io.now() >= deadline:
             break
+        if view is not None and pause == _FIRST_POLL and not getattr(view, "writing", False):
+            arrival = await _check_age(io, key, view)
         await io.sleep(pause)
         pause = min(pause * 2, _LONGEST_POLL)
 
@@ -238,6 +247,9 @@ async def get_or_load(
         if state == b"LOAD":  # Another caller's marker stays, so that its load can still be stored.
             await _swap(io, key, stored, b"", 0)
 
+    if view is not None and arrival is not None and not await _check_age(io, key, view):
+        await release()
+        return await _load_outdated(io, key, load, lease, cancelled, view, arrival, compressor)
     try:
         value = await io.call(load)
         data = serializer.dumps(key, value, compressor)  # This evaluates a lazy queryset.
@@ -250,6 +262,33 @@ async def get_or_load(
         return value
     _unstored.discard(key)
     return serializer.loads(key, await _swap(io, key, stored, data, expiry, loaded=True), value)
+
+
+async def _load_outdated(
+    io: Port,
+    key: str,
+    load: Callable[[], Any],
+    lease: float,
+    cancelled: type[BaseException],
+    view: SourceView,
+    arrival: Arrival,
+    compressor: Any,
+) -> Any:
+    """Run or await one load for the waiters whose transactions are too old to fill the cache."""
+    handoff = Handoff(io, changes.of_waiters(key))
+    received = await handoff.receive(arrival, lease, lease)
+    if received is not None and (value := serializer.loads(key, received, MISSING)) is not MISSING:
+        return value
+    try:
+        value = await io.call(load)
+        data = serializer.dumps(key, value, compressor)
+    except (Exception, cancelled):
+        await handoff.release()
+        raise
+    if not view.has_written():
+        await handoff.send(data, min(arrival.began, io.now() - (view.age() or 0)))
+    await handoff.release()
+    return value
 
 
 @functools.cache
@@ -269,12 +308,21 @@ async def _is_current(io: Port, key: str, view: SourceView) -> bool:
         _unstored.add(key)
         _warn_uncommitted()
         return False
+    return view.age() is None or await _check_age(io, key, view) is not None
+
+
+async def _check_age(io: Port, key: str, view: SourceView) -> Arrival | None:
+    """Return the proof that a transaction is open and began after the key's last change."""
     if view.age() is None:
-        return True
+        return None
     records = changes.of_entry(key), changes.of_namespace(key)
+    sent = io.now()
     ttls: list[int] = await io.all([command("PTTL", name, resend=True) for name in records])
-    # The age is read after the reply, so that a delay can only reject the load.
-    return (view.age() or 0) * 1000 < REMEMBER_MS - max(0, *ttls) - 1
+    # Both times count back from the reply, so that a delay can only reject the load.
+    received = io.now()
+    began = received - (view.age() or 0)
+    changed = received - (REMEMBER_MS - max(0, *ttls) - 1) / 1000
+    return Arrival(sent, changed, began) if began > changed else None
 
 
 async def mirror(

@@ -1,0 +1,109 @@
+"""Pass a value that must not be cached from its loader to other waiters, in any process.
+
+A change during a slow load makes the transaction of every waiter outdated. None of them may fill the
+cache, so each would run the load itself. Instead, one runs it and hands the result to the others.
+
+A waiter takes that result only if both of these hold:
+
+1. The loader's transaction began after the last change that the waiter saw on arrival. The result
+   therefore reflects every invalidation that finished before the waiter's call.
+2. The load started after the waiter's arrival, so what the loader checks afterwards covers that call.
+
+Each process converts its times to the server's clock, and rounds towards refusing. The lease only
+avoids duplicate loads. Ordinary reads never look at these keys.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from typing import Any, Final
+
+from fencepost._core import commands
+from fencepost._core.backoff import Backoff
+from fencepost._core.port import Port
+from fencepost._core.script import Call
+from fencepost.cache.protocol.view_check import Arrival
+from fencepost.cache.scripts import SCRIPTS, Scripts, Value, Wait, Won
+from fencepost.errors import FencepostError
+
+_POLL_BACKOFF: Final = Backoff(0.005, 0.1)
+_RESULT_MS: Final = 5_000
+"""How long a result is kept for waiters that notice the change late."""
+
+
+class Handoff:
+    """One caller's part in a shared load. A server failure makes the caller load alone.
+
+    Args:
+        io: The port.
+        prefix: The common start of the two Redis keys, with a hash tag.
+        scripts: The Lua scripts.
+
+    Attributes:
+        offer: The token with which this caller owns or has requested the lease, if any.
+    """
+
+    def __init__(self, io: Port, prefix: str, scripts: Scripts = SCRIPTS) -> None:
+        self._io = io
+        self._scripts = scripts
+        self._result_key = f"{prefix}:result"
+        self.lease_key = f"{prefix}:lease"
+        self.offer = ""
+        self._clock_us = 0  # A reading of the server's clock.
+        self._clock_received = 0.0
+
+    async def receive(self, arrival: Arrival, lease: float, max_wait: float) -> bytes | None:
+        """Return another caller's result, or None if this caller must load and then ``release``."""
+        try:
+            return await self._receive(arrival, lease, self._io.now() + max_wait)
+        except FencepostError:
+            self.offer = ""
+            return None
+
+    async def _receive(self, arrival: Arrival, lease: float, deadline: float) -> bytes | None:
+        io = self._io
+        sent = io.now()
+        self._clock_us = await io.run(self._scripts.clock((self.lease_key,), ()))
+        self._clock_received = io.now()
+        changed_us = self._clock_us - _microseconds(sent - arrival.changed)
+        arrived_us = self._clock_us - _microseconds(sent - arrival.at)
+        offer = self.offer = self._header(arrival.began) + io.token()
+
+        def join(lease_ms: int) -> Call[Any]:
+            keys = (self.lease_key, self._result_key)
+            return self._scripts.join(keys, (offer, changed_us, arrived_us, lease_ms))
+
+        reply = await io.run(join(int(lease * 1000)))
+        if isinstance(reply, Won):
+            return None
+        self.offer = ""
+        polls = 0
+        # A waiter never takes over, so a loader that always fails builds no queue.
+        while isinstance(reply, Wait) and io.now() < deadline:
+            await io.sleep(_POLL_BACKOFF.delay(polls, io.chance()))
+            polls += 1
+            reply = await io.run(join(0))
+        return reply.entry.partition(b";")[2] if isinstance(reply, Value) else None
+
+    def _header(self, began: float) -> str:
+        """Return the earliest server times at which the transaction and the load can have begun."""
+        began_us = self._clock_us - _microseconds(self._clock_received - began)
+        return f"{began_us},{self._clock_us};"
+
+    async def send(self, result: bytes, began: float) -> None:
+        """Give the waiters a result that was read after the local time ``began``."""
+        if self.offer and math.isfinite(began):
+            record = self._header(began).encode() + result
+            with contextlib.suppress(FencepostError):
+                await self._io.run(commands.raw("SET", self._result_key, record, "PX", _RESULT_MS))
+
+    async def release(self) -> None:
+        """End this caller's load. Without a result, each waiter then runs its own."""
+        if self.offer:
+            with contextlib.suppress(FencepostError):  # The lease expires.
+                await self._io.run(self._scripts.release((self.lease_key,), (self.offer,)))
+
+
+def _microseconds(seconds: float) -> int:
+    return round(seconds * 1_000_000)
