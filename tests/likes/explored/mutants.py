@@ -147,7 +147,7 @@ OWN_LOG = "redis.call('LINDEX', log, 0) ~= token"
 INVALIDATED = "'UNLINK', head, tokens, log, old_head"
 FILL_DIRTY = "if redis.call('HLEN', journal) > 0 then return {'DIRTY'} end"
 OWN_BUCKET = " and bucket:match('^%S+') == cached.generation"
-DROP_BUCKET = "#(bucket or '')\n        redis.call('DEL', key)"
+DROP_BUCKET = "#(bucket or '')\n  redis.call('DEL', key)"
 SET_STATE = "if state and not version then"
 
 MUTANTS = [
@@ -199,7 +199,7 @@ MUTANTS = [
         "set prefers a loaded state to the journal",
         "back_and_forth",
         "set",
-        "state = state or entry and entry:sub(1, 1)",
+        "if entry then return entry:sub(1, 1) end",
     ),
     cut(
         "set treats unknown as not liked",
@@ -714,7 +714,7 @@ MUTANTS = [
     cut(
         "a miss ignores the epoch in SQL",
         "miss_after_sql_moved_on",
-        "misses.look_up",
+        "misses._close_outdated",
         "stored != int(epoch.epoch)",
         "False",
     ),
@@ -889,9 +889,9 @@ NO_GUARD = {
         ("set", "answers[n] ="),
         ("set", "local code ="),
         ("set", "return {count = count and"),
-        ("set", "local want, bucket ="),
+        ("set", "if not cached.generation"),
         ("set", "local lifetime ="),
-        ("set", "pending = pending or"),
+        ("set", "then pending = true"),
     ],
     "skips keys that do not exist": [("probe", "unpack(KEYS, first, last)) > 0")],
     "the command needs at least one argument": [("ack", "#clean > 0"), ("ack", "#done > 0")],
@@ -912,6 +912,7 @@ NO_GUARD = {
         ("reserve", "local growth"),
         ("reserve", "total + growth > limit"),
         ("reserve", "bytes == 0"),
+        ("reserve", "total == 0"),
     ],
     "an early exit; the script that ends the load checks the epoch again": [
         ("begin", "current ~= epoch"),
@@ -921,13 +922,14 @@ NO_GUARD = {
         ("forget", "if refusal"),
     ],
     "calls that change nothing; test_dead_letters.py and test_flush_batches.py have the controls": [
-        ("set", "and wanted ~= want then"),
-        ("set", "local entry ="),
+        ("set", "and covering_entry("),
+        ("set", "if reads_row and entry"),
+        ("set", "if reads_row then"),
         ("set", "'HEXISTS', epoch_record"),
         ("set", "tonumber(claimed or 0)"),
     ],
     "a key of the wrong type; test_scripts.py has the control": [("set", "#KEYS > 8")],
-    "a hint for the loader; test_popular.py has the control": [("set", "outgrown = changed")],
+    "a hint for the loader; test_popular.py has the control": [("set", "then outgrown =")],
     "max_age; test_interleavings.py has the control": [("set", "return left <")],
     "restore detection, whose control is in test_recovery.py": [
         ("ack", "tonumber(committed or 0)")

@@ -372,7 +372,7 @@ MUTANTS = [
     Mutant(
         "the journal takes precedence over a loaded state",
         change_after_a_loaded_state,
-        (("set", "state = state or entry and entry:sub(1, 1)", ""),),
+        (("set", "if entry then return entry:sub(1, 1) end", ""),),
     ),
     Mutant(
         "a loaded state belongs to one epoch",

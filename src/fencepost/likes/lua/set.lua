@@ -28,46 +28,74 @@ if cached.generation and cached.mask ~= mask then return 'MOVED ' .. cached.mask
 if #KEYS > 8 then redis.call('HLEN', tokens) end
 local scheduled = redis.call('ZRANK', due, item)
 if not scheduled then redis.call('ZRANK', since, item) end
-local at, answers, pending, journalled = now(), {}, false, false
+local at = now()
 local lifetime = cached.generation and lifetime_of(cached, ttl_ms, at)
 
+-- Return a bucket if it belongs to the head's load.
+local function read_bucket(key)
+  if not cached.generation then return nil end
+  local bucket = redis.pcall('GET', key)
+  if type(bucket) == 'string' and bucket:match('^%S+') == cached.generation then return bucket end
+end
+
+-- Return a user's state from the bucket, the journal, or a load that no flush has revoked.
+local function state_of(user, bucket)
+  if bucket then return (find_user(bucket, user) and '1' or '0') end
+  local entry = redis.call('HGET', journal, user)
+  if entry then return entry:sub(1, 1) end
+  return (redis.call('HGET', tokens, user) or ''):match('=' .. epoch .. ':(%d)$')
+end
+
+-- Return the entry that covers a call which changes nothing, '' if it needs none, or else nil.
+local function covering_entry(user, reads_row)
+  local entry = redis.call('HGET', journal, user)
+  if reads_row and entry then return entry end
+  if reads_row then
+    -- The call must still reach SQL if it cancels a dead letter. See protocol/marks.py.
+    if redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 0 then return '' end
+  end
+  -- A claimed entry may be committed already, and other code may have changed the row since.
+  if entry and tonumber(entry:match('%d+$')) > tonumber(claimed or 0) then return entry end
+end
+
+-- Store a user's state in the bucket, or else drop the bucket. Return whether it had no room.
+local function write_bucket(key, bucket, user, want)
+  local changed = bucket and with_state(bucket, user, want)
+  if changed and #changed - #bucket <= cached.room and #changed <= MAX_BUCKET then
+    cached.room = cached.room + #bucket - #changed
+    redis.call('SET', key, changed, 'PX', lifetime)
+    return false
+  end
+  -- A bucket of an earlier load is dropped too, because it must not keep the id.
+  cached.room = cached.room + #(bucket or '')
+  redis.call('DEL', key)
+  return bucket ~= nil
+end
+
+local answers = {}
+local pending = false
+local journalled = false
 -- Each change is written at once. Tables that collected the writes would cost more than the commands.
 for n = 1, #KEYS - 7 do
-  local key, user, wanted = KEYS[7 + n], ARGV[3 + 3 * n], ARGV[4 + 3 * n]
-  local want, bucket = wanted:sub(1, 1), cached.generation and redis.pcall('GET', key)
-  bucket = type(bucket) == 'string' and bucket:match('^%S+') == cached.generation and bucket
-  local state = bucket and (find_user(bucket, user) and '1' or '0')
-  local entry = (not state or state == want) and redis.call('HGET', journal, user)
-  state = state or entry and entry:sub(1, 1)
-  -- The last source is a load that no flush has revoked.
-  state = state or (redis.call('HGET', tokens, user) or ''):match('=' .. epoch .. ':(%d)$')
-
+  local key = KEYS[7 + n]
+  local user, wanted = unpack(ARGV, 3 + 3 * n, 4 + 3 * n)
+  local want = wanted:sub(1, 1)
+  local reads_row = wanted ~= want
+  local bucket = read_bucket(key)
+  local state = state_of(user, bucket)
+  local version = state == want and covering_entry(user, reads_row)
   local outgrown = ''
-  local version = false -- The entry that covers a call which changes nothing, or '' if it needs none.
-  if state == want and wanted ~= want then
-    -- The call must still reach SQL if it cancels a dead letter. See protocol/marks.py.
-    version = entry or redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 0 and ''
-  elseif state == want then
-    -- A claimed entry may be committed already, and other code may have changed the row since.
-    version = entry and tonumber(entry:match('%d+$')) > tonumber(claimed or 0) and entry
-  end
 
   if state and not version then
     local change = state == want and '0' or want == '1' and '1' or '-1'
     -- A count column that has drifted may be lower than the number of likers.
-    cached.count, seq, journalled = math.max(0, cached.count + change), (seq or 0) + 1, true
+    cached.count = math.max(0, cached.count + change)
+    seq = (seq or 0) + 1
     version = string.format('%s:%s.%d', want, epoch, seq)
     redis.call('HSET', journal, user, version)
+    journalled = true
     if format == '2' then
-      local changed = bucket and with_state(bucket, user, want)
-      if changed and #changed - #bucket <= cached.room and #changed <= MAX_BUCKET then
-        cached.room = cached.room + #bucket - #changed
-        redis.call('SET', key, changed, 'PX', lifetime)
-      else -- It has outgrown its memory, or is from an earlier load and must not keep the id.
-        outgrown = changed and ' outgrown' or ''
-        cached.room = cached.room + #(bucket or '')
-        redis.call('DEL', key)
-      end
+      if write_bucket(key, bucket, user, want) then outgrown = ' outgrown' end
       redis.pcall('RPUSHX', log, want .. ' ' .. change .. ' ' .. ARGV[5 + 3 * n] .. ' ' .. user)
     else
       redis.call('HSET', head, user, want, '#n', cached.count)
@@ -75,7 +103,7 @@ for n = 1, #KEYS - 7 do
       redis.call('DEL', key) -- This is the item's head from an epoch in format 2.
     end
   end
-  pending = pending or version and version ~= ''
+  if version and version ~= '' then pending = true end
   local code = state == want and 'SAME' or 'DONE'
   answers[n] = state and string.format('%s %d %s%s', code, cached.count, version, outgrown) or 'COLD'
 end

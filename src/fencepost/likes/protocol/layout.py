@@ -80,22 +80,17 @@ def status_of(liked: bool, count: int) -> LikeStatus:
     return LikeStatus(liked, max(count, int(liked)))
 
 
-@lru_cache(maxsize=8192)  # Many items share an epoch, a count and a mask.
-def _parse_front(front: bytes) -> tuple[str, int, LikeStatus, LikeStatus]:
-    try:
-        epoch, count, mask = front.split(b" ")
-        return epoch.decode(), int(mask), status_of(False, int(count)), status_of(True, int(count))
-    except ValueError:
-        return "malformed", 0, status_of(False, 0), status_of(True, 0)
-
-
-@lru_cache(maxsize=256)  # All concurrent pages with a popular item find its new head.
 def parse_head(stored: bytes) -> Head:
     """Parse a head. A malformed one gets an epoch that no shard has."""
-    front, *rest = stored.rsplit(b" ", 3)
-    epoch, mask, not_liked, liked = _parse_front(front)
-    prefix = rest[0] + b" " if rest and rest[0] != _COUNT_ONLY else b""
-    return Head(epoch, mask, prefix, not_liked, liked)
+    try:
+        epoch, count, mask, generation, _room, _deadline = stored.split(b" ")
+        prefix = b"" if generation == _COUNT_ONLY else generation + b" "
+        likes = int(count)
+        return Head(
+            epoch.decode(), int(mask), prefix, status_of(False, likes), status_of(True, likes)
+        )
+    except ValueError:
+        return Head("malformed", 0, b"", status_of(False, 0), status_of(True, 0))
 
 
 def interpret(

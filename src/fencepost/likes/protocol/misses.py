@@ -13,7 +13,7 @@ Concurrent callers share one probe and one statement, which also serves the like
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -23,7 +23,7 @@ from msgspec.json import encode
 
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port
-from fencepost._core.script import OtherServer
+from fencepost._core.script import Call, OtherServer
 from fencepost.errors import Refused, ServerError, Unavailable
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.protocol.rows import Pair, RowQuery, Rows, read_rows
@@ -63,101 +63,140 @@ async def look_up(io: Port, per_shard: bool, lookups: Sequence[Lookup]) -> list[
 
     ``per_shard`` means that the keys of a request must share a hash slot.
     """
-    shards, counted, pairs = dict[str, Shard](), set[str](), set[Pair]()
-    query, found, probed = RowQuery(shards, counted, pairs), Found(), dict[str, Shard]()
-    viewers: dict[str, list[str]] = {}
-    for lookup in lookups:
-        own = lookup.query
-        shards |= own.shards
-        counted.update(own.counted)
-        pairs.update(own.pairs)
-        if lookup.probe:
-            probed |= own.shards
-            if len(own.counted) < len(own.shards):
-                for item, user in own.pairs:
-                    if item not in own.counted:
-                        viewers.setdefault(item, []).append(user)
+    query = _merged_query(lookups)
     again = partial(look_up, io, per_shard)
     if len(query.shards) > _MAX_ITEMS and (half := len(lookups) // 2):
         return await again(lookups[:half]) + await again(lookups[half:])
     known = [*next(iter(query.shards.values())).epochs]
-    closed = await _probe(io, known, per_shard, probed, viewers, found) if probed else set()
-    if (
-        query.counted
-        or len(found.pending) < len(query.pairs)
-        or not all(one.probe for one in lookups)
-    ):
+    found = Found()
+    probe = _Probe(known, [lookup.query for lookup in lookups if lookup.probe], found)
+    if probe.items:
+        await probe.run(io, per_shard)
+    journal_has_all = not query.counted and len(found.pending) == len(query.pairs)
+    if not journal_has_all or not all(lookup.probe for lookup in lookups):
         try:
             found.rows = await read_rows(io, query)
         except Unavailable:
             raise  # Each caller's own statement would wait for the same timeout.
-        except Exception as error:  # One caller's ids must not fail the others.
-            return [(await again([one]))[0] for one in lookups] if len(lookups) > 1 else [error]
-    for number, stored in found.rows.epochs.items() if probed else ():
-        if (epoch := known[number]) is not None and stored != int(epoch.epoch):
-            closed.add(number)
-    for item, shard in probed.items() if closed else ():
-        if (number := shard.shard_id.shard) in closed:
-            found.closed.add(item)
-            if (epoch := known[number]) is not None:
-                shard.forget(epoch)
+        except Exception as error:
+            if len(lookups) == 1:
+                return [error]
+            # One caller's ids must not fail the others.
+            return [(await again([lookup]))[0] for lookup in lookups]
+    _close_outdated(probe, found)
     return [found] * len(lookups)
 
 
-async def _probe(
-    io: Port,
-    known: Sequence[ShardEpoch | None],
-    per_shard: bool,
-    items: Mapping[str, Shard],
-    viewers: Mapping[str, Sequence[str]],
-    found: Found,
-) -> set[int]:
-    """Record what the items' journals hold. Return the numbers of the shards that are closed."""
-    closed: set[int] = set()
-    groups: dict[object, _Group] = {}
-    by_shard: dict[int, _Group] = {}
-    for item in dict.fromkeys([*viewers, *items]):
-        shard = items[item]
+def _merged_query(lookups: Sequence[Lookup]) -> RowQuery:
+    shards: dict[str, Shard] = {}
+    counted: set[str] = set()
+    pairs: set[Pair] = set()
+    for lookup in lookups:
+        shards |= lookup.query.shards
+        counted.update(lookup.query.counted)
+        pairs.update(lookup.query.pairs)
+    return RowQuery(shards, counted, pairs)
+
+
+def _close_outdated(probe: _Probe, found: Found) -> None:
+    """Mark the probed items whose epoch has ended, on the server or in SQL."""
+    closed = probe.closed
+    for number, stored in found.rows.epochs.items():
+        epoch = probe.known[number]
+        if epoch is not None and stored != int(epoch.epoch):
+            closed.add(number)
+    if not closed:
+        return
+    for item, shard in probe.items.items():
         number = shard.shard_id.shard
-        if (group := by_shard.get(number)) is None:
-            if (epoch := known[number]) is None:
-                closed.add(number)
-                continue
-            group = groups.setdefault(number if per_shard else epoch.server, _Group([], []))
-            group.shards.append((shard, epoch))
-            by_shard[number] = group
-        group.items.append(item)
-    calls = []
-    for shards, members in groups.values():
-        keys = [shard.keys.epoch_record for shard, _ in shards]
-        keys += [items[item].keys.journal(item) for item in members]
-        epochs = encode([epoch.epoch for _, epoch in shards]).decode()
-        users = encode([[*map(field_of, viewers[item])] for item in members if item in viewers])
-        calls.append(
-            shards[0][0].scripts.probe(keys, (epochs, users.decode()), shards[0][1].server)
-        )
-    replies: list[Any] = await io.all(calls, return_exceptions=True)
-    if not per_shard and any(isinstance(reply, Refused | ServerError) for reply in replies):
-        return await _probe(io, known, True, items, viewers, found)  # A proxy may hide a cluster.
-    for (shards, members), reply in zip(groups.values(), replies, strict=True):
-        if isinstance(reply, OtherServer):
-            closed.update(shard.shard_id.shard for shard, _ in shards)
-        elif isinstance(reply, Exception):
-            found.errors |= dict.fromkeys(members, reply)
-        for at, *entries in () if isinstance(reply, Exception) else reply:
-            if at < len(shards):
-                closed.add(shards[at][0].shard_id.shard)
-                continue
-            item = members[at - len(shards)]
-            found.dirty.add(item)
-            for user, entry in zip(viewers.get(item, ()), entries, strict=True):
-                if entry is not None:
-                    found.pending[item, user] = entry.startswith(b"1")
-    return closed
+        if number in closed:
+            found.closed.add(item)
+            if (epoch := probe.known[number]) is not None:
+                shard.forget(epoch)
 
 
 class _Group(NamedTuple):
-    """What one probe checks. The items with viewers come first, as the script expects."""
+    """What one script call checks. The items with viewers come first, as the script expects."""
 
     shards: list[tuple[Shard, ShardEpoch]]
     items: list[str]
+
+
+class _Probe:
+    """Records in ``found`` what the journals hold for the items of some queries.
+
+    Attributes:
+        known: The caller's epoch of each shard.
+        items: The shard of each item.
+        closed: The numbers of the shards that are not open at the caller's epoch.
+    """
+
+    def __init__(
+        self, known: Sequence[ShardEpoch | None], queries: Sequence[RowQuery], found: Found
+    ) -> None:
+        self.known = known
+        self.items: dict[str, Shard] = {}
+        self.closed: set[int] = set()
+        self._found = found
+        self._viewers: dict[str, list[str]] = {}  # Of the items whose count is cached.
+        for query in queries:
+            self.items |= query.shards
+            if len(query.counted) < len(query.shards):
+                for item, user in query.pairs:
+                    if item not in query.counted:
+                        self._viewers.setdefault(item, []).append(user)
+
+    async def run(self, io: Port, per_shard: bool) -> None:
+        """Send a call per server, or per shard."""
+        groups = self._groups(per_shard)
+        replies: list[Any] = await io.all([*map(self._call, groups)], return_exceptions=True)
+        if not per_shard and any(isinstance(reply, Refused | ServerError) for reply in replies):
+            await self.run(io, per_shard=True)  # A proxy may hide a cluster.
+            return
+        for group, reply in zip(groups, replies, strict=True):
+            if isinstance(reply, OtherServer):
+                self.closed.update(shard.shard_id.shard for shard, _ in group.shards)
+            elif isinstance(reply, Exception):
+                self._found.errors |= dict.fromkeys(group.items, reply)
+            else:
+                self._record(group, reply)
+
+    def _groups(self, per_shard: bool) -> list[_Group]:
+        groups: dict[object, _Group] = {}
+        by_shard: dict[int, _Group] = {}
+        for item in dict.fromkeys([*self._viewers, *self.items]):
+            shard = self.items[item]
+            number = shard.shard_id.shard
+            epoch = self.known[number]
+            if epoch is None:
+                self.closed.add(number)
+                continue
+            if number not in by_shard:
+                target = number if per_shard else epoch.server
+                by_shard[number] = groups.setdefault(target, _Group([], []))
+                by_shard[number].shards.append((shard, epoch))
+            by_shard[number].items.append(item)
+        return [*groups.values()]
+
+    def _call(self, group: _Group) -> Call[Any]:
+        keys = [shard.keys.epoch_record for shard, _ in group.shards]
+        keys += [self.items[item].keys.journal(item) for item in group.items]
+        epochs = [epoch.epoch for _, epoch in group.shards]
+        viewers = self._viewers
+        users = [[*map(field_of, viewers[item])] for item in group.items if item in viewers]
+        shard, epoch = group.shards[0]
+        arguments = (encode(epochs).decode(), encode(users).decode())
+        return shard.scripts.probe(keys, arguments, epoch.server)
+
+    def _record(self, group: _Group, reply: list[list[Any]]) -> None:
+        """Read a reply. It names each closed shard and each dirty item by the position of its key."""
+        for position, *entries in reply:
+            if position < len(group.shards):
+                shard, _ = group.shards[position]
+                self.closed.add(shard.shard_id.shard)
+                continue
+            item = group.items[position - len(group.shards)]
+            self._found.dirty.add(item)
+            for user, entry in zip(self._viewers.get(item, ()), entries, strict=True):
+                if entry is not None:
+                    self._found.pending[item, user] = entry.startswith(b"1")
