@@ -19,6 +19,7 @@ from benches import (
     eviction,
     growth,
     jobs,
+    like_workers,
     likes,
     lock,
     models,
@@ -36,6 +37,10 @@ SECTIONS = {  # The function that measures each section, and the software that i
     "django": (django_cache.run, ["Django", "django-redis"]),
     "lock": (lock.run, []),
     "jobs": (jobs.run, jobs.PEERS),
+    "like_workers": (
+        like_workers.run,
+        ["PostgreSQL", "asyncpg", "psycopg", "SQLAlchemy", "Django"],
+    ),
     "likes_traffic": (likes.traffic, ["PostgreSQL", "asyncpg", "psycopg", "SQLAlchemy", "Django"]),
     "likes": (likes.single_server, ["PostgreSQL", "asyncpg", "psycopg"]),
     "likes_cluster": (likes.on_cluster, ["PostgreSQL", "asyncpg", "psycopg"]),

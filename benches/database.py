@@ -15,6 +15,9 @@ from support.servers.postgres import PostgresProcess, has_postgres
 POSTS = 100_000
 CURRENT_POSTS = 20_000  # In a site's traffic, the other posts are read rarely.
 OLD_POSTS = 400_000  # These follow the others, and have 1 to 400 likes or none.
+ARCHIVED_POSTS = (
+    320_000  # Old posts whose ids precede the others, for a sweep that starts at the top.
+)
 _LIKES_PER_TOP_LIKE = 12  # With Zipf popularity, the top post has a twelfth of all likes.
 _USERS, _STEP = 2_000_003, 611_953  # The first is prime, so a post's likers are distinct.
 metadata = sa.MetaData()
@@ -33,6 +36,12 @@ post_likes = sa.Table(
     sa.Index("likes_by_user", "user_id", "liked_at", "post_id"),
     sa.Index("likes_by_post", "post_id", "liked_at", "user_id"),
 )
+TABLES = {
+    "item": posts.c.id,
+    "count": posts.c.like_count,
+    "likes": post_likes,
+    "like_item": "post_id",
+}
 
 
 def like_count(post: int, likes: int) -> int:
@@ -48,13 +57,13 @@ def liker(post: int, number: int) -> int:
 def like_store(url: str) -> SqlLikes:
     """Return fencepost's store for the tables."""
     engine = sa.create_engine(url, pool_size=10)
-    return SqlLikes(
-        engine, item=posts.c.id, count=posts.c.like_count, likes=post_likes, like_item="post_id"
-    )
+    return SqlLikes(engine, **TABLES)
 
 
 @contextmanager
-def postgres(likes: int = 0, old_posts: int = 0) -> Iterator[PostgresProcess]:
+def postgres(
+    likes: int = 0, old_posts: int = 0, first_old: int = POSTS + 1
+) -> Iterator[PostgresProcess]:
     """Start PostgreSQL with fsync on, ``POSTS`` posts, about ``likes`` likes, and any old posts."""
     if not has_postgres():
         raise NotInstalled("PostgreSQL is not installed")
@@ -65,7 +74,7 @@ def postgres(likes: int = 0, old_posts: int = 0) -> Iterator[PostgresProcess]:
         server.execute(  # Keys and indexes are added after the rows, which is much faster.
             f"""
             INSERT INTO posts SELECT p, ({top} + p / 2) / p FROM generate_series(1, {POSTS}) p;
-            INSERT INTO posts SELECT {POSTS} + p, 400 / (1 + p % 1000) FROM generate_series(1, {old_posts}) p;
+            INSERT INTO posts SELECT {first_old - 1} + p, 400 / (1 + p % 1000) FROM generate_series(1, {old_posts}) p;
             CREATE TABLE post_likes AS
                 SELECT id post_id, (id * 7919 + n * {_STEP}) % {_USERS} user_id,
                     now() - n * interval '1 s' liked_at

@@ -28,7 +28,7 @@ from support.servers.postgres import PostgresProcess
 from support.servers.valkey import ServerProcess
 
 LIKES = 1_000_000
-_WRONG_COUNTS = """
+WRONG_COUNTS = """
 SELECT count(*) FROM posts LEFT JOIN (SELECT post_id id, count(*) n FROM post_likes GROUP BY 1) likes
 USING (id) WHERE like_count <> coalesce(n, 0)
 """
@@ -118,7 +118,7 @@ def _site(
             settings, rounds=max(settings.rounds // 2, 2), seconds=2 * settings.seconds
         )
         yield Site(longer, database, likes, server.url, nodes, cache)
-        if cache.backlog().items or database.execute(_WRONG_COUNTS) != [(0,)]:
+        if cache.backlog().items or database.execute(WRONG_COUNTS) != [(0,)]:
             raise RuntimeError("likes were not flushed, or counts differ from their rows")
 
 

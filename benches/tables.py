@@ -29,6 +29,8 @@ def render(section: str, rows: Sequence[Row]) -> str:
     special = {"eviction": _eviction, "growth": _growth, "sizing": _sizing}
     if section == "busy_key":
         return _busy_key(rows)
+    if section == "like_workers":
+        return _like_workers(rows)
     if section.startswith("likes"):
         return _likes(rows)
     return special.get(section, _comparison)(rows)
@@ -132,6 +134,19 @@ def _likes(rows: Sequence[Row]) -> str:
         )
     cpu = ["Client CPU", "Valkey CPU", "Database CPU (without the cache)"]
     return _table(["Work", "Throughput", "vs SQL", "p99", *cpu, "Valkey memory"], lines)
+
+
+def _like_workers(rows: Sequence[Row]) -> str:
+    units = {"median_ms": "ms", "p99_ms": "ms", "database_us": "µs", "total_us": "µs"}
+    lines = []
+    for row in rows:
+        ours = row["fencepost"]
+        cells = [
+            f"{number(ours[key])} {unit} ({number(row['plain'][key] / ours[key])}x)"
+            for key, unit in units.items()
+        ]
+        lines.append([row["work"], *cells, f"{number(row['server_bytes'] / 1e6)} MB"])
+    return _table(["Work", "Median", "p99", "Database CPU", "Total CPU", "Valkey memory"], lines)
 
 
 def _sizing(rows: Sequence[Row]) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
@@ -22,6 +22,7 @@ class Round:
     client_cpu: float
     p99: float | None = None
     server_cpu: float = 0.0
+    latencies: Sequence[float] = ()
 
 
 RunRound = Callable[[float], Awaitable[Round]]

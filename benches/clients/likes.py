@@ -22,9 +22,9 @@ counted AS (
 )
 SELECT coalesce((SELECT * FROM counted), (SELECT like_count FROM posts WHERE id = $1))
 """
-_LIKE = _CHANGE.format("INSERT INTO post_likes VALUES ($1, $2) ON CONFLICT DO NOTHING", "+")
-_UNLIKE = _CHANGE.format("DELETE FROM post_likes WHERE post_id = $1 AND user_id = $2", "-")
-_FEED = """
+LIKE = _CHANGE.format("INSERT INTO post_likes VALUES ($1, $2) ON CONFLICT DO NOTHING", "+")
+UNLIKE = _CHANGE.format("DELETE FROM post_likes WHERE post_id = $1 AND user_id = $2", "-")
+FEED = """
 SELECT id, EXISTS (SELECT FROM post_likes WHERE post_id = id AND user_id = $2), like_count
 FROM posts WHERE id = ANY($1::bigint[])
 """
@@ -154,10 +154,10 @@ async def asyncpg(**arguments: Any) -> AsyncIterator[RunRound]:
         pass
 
     async def feed(posts: list[int], user: int) -> object:
-        return {post: (liked, count) for post, liked, count in await pool.fetch(_FEED, posts, user)}
+        return {post: (liked, count) for post, liked, count in await pool.fetch(FEED, posts, user)}
 
     def change(post: int, user: int, liked: bool) -> Any:
-        return pool.fetchval(_LIKE if liked else _UNLIKE, post, user)
+        return pool.fetchval(LIKE if liked else UNLIKE, post, user)
 
     async with create_pool(work.database.replace("+psycopg", ""), reset=no_reset) as pool:
         yield work.rounds(1, feed, change)
@@ -176,10 +176,10 @@ async def psycopg(**arguments: Any) -> AsyncIterator[RunRound]:
         return local.cursor.execute(statement, values, prepare=True).fetchall()
 
     def feed(posts: list[int], user: int) -> object:
-        return {post: (liked, count) for post, liked, count in execute(_FEED, posts, user)}
+        return {post: (liked, count) for post, liked, count in execute(FEED, posts, user)}
 
     def change(post: int, user: int, liked: bool) -> object:
-        return execute(_LIKE if liked else _UNLIKE, post, user)
+        return execute(LIKE if liked else UNLIKE, post, user)
 
     with ExitStack() as stack:
         yield work.rounds(1, feed, change)
