@@ -15,6 +15,7 @@ from pathlib import Path
 from fencepost.campus.connections import open_client, open_likes, open_store
 from fencepost.campus.domain.tables import open_engine
 from fencepost.campus.settings import Settings
+from fencepost.likes.sweep import sweeper, walk
 from support.worlds.likes import without
 
 # Collecting the tests imports this, so a change of the script cannot leave the mutant behind.
@@ -31,6 +32,10 @@ async def main(data: str, url: str, namespace: str, database: str, broken_ack: s
         if broken_ack:
             for shard in likes._engine.flushing.shards:
                 object.__setattr__(shard, "scripts", BROKEN_ACK)
+        else:  # Sweep without end, so that every fault meets loads in progress.
+            walk._PERIOD = 0
+            walk._FRESH = 2
+            sweeper.POLL_INTERVAL = 0.2
         async with likes.flusher(drain=0.0):
             print("flushing", flush=True)
             await stop.wait()

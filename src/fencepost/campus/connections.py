@@ -51,7 +51,9 @@ def open_likes(
     client: AsyncClient, store: SqlLikes, *, embedded: bool = False, shards: int | None = None
 ) -> AsyncLikes:
     """Return the like cache of activities. All processes must use the same options."""
-    options = LikeOptions(shards=shards) if shards else LikeOptions()
+    options = LikeOptions(keep_warm=True)
+    if shards:
+        options = replace(options, shards=shards)
     if embedded:  # This server has no replicas, so "replicated" means synced to its disk.
         options = replace(options, replicas=0, replicated="aof", replicated_wait=_FSYNC_TIMEOUT)
     return client.likes("activities", store=store, options=options)
