@@ -163,7 +163,8 @@ async def psycopg(**arguments: Any) -> AsyncIterator[RunRound]:
             likes = client.likes(
                 "posts", store=like_store(work.database), options=LikeOptions(**work.options)
             )
-            yield work.in_a_thread(feed, _change_of(likes))
+            with likes.flusher():
+                yield work.in_a_thread(feed, _change_of(likes))
 
 
 async def asyncpg(**arguments: Any) -> AsyncIterator[RunRound]:
@@ -195,7 +196,8 @@ async def asyncpg(**arguments: Any) -> AsyncIterator[RunRound]:
         likes = client.likes(
             "posts", store=AsyncSqlLikes(engine, **TABLES), options=LikeOptions(**work.options)
         )
-        yield await work.on_the_loop(likes.status_many, _change_of(likes))
+        async with likes.flusher():
+            yield await work.on_the_loop(likes.status_many, _change_of(likes))
     await engine.dispose()
 
 
@@ -277,4 +279,5 @@ async def django(**arguments: Any) -> AsyncIterator[RunRound]:
             return found, get_likes("posts").status_many(posts, user)
         return get_likes("posts").attach(Post.objects.filter(pk__in=posts), user)
 
-    yield work.in_a_thread(feed, _change_of(get_likes("posts")))
+    with get_likes("posts").flusher():
+        yield work.in_a_thread(feed, _change_of(get_likes("posts")))
