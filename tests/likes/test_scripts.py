@@ -84,6 +84,9 @@ class Calls:
         args = (json.dumps([self.epoch]), json.dumps(fields))
         return SCRIPTS.probe((self.epoch_record, self.journal), args)
 
+    def sweep_turn(self, mode: str) -> Call[Any]:
+        return s.SWEEP_TURN((self.lab.keys.sweep,), (mode, "t1", 60_000, 60_000, "{}"))
+
     def take_turn(self, token: str) -> Call[Any]:
         return s.TAKE_TURN(self.turn, (token, "request", 60_000))
 
@@ -285,6 +288,19 @@ CASES: list[Case] = [
     ("reserve", "item…", reserved, lambda c: c.reserve("a", 101), equals(["a"])),
     ("reserve", "item…", reserved, lambda c: c.reserve("b", 41), equals(["b"])),
     ("headroom", "bytes", cold, lambda c: s.HEADROOM((c.epoch_record,), (0.8,)), equals(-1)),
+    (
+        "discard",
+        "GONE",
+        dirty,
+        lambda c: s.DISCARD((c.journal, c.lab.keys.due, c.since), (c.item,)),
+        equals(None),
+    ),
+    ("expiring", "position…", warm, lambda c: s.EXPIRING((c.head,), (FIRST, 1)), equals([])),
+    ("expiring", "position…", warm, lambda c: s.EXPIRING((c.head,), (FIRST, 10**9)), equals([0])),
+    ("expiring", "position…", warm, lambda c: s.EXPIRING((c.head,), ("1", 1)), equals([0])),
+    ("expiring", "position…", counted, lambda c: s.EXPIRING((c.head,), (FIRST, 1)), equals([0])),
+    ("sweep_turn", "nil", cold, lambda c: c.sweep_turn("keep"), equals(None)),
+    ("sweep_turn", "progress", cold, lambda c: c.sweep_turn("take"), equals(b"{}")),
     ("mark", "1", cold, lambda c: s.MARK((c.epoch_record,), ("x:1:uu1", "*", "v")), equals(1)),
     ("take_turn", "TURN", cold, lambda c: c.take_turn("t1"), equals({})),
     ("take_turn", "WAIT", in_turn, lambda c: c.take_turn("t2"), equals(None)),
@@ -347,6 +363,7 @@ CASES: list[Case] = [
 def all_scripts() -> dict[str, Script[Any]]:
     scripts = [getattr(SCRIPTS, script.name) for script in dataclasses.fields(SCRIPTS)]
     scripts += s.HEADROOM, s.MARK, s.TAKE_TURN, s.END_TURN
+    scripts += s.DISCARD, s.EXPIRING, s.SWEEP_TURN
     return {script.contract.verb: script for script in scripts}
 
 

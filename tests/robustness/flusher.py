@@ -33,7 +33,7 @@ async def main(data: str, url: str, namespace: str, database: str, broken_ack: s
             for shard in likes._engine.flushing.shards:
                 object.__setattr__(shard, "scripts", BROKEN_ACK)
         else:  # Sweep without end, so that every fault meets loads in progress.
-            walk._PERIOD = 0
+            walk.PERIOD = 0
             walk._FRESH = 2
             sweeper.POLL_INTERVAL = 0.2
         async with likes.flusher(drain=0.0):

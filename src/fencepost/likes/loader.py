@@ -231,7 +231,8 @@ class Loader(PerProcess):
             self._loads_at_once = not progress.boundary
             limit = await self.budget.limit(io)
             wanted = [sizes[item] for item in refused if sizes[item] <= limit]
-            if wanted or await self.budget.used(io) > _NEARLY_FULL * limit:
+            is_full = wanted or await self.budget.used(io) > _NEARLY_FULL * limit
+            if is_full and progress.epochs:
                 await ask_for_room(io, keys, max(wanted, default=1))
         return refused
 

@@ -15,13 +15,14 @@ from fencepost.likes.budget import MemoryBudget
 from fencepost.likes.engine.waits import Waits
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.sweep.record import Progress, Turn, TurnLost, ask_for_room, read_progress
-from fencepost.likes.sweep.walk import EpochEnded, Walk
+from fencepost.likes.sweep.walk import PERIOD, EpochEnded, Walk
 from fencepost.wire.retry import with_fallback
 
 POLL_INTERVAL = 5.0
 START_DELAY = 0.5  # A short script ends before it has begun to sweep.
 REST = 3.0  # A background sweep rests for this multiple of the time that it has worked.
 _MAX_REST: Final = 0.5  # It keeps the lease alive, and lets a thread stop soon.
+_HURRY_AFTER: Final = 0.1  # Of the lifetime.
 _POLLS_PER_LIFETIME: Final = 20
 
 
@@ -125,10 +126,17 @@ class Sweeper:
     async def _rest(self, progress: Progress) -> None:
         if not self._background.stopping:
             worked = self._io.now() - self._working_since
-            await self._io.sleep(min(_MAX_REST, REST * worked))
+            await self._io.sleep(min(_MAX_REST, self._rest_factor(progress) * worked))
             self._working_since = self._io.now()
         if self._background.stopping:
             raise TurnLost
+
+    def _rest_factor(self, progress: Progress) -> float:
+        """Rest less if the sweep takes so long that items could expire ahead of it."""
+        lifetime = self._options.lifetime
+        elapsed = PERIOD * lifetime - (progress.due_at - self._io.server_ms()) / 1000
+        is_late = not progress.finished and elapsed > _HURRY_AFTER * lifetime
+        return REST / 10 if is_late else REST
 
     async def _is_due(self, progress: Progress) -> bool:
         if not progress.finished or self._is_outdated(progress):

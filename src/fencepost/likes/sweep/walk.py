@@ -37,7 +37,7 @@ log = logging.getLogger("fencepost.likes")
 PAGE = 1_000  # Ids per query.
 BATCH = 100  # Items per load. It bounds the time for which the server and the event loop are busy.
 _FILL: Final = 0.9  # The share of the budget up to which the sweep loads.
-_PERIOD: Final = 2 / 3  # Of the lifetime. The rest allows for a sweep that is slower than the last.
+PERIOD: Final = 2 / 3  # Of the lifetime. The rest allows for a sweep that is slower than the last.
 _FRESH: Final = 0.9  # An item with this share of its lifetime left lasts until the next sweep.
 _MIN_ITEM_BYTES: Final = 380
 _SMALL_ITEM_BYTES: Final = 10_000
@@ -86,7 +86,7 @@ class Walk:
         progress.limit = await self._budget.limit(io, sweeping=True)
         if count_items := self._shards[0].optional("count_items"):
             progress.total = await io.call(count_items, progress.limit // _MIN_ITEM_BYTES)
-        progress.due_at = io.server_ms() + milliseconds(_PERIOD * self._options.lifetime)
+        progress.due_at = io.server_ms() + milliseconds(PERIOD * self._options.lifetime)
         progress.visited = 0
         progress.cursor = ""
         # Format 1 caches no likers. finish_upgrade() starts new epochs, and with them a sweep.
@@ -120,13 +120,17 @@ class Walk:
         io = self._io
         progress = self.progress
         progress.limit = await self._budget.limit(io, sweeping=True)
-        target = min(_FILL * progress.limit, progress.limit - wanted)
+        # A full server refuses loads although the budget has room, so this always frees `wanted`.
+        target = min(_FILL * progress.limit, await self._budget.used(io) - wanted)
         while await self._budget.used(io) > target:
             if not await self._evict_oldest():
-                break
-        else:
-            return
-        # Only items that were read are left. They turn over about once per ttl, as without a sweep.
+                await self._evict_at_random(target)
+                return
+
+    async def _evict_at_random(self, target: float) -> None:
+        """Evict items that were read. They turn over about once per ``ttl``, as without a sweep."""
+        io = self._io
+        progress = self.progress
         wait_ms = milliseconds((1 - _FILL) * self._options.ttl)
         if io.server_ms() >= progress.shed_at + wait_ms:
             progress.shed_at = io.server_ms()
