@@ -18,6 +18,8 @@ from sybil.parsers.markdown import CodeBlockParser
 
 from fencepost.server import start
 
+pytest_plugins = ["support.flushers"]
+
 
 def pytest_xdist_auto_num_workers():
     """Start two workers per core, because tests spend much of their time waiting for servers."""

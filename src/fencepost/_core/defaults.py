@@ -22,6 +22,7 @@ Feature = Literal[
     "lock",
     "schedule",
     "task",
+    "write_behind",
 ]
 
 # Each version lists its changes, and includes the versions above it.
@@ -39,7 +40,8 @@ VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
         "task": {"retries": 60, "hold_on_timeout": True},
     },
     "0.8": {
-        "likes": {"list_pending": True},
+        "likes": {"list_pending": True, "auto_flush": True, "pause_when_idle": True},
+        "write_behind": {"pause_when_idle": True},
     },
 }
 

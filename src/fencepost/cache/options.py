@@ -238,6 +238,7 @@ class BehindKwargs(TypedDict, total=False):
     max_dirty: int
     tries: int
     max_dead_letters: int | None
+    pause_when_idle: bool | None
     max_aside: int
     rounds: int
 
@@ -268,6 +269,9 @@ class BehindOptions:
         tries: Attempts to save a value that the source rejects before it is dead-lettered.
         max_dead_letters: Maximum dead letters per shard, 1,000 by default. Further rejected values
             stay in the journal.
+        pause_when_idle: Whether the lease that pairs Redis with the database may end while there are no
+            calls and nothing is pending, so that an idle site sends no SQL. The default is False, or
+            True with ``defaults="0.8"``.
         max_aside: The earlier name of ``max_dead_letters``. It applies if that option is None.
         rounds: Attempts to open a shard before a call raises ``Overloaded``.
 
@@ -284,6 +288,7 @@ class BehindOptions:
     max_aside: int = option.integer(1_000, 0, 100_000)
     rounds: int = option.integer(16, 4, 10_000)
     max_dead_letters: int | None = option.integer(None, 0, 100_000)
+    pause_when_idle: bool | None = option.choice(None)
 
     @property
     def dead_letter_limit(self) -> int:

@@ -32,9 +32,9 @@ from fencepost.cache.protocol.behind import Batch, JournalShard, NoGate
 from fencepost.cache.protocol.dead_letters import DeadLetter as DeadLetter
 from fencepost.cache.protocol.flush import SaveReport
 from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused, Unavailable
-from fencepost.journal.background import in_a_task, in_a_thread
-from fencepost.journal.backpressure import Backpressure, Level, read_level
-from fencepost.journal.flusher import FlushStats, drain_all, flush_forever, log_unflushed
+from fencepost.journal.background import Flushers
+from fencepost.journal.backpressure import Backpressure, Level
+from fencepost.journal.flusher import FlushPlan, FlushStats, drain_all, log_unflushed
 from fencepost.journal.loss import LossLog
 from fencepost.journal.policy import FailurePolicy
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_now
@@ -110,19 +110,17 @@ class WriteBehindBase(ABC, Generic[T]):
             )
             for number in range(shards)
         ]
-        self._owner = owner_of(self._shards, cache._local._client)  # noqa: SLF001
+        client = cache._local._client  # noqa: SLF001
+        pauses = client.defaults.value(
+            "write_behind", "pause_when_idle", options.pause_when_idle, False
+        )
+        self._owner = owner_of(self._shards, client, pauses=pauses)
         self._epochs: list[ShardEpoch | None] = [None] * shards
         self._owner.epochs = self._epochs
         self._flush_stats = FlushStats(SaveReport())
         self._backpressure = Backpressure(options, shards, "the source")
-        self._flush_forever = partial(
-            flush_forever,
-            self._io,
-            self._shards,
-            self._flush,
-            self._flush_stats,
-            self._backpressure,
-        )
+        plan = FlushPlan(self._shards, self._flush, self._flush_stats, self._backpressure)
+        self._flushers = Flushers(client, plan, self._owner)
         self._loss_log = LossLog()
         self._writes = 0
         self.name = cache.name
@@ -153,6 +151,9 @@ class WriteBehindBase(ABC, Generic[T]):
             if self._backpressure.level is Level.REFUSE and not await self._has_failed(key):
                 raise self._backpressure.refusal()
         await self._cache._check_shards()  # noqa: SLF001
+        self._owner.used = True
+        if io.now() >= self._owner.write_until:
+            await self._owner.resume(io, write=True)
         opened = self._epochs[shard]
         try:
             version, self._epochs[shard] = await behind.put(
@@ -212,9 +213,8 @@ class WriteBehindBase(ABC, Generic[T]):
             await self._cache._check_shards()  # noqa: SLF001
 
     async def _update_backpressure(self) -> None:
-        # The write itself reports a failure of its server.
-        with contextlib.suppress(FencepostError), with_fallback():
-            await read_level(self._io, self._shards, self._backpressure)
+        with with_fallback():  # A cluster node that is down must not delay the caller.
+            await self._backpressure.poll_for_writer(self._io, self._shards)
 
     async def _flush(self, number: int, names: Sequence[str]) -> SaveReport:
         report, self._epochs[number] = await flush.flush_keys(
@@ -364,9 +364,8 @@ class AsyncWriteBehind(WriteBehindBase[T]):
         drain = validate.seconds("drain", drain, -math.inf)
         await self._check_before_flushing()
         try:
-            with self._owner.presence.flushing():
-                async with in_a_task(self._cache.name, self._flush_forever):
-                    yield self._flush_stats
+            async with self._flushers.dedicated_task():
+                yield self._flush_stats
         finally:
             await log_unflushed(self._shards[0], self._drain(drain))
 
@@ -464,10 +463,7 @@ class WriteBehind(WriteBehindBase[T]):
         drain = validate.seconds("drain", drain, -math.inf)
         run_sync(self._check_before_flushing())
         try:
-            with (
-                self._owner.presence.flushing(),
-                in_a_thread(self._cache.name, self._flush_forever),
-            ):
+            with self._flushers.dedicated_thread():
                 yield self._flush_stats
         finally:
             run_sync(log_unflushed(self._shards[0], self._drain(drain)))

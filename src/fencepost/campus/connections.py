@@ -51,7 +51,8 @@ def open_likes(
     client: AsyncClient, store: SqlLikes, *, embedded: bool = False, shards: int | None = None
 ) -> AsyncLikes:
     """Return the like cache of activities. All processes must use the same options."""
-    options = LikeOptions(keep_warm=True)
+    # The setting `flusher` decides which processes flush.
+    options = LikeOptions(keep_warm=True, auto_flush=False)
     if shards:
         options = replace(options, shards=shards)
     if embedded:  # This server has no replicas, so "replicated" means synced to its disk.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import sys
 import weakref
 from pathlib import Path
 from sys import get_asyncgen_hooks
@@ -231,6 +232,8 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         """
         if "hotkeys" in self.__dict__:
             await self.hotkeys.stop()
+        if flushers := sys.modules.get("fencepost.journal.background"):  # Features load on use.
+            await flushers.stop_automatic_async(self)
         for cache in list(self._caches):  # Stop loads while their leases can still be released.
             await cache._aclose()  # noqa: SLF001
         for likes in list(self._likes):

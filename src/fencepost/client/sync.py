@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
@@ -177,6 +178,8 @@ class Client(BaseClient, LockMethods):
         """
         if "hotkeys" in self.__dict__:
             self.hotkeys.stop()
+        if flushers := sys.modules.get("fencepost.journal.background"):  # Features load on use.
+            flushers.stop_automatic(self)
         self._close_services()
         self._closed = True
         with self._lock:  # No further connection can be opened after this.

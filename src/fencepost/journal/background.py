@@ -1,17 +1,50 @@
-"""Runs a flusher in a task or a thread for the duration of a ``with`` block."""
+"""Starts and stops the flushers of one journal object, in tasks or in threads.
+
+A *dedicated* flusher runs during the application's ``with`` block. An *automatic* one starts when the
+process uses the journal. It ends with a last flush when its client closes, its event loop ends or its
+process exits. Both run the same loop, and ``standby.py`` decides which of them works.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import atexit
 import contextlib
+import contextvars
+import sys
+import threading
+import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import Any
+from typing import Any, Final, Protocol
 
+from fencepost._core.aio import AsyncPort, new_task
 from fencepost._core.background import BackgroundTask
-from fencepost._core.port import Cancelled
+from fencepost._core.forks import PerProcess, after_fork
+from fencepost._core.port import Cancelled, run_sync
 from fencepost._core.sync import Thread
+from fencepost.journal.flusher import Flusher, FlushPlan, log_unflushed
+from fencepost.journal.owner import Owner
+from fencepost.journal.presence import JournalClient
+from fencepost.journal.standby import Rank, Wakeups
 
 Work = Callable[[Callable[[], bool]], Coroutine[Any, Any, None]]
 """A flush loop. It runs until the function passed to it returns True."""
+LAST_FLUSH_TIME = 5.0
+"""The seconds for which an automatic flusher may delay an exit."""
+_START_DELAY: Final = 0.05  # An event loop that serves a single request ends before that.
+
+held: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The clients that start no automatic flusher. The test helpers add theirs."""
+
+
+class Companion(Protocol):
+    """Background work that runs wherever a flusher does. A process may have several flushers."""
+
+    def start(self) -> None:
+        """Start the work, as the first flusher of the process begins."""
+
+    async def stop(self) -> None:
+        """Stop the work, as the last one ends."""
 
 
 @contextlib.asynccontextmanager
@@ -26,12 +59,216 @@ async def in_a_task(name: str, work: Work) -> AsyncIterator[None]:
 
 
 @contextlib.contextmanager
-def in_a_thread(name: str, work: Work) -> Iterator[None]:
+def in_a_thread(name: str, work: Work, wake: Callable[[], None] = lambda: None) -> Iterator[None]:
     """Run ``work`` in a thread. When the block exits, its next port call raises ``Cancelled``."""
     thread = Thread(work(lambda: False), f"fencepost-flusher-{name}")
     try:
         yield
     finally:
         thread.cancel()
+        wake()
         with contextlib.suppress(Cancelled):
             thread.join()
+
+
+class Flushers(PerProcess):
+    """The flushers of one journal object in this process.
+
+    Attributes:
+        automatic: Whether ``ensure`` starts a flusher.
+        changed: Whether there is a reason for a last flush: a write, or a new process.
+        companions: Other work that follows the flushers.
+        is_abandoned: Returns whether the application has dropped the journal object.
+    """
+
+    def __init__(
+        self, client: JournalClient, plan: FlushPlan, owner: Owner, *, automatic: bool = False
+    ) -> None:
+        self.client = client
+        self.plan = plan
+        self.automatic = automatic
+        self.companions: list[Companion] = []
+        self.is_abandoned: Callable[[], bool] = lambda: False
+        self._owner = owner
+        self._name = plan.shards[0].name
+        super().__init__()
+
+    def _init_process_state(self) -> None:
+        self.changed = True
+        self._lock = threading.Lock()
+        self._running: dict[Flusher, Rank] = {}
+        self._current: _Automatic | None = None
+
+    def end_with(self, api: object) -> None:
+        """End the automatic flusher once the application no longer refers to ``api``."""
+        reference = weakref.ref(api)
+        self.is_abandoned = lambda: reference() is None
+
+    def ensure(self, *, changed: bool = False) -> None:
+        """Start an automatic flusher, unless this object has one. A writer passes ``changed``."""
+        if changed:
+            self.changed = True
+        current = self._current
+        if not self.automatic or (current is not None and current.is_running()):
+            return
+        if self._running and Rank.DEDICATED in list(self._running.values()):
+            return
+        if self.client in held or self.client.closed:
+            return
+        with self._lock, contextlib.suppress(RuntimeError):  # The next call may get a thread.
+            if self._current is current:
+                if current is not None:
+                    current.flusher.wakeups.stop()
+                # The flusher outlives this request, so it must not inherit its context variables.
+                self._current = contextvars.Context().run(_Automatic, self)
+
+    @contextlib.contextmanager
+    def dedicated_thread(self) -> Iterator[None]:
+        """Run a flusher in a thread during the block."""
+        flusher = self.create(Rank.DEDICATED)
+        try:
+            with (
+                self._owner.presence.flushing(),
+                in_a_thread(self._name, flusher.run, flusher.wakeups.stop),
+            ):
+                self.started(flusher, Rank.DEDICATED)
+                yield
+        finally:
+            run_sync(self.finish(flusher))
+
+    @contextlib.asynccontextmanager
+    async def dedicated_task(self) -> AsyncIterator[None]:
+        """Run a flusher in a task during the block."""
+        flusher = self.create(Rank.DEDICATED)
+        try:
+            with self._owner.presence.flushing():
+                async with in_a_task(self._name, flusher.run):
+                    self.started(flusher, Rank.DEDICATED)
+                    yield
+        finally:
+            await self.finish(flusher)
+
+    def create(self, rank: Rank) -> Flusher:
+        """Return a flusher for a new thread, or for a task of the running event loop."""
+        io = self.client.port
+        loop = asyncio.get_running_loop() if isinstance(io, AsyncPort) else None
+        wakeups = Wakeups(self.client, self.plan.shards[0].keys.due, loop)
+        return Flusher(io, self.plan, rank, wakeups)
+
+    def started(self, flusher: Flusher, rank: Rank) -> None:
+        """Count a flusher as running, and start the companions."""
+        is_first = not self._running
+        self._running[flusher] = rank
+        if is_first:
+            for companion in self.companions:
+                companion.start()
+
+    async def finish(self, flusher: Flusher) -> None:
+        """Hand the work of a flusher whose loop has ended to the others."""
+        flusher.wakeups.close()
+        if self._running.pop(flusher, None) is not None and not self._running:
+            for companion in self.companions:
+                await companion.stop()
+        await flusher.resign()
+
+
+class _Automatic:
+    """An automatic flusher, from its start to its last flush."""
+
+    def __init__(self, flushers: Flushers) -> None:
+        self.flushers = flushers
+        self.flusher = flushers.create(Rank.AUTOMATIC)
+        self.task: asyncio.Task[None] | None = None
+        self._done = threading.Event()
+        for other in list(_automatic):
+            if other.flushers.is_abandoned():
+                other.flusher.wakeups.stop()
+        name = f"fencepost-flusher-{flushers.plan.shards[0].name}"
+        if isinstance(flushers.client.port, AsyncPort):
+            self.task = new_task(self._run_task(), name)
+            self.task.add_done_callback(self._end)
+        else:
+            Thread(self._run_thread(), name)
+            _stop_at_exit()
+        _automatic.add(self)
+
+    def is_running(self) -> bool:
+        if self.flusher.wakeups.stopped:
+            return False
+        return self.task is None or self.task.get_loop().is_running()
+
+    def join(self) -> None:
+        """Wait for the last flush, unless it needs an event loop that has stopped."""
+        if self.task is None or self.task.get_loop().is_running():
+            self._done.wait(LAST_FLUSH_TIME)
+
+    async def _run_thread(self) -> None:
+        try:
+            await self._run_loop()
+            await self._flush_last()
+        finally:
+            self._end()
+
+    async def _run_task(self) -> None:
+        # asyncio.run() cancels the remaining tasks, and waits for them before it closes the loop.
+        with contextlib.suppress(asyncio.CancelledError):
+            await self._run_loop()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LAST_FLUSH_TIME):
+                await self._flush_last()
+
+    async def _run_loop(self) -> None:
+        await self.flusher.wakeups.sleep(_START_DELAY)
+        self.flushers.started(self.flusher, Rank.AUTOMATIC)
+        await self.flusher.run(self.flushers.is_abandoned)
+
+    async def _flush_last(self) -> None:
+        flushers = self.flushers
+        self.flusher.wakeups.stop()  # From here on, a write starts another flusher.
+        needed = flushers.changed or self.flusher.leads
+        flushers.changed = False
+        await flushers.finish(self.flusher)
+        if needed and not flushers.client.closed:
+            await log_unflushed(flushers.plan.shards[0], self.flusher.flush_last(LAST_FLUSH_TIME))
+
+    def _end(self, _task: object = None) -> None:
+        self.flusher.wakeups.stop()
+        _automatic.discard(self)
+        self._done.set()
+
+
+def _request_stop(client: object) -> list[_Automatic]:
+    stopping = [each for each in list(_automatic) if client in (None, each.flushers.client)]
+    for each in stopping:
+        each.flusher.wakeups.stop()
+    return stopping
+
+
+def stop_automatic(client: object = None) -> None:
+    """End the automatic flushers of a sync client, or of all clients, with their last flush."""
+    for each in _request_stop(client):
+        each.join()
+
+
+async def stop_automatic_async(client: object) -> None:
+    """End the automatic flushers of an async client with their last flush."""
+    for each in _request_stop(client):
+        task = each.task
+        if task is None or task.get_loop() is not asyncio.get_running_loop():
+            await asyncio.to_thread(each.join)
+        else:
+            await asyncio.wait([task], timeout=LAST_FLUSH_TIME)
+            task.cancel()
+
+
+def _stop_at_exit() -> None:
+    # The latest hook runs first, so this one precedes those that end leases and embedded servers.
+    atexit.unregister(stop_automatic)
+    atexit.register(stop_automatic)
+    # A child of multiprocessing runs its own finalizers instead.
+    if not _automatic and (util := sys.modules.get("multiprocessing.util")):
+        util.Finalize(None, stop_automatic, exitpriority=0)
+
+
+_automatic: Final[set[_Automatic]] = set()
+after_fork(_automatic.clear)

@@ -1,13 +1,17 @@
 """Bounds the journal while the data source is slow or unreachable.
 
 The backlog has two limits: the number of dirty items and the age of the oldest one. ``Level``
-describes what happens as either limit is approached. Each process polls the backlog a few times
-per second, so a write only compares a cached level. The backlog is read from the server and
-therefore includes the writes of all processes.
+describes what happens as either limit is approached. A write only compares a cached level. The
+backlog is read from the server and therefore includes the writes of all processes.
+
+A process that writes often polls a few times per second. Far below the limits, an occasional write
+does not poll, until enough writes or enough time could have changed the level.
 """
 
 from __future__ import annotations
 
+import contextlib
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -15,15 +19,21 @@ from typing import Final
 
 from fencepost._core import commands
 from fencepost._core.port import Port
-from fencepost.errors import OutcomeUnknown, Overloaded, Unavailable
-from fencepost.journal.protocol import Limits, Shard
+from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Unavailable
+from fencepost.journal.protocol import Limits, Shard, logger_of
 from fencepost.journal.stalls import read_stalls, score_of
+from fencepost.journal.standby import has_leader
 from fencepost.journal.throttle import Throttle
 
 POLL_INTERVAL: Final = 0.25
-"""Seconds between a process's polls of the backlog."""
+"""The minimum seconds between a process's polls of the backlog."""
 _FAILED_POLL_INTERVAL = 5.0
 _SHARDS_PER_POLL: Final = 32
+_MAX_SKIPPED_POLLS: Final = 32
+_MAX_WRITERS: Final = 1000  # The writes that this many processes skip must fit below max_dirty.
+_FIRST_GAP: Final = 12  # In poll intervals. A new process soon notices that no flusher runs.
+UNATTENDED = 2.5
+"""The seconds for which a change may be overdue before a missing flusher is logged."""
 
 
 class Level(IntEnum):
@@ -48,6 +58,7 @@ class Backpressure:
         shards: The number of shards.
         source: The name of the data source in error messages.
         throttle: Delays writers while the flusher is overloaded. None disables that.
+        attended: Whether this process starts a flusher by itself.
         rejecting: Shards with changes that a writable source rejects. Their age does not count,
             because it would block the corrections and the other writes that resolve them.
     """
@@ -61,9 +72,50 @@ class Backpressure:
     oldest: float = 0.0
     next_poll: float = 0.0
     no_join_before: float = 0.0
+    attended: bool = False
     rejecting: set[int] = field(default_factory=set)
     _next_shard: int = 0
     _backlogs: dict[int, tuple[int, float]] = field(default_factory=dict)
+    _skips: int = 0
+    _skip_until: float = 0.0
+    _gap: float = 0.0
+    _warned: bool = False
+
+    async def poll_for_writer(self, io: Port, shards: Sequence[Shard]) -> None:
+        """Poll on behalf of a write, unless the level is known well enough."""
+        now = io.now()
+        calm = self.level is Level.CALM and not (self.throttle and self.throttle.active)
+        if calm and self._skips and now < self._skip_until:
+            self._skips -= 1
+            return
+        self._gap = min(max(2 * self._gap, _FIRST_GAP * POLL_INTERVAL), self.options.max_age_dirty)
+        with contextlib.suppress(FencepostError):  # The write reports a failure of its own server.
+            await read_level(io, shards, self)
+            self._allow_skips(now, self._gap)
+            await self._warn_if_unattended(io, shards)
+
+    def note_empty(self, now: float) -> None:
+        """Record that nothing is pending."""
+        self._backlogs = {}
+        self.update_level(0.0)
+        self._allow_skips(now, math.inf)
+
+    def _allow_skips(self, now: float, seconds: float) -> None:
+        self._skips = min(_MAX_SKIPPED_POLLS, self.options.max_dirty // _MAX_WRITERS)
+        self._skip_until = now + min(seconds, self.options.max_age_dirty / 2 - self.oldest)
+
+    async def _warn_if_unattended(self, io: Port, shards: Sequence[Shard]) -> None:
+        if self._warned or self.attended or self.oldest <= self.options.flush_delay + UNATTENDED:
+            return
+        if not await has_leader(io, shards):
+            self._warned = True
+            first = shards[0]
+            logger_of(first).warning(
+                "%s %r: changes have waited for %.0f s, and no flusher is saving them. Writes will "
+                "be rejected after %g s. Run flusher() in some process%s",
+                *(first.feature, first.name, self.oldest, self.options.max_age_dirty),
+                ', or use defaults="0.8" or auto_flush=True' if first.feature == "likes" else "",
+            )
 
     def record(self, number: int, items: int, since: float | None) -> None:
         """Record a shard's dirty items, and the server time at which the oldest became dirty."""
@@ -74,9 +126,10 @@ class Backpressure:
 
     def update_level(self, now: float) -> None:
         """Derive the level from the recorded backlogs. ``now`` is the server time in seconds."""
-        self.dirty = sum(items for items, _ in self._backlogs.values())
-        self.oldest = max((now - since for _, since in self._backlogs.values()), default=0.0)
-        ages = (now - since for n, (_, since) in self._backlogs.items() if n not in self.rejecting)
+        backlogs = self._backlogs.copy()  # A flusher's thread records too.
+        self.dirty = sum(items for items, _ in backlogs.values())
+        self.oldest = max((now - since for _, since in backlogs.values()), default=0.0)
+        ages = (now - since for n, (_, since) in backlogs.items() if n not in self.rejecting)
         age = max(ages, default=0.0)
         usage = max(self.dirty / self.options.max_dirty, age / self.options.max_age_dirty)
         self.level = Level(sum(usage >= threshold for threshold in (0.5, 0.75, 1)))

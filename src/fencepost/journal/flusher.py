@@ -2,7 +2,7 @@
 
 A flusher owns nothing, because claimed entries stay in the journal. If it dies, another flusher
 takes its items after ``claim_time``. If it pauses and resumes, the source rejects its old fencing
-token.
+token. ``standby.py`` keeps flushers from repeating each other's work.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from fencepost._core import commands
 from fencepost._core.background import FailureLog
 from fencepost._core.backoff import Backoff
+from fencepost._core.iterables import batches
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import ConfigMismatch, FencepostError, Unavailable
@@ -23,7 +24,9 @@ from fencepost.journal.policy import describe
 from fencepost.journal.protocol import (
     TRANSIENT_ERRORS,
     FlushFunction,
+    PendingCheck,
     Shard,
+    all_dirty,
     dirty_items,
     logger_of,
     max_changes,
@@ -32,13 +35,17 @@ from fencepost.journal.protocol import (
     read_due,
 )
 from fencepost.journal.stalls import record_stall
+from fencepost.journal.standby import Rank, Standby, State, Wakeups
 
 R = TypeVar("R")
 FlushTogether = Callable[[Mapping[int, Sequence[str]]], Awaitable[Mapping[int, Any]]]
 """Flushes the items of several shards in one transaction. Returns a report per shard that it saved."""
 _BACKOFF: Final = Backoff(0.1, 5.0)
 _PROGRESS_INTERVAL: Final = 5.0
-_IDLE_POLL: Final = 0.25
+_PASS_INTERVAL: Final = 0.25  # The longest time between passes while changes are pending.
+MAX_LAG = 1.0
+"""The seconds for which a change may be overdue before the other flushers join the leader."""
+_PERIODIC_LINGER: Final = 7.0  # The idle seconds after which periodic tasks pause.
 _DUE_LIST_TTL: Final = 0.05  # Seconds after which a list of due items is read again.
 _MAX_PERIODIC_SHARE: Final = 0.02  # The share of a flusher's time that a periodic task may take.
 _MAX_PERIODIC_INTERVAL: Final = 60.0
@@ -85,49 +92,164 @@ class FlushStats(Generic[R]):
     last_failure: str = ""
 
 
-async def flush_forever(
-    io: Port,
-    shards: Sequence[Shard],
-    flush: FlushFunction,
-    stats: FlushStats[R],
-    pressure: Backpressure,
-    stopped: Callable[[], bool],
-    periodic: Sequence[Periodic] = (),
-    together: FlushTogether | None = None,
-) -> None:
-    """Flush due items in all shards until ``stopped()``. Failures are logged and retried."""
-    first = shards[0]
-    failure_log = FailureLog(f"{first.feature} {first.name!r}: flush", logger_of(first))
-    failed_passes, recovering, next_progress = 0, False, 0.0
-    timers = [_Timer(io, first, task) for task in periodic]
+@dataclass(frozen=True, slots=True)
+class FlushPlan:
+    """What the flushers of one journal object do.
 
-    def on_error(error: Exception) -> None:
-        _count_failure(stats, error)
-        failure_log.failed(error)
+    Args:
+        shards: All shards.
+        flush: Flushes items of one shard.
+        stats: Receives the totals.
+        pressure: The process's view of the backlog, which a flusher keeps current.
+        periodic: Tasks for the working flusher. They pause soon after the journal has become idle.
+        together: Flushes several shards in one transaction, if the source can do that.
+        request_keys: Keys whose existence means work for a periodic task.
+    """
 
-    while not stopped():
-        for timer in timers:
+    shards: Sequence[Shard]
+    flush: FlushFunction
+    stats: FlushStats[Any]
+    pressure: Backpressure
+    periodic: Sequence[Periodic] = ()
+    together: FlushTogether | None = None
+    request_keys: Sequence[str] = ()
+
+
+class Flusher:
+    """One flush loop. Failures are logged and retried."""
+
+    def __init__(self, io: Port, plan: FlushPlan, rank: Rank, wakeups: Wakeups) -> None:
+        first = plan.shards[0]
+        pending = PendingCheck(plan.shards, plan.request_keys)
+        self.wakeups = wakeups
+        self._io = io
+        self._plan = plan
+        self._standby = Standby(io, plan.shards, rank, wakeups, pending)
+        self._timers = [_Timer(io, first, task) for task in plan.periodic]
+        self._log = FailureLog(f"{first.feature} {first.name!r}: flush", logger_of(first))
+        self._failed_passes = 0
+        self._recovering = False
+        self._next_progress = 0.0
+        self._worked_at = io.now()
+
+    @property
+    def leads(self) -> bool:
+        """Whether this is the flusher that does the work."""
+        return self._standby.leads
+
+    async def run(self, cancelled: Callable[[], bool]) -> None:
+        """Flush, stand by or sleep, until ``cancelled()`` or ``wakeups.stop()``."""
+
+        def stopped() -> bool:
+            return self.wakeups.stopped or cancelled()
+
+        state = await self._current_state()
+        stood_by = False
+        while not stopped():
+            leader = await self._standby.report(state)
+            if leader is not None and leader.state != State.BEHIND:
+                self._plan.stats.passes += 1
+                if leader.state == state == State.IDLE:
+                    self._plan.pressure.note_empty(self._io.now())
+                state = await self._standby.watch(leader)
+                stood_by = True
+                continue
+            if state is not State.IDLE:
+                await self._work(stopped)
+            elif not stood_by:  # A flusher that takes over has yet to check for changes.
+                await self._rest()
+            stood_by = False
+            state = await self._current_state()
+
+    async def resign(self) -> None:
+        """Let another flusher take the lead at once."""
+        if self.leads:
+            await self._standby.report(State.RESIGNED)
+
+    async def flush_last(self, within: float) -> int:
+        """Flush what is pending now, unless a dedicated flusher does. Return the items that failed.
+
+        Unlike a drain, this does not follow the later changes of other processes, or retry failures.
+        """
+        io = self._io
+        plan = self._plan
+        deadline = io.now() + within
+        if not await self._standby.has_work():
+            return 0
+        leader = await self._standby.report(State.RESIGNED)
+        if leader is not None and leader.rank == Rank.DEDICATED and leader.is_working:
+            return 0
+        left = 0
+        for number, shard in enumerate(plan.shards):
+            for items in batches(await all_dirty(io, shard), max_items(shard)):
+                finished = False
+                while not finished and io.now() < deadline:
+                    report = await plan.flush(number, items)
+                    if report.stuck:
+                        break
+                    finished = report.entries < max_changes(shard)
+                left += 0 if finished else len(items)
+        return left
+
+    async def _current_state(self) -> State:
+        pressure = self._plan.pressure
+        if not await self._standby.has_work():
+            pressure.note_empty(self._io.now())
+            self._log.succeeded()
+            self._failed_passes = 0
+            return State.IDLE
+        # A failure may be this process's own, so the other flushers must try too.
+        late = pressure.oldest > pressure.options.flush_delay + MAX_LAG
+        return State.BEHIND if late or self._log.failures else State.BUSY
+
+    async def _rest(self) -> None:
+        idle_for = self._io.now() - self._worked_at
+        if idle_for < _PERIODIC_LINGER:
+            await self._run_timers()
+        self._plan.stats.passes += 1
+        await self._standby.wait_for_work(idle_for)
+
+    async def _run_timers(self) -> None:
+        for timer in self._timers:
             await timer.run_if_due()
-        failures, totals = failure_log.failures, stats.done
-        shared = None if failed_passes else together
+
+    async def _work(self, stopped: Callable[[], bool]) -> None:
+        """Make one pass over the shards, and sleep until the next is due."""
+        io = self._io
+        plan = self._plan
+        await self._run_timers()
+        failures = self._log.failures
+        totals = plan.stats.done
+        together = None if self._failed_passes else plan.together
         wait, source_failed = await _flush_pass(
-            io, shards, flush, pressure, stopped, on_error, shared
+            io, plan.shards, plan.flush, plan.pressure, stopped, self._on_error, together
         )
-        stats.passes += 1
-        if failure_log.failures > failures:
-            failed_passes, recovering = failed_passes + 1, True
+        plan.stats.passes += 1
+        self._worked_at = io.now()
+        if self._log.failures > failures:
+            self._failed_passes += 1
+            self._recovering = True
             # Only the source needs the backoff. Writers are rejected while an old backlog waits.
-            backoff = _BACKOFF.delay(failed_passes, io.chance())
-            await io.sleep(backoff if source_failed else max(wait, 0.002))
-            continue
-        # An idle pass proves nothing, because a failed flush postpones its items.
-        flushed = stats.done != totals
-        if flushed or not pressure.dirty:
-            failure_log.succeeded()
-        failed_passes = 0
-        recovering = recovering and pressure.oldest > first.options.flush_delay + _PROGRESS_INTERVAL
-        if recovering and flushed and io.now() >= next_progress:
-            next_progress = io.now() + _PROGRESS_INTERVAL
+            if source_failed:
+                wait = _BACKOFF.delay(self._failed_passes, io.chance())
+        else:
+            self._failed_passes = 0
+            # A pass without a flush proves nothing, because a failed flush postpones its items.
+            if plan.stats.done != totals:
+                self._log.succeeded()
+                self._log_progress()
+        await self.wakeups.sleep(max(wait, 0.002))
+
+    def _on_error(self, error: Exception) -> None:
+        _count_failure(self._plan.stats, error)
+        self._log.failed(error)
+
+    def _log_progress(self) -> None:
+        first = self._plan.shards[0]
+        pressure = self._plan.pressure
+        self._recovering &= pressure.oldest > first.options.flush_delay + _PROGRESS_INTERVAL
+        if self._recovering and self._io.now() >= self._next_progress:
+            self._next_progress = self._io.now() + _PROGRESS_INTERVAL
             logger_of(first).info(
                 "%s %r: catching up; %d items are pending, the oldest for %.0f s",
                 first.feature,
@@ -135,7 +257,6 @@ async def flush_forever(
                 pressure.dirty,
                 pressure.oldest,
             )
-        await io.sleep(max(wait, 0.002))
 
 
 async def _flush_pass(
@@ -163,10 +284,10 @@ async def _flush_pass(
             await read_level(io, shards, pressure)
         except FencepostError as error:
             on_error(error)
-            return _IDLE_POLL, False
+            return _PASS_INTERVAL, False
     if failure is not None:  # The shards on the other nodes of a cluster are still flushed.
         on_error(failure)
-    next_pass, source_failed, finished = listed_at + _IDLE_POLL, False, []
+    next_pass, source_failed, finished = listed_at + _PASS_INTERVAL, False, []
     if together is not None:
         lists = {n: due.items for n, due in enumerate(due_lists) if not isinstance(due, Exception)}
         finished = await _flush_short_lists(shards, lists, together)

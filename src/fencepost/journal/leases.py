@@ -68,6 +68,12 @@ class Leases(Protocol):
         Other leases that are no longer live are deleted, except that of the holder ``keep``.
         """
 
+    async def extend(self, io: Port, own: Lease) -> bool:
+        """Prolong a live lease in one statement. Return false if it has ended or differs."""
+
+    async def epochs(self, io: Port, shards: int) -> dict[int, int] | None:
+        """Return the epoch of each shard in one statement, or None for a private database."""
+
     def release(self, holder: str) -> Coroutine[Any, Any, None] | None:
         """End a lease, and keep its row. For an async engine, return a coroutine that does so."""
 

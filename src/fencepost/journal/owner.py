@@ -1,6 +1,6 @@
 """Keep a journal, its Redis server and its database together.
 
-Each live process renews a lease in the database, and notes that renewal in the journal's record.
+Each process takes a lease in the database, and notes that in the journal's record.
 Three checks run whenever a process opens a shard.
 
 1. The record describes the journal's database. A process that cannot see a fresh renewal uses another
@@ -14,6 +14,11 @@ Three checks run whenever a process opens a shard.
 The first two checks give an early, clear error, but their evidence can be outdated. The third is
 atomic, so a change is never saved to another database than that of the process which accepted it.
 ``open_now`` protects the pending changes of a server whose leases have expired.
+
+One live lease keeps other servers out, so one process renews for all that use the same addresses.
+With ``pauses``, nobody renews while there are no calls and nothing is pending. Another server may
+then take the database. It must raise a shard's epoch to use it, so the first call after a pause
+compares the epochs. A write also waits for a lease.
 """
 
 from __future__ import annotations
@@ -30,7 +35,7 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost._core.script import Script, load_script
 from fencepost._core.text import printable
-from fencepost.errors import ConfigMismatch
+from fencepost.errors import ConfigMismatch, Overloaded
 from fencepost.journal.leases import (
     LEASE_TIME,
     RENEWAL_INTERVAL,
@@ -43,6 +48,7 @@ from fencepost.journal.leases import (
 from fencepost.journal.presence import Presence
 from fencepost.journal.protocol import (
     ERA,
+    PendingCheck,
     Shard,
     ShardEpoch,
     ensure_open,
@@ -51,9 +57,13 @@ from fencepost.journal.protocol import (
     read_record,
     retries_exhausted,
 )
+from fencepost.wire.retry import with_fallback
 
 BIND: Final[Script[bytes]] = load_script(__package__, "bind", lambda reply: reply[0])
 SET_OWNER: Final[Script[bytes]] = load_script(__package__, "set_owner", lambda reply: reply[0])
+_COVERED: Final = LEASE_TIME / 2  # A renewal that follows within this time finds the lease live.
+_IDENTIFY_INTERVAL: Final = 60.0  # A failover can change the database's names.
+_RESUME_WAIT: Final = 2.0
 _MAX_NAMES: Final = 200
 _POLL_DELAYS: Final = (0.01, 0.02, 0.05, 0.1, 0.2, 0.4, 0.6, 0.6)
 
@@ -83,6 +93,12 @@ class Owner:
         presence: Detects the other processes, and runs renewals.
         bind_script: Tests substitute a mutant.
         epochs: The object's known epochs. They are reset if another server takes the database.
+        pauses: Whether renewals stop while the journal is unused.
+
+    Attributes:
+        used: Whether there was a call or a flush since the last regular renewal.
+        read_until: The time from which a read must call ``resume`` first.
+        write_until: The same for a write.
     """
 
     shards: Sequence[Shard]
@@ -90,6 +106,15 @@ class Owner:
     presence: Presence
     bind_script: Script[bytes] = BIND
     epochs: MutableSequence[ShardEpoch | None] = field(default_factory=list)
+    pauses: bool = False
+    used: bool = field(default=False, init=False)
+    read_until: float = field(default=math.inf, init=False)
+    write_until: float = field(default=math.inf, init=False)
+    _lapsed: bool = field(default=False, init=False)
+    _resuming_until: float = field(default=-math.inf, init=False)
+    _identify_at: float = field(default=-math.inf, init=False)
+    _own: Lease | None = field(default=None, init=False)
+    _renews_for_others: bool = field(default=False, init=False)
     _database: Database = field(default=Database("", "", ()), init=False)
     _renew_at: float = field(default=-math.inf, init=False)
     _refresh_at: float = field(default=-math.inf, init=False)
@@ -120,8 +145,106 @@ class Owner:
 
     async def refresh(self, io: Port) -> None:
         """Renew the lease if that is overdue. This restarts renewals after a fork or on a new loop."""
+        self.used = True
         if io.now() >= self._refresh_at:
-            await self.renew(io)
+            await self.keep(io)
+
+    async def keep(self, io: Port) -> None:
+        """Do the regular renewal, unless another process does it or the journal is unused."""
+        self._refresh_at = io.now() + _COVERED
+        self._lapsed |= io.now() >= self.write_until
+        needed = self.used or not self.pauses
+        self.used = False
+        if self.leases is None or not self._admitted_as or (self._lapsed and not needed):
+            return
+        with contextlib.suppress(Exception):  # The next flush reports any lasting failure.
+            started = io.now()
+            if not await self._another_renews(io):
+                if not (needed or await PendingCheck(self.shards).any(io)):
+                    return
+                await self._renew_for_all(io, self.leases)
+            if self._lapsed:
+                await self._compare_epochs(io)
+                self._lapsed = False
+            self._cover(started)
+
+    async def resume(self, io: Port, *, write: bool) -> None:
+        """Check the pairing after a pause. If it has changed, the caller opens its shard again.
+
+        An unreachable database does not fail the call, as it would not have without the pause.
+        """
+        while io.now() < self._resuming_until:  # Concurrent callers share the check.
+            await io.sleep(0.005)
+        if io.now() < (self.write_until if write else self.read_until):
+            return
+        self._resuming_until = io.now() + _RESUME_WAIT
+        self.used = True
+        try:
+            if write:
+                await self.keep(io)
+                self._cover(io.now())
+            else:
+                with contextlib.suppress(Exception):
+                    await self._compare_epochs(io)
+                self.read_until = io.now() + _COVERED
+                self.presence.renew_soon()
+        finally:
+            self._resuming_until = -math.inf
+
+    async def hand_over(self, io: Port) -> None:
+        """Ask the other processes to renew, if they rely on this lease, which is about to end."""
+        if self._renews_for_others:
+            self._renews_for_others = False
+            with with_fallback():
+                await io.run(commands.delete(self._renewer_key()))
+                await self.presence.notify(io, self._channel(_Record(self._admitted_as)))
+
+    def _cover(self, since: float) -> None:
+        if self.pauses:
+            self.read_until = self.write_until = since + _COVERED
+
+    def _renewer_key(self) -> str:
+        """Name the key that holds the renewing process of those with the same two addresses."""
+        route = digest(f"{self._own and self._own.address} {self._database.address}")
+        return f"{self.shards[0].keys.epoch_record}:renewer:{route}"
+
+    async def _another_renews(self, io: Port) -> bool:
+        call = commands.get_text(self._renewer_key())
+        call.fallback = True
+        return await io.run(call) not in (None, self._own and self._own.holder)
+
+    async def _renew_for_all(self, io: Port, leases: Leases) -> None:
+        renewed = io.now() < self._identify_at and await self._extend(io, leases)
+        if not renewed:
+            self._own = self._own and self._own._replace(live=False)
+            await self._admit(io, leases, renewal=True)
+        if self._own is not None and self._own.live:
+            self._renews_for_others = True
+            key = self._renewer_key()
+            with contextlib.suppress(Overloaded):  # On a full server, each process renews.
+                await io.run(commands.raw("SET", key, self._own.holder, "PX", int(_COVERED * 1000)))
+
+    async def _extend(self, io: Port, leases: Leases) -> bool:
+        """Renew with one statement, if the lease is live and nothing has changed."""
+        seen, current = await self._read(io)
+        own = (await self._own_lease(io))._replace(renewed=current.renewed + 1)
+        if current.id != self._admitted_as or not await leases.extend(io, own):
+            return False
+        self._own = own
+        record = msgspec.structs.replace(current, holder=own.holder, renewed=own.renewed)
+        key = self.shards[0].keys.epoch_record
+        await io.run(SET_OWNER((key,), (seen, msgspec.json.encode(record))))
+        return True
+
+    async def _compare_epochs(self, io: Port) -> None:
+        stored = await self.leases.epochs(io, len(self.shards)) if self.leases else None
+        for number, known in enumerate(self.epochs):
+            if stored is not None and known and stored.get(number) != int(known.epoch):
+                self.close_shards()
+
+    async def _own_lease(self, io: Port) -> Lease:
+        server = (await read_record(io, self.shards[0])).server
+        return self.presence.lease(server, digest(self._database.identity))
 
     async def renew(self, io: Port) -> None:
         """Renew the lease, and record the database's names again. A failover can change one."""
@@ -179,6 +302,8 @@ class Owner:
                 if not current.id:
                     await self._lease(io, leases, current, store=True)
                 return ""
+            if renewal and lease is None and await self._sees(io, leases, current) is False:
+                self.close_shards()  # The database was reset or restored, which an opening reports.
             record = await self._next_record(io, current, force)
             if lease is None and (due or record.id != current.id):
                 lease = await self._lease(io, leases, current, store=True)
@@ -190,6 +315,9 @@ class Owner:
                 if due:
                     self._renew_at = io.now() + RENEWAL_INTERVAL
                     self._refresh_at = io.now() + LEASE_TIME / 2
+                    self._identify_at = io.now() + _IDENTIFY_INTERVAL
+                    if not any(self.epochs):  # It knows no epoch that could be outdated.
+                        self._cover(io.now())
                 self.presence.join(self._channel(record), self)
                 return record.id
         raise retries_exhausted(first, "opening the journal")
@@ -199,8 +327,7 @@ class Owner:
     ) -> Lease | None:
         """Reject another server's database. With ``store``, return the renewed lease if possible."""
         shard = self.shards[0]
-        server = (await read_record(io, shard)).server
-        own = self.presence.lease(server, digest(self._database.identity))
+        own = await self._own_lease(io)
         own = own._replace(renewed=current.renewed)  # A renewal is newer even if a clock is behind.
 
         async def attempt(peer: str) -> Lease | None:
@@ -214,6 +341,8 @@ class Owner:
             peer = await self._await_renewal(io, leases, current)
             found = await attempt(peer) if peer else found
         if found is None or found.holder == own.holder:
+            if store:
+                self._own = own._replace(live=found is not None)
             return found
         error = ConfigMismatch(
             f"{shard.feature} {shard.name!r}: this process uses the server {printable(own.address)}, "

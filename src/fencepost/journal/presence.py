@@ -4,7 +4,8 @@ Each process subscribes to a channel, and ``PUBLISH`` counts the subscribers. A 
 soon as its process is killed, and it lasts while its process is paused.
 
 Processes of other servers cannot see that channel, so each client also holds a lease in the database.
-One thread renews all leases of a process, regularly and when a message on the channel asks for it.
+One thread renews all leases of a process, when a message on the channel asks for it and as
+``Owner.keep`` describes.
 """
 
 from __future__ import annotations
@@ -34,12 +35,16 @@ LOCAL_HOSTS: Final = ("", "localhost", "127.0.0.1", "::1")
 _RELEASE_TIMEOUT: Final = 2.0
 
 
-class _Client(Protocol):
+class JournalClient(Protocol):
+    """The members of a client that a journal uses."""
+
     endpoint: Endpoint
     closers: dict[object, Callable[[], None]]
 
     @property
     def port(self) -> Port: ...
+    @property
+    def closed(self) -> bool: ...
     @property
     def location(self) -> str: ...
     @property
@@ -48,6 +53,8 @@ class _Client(Protocol):
 
 class _Owner(Protocol):
     async def renew(self, io: Port) -> None: ...
+    async def keep(self, io: Port) -> None: ...
+    async def hand_over(self, io: Port) -> None: ...
     def close_shards(self) -> None: ...
 
 
@@ -59,6 +66,7 @@ class _Holder:
         self.leases = leases
         self.loop: asyncio.AbstractEventLoop | None = None
         self._released = threading.Event()
+        self._closed: list[Presence] = []
         _holders.add(self)
 
     def __call__(self) -> None:
@@ -66,6 +74,7 @@ class _Holder:
         for presence in list(_in_this_process):
             if presence.holder is self:
                 presence.close()
+                self._closed.append(presence)
         # The thread orders this after a renewal in flight, and limits the wait for the database.
         _to_release.append(self)
         with contextlib.suppress(RuntimeError):  # No thread may be available.
@@ -73,6 +82,8 @@ class _Holder:
             self._released.wait(_RELEASE_TIMEOUT)
 
     def release(self) -> None:
+        while self._closed:
+            self._closed.pop().hand_over()
         with contextlib.suppress(Exception):  # The lease then expires.
             if result := self.leases.release(self.token):
                 self.run(result)
@@ -91,7 +102,7 @@ class _Holder:
 class Presence:
     """The subscription and the renewals of one journal object. They end with it or its client."""
 
-    def __init__(self, client: _Client, leases: Leases | None) -> None:
+    def __init__(self, client: JournalClient, leases: Leases | None) -> None:
         self._client, self._leases = client, leases
         self._subscriber: Subscriber | None = None
         self._unsubscribe: weakref.finalize[..., Presence] | None = None
@@ -100,6 +111,7 @@ class Presence:
         self.channel = ""
         self.flushers = 0
         self.renew_at = 0.0
+        self.requested = False
         after_fork(self._close_shards)  # A child needs a lease of its own.
 
     def lease(self, server: str, database: str) -> Lease:
@@ -160,9 +172,24 @@ class Presence:
     def renew(self) -> None:
         """Renew the lease. This runs in the renewal thread."""
         self.renew_at = clock() + RENEWAL_INTERVAL
+        requested = self.requested
+        self.requested = False
         if self.holder in _holders and self.holder and self._owner:
+            renew = self._owner.renew if requested else self._owner.keep
             with contextlib.suppress(Exception):  # The event loop is blocked or has ended.
-                self.holder.run(self._owner.renew(self._client.port))
+                self.holder.run(renew(self._client.port))
+
+    def renew_soon(self) -> None:
+        """Run the regular renewal now, in the background."""
+        self._note_loop()
+        self.renew_at = 0.0
+        _renewer.wake()
+
+    def hand_over(self) -> None:
+        """Have other processes renew if they rely on this lease. This runs in the renewal thread."""
+        if self.holder and self._owner:
+            with contextlib.suppress(Exception):  # They notice at their next regular renewal.
+                self.holder.run(self._owner.hand_over(self._client.port))
 
     @contextlib.contextmanager
     def flushing(self) -> Iterator[None]:
@@ -205,6 +232,7 @@ class Presence:
 def _renewal_request(reference: weakref.ref[Presence]) -> Callable[[], None]:
     def request() -> None:
         if (presence := reference()) is not None:
+            presence.requested = True
             presence.renew_at = 0.0
             _renewer.wake()
 

@@ -479,6 +479,32 @@ def read_dirty(shard: Shard, limit: int) -> Call[list[str]]:
     return Call("zrange", words, lambda reply: [*map(bytes.decode, reply)], resend=True)
 
 
+class PendingCheck:
+    """Checks whether any shard has pending changes, or whether one of the ``other_keys`` exists."""
+
+    def __init__(self, shards: Sequence[Shard], other_keys: Sequence[str] = ()) -> None:
+        self._keys = [*(shard.keys.due for shard in shards), *other_keys]
+        self._groups = [*batches(self._keys, MAX_BATCH)]
+
+    @property
+    def commands(self) -> int:
+        """The commands per check: usually one, but one per key on a cluster."""
+        return len(self._groups)
+
+    async def any(self, io: Port) -> bool:
+        """Run the check in one round trip."""
+        calls = [commands.read("EXISTS", *keys) for keys in self._groups]
+        for call in calls:
+            call.fallback = True
+        try:
+            return any(await io.all(calls))
+        except (ServerError, Refused) as error:
+            if self.commands == len(self._keys) or "slot" not in str(error).lower():
+                raise
+        self._groups = [[key] for key in self._keys]
+        return await self.any(io)
+
+
 async def dirty_items(io: Port, shard: Shard, limit: int = 1000) -> list[str]:
     """Return up to ``limit`` items with pending changes, whether or not they are due."""
     return await io.run(read_dirty(shard, limit))

@@ -73,6 +73,12 @@ class LikeOptions:
         trust_count: Whether an item shows its count column. Otherwise the rows of an item up
             to ``full_max`` are counted, which hides a column that has drifted but costs the database
             more. The default is False, or True with ``defaults="0.5"``.
+        auto_flush: Whether a process that likes or reads starts a flusher by itself. That flusher
+            stands by while another one works, and flushes once more when the client closes or the
+            process exits. The default is False, or True with ``defaults="0.8"``.
+        pause_when_idle: Whether the lease that pairs Redis with the database may end while there are no
+            calls and nothing is pending, so that an idle site sends no SQL. The default is False, or
+            True with ``defaults="0.8"``.
         flush_delay: The delay from an item's first pending change to its flush.
         claim_time: How long a crashed flusher delays the items that it claimed.
         dead_letter_after: How long a change that a working database rejects is retried before it
@@ -144,6 +150,8 @@ class LikeOptions:
     durability: Durability = option.choice("behind", DURABILITIES)
     list_pending: bool | None = option.choice(None)
     keep_warm: bool = option.choice(False)
+    auto_flush: bool | None = option.choice(None)
+    pause_when_idle: bool | None = option.choice(None)
     load_limit: Seconds = option.alias("load_timeout")
 
     @property

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Connection, Engine, delete, select, update
+from sqlalchemy import Connection, Engine, Float, delete, literal_column, select, update
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
 from sqlalchemy.util import greenlet_spawn
@@ -27,7 +27,7 @@ from fencepost.journal.leases import LEASE_TIME, Database, Lease, rival
 from fencepost.journal.presence import LOCAL_HOSTS
 from fencepost.sql import dialects, failures
 from fencepost.sql.fence import fences, leases
-from fencepost.sql.transactions import Work, transact, transact_async
+from fencepost.sql.transactions import Work, autocommit, autocommit_async, transact, transact_async
 
 _POSTGRES: Final = (
     "SELECT current_database(), current_setting('port'), current_schema(), "
@@ -35,10 +35,11 @@ _POSTGRES: Final = (
     "has_function_privilege(to_regproc('pg_control_system')::oid, 'EXECUTE')"
 )
 _NOW_MS: Final = {
-    "postgresql": "SELECT extract(epoch FROM clock_timestamp()) * 1000",
-    "sqlite": "SELECT (julianday('now') - 2440587.5) * 86400000",
+    "postgresql": "extract(epoch FROM clock_timestamp()) * 1000",
+    "sqlite": "(julianday('now') - 2440587.5) * 86400000",
 }
-_MYSQL_NOW_MS: Final = "SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) / 1000"
+_MYSQL_NOW_MS: Final = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) / 1000"
+_EXPIRY_MARGIN_MS: Final = 2000
 _VALUES: Final = ["address", "server", "database_id", "renewed_ms", "expires_ms"]
 
 
@@ -81,6 +82,40 @@ class SqlLeases:
         write = self._writing(partial(self._renew, own, peer, keep))
         return None if self._private else await io.call(write)
 
+    async def extend(self, io: Port, own: Lease) -> bool:
+        """Prolong a live lease in one statement. Return false if it has ended or differs."""
+        clock = _NOW_MS.get(self.engine.dialect.name, _MYSQL_NOW_MS)
+        now = literal_column(f"round({clock})", Float())
+        row = update(leases).filter_by(
+            scope=self.scope, holder=own.holder, server=own.server, database_id=own.database
+        )
+        # A lease that is about to expire needs the lock of `renew`, because a rival may be reading it.
+        statement = row.where(leases.c.expires_ms > now + _EXPIRY_MARGIN_MS).values(
+            renewed_ms=own.renewed, expires_ms=now + int(LEASE_TIME * 1000)
+        )
+
+        def work(connection: Connection) -> int:
+            return connection.execute(statement).rowcount
+
+        if self._private:
+            return False
+        if self.engine.dialect.name == "sqlite":
+            return bool(await io.call(self._writing(work)))
+        return bool(await io.call(self._transaction(partial(self._if_usable, work), single=True)))
+
+    async def epochs(self, io: Port, shards: int) -> dict[int, int] | None:
+        """Return the epoch of each shard in one statement, or None for a private database."""
+        # Like stores and write-behind gates name their shards differently.
+        numbers = {f"{self.scope}:{number:03d}": number for number in range(shards)}
+        numbers |= {f"{self.scope}/{number}": number for number in range(shards)}
+        query = select(fences.c.scope, fences.c.epoch).where(fences.c.scope.in_(numbers))
+
+        def work(connection: Connection) -> dict[int, int]:
+            return {numbers[scope]: epoch for scope, epoch in connection.execute(query)}
+
+        single = self.engine.dialect.name != "sqlite"
+        return None if self._private else await io.call(self._transaction(work, single=single))
+
     def release(self, holder: str) -> Any:
         """End a lease, and keep its row. For an async engine, return a coroutine that does so."""
         row = update(leases).where(leases.c.scope == self.scope, leases.c.holder == holder)
@@ -88,7 +123,9 @@ class SqlLeases:
         end = self._writing(lambda connection: connection.execute(row.values(expires_ms=0)).close())
         return None if self._private else end()
 
-    def _transaction(self, work: Work[Any], *, write: bool = False) -> Callable[[], Any]:
+    def _transaction(
+        self, work: Work[Any], *, write: bool = False, single: bool = False
+    ) -> Callable[[], Any]:
         if self._file and not os.path.exists(self._file):  # Connecting would create it again.
             raise Unavailable(f"the database file {self._file} no longer exists")
         engine, pool = self.engine, self.engine.pool
@@ -104,12 +141,14 @@ class SqlLeases:
 
         def run() -> Any:
             try:
-                return transact(engine, work, write=write)
+                return autocommit(engine, work) if single else transact(engine, work, write=write)
             finally:
                 close_leftovers()
 
         async def run_async() -> Any:
             try:
+                if single:
+                    return await autocommit_async(engine, work)
                 return await transact_async(engine, work, write=write)
             finally:
                 await greenlet_spawn(close_leftovers)
@@ -142,7 +181,7 @@ class SqlLeases:
 
     def _read(self, connection: Connection) -> tuple[int, list[Lease]]:
         clock = _NOW_MS.get(connection.dialect.name, _MYSQL_NOW_MS)
-        now = int(connection.exec_driver_sql(clock).scalar_one())
+        now = int(connection.exec_driver_sql(f"SELECT {clock}").scalar_one())
         rows = select(leases.c.holder, *leases.c[tuple(_VALUES)])
         found = connection.execute(rows.where(leases.c.scope == self.scope, leases.c.holder != ""))
         return now, [Lease._make((*row[:-1], row.expires_ms > now)) for row in found]

@@ -11,7 +11,7 @@ from fencepost.journal.presence import Presence
 from fencepost.journal.protocol import Shard
 
 
-def owner_of(shards: Sequence[Shard], client: Any) -> Owner:
+def owner_of(shards: Sequence[Shard], client: Any, *, pauses: bool = False) -> Owner:
     """Return the check for a journal. It does nothing unless the store has an SQLAlchemy engine."""
     engine, leases = getattr(shards[0].store, "engine", None), None
     engine_type = getattr(sys.modules.get("sqlalchemy"), "Engine", ())
@@ -19,4 +19,11 @@ def owner_of(shards: Sequence[Shard], client: Any) -> Owner:
         from fencepost.sql.leases import SqlLeases
 
         leases = SqlLeases(engine, shards[0].shard_id.scope, client.location)
-    return Owner(shards, leases, Presence(client, leases))
+    return Owner(shards, leases, Presence(client, leases), pauses=pauses)
+
+
+def allows_background_work(store: Any) -> bool:
+    """Return false if other threads cannot share the store's database, as with SQLite in memory."""
+    pool = getattr(getattr(store, "engine", None), "pool", None)
+    pools = sys.modules.get("sqlalchemy.pool")
+    return pools is None or not isinstance(pool, pools.StaticPool | pools.SingletonThreadPool)

@@ -121,3 +121,64 @@ def test_control_without_leases_both_servers_write(scratch):
 
 def test_control_an_overtaken_like_is_skipped_as_a_repetition(scratch):
     found(explore(scenario(expires=True, store_type=ModelLikes), server=scratch), "dropped")
+
+
+class PausingTable(LeaseTable):
+    def __init__(self, store):
+        super().__init__(rival)
+        self.store = store
+
+    async def extend(self, io, own):
+        return False
+
+    async def epochs(self, io, shards):
+        return {0: await io.call(self.store.epoch, ShardId("likes:l", 0, 1))}
+
+    def end(self, holder):
+        self.state = tuple(lease for lease in self.state if lease.holder != holder)
+
+
+def paused_site(*, resumes):
+    """A site's lease ends while it is idle. A process of another server may come and go.
+
+    The store does not rescue overtaken changes, so only the check after the pause protects them.
+    """
+    store = ModelLikes({"post": []})
+    table = PausingTable(store)
+
+    async def process(server, io):
+        shard = Shard(
+            "l",
+            keys.like_shard(server, "l", 0),
+            ShardId("likes:l", 0, 1),
+            store,
+            LikeOptions(shards=1, rounds=4),
+            shared_open=lambda: open_now(io, shard, bind=owner.bind),
+        )
+        owner = Owner([shard], table, Process(server), epochs=shard.epochs, pauses=True)
+        await shard.open(io)
+        if server == "site":
+            await io.call(table.end, server)
+            owner.write_until = -1
+            if resumes:
+                await owner.resume(io, write=True)
+        await state.set_like(io, shard, "post", server, True)
+        await flush.flush_items(io, shard, ["post"])
+        await io.call(table.end, server)
+        return "saved"
+
+    def final(view):
+        saved = {name for name in actors if view.results.get(name) == "saved"}
+        lost = saved - store.state.item("post").likers
+        return "a flush dropped an acknowledged like" if lost else None
+
+    actors = {name: partial(process, name) for name in ("site", "visitor")}
+    return Scenario(actors=actors, cells=[store, table], final=final)
+
+
+def test_no_like_is_dropped_after_a_pause(scratch):
+    clean(explore(paused_site(resumes=True), server=scratch))
+
+
+def test_control_a_like_is_dropped_without_the_check_after_a_pause(scratch):
+    found(explore(paused_site(resumes=False), server=scratch), "dropped")

@@ -2,7 +2,7 @@
 -- KEYS   epoch_record {shard}:E, entry {shard}:key:v, lease {shard}:key:l, meta {shard}:key:m,
 --        intents {shard}:key:w, journal {shard}:key:j, due {shard}:Q, since {shard}:D, dead_letters {shard}:X
 -- ARGV   epoch, key, value, fresh_ms, ttl_ms, delay_ms, remember_ms, cached
--- needs: opened, now, due_time, is_positive_int, newest_revision, notify, revoke
+-- needs: opened, now, due_time, wake, is_positive_int, newest_revision, notify, revoke
 -- ->     CLOSED epoch     the shard is not open at this epoch
 -- ->     PUT version      epoch.sequence, which orders the writes
 local epoch_record, entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
@@ -28,7 +28,10 @@ if redis.call('HDEL', journal, 'tries') == 1 then scheduled = false end
 if cached ~= '' then value = cached end
 -- The entry has no TTL until the value is saved.
 redis.call('SET', entry, value)
-if not scheduled then redis.call('ZADD', due, due_time(now(), delay_ms), key) end
+if not scheduled then
+  redis.call('ZADD', due, due_time(now(), delay_ms), key)
+  wake(due)
+end
 redis.call('ZADD', since, 'NX', now(), key)
 redis.call('HDEL', dead_letters, key)
 -- An earlier load has read an older value and must not publish it after the save.

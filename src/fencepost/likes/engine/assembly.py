@@ -70,11 +70,12 @@ class LikeEngine:
             send_split=PageBatcher(shards.all).put if waits.is_async else None,
         )
         self.source = source = SqlReads(shards, self.cache, waits)
-        self.flushing = Flushing(shards, source, waits)
+        self.flushing = Flushing(client, shards, source, waits)
         self.sweeper = Sweeper(shards.all, source.loader.budget, waits)
+        self.flushing.flushers.companions.append(self.sweeper)
         fallback = ReadFallback(shards, source, client.endpoint)
         accesses = Accesses(client, name, merges=waits.is_async)
-        self._reader = Reader(shards, self.cache, source, fallback, accesses, waits)
+        self._reader = Reader(shards, self.cache, source, fallback, self.flushing, accesses, waits)
         self._writer = Writer(shards, source, self.flushing, accesses, waits)
         self.transaction: InTransaction | None = None
         if caller is not None:
@@ -84,7 +85,7 @@ class LikeEngine:
         self.reader: StatusReader = self.transaction or self._reader
         self.writer: LikeWriter = self.transaction or self._writer
         self._wrappers: list[Callable[[LikeEngine], LikeWriter]] = []
-        self.lists = Lists(shards, self.reader, self.transaction, fallback, waits)
+        self.lists = Lists(shards, self.reader, self.transaction, fallback, self.flushing, waits)
         self.maintenance = Maintenance(shards, source, client.health, waits)
         self.deletions = DeletionCleanup(shards, self.maintenance, client.health, waits.io)
 

@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
+from fencepost._context import ClientContext
 from fencepost._core.port import Port
-from fencepost.errors import FencepostError, Unavailable
-from fencepost.journal.background import Work
-from fencepost.journal.backpressure import Backpressure, read_level
-from fencepost.journal.flusher import FlushStats, Periodic, drain_all, flush_forever
+from fencepost.errors import Unavailable
+from fencepost.journal.background import Flushers
+from fencepost.journal.backpressure import Backpressure
+from fencepost.journal.flusher import FlushPlan, FlushStats, Periodic, drain_all
 from fencepost.journal.throttle import Throttle
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import Waits
 from fencepost.likes.protocol import committer, marks
 from fencepost.likes.protocol.flush import FlushReport, flush_items
-from fencepost.likes.protocol.requests import serve
+from fencepost.likes.protocol.requests import requests_key, serve
+from fencepost.sql.owner import allows_background_work
 from fencepost.wire.retry import with_fallback
 
 R = TypeVar("R")
@@ -34,9 +35,12 @@ class Flushing:
         stats: What this process has flushed.
         pressure: This process's view of the backlog.
         throttle: Delays likes while a busy flusher is behind.
+        flushers: Starts and stops the flushers.
     """
 
-    def __init__(self, shards: ShardSet, source: SqlReads, waits: Waits) -> None:
+    def __init__(
+        self, client: ClientContext, shards: ShardSet, source: SqlReads, waits: Waits
+    ) -> None:
         options = shards.options
         self.shards = [replace(shard, waits_for_locks=False) for shard in source.shards]
         self.shares_commits = shards.supports("commit_many", "snapshot_many")
@@ -49,6 +53,9 @@ class Flushing:
         self._owner = shards.owner
         self._waits = waits
         self._io = waits.io
+        automatic = bool(options.auto_flush) and allows_background_work(shards.store)
+        self.flushers = Flushers(client, self._plan(), shards.owner, automatic=automatic)
+        self.pressure.attended = automatic
 
     def count(self, report: FlushReport) -> None:
         """Add a flush to ``stats``."""
@@ -57,9 +64,17 @@ class Flushing:
     async def poll_backlog(self, io: Port) -> None:
         """Update ``pressure`` if that is due."""
         if io.now() >= self.pressure.next_poll:
-            # The poll reaches every node, but only the caller's own request may fail or delay it.
-            with contextlib.suppress(FencepostError), with_fallback():
-                await read_level(io, self.shards, self.pressure)
+            with with_fallback():  # A cluster node that is down must not delay the caller.
+                await self.pressure.poll_for_writer(io, self.shards)
+
+    async def note_call(self, *, write: bool) -> None:
+        """Keep the journal's lease alive, and check the pairing if this call ends a pause."""
+        owner = self._owner
+        owner.used = True
+        if self._io.now() >= (owner.write_until if write else owner.read_until):
+            caller = self._waits.caller
+            if caller is None or not caller.blocks_reads():  # Otherwise the next renewal checks.
+                await owner.resume(self._waits.request_io, write=write)
 
     async def flush(self, number: int, items: Sequence[str]) -> FlushReport:
         """Save items of one shard."""
@@ -76,8 +91,7 @@ class Flushing:
         await self._owner.refresh(self._io)
         return reports
 
-    def loop(self) -> Work:
-        """Return the work of a flusher."""
+    def _plan(self) -> FlushPlan:
         io = self._io
         shards = self._waiting_shards
         periodic = (
@@ -87,8 +101,10 @@ class Flushing:
             ),
         )
         together = self.flush_together if self.shares_commits else None
-        loop = partial(flush_forever, periodic=periodic, together=together)
-        return partial(loop, io, shards, self.flush, self.stats, self.pressure)
+        requests = [requests_key(shards[0].keys)]
+        return FlushPlan(
+            shards, self.flush, self.stats, self.pressure, periodic, together, requests
+        )
 
     async def drain(self, within: float) -> int:
         """Flush all pending changes. Return the number of items left after ``within`` seconds."""

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from fencepost.likes.engine.fallback import ReadFallback
+from fencepost.likes.engine.flushing import Flushing
 from fencepost.likes.engine.reader import StatusReader
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.transactions import InTransaction
@@ -35,6 +36,7 @@ class Lists:
         reader: StatusReader,
         transaction: InTransaction | None,
         fallback: ReadFallback,
+        flushing: Flushing,
         waits: Waits,
     ) -> None:
         self._shards = shards
@@ -42,6 +44,7 @@ class Lists:
         self._reader = reader
         self._transaction = transaction
         self._fallback = fallback
+        self._flushers = flushing.flushers
         self._io = waits.request_io
 
     async def likers(self, item: Any, limit: int, after: str | None) -> Page[Id]:
@@ -52,6 +55,7 @@ class Lists:
 
         async def overlay() -> dict[Id, bool]:
             await self._shards.check_format(io, [key])
+            self._flushers.ensure()
             return await lists.overlay(io, self._shards.all[number], key)
 
         pending = await self._fallback.journal(io, overlay) or {}

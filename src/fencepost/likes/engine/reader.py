@@ -11,6 +11,7 @@ from uuid import UUID
 from fencepost.errors import UnknownItem
 from fencepost.likes.engine.accesses import Accesses
 from fencepost.likes.engine.fallback import FAILURES, PageStatuses, ReadFallback
+from fencepost.likes.engine.flushing import Flushing
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import Waits
@@ -39,6 +40,7 @@ class Reader:
         cache: CacheReader,
         source: SqlReads,
         fallback: ReadFallback,
+        flushing: Flushing,
         accesses: Accesses,
         waits: Waits,
     ) -> None:
@@ -46,6 +48,7 @@ class Reader:
         self._cache = cache
         self._pages = PageReader(shards.all, cache, source)
         self._fallback = fallback
+        self._flushing = flushing
         self._accesses = accesses
         self._io = waits.request_io
         self._served = 0
@@ -69,12 +72,14 @@ class Reader:
             ids = [*filter(self._shards.is_possible, ids)]
             located = self._cache.locate(ids)
         self._accesses.count_reads(located)
+        await self._flushing.note_call(write=False)
         statuses: PageStatuses = ()
         is_hit = False
         error: Exception | None = self._fallback.recent_refusal(io)
         if error is None:
             try:
                 statuses, is_hit = await self._pages.read(io, located, user_key, charge)
+                self._flushing.flushers.ensure()  # A killed process may have left changes.
             except FAILURES as failure:
                 error = failure
         if error is not None:

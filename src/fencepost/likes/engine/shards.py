@@ -58,7 +58,7 @@ class ShardSet:
         self._checking_all_shards = False
         self._upgrade_logged = False
         self.all = self._make_shards()
-        self.owner = owner_of(self.all, client)
+        self.owner = owner_of(self.all, client, pauses=bool(options.pause_when_idle))
         self.owner.epochs = self.epochs
 
     def _make_shards(self) -> list[Shard]:

@@ -94,8 +94,10 @@ class Writer:
         pressure = flushing.pressure
         if flushing.throttle.active and durability != "committed":
             await flushing.throttle.pause(io)
+        await flushing.note_call(write=True)
         if shard.known is None:
             await shard.open(io)
+        flushing.flushers.ensure(changed=True)  # The call may be rejected, or lose its reply.
         # The level is nearly always CALM, which is falsy. That avoids slow enum lookups.
         if pressure.level and pressure.level is Level.REFUSE:
             await flushing.poll_backlog(io)
@@ -115,6 +117,7 @@ class Writer:
                     raise
                 sheds += 1
 
+        flushing.flushers.ensure(changed=True)  # That flusher's event loop may have ended since.
         self._sets += 1
         if result.changed:
             self._changes += 1

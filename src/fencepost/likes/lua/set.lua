@@ -113,8 +113,10 @@ if journalled then
   if format == '2' then write_head(head, epoch, cached, lifetime) end
 end
 if pending and not scheduled then
-  -- needs: due_time
+  -- needs: due_time, wake
   redis.call('ZADD', due, due_time(at, delay_ms), item)
   redis.call('ZADD', since, 'NX', at, item)
+  local commits_itself = ARGV[#ARGV - 1]:sub(2) == '?' -- Such a caller needs no flusher.
+  if not commits_itself then wake(due) end
 end
 return table.concat(answers, ',')

@@ -40,7 +40,8 @@ class _Reply(msgspec.Struct):
     error: str = ""
 
 
-def _key(first: LikeShard) -> str:
+def requests_key(first: LikeShard) -> str:
+    """Return the key of the waiting requests, given the keys of shard 0."""
     return f"{first.epoch_record}:requests"
 
 
@@ -57,7 +58,7 @@ async def send(io: Port, first: LikeShard, action: Action, pair: tuple[str, str]
         Unavailable: No flusher took the request. Nothing was changed.
         OutcomeUnknown: The flusher failed or has not finished.
     """
-    key, request_id, deadline = _key(first), io.token(), io.now() + TIMEOUT
+    key, request_id, deadline = requests_key(first), io.token(), io.now() + TIMEOUT
     request = _Request(action, pair, await _server_ms(io) + TIMEOUT * 1000)
     await io.run(commands.raw("HSET", key, request_id, msgspec.json.encode(request)))
     await io.run(commands.raw("PEXPIRE", key, _TTL_MS))
@@ -78,7 +79,7 @@ async def send(io: Port, first: LikeShard, action: Action, pair: tuple[str, str]
 
 async def serve(io: Port, shards: Sequence[Shard]) -> None:
     """Run the waiting requests."""
-    key = _key(shards[0].keys)
+    key = requests_key(shards[0].keys)
     for request_id, stored in (await io.run(commands.hgetall(key))).items():
         with contextlib.suppress(msgspec.DecodeError):  # It is meant for a newer version.
             request = msgspec.json.decode(stored, type=_Request)

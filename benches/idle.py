@@ -1,0 +1,94 @@
+"""What the web workers of a site cost while nobody visits. Each has served a page and a like."""
+
+from __future__ import annotations
+
+import contextlib
+import multiprocessing
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from multiprocessing.connection import Connection
+
+import redis
+import sqlalchemy as sa
+
+from benches.database import like_store, postgres
+from benches.rounds import Row, Settings
+from fencepost import Client
+from support.servers.valkey import ServerProcess
+
+SETTLE = 35.0  # Seconds until the leases of a quiet site have ended.
+WINDOW = 30.0
+SITES = {
+    '1 process, `"0.8"`': (1, "0.8"),
+    '8 processes, `"0.8"`': (8, "0.8"),
+    '8 processes with `flusher()`, `"0.5"`': (8, "0.5"),
+}
+
+
+def run(_settings: Settings) -> Iterator[Row]:
+    """Count the commands that clients send, including heartbeats, and the SQL statements."""
+    with postgres() as database:
+        for number, (work, (processes, defaults)) in enumerate(SITES.items()):
+            print(f"  {work}", file=sys.stderr)
+            with ServerProcess(port=0) as server, contextlib.ExitStack() as stack:
+                arguments = (server.url, f"site{number}", database.url(), defaults)
+                workers = [_start(stack, arguments) for _ in range(processes)]
+                yield {"work": work, **_measure(server.url, workers)}
+
+
+def _start(stack: contextlib.ExitStack, arguments: tuple[str, ...]) -> Connection:
+    spawn = multiprocessing.get_context("spawn")
+    parent, child = spawn.Pipe()
+    process = spawn.Process(target=_worker, args=(child, *arguments))
+    process.start()
+    child.close()
+    stack.callback(process.join)
+    stack.callback(process.kill)
+    _totals([parent])
+    return parent
+
+
+def _measure(url: str, workers: list[Connection]) -> Row:
+    time.sleep(SETTLE)
+    with redis.Redis.from_url(url, socket_timeout=None) as admin:
+        connections = len(admin.client_list()) - 1
+        before, _ = _totals(workers)
+        commands = 0
+        with admin.monitor() as monitor:
+            admin.echo("start")  # This opens the connection for the last command.
+            while monitor.next_command()["command"] != "ECHO start":
+                pass
+            timer = threading.Timer(WINDOW, admin.echo, ["end"])
+            timer.start()
+            while (seen := monitor.next_command())["command"] != "ECHO end":
+                commands += seen["client_type"] != "lua"
+            timer.join()
+    statements, threads = _totals(workers)
+    return {
+        "commands": commands / WINDOW,
+        "statements": (statements - before) / WINDOW,
+        "connections": connections / len(workers),
+        "threads": threads / len(workers),
+    }
+
+
+def _totals(workers: list[Connection]) -> list[int]:
+    """Return the statements that the workers have sent so far, and their background threads."""
+    for worker in workers:
+        worker.send(None)
+    return [sum(column) for column in zip(*(worker.recv() for worker in workers), strict=True)]
+
+
+def _worker(pipe: Connection, url: str, namespace: str, database: str, defaults: str) -> None:
+    store = like_store(database)
+    statements: list[None] = []
+    sa.event.listen(store.engine, "before_cursor_execute", lambda *_: statements.append(None))
+    likes = Client.from_url(url, namespace=namespace, defaults=defaults).likes("posts", store=store)
+    with contextlib.nullcontext() if likes.options.auto_flush else likes.flusher():
+        likes.status_many(range(1, 21), 7)
+        likes.like(1, 7)
+        while True:
+            pipe.recv()
+            pipe.send((len(statements), threading.active_count() - 1))

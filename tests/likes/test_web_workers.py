@@ -1,0 +1,134 @@
+"""A site of recycled web workers, without any other process, saves every acknowledged like."""
+
+import contextlib
+import itertools
+import random
+import signal
+import subprocess
+import sys
+
+import pytest
+import sqlalchemy as sa
+
+from fencepost.likes import SqlLikes
+from support.defaults import NEWEST
+from support.programs import __file__ as programs
+from support.releases import PREVIOUS_RELEASE, release_env
+from support.until import until_sync
+from support.worlds.likes import TABLES, add_item, drifted, likes_table, metadata
+
+pytestmark = pytest.mark.extended
+PROGRAM = programs.replace("__init__", "web_worker")
+ITEMS = range(1, 9)
+
+
+class Site:
+    def __init__(self, stack, url, namespace, database):
+        self.url = url
+        self.engine = sa.create_engine(database)
+        self.acknowledged = set()
+        self._stack = stack
+        self._arguments = [namespace, database]
+        self._users = (f"u{number}" for number in itertools.count())
+        stack.callback(self.engine.dispose)
+        metadata.create_all(self.engine)
+        SqlLikes(self.engine, **TABLES).create_tables()
+        for item in ITEMS:
+            add_item(self.engine, item)
+
+    def start(self, defaults=NEWEST, *flags, env=None):
+        command = [sys.executable, PROGRAM, self.url, *self._arguments, defaults, *flags]
+        pipe = subprocess.PIPE
+        worker = subprocess.Popen(command, stdin=pipe, stdout=pipe, bufsize=0, env=env)
+        self._stack.enter_context(worker)
+        self._stack.callback(worker.kill)
+        return worker
+
+    def request(self, worker, line):
+        worker.stdin.write(f"{line}\n".encode())
+        return worker.stdout.readline() == b"ok\n"
+
+    def like(self, workers, method="like"):
+        for worker, item in itertools.product(workers, ITEMS):
+            user = next(self._users)
+            if self.request(worker, f"{method} {item} {user}"):
+                self.acknowledged.add((item, user))
+
+    def unsaved(self):
+        with self.engine.connect() as connection:
+            rows = connection.execute(sa.select(*likes_table.c["activity_id", "user_id"]))
+            return self.acknowledged - {*map(tuple, rows)}
+
+    def wait_until_saved(self):
+        until_sync(lambda: not self.unsaved(), "every like is saved", timeout=90, interval=0.05)
+
+
+@pytest.fixture
+def site(server_url, namespace, postgres_url):
+    with contextlib.ExitStack() as stack:
+        yield Site(stack, server_url, namespace, postgres_url)
+
+
+def recycle(worker):
+    worker.stdin.close()
+    assert worker.wait(60) == 0
+
+
+@pytest.mark.parametrize(
+    ("topology", "old_worker", "rounds"),
+    [
+        ("server", "without a flusher", 1),
+        ("cluster", None, 1),
+        *(
+            pytest.param(topology, old_worker, 4, marks=pytest.mark.robustness)
+            for topology in ("server", "cluster")
+            for old_worker in (None, "without a flusher", "with a flusher")
+        ),
+    ],
+)
+def test_no_like_is_lost_under_kills_and_freezes(site, request, topology, old_worker, rounds):
+    site.url = request.getfixturevalue(topology).url
+    workers = [site.start() for _ in range(4)]
+    old = []
+    if old_worker:
+        flags = ["flusher"] if old_worker == "with a flusher" else []
+        old.append(site.start("0.5", *flags, env=release_env(PREVIOUS_RELEASE)))
+    shuffle = random.Random(1).shuffle
+    for _ in range(rounds):  # The first worker leads at first.
+        site.like(workers + old)
+        frozen, killed, recycled, survivor = workers
+        frozen.send_signal(signal.SIGSTOP)
+        site.like([survivor, recycled, killed])
+        killed.kill()
+        site.like(old)
+        site.wait_until_saved()
+        frozen.send_signal(signal.SIGCONT)
+        site.like([frozen, recycled])
+        recycle(recycled)
+        workers = [frozen, survivor, site.start(), site.start()]
+        shuffle(workers)
+    site.like(workers)
+    for worker in workers + old:
+        worker.kill()
+    assert site.request(site.start(), "status 1 ann")
+    site.wait_until_saved()
+    assert len(site.acknowledged) > 80 * rounds
+    assert drifted(site.engine) == []
+
+
+@pytest.mark.parametrize(("defaults", "unsaved"), [(NEWEST, 0), ("0.5", 8)])
+def test_short_script_saves_its_likes_before_it_exits(site, defaults, unsaved):
+    script = site.start(defaults)
+    site.like([script])
+    recycle(script)
+    assert len(site.acknowledged) == 8
+    assert len(site.unsaved()) == unsaved
+
+
+def test_forked_child_saves_its_like_while_its_parent_is_frozen(site):
+    parent = site.start()
+    assert site.request(parent, "status 1 ann")
+    assert site.request(parent, "fork like 1 ann")
+    parent.send_signal(signal.SIGSTOP)
+    site.acknowledged.add((1, "ann"))
+    site.wait_until_saved()
