@@ -18,6 +18,7 @@ from benches import (
     environment,
     eviction,
     growth,
+    idle,
     jobs,
     like_workers,
     likes,
@@ -47,6 +48,7 @@ SECTIONS = {  # The function that measures each section, and the software that i
     "likes_large": (likes.large, ["PostgreSQL", "asyncpg", "psycopg"]),
     "campus": (campus.run, ["Starlette", "uvicorn"]),
     "eviction": (eviction.run, ["theine", "cachebox"]),
+    "idle": (idle.run, ["PostgreSQL"]),
     "growth": (growth.run, ["PostgreSQL"]),
 }
 

@@ -26,7 +26,7 @@ def number(value: float, digits: int = 2) -> str:
 
 def render(section: str, rows: Sequence[Row]) -> str:
     """Return the table of a section."""
-    special = {"eviction": _eviction, "growth": _growth, "sizing": _sizing}
+    special = {"eviction": _eviction, "growth": _growth, "idle": _idle, "sizing": _sizing}
     if section == "busy_key":
         return _busy_key(rows)
     if section == "like_workers":
@@ -58,6 +58,17 @@ def _table(header: Sequence[str], rows: Iterable[Sequence[str]], text_columns: i
     lines = [f"| {' | '.join(cells)} |" for cells in (header, *rows)]
     lines.insert(1, "|" + "---|" * text_columns + "--:|" * (len(header) - text_columns))
     return "\n".join(lines)
+
+
+def _idle(rows: Sequence[Row]) -> str:
+    columns = {
+        "commands": "Redis commands/s",
+        "statements": "SQL statements/s",
+        "connections": "Redis connections per process",
+        "threads": "Background threads per process",
+    }
+    lines = [[row["work"], *(number(row[key]) for key in columns)] for row in rows]
+    return _table(["Site", *columns.values()], lines)
 
 
 def _comparison(rows: Sequence[Row]) -> str:

@@ -125,7 +125,7 @@ def test_short_script_saves_its_likes_before_it_exits(site, defaults, unsaved):
     assert len(site.unsaved()) == unsaved
 
 
-def test_forked_child_saves_its_like_while_its_parent_is_frozen(site):
+def test_forked_child_saves_its_like_before_it_exits(site):
     parent = site.start()
     assert site.request(parent, "status 1 ann")
     assert site.request(parent, "fork like 1 ann")
