@@ -55,7 +55,7 @@ unconfigure()
 
 
 @pytest.fixture(autouse=True)
-def configure(server_url, namespace):
+def configure(server_url, namespace, defaults):
     """A function that overrides settings until the test ends."""
     settings._wrapped = PROJECT
     with contextlib.ExitStack() as stack:
@@ -65,7 +65,11 @@ def configure(server_url, namespace):
             stack.enter_context(override_settings(**values))
 
         configure(
-            FENCEPOST={"LOCATION": server_url, "OPTIONS": {"namespace": namespace}},
+            FENCEPOST={
+                "LOCATION": server_url,
+                "DEFAULTS": defaults,
+                "OPTIONS": {"namespace": namespace},
+            },
             CACHES={"default": {"BACKEND": CACHE}},
         )
         yield configure

@@ -13,6 +13,7 @@ from django.core.management import call_command
 from django.db import connections, transaction
 from django.db.models import F
 from django.forms import inlineformset_factory
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from fencepost import Refused
@@ -28,6 +29,7 @@ from integrations.django_project.like_site import (
     on_every_database,
     on_sqlite,
 )
+from support.defaults import original_defaults
 
 
 class Site:
@@ -243,6 +245,7 @@ def test_old_code_may_keep_writing_through_the_orm(site, configure):
 
 
 @on_sqlite
+@original_defaults
 def test_code_that_adjusts_the_count_itself_stays_right_without_the_new_defaults(site):
     [ann], story = site.people(1), site.Story.objects.create()
     vote = site.Vote.objects.create(story=story, user_id=ann, value=1)
@@ -383,3 +386,47 @@ def test_where_matches_no_other_emoji(site, configure):
     likes.unlike(story.pk, bob, durability="committed")
     assert [row.user_id for row in LikeModels("thumbs").likes()] == [ann]
     assert story.emoji_set.count() == 2
+
+
+@on_every_database
+def test_deleting_many_users_takes_as_many_queries_as_deleting_few(site):
+    likes = get_likes("votes")
+    story = site.Story.objects.create()
+    likes.like(story.pk, site.people(1)[0])
+    queries = []
+    for number in (2, 2, 12):  # The first round fills Django's own caches.
+        people = site.people(number)
+        for person in people:
+            likes.like(story.pk, person)
+            likes.like(site.Story.objects.create(author_id=person).pk, people[0])
+        assert likes.drain(60) == 0
+        with CaptureQueriesContext(connections["default"]) as captured:
+            site.Person.objects.filter(pk__in=people).delete()
+        queries.append(sum('SET "given' not in q["sql"].replace("`", '"') for q in captured))
+        assert likes.status(story.pk).count == site.Story.objects.get().upvotes == 1
+    assert queries[1] == queries[2]  # The hook's own statements are left out.
+    assert sum(step for _, _, step in site.committed) == 1
+
+
+@on_every_database
+def test_rows_outside_where_leave_the_cache_alone(site):
+    likes = get_likes("votes")
+    [ann] = site.people(1)
+    story = site.Story.objects.create()
+    assert likes.preload([story.pk]) == 1
+    misses = likes.stats()["misses"]
+    vote = site.Vote.objects.create(story=story, user_id=ann, value=-1)
+    with transaction.atomic():
+        vote.save()
+    vote.delete()
+    assert likes.status(story.pk, ann) == LikeStatus(False, 0)
+    assert likes.stats()["misses"] == misses
+
+    vote.save()
+    for overwrite in (vote.save, vote.delete):  # The object is a downvote, but its row is a like.
+        assert likes.like(story.pk, ann, durability="committed").count == 1
+        with transaction.atomic():
+            overwrite()
+        assert likes.status(story.pk, ann) == LikeStatus(False, 0)
+    site.Vote.objects.create(story=story, user_id=ann, value="1")
+    assert likes.status(story.pk, ann) == LikeStatus(True, 1)

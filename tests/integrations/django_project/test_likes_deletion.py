@@ -195,3 +195,12 @@ def test_attach_reads_sql_and_logs_why(monkeypatch, caplog, error):
         with pytest.raises(Refused, match="must be"):
             likes.attach([post], 1.5)
     assert str(error) in caplog.text
+
+
+@on_every_database
+def test_each_item_loses_the_likes_of_all_deleted_users():
+    people = members(4)
+    posts = [liked_post(people), liked_post(people[2:]), liked_post(people[:3])]
+    Post.objects.filter(pk=posts[2].pk).update(like_count=1)  # A count that is too low stops at 0.
+    Member.objects.exclude(pk=people[3].pk).delete()
+    assert [counts(post) for post in posts] == [(1, 1, 1), (1, 1, 1), (0, 0, 0)]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
+
+from django.db.models import F
 
 from fencepost.integrations.django.like_models import LikeModels
 
@@ -32,18 +34,18 @@ class Deletions:
         self.submit(self)
 
 
-def lock_liked_items(schema: LikeModels, user: Any) -> set[Any]:
-    """Return the items that a user likes in SQL. No flush can change that until the commit."""
-    rows = schema.likes(users=[user])
+def lock_liked_items(schema: LikeModels, users: Sequence[Any]) -> set[Any]:
+    """Return the items that the users like in SQL. No flush can change that until the commit."""
+    rows = schema.likes(users=users)
     if not schema.connection.features.has_select_for_update:
         # SQLite waits for its write lock only if the transaction has not read anything yet.
-        rows.update(**{schema.user.attname: user})
+        rows.update(**{schema.user.attname: F(schema.user.attname)})
         return schema.item_ids(rows)
     # A flush locks items before it checks their users. The same order avoids a deadlock.
     schema.lock_items(schema.item_ids(rows))
     if schema.user.is_relation and schema.user.db_constraint:
-        users = schema.objects(schema.user.related_model).select_for_update()
-        list(users.filter((schema.user.target_field.attname, user)).values_list("pk"))
+        locked = schema.objects(schema.user.related_model).select_for_update().order_by("pk")
+        list(locked.filter((f"{schema.user.target_field.attname}__in", users)).values_list("pk"))
     return schema.item_ids(rows.select_for_update())
 
 

@@ -14,7 +14,7 @@ from django.apps import apps
 from django.core.exceptions import FieldDoesNotExist, ImproperlyConfigured
 from django.db import connections, models, router
 from django.db.models.deletion import Collector, get_candidate_relations_to_delete
-from django.db.models.functions import Coalesce, Concat, Replace, Substr
+from django.db.models.functions import Coalesce, Concat, Greatest, Replace, Substr
 from django.db.models.lookups import Exact
 from django.utils import timezone
 from django.utils.module_loading import import_string
@@ -46,6 +46,7 @@ class LikeModels:
         target: The field of ``item_model`` that ``item`` refers to.
         item_id: The same id in the table that a flush locks, which also holds the count.
         unique_sets: The fields of each unique key that includes the item and the user.
+        converts_rows: Whether a flush may turn another row, such as a downvote, into a like.
         recounts: Whether fencepost sets the count after the ORM has changed like rows.
         recounts_edits: Whether that includes saving and deleting the rows of a plain model.
 
@@ -90,6 +91,13 @@ class LikeModels:
         self.unique_sets = [key for key in _unique_sets(model) if pair <= key]
         self.is_unique = any(
             key <= {*pair, *self.where, self.content_type} for key in self.unique_sets
+        )
+        has_partial_key = any(
+            isinstance(each, models.UniqueConstraint) and each.condition
+            for each in model._meta.constraints
+        )
+        self.converts_rows = bool(self.where) and (
+            has_partial_key or any(self.where.keys() - key for key in self.unique_sets)
         )
         self.is_abstract_like = hasattr(model, "_changing_likes")
         # With an ordinary count field, the project's own code adjusts it.
@@ -161,6 +169,16 @@ class LikeModels:
         ]
         return models.Q(*exact, **self.conditions())
 
+    def may_be_like(self, row: Any) -> bool:
+        """Return False if an object's fields show that it is outside ``WHERE``."""
+        for field, wanted in self.where.items():
+            value = vars(row).get(field.attname, wanted)  # A deferred field is unknown.
+            if not hasattr(value, "resolve_expression") and (
+                field.get_prep_value(value) != field.get_prep_value(wanted)
+            ):
+                return False
+        return True
+
     def conditions(self) -> dict[str, Any]:
         """Return the field values that make a row a like of this cache."""
         values = {field.attname: value for field, value in self.where.items()}
@@ -177,7 +195,8 @@ class LikeModels:
 
     def items_of(self, objects: Iterable[Any], rows: Any = None) -> set[Any]:
         """Return this cache's items that like objects, or the rows of a queryset, refer to."""
-        key, kind = self.item.attname, self.content_type and self.content_type.attname
+        key = self.item.attname
+        kind = self.content_type and self.content_type.attname
         references = [(getattr(each, key), getattr(each, kind or key)) for each in objects]
         if rows is not None:
             references += rows.using(self.using).values_list(key, kind or "pk")
@@ -270,6 +289,17 @@ class LikeModels:
         if is_text(self.item):
             item = _as_text(item, self.target)
         return rows.filter((self.item.attname, item))
+
+    def subtract_likes(self, ids: Iterable[Any], users: Iterable[Any]) -> None:
+        """Lower the items' counts by their likes from these users, but not below 0."""
+        if self.count is None:
+            return
+        name = self.count.attname
+        number = self.count_of(self.of_outer_item(self.likes(users=users)))
+        # MySQL rejects a negative difference of unsigned numbers, even as an intermediate result.
+        lowered = Greatest(name, number, output_field=models.IntegerField()) - number
+        for batch in batches(ids):
+            self.items(batch).filter((f"{name}__gt", 0)).update(**{name: lowered})
 
     def add_to_counts(self, ids: Iterable[Any], change: int) -> None:
         """Add 1 or -1 to the items' counts, which stop at 0."""

@@ -17,9 +17,11 @@ from typing import Any, Final
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
-from django.db import models, router, transaction
+from django.db import connections, models, router, transaction
 from django.db.models.signals import m2m_changed, post_delete, post_save, pre_delete, pre_save
 
+from fencepost._core.iterables import batches
+from fencepost.integrations.django import deletion_batches
 from fencepost.integrations.django.clients import project_settings
 from fencepost.integrations.django.like_deletions import Deletions, after_commit, lock_liked_items
 from fencepost.integrations.django.like_models import LikeModels
@@ -44,15 +46,20 @@ def connect(setting: str = "FENCEPOST", **_: object) -> None:
     with contextlib.suppress(ImproperlyConfigured):  # The system check reports it.
         for schema in map(LikeModels, project_settings().get("LIKES", ())):
             _schemas.append(schema)
-            _listen(schema, schema.item_model, pre_delete, _before_item_delete)
-            _listen(schema, schema.item_model, post_delete, _after_item_delete)
+            deletion_batches.install()
+            _listen(schema, schema.item_model, pre_delete, _batched(_before_item_delete))
+            _listen(schema, schema.item_model, post_delete, _batched(_after_item_delete))
             _listen(schema, schema.item_model, post_save, _after_item_save)
             _watch_like_rows(schema)
             if not schema.user.is_relation:
                 continue
             if schema.user.remote_field.on_delete is not models.DO_NOTHING:
-                _listen(schema, schema.user.related_model, pre_delete, _before_user_delete)
-                _listen(schema, schema.user.related_model, post_delete, _after_user_delete)
+                _listen(
+                    schema, schema.user.related_model, pre_delete, _batched(_before_user_delete)
+                )
+                _listen(
+                    schema, schema.user.related_model, post_delete, _batched(_after_user_delete)
+                )
 
 
 def _watch_like_rows(schema: LikeModels) -> None:
@@ -63,7 +70,7 @@ def _watch_like_rows(schema: LikeModels) -> None:
         _listen(schema, model, pre_save, _before_like_save)
         _listen(schema, model, post_save, _after_like_save)
         if not schema.is_abstract_like:
-            _listen(schema, model, pre_delete, _before_like_delete)
+            _listen(schema, model, pre_delete, _batched(_before_like_delete))
             _listen(schema, model, post_delete, _after_like_delete)
         return
     # Django sends no signals for a many-to-many field's own model, so it is made to behave like an
@@ -98,6 +105,16 @@ def _listen(schema: LikeModels, target: Any, signal: Any, handler: Callable[...,
             _receivers.callback(signal.disconnect, receiver, model)
 
 
+def _batched(handler: Callable[[LikeModels, list[Any]], None]) -> Callable[..., None]:
+    """Turn a handler for batches of deleted objects into one for their signals."""
+
+    def handle(schema: LikeModels, instance: Any, **_: object) -> None:
+        for batch in batches(deletion_batches.batch_ending_with(instance)):
+            handler(schema, batch)
+
+    return handle
+
+
 def _item(schema: LikeModels, instance: Any) -> Any:
     return schema.target.to_python(getattr(instance, schema.target.attname))
 
@@ -121,19 +138,20 @@ def _report_cascade(schema: LikeModels, rows: Any) -> None:
         reported.update(pairs)
 
 
-def _before_item_delete(schema: LikeModels, instance: Any, **_: object) -> None:
+def _before_item_delete(schema: LikeModels, instances: list[Any]) -> None:
+    items = [_item(schema, each) for each in instances]
     # Otherwise a flush could insert a like between the deletion of the likes and that of the item.
-    schema.lock_items([_item(schema, instance)])
+    schema.lock_items(items)
     if schema.item.is_relation:
         cascades = schema.item.remote_field.on_delete in _CASCADES
     else:  # Only a GenericRelation makes Django delete them.
-        cascades = any(f.related_model is schema.model for f in instance._meta.private_fields)
+        cascades = any(f.related_model is schema.model for f in instances[0]._meta.private_fields)
     if cascades:
-        _report_cascade(schema, schema.likes([_item(schema, instance)]))
+        _report_cascade(schema, schema.likes(items))
 
 
-def _after_item_delete(schema: LikeModels, instance: Any, **_: object) -> None:
-    after_commit(schema, _submit, items=[_item(schema, instance)])
+def _after_item_delete(schema: LikeModels, instances: list[Any]) -> None:
+    after_commit(schema, _submit, items=[_item(schema, each) for each in instances])
 
 
 def _after_item_save(schema: LikeModels, instance: Any, raw: bool, **_: object) -> None:
@@ -145,34 +163,38 @@ def _after_item_save(schema: LikeModels, instance: Any, raw: bool, **_: object) 
             after_commit(schema, _submit, changed=items)
 
 
-def _before_user_delete(schema: LikeModels, instance: Any, **_: object) -> None:
-    items = lock_liked_items(schema, _user(schema, instance))
+def _before_user_delete(schema: LikeModels, instances: list[Any]) -> None:
+    users = [_user(schema, each) for each in instances]
+    items = lock_liked_items(schema, users)
     if schema.user.remote_field.on_delete in _CASCADES:
-        schema.add_to_counts(items, -1)
-        _report_cascade(schema, schema.likes(users=[_user(schema, instance)]))
-    vars(instance)[f"_liked_{schema.name}"] = items
+        schema.subtract_likes(items, users)
+        _report_cascade(schema, schema.likes(users=users))
+    vars(instances[0])[f"_liked_{schema.name}"] = items
 
 
-def _after_user_delete(schema: LikeModels, instance: Any, **_: object) -> None:
-    items = vars(instance).pop(f"_liked_{schema.name}", ())
-    after_commit(schema, _submit, users=[_user(schema, instance)], changed=items)
+def _after_user_delete(schema: LikeModels, instances: list[Any]) -> None:
+    items = [item for each in instances for item in vars(each).pop(f"_liked_{schema.name}", ())]
+    after_commit(schema, _submit, users=[_user(schema, each) for each in instances], changed=items)
 
 
 def _before_like_save(schema: LikeModels, like: Any, raw: bool, **_: object) -> None:
     if raw or not schema.is_abstract_like:  # A fixture bypasses AbstractLike.save().
-        items = vars(like)[f"_liked_{schema.name}"] = schema.items_of([like], _stored(like))
+        items = vars(like)[f"_liked_{schema.name}"] = _before_write(schema, [like], _stored(like))
         _lock(schema, items)
 
 
-def _after_like_save(schema: LikeModels, like: Any, raw: bool, **_: object) -> None:
-    _changed(schema, vars(like).pop(f"_liked_{schema.name}", set()), raw or schema.recounts_edits)
+def _after_like_save(schema: LikeModels, like: Any, raw: bool, created: bool, **_: object) -> None:
+    if (items := vars(like).pop(f"_liked_{schema.name}", None)) is not None:
+        items = items or _after_write(schema, [like], None if created else _stored(like))
+        _changed(schema, items, raw or schema.recounts_edits)
 
 
-def _before_like_delete(schema: LikeModels, like: Any, **_: object) -> None:
-    noted = _noted(schema, "items")
-    items = schema.items_of([like]) - noted
+def _before_like_delete(schema: LikeModels, likes: list[Any]) -> None:
+    others = [like.pk for like in likes if not schema.may_be_like(like)]  # They may be outdated.
+    rows = schema.objects(schema.model).filter(pk__in=others) if others else None
+    items = _before_write(schema, likes, rows)
     _lock(schema, items)
-    noted.update(items)
+    _noted(schema, "items").update(items)
 
 
 def _after_like_delete(schema: LikeModels, like: Any, **_: object) -> None:
@@ -192,9 +214,31 @@ def _on_m2m_change(
     if isinstance(instance, schema.item_model):
         items.add(_item(schema, instance))
     if isinstance(instance, schema.user.related_model):
-        items |= lock_liked_items(schema, _user(schema, instance)) if pk_set is None else pk_set
+        items |= lock_liked_items(schema, [_user(schema, instance)]) if pk_set is None else pk_set
     items = vars(instance)[f"_liked_{schema.name}"] = set(map(schema.target.to_python, items))
     _lock(schema, items)
+
+
+def _before_write(schema: LikeModels, objects: Sequence[Any], rows: Any) -> set[Any]:
+    """Return the items whose likes may change when ``objects`` are written over ``rows``."""
+    items = schema.items_of(filter(schema.may_be_like, objects))
+    if rows is None:
+        return items
+    if schema.converts_rows:
+        # A flush can turn these rows into likes at any time, unless their items are locked.
+        items_of_rows = schema.items_of((), rows)
+        if not schema.connection.in_atomic_block:
+            return items | items_of_rows
+        schema.lock_items(items | items_of_rows)
+    return items | schema.items_of((), rows.filter(schema.is_like()))
+
+
+def _after_write(schema: LikeModels, objects: Sequence[Any], rows: Any) -> set[Any]:
+    """Return the items of rows that became likes unexpectedly, as through a ``pre_save`` receiver."""
+    if not (schema.where and objects):
+        return set()
+    likes = None if rows is None else rows.filter(schema.is_like())
+    return schema.items_of(filter(schema.may_be_like, objects), likes)
 
 
 def _lock(schema: LikeModels, items: set[Any]) -> None:
@@ -228,7 +272,9 @@ class LikeQuerySet(models.QuerySet):
     def bulk_create(self, objs: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
         """Insert the likes and recount their items."""
         objs = list(objs)
-        with _changing_likes(self.model, self._db or router.db_for_write(self.model), objs):
+        using = self._db or router.db_for_write(self.model)
+        overwrites = any(args[2:3]) or kwargs.get("update_conflicts", False)
+        with _changing_likes(self.model, using, objs, overwrites=overwrites):
             return super().bulk_create(objs, *args, **kwargs)
 
 
@@ -240,17 +286,31 @@ def changing_like(like: Any, using: str | None) -> contextlib.AbstractContextMan
 
 @contextlib.contextmanager
 def _changing_likes(
-    model: Any, using: str, objects: Sequence[Any] = (), rows: Any = None
+    model: Any,
+    using: str,
+    objects: Sequence[Any] = (),
+    rows: Any = None,
+    *,
+    overwrites: bool = False,
 ) -> Iterator[None]:
-    """Lock the items of like objects and of a queryset, and recount them after the block."""
-    affected = [
-        (schema, schema.items_of(objects, rows))
-        for schema in _schemas
-        if issubclass(model, schema.model) and using == schema.using
-    ]
+    """Lock the items of like objects and of a queryset, and recount them after the block.
+
+    With ``overwrites``, even an object that is no like may replace one.
+    """
+    schemas = [each for each in _schemas if issubclass(model, each.model) and using == each.using]
+
+    def find() -> dict[LikeModels, set[Any]]:
+        return {
+            schema: schema.items_of(objects) if overwrites else _before_write(schema, objects, rows)
+            for schema in schemas
+        }
+
+    # SQLite waits for its write lock only if the transaction has not read anything yet.
+    found = find() if connections[using].vendor == "sqlite" else None
     with transaction.atomic(using):
-        for schema, items in affected:
+        affected = found or find()
+        for schema, items in affected.items():
             _lock(schema, items)
         yield
-        for schema, items in affected:
-            _changed(schema, items)
+        for schema, items in affected.items():
+            _changed(schema, items or _after_write(schema, objects, rows))

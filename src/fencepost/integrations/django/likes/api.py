@@ -94,7 +94,7 @@ class ModelLikes(Likes):
         removed = caller.blocked_likes_of(user, schema.item_ids(schema.likes(users=[user])))
         if removed is None:
             return super().forget_user(user)
-        saved = like_deletions.lock_liked_items(schema, user)
+        saved = like_deletions.lock_liked_items(schema, [user])
         schema.add_to_counts(saved, -1)
         schema.remove(schema.likes(users=[user]))
         like_deletions.after_commit(schema, partial(submit_deletions, self), changed=saved)
