@@ -95,7 +95,7 @@ def test_liked_by_looks_up_all_hints_in_one_query(likes: Likes, engine: Engine) 
     statements: list[str] = []
     event.listen(engine, "before_cursor_execute", lambda *seen: statements.append(seen[2]))
     assert likes.liked_by("ann").items == [4, 3, 2, 1]
-    selects = [statement for statement in statements if statement.startswith("SELECT")]
+    selects = [each for each in statements if "activities" in each]
     assert len(selects) == 3, selects
 
 

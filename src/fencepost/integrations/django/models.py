@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db import models
 
@@ -17,12 +17,14 @@ class AbstractLike(models.Model):
     It adds no fields. Unlike signal receivers, it leaves cascading deletes at one statement.
     """
 
-    objects = LikeQuerySet.as_manager()
+    # Type checkers would require a subclass's manager and Meta to extend these two.
+    if not TYPE_CHECKING:
+        objects = LikeQuerySet.as_manager()
 
-    class Meta:
-        """This model has no table."""
+        class Meta:
+            """This model has no table."""
 
-        abstract = True
+            abstract = True
 
     def save(self, *args: Any, **kwargs: Any) -> None:
         """Save the like and recount its item."""

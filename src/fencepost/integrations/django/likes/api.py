@@ -1,4 +1,4 @@
-"""The like APIs for Django models."""
+"""The like APIs for Django models. Every call takes model instances as well as their keys."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
 from asgiref.sync import sync_to_async
-from django.db import models, transaction
+from django.db import transaction
 
 from fencepost._context import SyncContext
 from fencepost._core.port import run_sync
@@ -18,13 +18,20 @@ from fencepost._core.text import printable
 from fencepost.errors import Refused, UnknownItem
 from fencepost.integrations.django import like_deletions
 from fencepost.integrations.django.likes import queries
+from fencepost.integrations.django.likes.arguments import (
+    Arguments,
+    Item,
+    User,
+    by_argument,
+    id_of,
+    resolve,
+)
 from fencepost.integrations.django.likes.atomic import AtomicBlock
 from fencepost.integrations.django.likes.store import ModelStore
-from fencepost.likes import AsyncLikes, LikeOptions, Likes, LikeStatus
+from fencepost.likes import AsyncLikes, Durability, LikeOptions, LikeResult, Likes, LikeStatus, Page
 from fencepost.likes.base import LikesBase, engine_of
 from fencepost.likes.engine.assembly import LikeEngine
 from fencepost.likes.engine.fallback import FAILURES
-from fencepost.likes.store import Id
 from fencepost.observe import LogLimit
 
 M = TypeVar("M")
@@ -49,6 +56,75 @@ class ModelLikes(Likes):
         engine = LikeEngine.for_threads(client, name, store, options, AtomicBlock(store))
         LikesBase.__init__(self, engine)
 
+    @cached_property
+    def _ids(self) -> Arguments:
+        return Arguments(self._store.schema)
+
+    def set(
+        self, item: Item, user: User, *, liked: bool, durability: Durability | None = None
+    ) -> LikeResult:
+        """Set whether a user likes an item. Return the new state and count."""
+        user_id = self._ids.user(user)
+        return super().set(self._ids.item(item), user_id, liked=liked, durability=durability)
+
+    def like(self, item: Item, user: User, *, durability: Durability | None = None) -> LikeResult:
+        """Add a user's like to an item, unless it exists. Return the new state and count."""
+        user_id = self._ids.user(user)
+        return super().like(self._ids.item(item), user_id, durability=durability)
+
+    def unlike(self, item: Item, user: User, *, durability: Durability | None = None) -> LikeResult:
+        """Remove a user's like from an item, if it exists. Return the new state and count."""
+        user_id = self._ids.user(user)
+        return super().unlike(self._ids.item(item), user_id, durability=durability)
+
+    def status(self, item: Item, user: User | None = None) -> LikeStatus:
+        """Return an item's like count and whether ``user``, who may be anonymous, likes it."""
+        user_id = self._ids.viewer(user)
+        return super().status(self._ids.item(item), user_id)
+
+    def status_many(self, items: Iterable[M], user: User | None = None) -> dict[M, LikeStatus]:
+        """Return the status of each item that exists, keyed by the instances or ids in ``items``."""
+        given = self._ids.items(items)
+        user_id = self._ids.viewer(user)
+        return by_argument(given, super().status_many([key for _, key in given], user_id))
+
+    def preload(
+        self,
+        items: Iterable[Item] | None = None,
+        *,
+        progress: Callable[[int, int], None] | None = None,
+    ) -> int:
+        """Cache the given items, or the whole table, now. Return the number of items cached."""
+        if items is None:
+            return super().preload(progress=progress)
+        given = self._ids.items(items)
+        return super().preload([key for _, key in given], progress=progress)
+
+    def likers(self, item: Item, limit: int = 50, after: str | None = None) -> Page[Any]:
+        """Return a page with the ids of the users who like an item, newest first."""
+        return super().likers(self._ids.item(item), limit, after)
+
+    def liked_by(
+        self, user: User, limit: int = 50, after: str | None = None, *, pending: bool | None = None
+    ) -> Page[Any]:
+        """Return a page with the ids of the items that a user likes, newest first."""
+        user_id = self._ids.user(user)
+        return super().liked_by(user_id, limit, after, pending=pending)
+
+    def invalidate(self, item: Item) -> None:
+        """Drop an item from the cache. Call this after changing its rows directly in SQL."""
+        super().invalidate(self._ids.item(item))
+
+    def replay_dead_letters(self, item: Item | None = None, user: User | None = None) -> int:
+        """Save all dead letters, or those of an item or a user. Return how many were saved."""
+        user_id = self._ids.user(user)
+        return super().replay_dead_letters(self._ids.item(item), user_id)
+
+    def discard_dead_letters(self, item: Item | None = None, user: User | None = None) -> int:
+        """Delete all dead letters, or those of an item or a user. Return how many there were."""
+        user_id = self._ids.user(user)
+        return super().discard_dead_letters(self._ids.item(item), user_id)
+
     def attach(
         self, objects: Iterable[M], user: Any = None, *, to_attr: str = "like_status"
     ) -> list[M]:
@@ -68,29 +144,29 @@ class ModelLikes(Likes):
         except FAILURES as error:
             return page.attach_from_sql(error)
 
-    def forget_item(self, item: Id, remove: Callable[[], Any] | None = None) -> None:
+    def forget_item(self, item: Item, remove: Callable[[], Any] | None = None) -> None:
         """Delete an item's likes, and then delete the item as ``Model.delete()`` does.
 
         Args:
-            item: The item id.
+            item: The item or its id.
             remove: A function that deletes the item and its like rows instead.
         """
         store = self._store
+        item = store.item_id(store.item_key(self._ids.item(item)))
         if not store.in_transaction():
             super().forget_item(item, remove)
             return
-        item = store.item_id(store.item_key(item))
         (remove or partial(store.remove_item, self._shards[0].shard_id, item))()
         like_deletions.after_commit(store.schema, partial(submit_deletions, self), items=[item])
 
-    def forget_user(self, user: Id) -> int:
+    def forget_user(self, user: User) -> int:
         """Remove a user's likes and dead letters, but keep the user. Return the likes removed."""
         store = self._store
         schema = store.schema
+        user = store.user_id(store.user_key(self._ids.user(user)))
         caller = self._engine.transaction
         if caller is None or not store.in_transaction():
             return super().forget_user(user)
-        user = store.user_id(store.user_key(user))
         removed = caller.blocked_likes_of(user, schema.item_ids(schema.likes(users=[user])))
         if removed is None:
             return super().forget_user(user)
@@ -106,6 +182,90 @@ class AsyncModelLikes(AsyncLikes):
     """``AsyncLikes`` for Django models. Use ``get_async_likes``."""
 
     _store: ModelStore
+
+    @cached_property
+    def _ids(self) -> Arguments:
+        return Arguments(self._store.schema)
+
+    async def set(
+        self, item: Item, user: User, *, liked: bool, durability: Durability | None = None
+    ) -> LikeResult:
+        """Set whether a user likes an item. Return the new state and count."""
+        user_id = await resolve(self._ids.user, user)
+        return await super().set(self._ids.item(item), user_id, liked=liked, durability=durability)
+
+    async def like(
+        self, item: Item, user: User, *, durability: Durability | None = None
+    ) -> LikeResult:
+        """Add a user's like to an item, unless it exists. Return the new state and count."""
+        user_id = await resolve(self._ids.user, user)
+        return await super().like(self._ids.item(item), user_id, durability=durability)
+
+    async def unlike(
+        self, item: Item, user: User, *, durability: Durability | None = None
+    ) -> LikeResult:
+        """Remove a user's like from an item, if it exists. Return the new state and count."""
+        user_id = await resolve(self._ids.user, user)
+        return await super().unlike(self._ids.item(item), user_id, durability=durability)
+
+    async def status(self, item: Item, user: User | None = None) -> LikeStatus:
+        """Return an item's like count and whether ``user``, who may be anonymous, likes it."""
+        user_id = await resolve(self._ids.viewer, user)
+        return await super().status(self._ids.item(item), user_id)
+
+    async def status_many(
+        self, items: Iterable[M], user: User | None = None
+    ) -> dict[M, LikeStatus]:
+        """Return the status of each item that exists, keyed by the instances or ids in ``items``."""
+        given = await resolve(self._ids.items, items)
+        user_id = await resolve(self._ids.viewer, user)
+        return by_argument(given, await super().status_many([key for _, key in given], user_id))
+
+    async def preload(
+        self,
+        items: Iterable[Item] | None = None,
+        *,
+        progress: Callable[[int, int], None] | None = None,
+    ) -> int:
+        """Cache the given items, or the whole table, now. Return the number of items cached."""
+        if items is None:
+            return await super().preload(progress=progress)
+        given = await resolve(self._ids.items, items)
+        return await super().preload([key for _, key in given], progress=progress)
+
+    async def likers(self, item: Item, limit: int = 50, after: str | None = None) -> Page[Any]:
+        """Return a page with the ids of the users who like an item, newest first."""
+        return await super().likers(self._ids.item(item), limit, after)
+
+    async def liked_by(
+        self, user: User, limit: int = 50, after: str | None = None, *, pending: bool | None = None
+    ) -> Page[Any]:
+        """Return a page with the ids of the items that a user likes, newest first."""
+        user_id = await resolve(self._ids.user, user)
+        return await super().liked_by(user_id, limit, after, pending=pending)
+
+    async def invalidate(self, item: Item) -> None:
+        """Drop an item from the cache. Call this after changing its rows directly in SQL."""
+        await super().invalidate(self._ids.item(item))
+
+    async def replay_dead_letters(self, item: Item | None = None, user: User | None = None) -> int:
+        """Save all dead letters, or those of an item or a user. Return how many were saved."""
+        user_id = await resolve(self._ids.user, user)
+        return await super().replay_dead_letters(self._ids.item(item), user_id)
+
+    async def discard_dead_letters(self, item: Item | None = None, user: User | None = None) -> int:
+        """Delete all dead letters, or those of an item or a user. Return how many there were."""
+        user_id = await resolve(self._ids.user, user)
+        return await super().discard_dead_letters(self._ids.item(item), user_id)
+
+    async def forget_item(self, item: Item, remove: Callable[[], Any] | None = None) -> None:
+        """Delete an item's likes, and then delete the item as ``Model.delete()`` or ``remove`` does."""
+        await super().forget_item(self._ids.item(item), remove)
+
+    async def forget_user(self, user: User) -> int:
+        """Remove a user's likes and dead letters, but keep the user. Return the likes removed."""
+        user_id = await resolve(self._ids.user, user)
+        return await super().forget_user(user_id)
 
     async def attach(
         self, objects: Iterable[M], user: Any = None, *, to_attr: str = "like_status"
@@ -150,16 +310,9 @@ class _Page:
                 f"to_attr={to_attr!r} is already an attribute of the model; choose another"
             )
         self._objects, self._to_attr = list(objects), to_attr
-        self._ids = [_id_of(schema.item_model, schema.target, each) for each in self._objects]
+        self._ids = [id_of(schema.item_model, schema.target, each) for each in self._objects]
         self.items = [each for each in self._ids if each is not None]
-        if isinstance(user, models.Model):
-            user = (
-                _id_of(schema.user.related_model, schema.user.target_field, user)
-                if schema.user.is_relation
-                else schema.user.to_python(user.pk)
-            )
-        elif getattr(user, "is_anonymous", False):
-            user = None
+        user = Arguments(schema).viewer(user)
         self.user = None if user is None else store.user_id(store.user_key(user))
 
     def attach(self, statuses: Mapping[Any, LikeStatus]) -> list[Any]:
@@ -178,10 +331,3 @@ class _Page:
         return self.attach(
             queries.statuses(self._schema, {item: {} for item in self.items}, self.user)
         )
-
-
-def _id_of(model: Any, target: Any, instance: Any) -> Any:
-    model = model._meta.concrete_model  # noqa: SLF001
-    if not isinstance(instance, model):
-        raise Refused(f"attach() expected a {model.__name__}, got {type(instance).__name__}")
-    return getattr(instance, target.attname)

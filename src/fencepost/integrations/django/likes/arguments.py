@@ -1,0 +1,83 @@
+"""Converts the model instances among a call's arguments to the ids that like rows hold."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+
+from asgiref.sync import sync_to_async
+from django.core.paginator import Page
+from django.db import models
+from django.utils.functional import LazyObject
+
+from fencepost.errors import Refused
+from fencepost.integrations.django.like_models import LikeModels
+from fencepost.likes import LikeStatus
+from fencepost.likes.store import Id
+
+if TYPE_CHECKING:
+    from django.contrib.auth.models import AnonymousUser
+
+T = TypeVar("T")
+Item: TypeAlias = "Id | models.Model"
+User: TypeAlias = "Id | models.Model | AnonymousUser"
+
+
+class Arguments:
+    """The conversions of one like cache. Other values are left for the store to validate."""
+
+    def __init__(self, schema: LikeModels) -> None:
+        self._schema = schema
+
+    def item(self, item: Any) -> Any:
+        """Return an item's id."""
+        if not isinstance(item, models.Model):
+            return item
+        return _saved(item, id_of(self._schema.item_model, self._schema.target, item))
+
+    def items(self, items: Iterable[T]) -> list[tuple[T, Any]]:
+        """Return each item with its id."""
+        return [(item, self.item(item)) for item in items]
+
+    def viewer(self, user: Any) -> Any:
+        """Return a user's id, or None for an anonymous or unsaved user."""
+        field = self._schema.user
+        if not isinstance(user, models.Model):
+            return None if getattr(user, "is_anonymous", False) else user
+        if field.is_relation:
+            return id_of(field.related_model, field.target_field, user)
+        return field.to_python(user.pk)
+
+    def user(self, user: Any) -> Any:
+        """Return the id of a user who can have likes."""
+        return None if user is None else _saved(user, self.viewer(user))
+
+
+async def resolve(convert: Callable[[Any], T], value: Any) -> T:
+    """Convert an argument of an async call. ``request.user`` and querysets may query the database."""
+    if issubclass(type(value), (LazyObject, models.QuerySet, Page)):
+        return await sync_to_async(lambda: convert(value))()
+    return convert(value)
+
+
+def by_argument(
+    items: list[tuple[T, Any]], statuses: Mapping[Any, LikeStatus]
+) -> dict[T, LikeStatus]:
+    """Key statuses by the objects that the caller has passed."""
+    return {item: statuses[key] for item, key in items if key in statuses}
+
+
+def id_of(model: Any, target: Any, instance: Any) -> Any:
+    """Return the field ``target`` of an instance, which must belong to ``model``."""
+    model = model._meta.concrete_model  # noqa: SLF001
+    if not isinstance(instance, model):
+        raise Refused(f"expected a {model.__name__}, got {instance.__class__.__name__}")
+    return getattr(instance, target.attname)
+
+
+def _saved(instance: Any, key: Any) -> Any:
+    if key is None:
+        raise Refused(
+            f"this {instance.__class__.__name__} is not in the database, so it cannot have likes"
+        )
+    return key
