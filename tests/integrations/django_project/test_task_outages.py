@@ -11,6 +11,7 @@ from fencepost.integrations.django.tasks.runner import is_outage, outage_delay
 from fencepost.jobs import Backoff
 from integrations.django_project.forum import tasks
 from integrations.django_project.like_site import liked_post
+from support.defaults import original_defaults
 from support.require import require
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess
@@ -56,6 +57,7 @@ def wait_for_second_attempt(result):
 @pytest.mark.parametrize(
     ("options", "expected"), [({"outage_wait": 3600}, "SUCCESSFUL"), ({}, "FAILED")]
 )
+@original_defaults  # Later versions retry a failed task.
 def test_tasks_wait_for_the_database(own_postgres, database, configure, options, expected):
     configure(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}})
     results = [

@@ -16,6 +16,7 @@ from fencepost.integrations.django.tasks.framework import exceptions, signals, t
 from fencepost.jobs import Backoff, JobFailed
 from fencepost.testing import DueJobs
 from integrations.django_project.forum import tasks
+from support.defaults import original_defaults
 from support.servers.valkey import ServerProcess
 from support.until import until_sync
 
@@ -74,6 +75,7 @@ def test_running_status():
     assert result.return_value is None
 
 
+@original_defaults  # Later versions retry a failed task.
 def test_failure_is_not_retried_by_default_and_can_be_replayed(work):
     result = tasks.fail_until.enqueue(2)
     work()
@@ -140,6 +142,7 @@ def test_system_check_reports_invalid_options(set_options, options):
     assert [error.id for error in task_backends["default"].check()] == ["fencepost.E003"]
 
 
+@original_defaults  # Later versions retry a failed task.
 def test_values_that_cannot_be_stored(work, set_options):
     set_options(max_body=1000, max_result=50)
     with pytest.raises(TypeError):
@@ -152,6 +155,7 @@ def test_values_that_cannot_be_stored(work, set_options):
     assert [result.errors[0].exception_class for result in results] == [TypeError, JobFailed]
 
 
+@original_defaults  # Later versions retry a failed task.
 def test_time_limit_and_cancellation_fail_the_result(set_options):
     set_options(time_limit=0.05)
     slow, cancelled = tasks.wait.enqueue(), tasks.echo.enqueue()
@@ -231,6 +235,7 @@ def test_outbox_accepts_tasks_while_the_server_is_down(database, configure, work
         assert (status(result), tasks.calls) == ("SUCCESSFUL", ["outbox"])
 
 
+@original_defaults  # Later versions retry a failed task.
 def test_dead_jobs_and_logs_name_their_task(work, caplog):
     failing = [tasks.fail_until.enqueue(9).task, tasks.unserializable.enqueue().task]
     work()
