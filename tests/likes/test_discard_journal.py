@@ -33,10 +33,18 @@ def test_old_likes_stay_pending_until_the_journal_is_discarded(site, file):
         likes.like(1, "ann", durability="committed")
         likes.like(2, "ann")
     with site(file) as likes:
-        with pytest.raises(ConfigMismatch):
+        with pytest.raises(ConfigMismatch, match="discard-journal"):
             likes.like(2, "bob")
         assert likes.discard_journal() == 1
         assert likes.status_many([1, 2], "ann") == dict.fromkeys([1, 2], LikeStatus(False, 0))
         assert likes.like(2, "bob", durability="committed").count == 1
         assert likes.discard_journal() == 0
         assert likes.likers(2).items == ["bob"]
+
+
+def test_journal_of_a_running_site_is_not_discarded(site):
+    with site("production.db") as production, site("staging.db") as staging:
+        production.like(1, "ann")
+        with production.flusher(drain=60), pytest.raises(ConfigMismatch, match="are running"):
+            staging.discard_journal()
+        assert production.likers(1).items == ["ann"]

@@ -55,6 +55,7 @@ from fencepost.journal.protocol import (
     first_era,
     logger_of,
     read_record,
+    reset_hint,
     retries_exhausted,
 )
 from fencepost.wire.retry import with_fallback
@@ -129,6 +130,14 @@ class Owner:
             _, current = await self._read(io)
             await self._next_record(io, current, force=False)
             await self._lease(io, self.leases, current, store=False)
+
+    async def reject_other_processes(self, io: Port) -> None:
+        """Raise ``ConfigMismatch`` if running processes use the journal with another database."""
+        if self.leases is not None:
+            self._database = await self.leases.identify(io)
+            _, current = await self._read(io)
+            if current.id and not await self._is_same_database(io, current, force=False):
+                await self._reject_if_in_use(io, current)
 
     async def bind(self, io: Port, shard: Shard) -> bool:
         """Assign a shard to this database. Return false if that changed the shard's record.
@@ -479,4 +488,5 @@ class Owner:
             "another namespace. To move the journal to this database, run "
             f"`fencepost {command} adopt` or call adopt_database()"
             + (". In Django, run `manage.py fencepost_likes adopt`" if command == "likes" else "")
+            + reset_hint(shard)
         )

@@ -428,7 +428,18 @@ async def _check_same_source(io: Port, shard: Shard) -> None:
             f"{shard.feature} {shard.name!r}: {pending} items on this server have pending changes for "
             "another database, or were written without a gate. Use the original database, or drain "
             "them with the original settings. To save them to this database, call adopt_database()"
+            + reset_hint(shard)
         )
+
+
+def reset_hint(shard: Shard) -> str:
+    """Return the end of an error about a wrong database, for a user who has reset it."""
+    if shard.feature != "likes":
+        return ""
+    return (
+        ". If the database was reset, delete the old likes with `fencepost likes discard-journal`, or "
+        "in Django with `manage.py fencepost_likes discard-journal`"
+    )
 
 
 def claim_call(

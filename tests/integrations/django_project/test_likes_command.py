@@ -82,3 +82,15 @@ def test_finish_upgrade_and_undo():
 def test_unknown_name():
     with pytest.raises(CommandError, match="typo"):
         run("status", "typo")
+
+
+def test_journal_is_discarded_only_after_confirmation(monkeypatch):
+    likes = get_likes("posts")
+    liked_post(pending=members(1))
+    monkeypatch.setattr("sys.stdin", io.StringIO(""))
+    with pytest.raises(CommandError, match="nothing was changed"):
+        call_command("fencepost_likes", "discard-journal", "posts")
+    assert likes.backlog().items == 1
+    monkeypatch.setattr("sys.stdin", io.StringIO("yes"))
+    call_command("fencepost_likes", "discard-journal", "posts")
+    assert likes.backlog().items == 0

@@ -147,6 +147,9 @@ class ShardSet:
     async def discard_journal(self, io: Port) -> int:
         """Drop all pending changes and cached items. Return the number of items with changes."""
         await self.check_format(io)
+        await self.owner.reject_other_processes(
+            io
+        )  # Staging must not delete the likes of production.
         await io.call(self.store.epoch, self.all[0].shard_id)  # It fails without usable tables.
         discarded = 0
         for shard in self.all:
