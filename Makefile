@@ -24,13 +24,13 @@ marked = $(shell grep -rlsE --include='*.py' 'mark\.$(1)\b' tests)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help serve test test-extended test-all docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
+.PHONY: help serve test test-extended test-all test-previous docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
 
 help: ## show this
 	@echo "Everything below does its own set-up; nothing but Python 3.11 or newer is needed."
 	@echo
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)$$/\1|\2/p' $(MAKEFILE_LIST) | while IFS='|' read -r name text; do \
-	  case " $(HIDDEN) " in *" $$name "*) ;; *) printf '  make %-12s %s\n' "$$name" "$$text" ;; esac; done
+	  case " $(HIDDEN) " in *" $$name "*) ;; *) printf '  make %-14s %s\n' "$$name" "$$text" ;; esac; done
 
 setup-serve:
 	$(SETUP) serve
@@ -48,6 +48,9 @@ test-extended: setup-test
 	$(PYTEST) -m "extended and not ($(DEEP))" $(PARALLEL) $(ARGS)
 
 test-all: test test-extended ## run make test and then the long tests
+
+test-previous: setup-test ## run the last release's own tests against this source
+	PYTHONPATH=tests $(BIN)/python tools/test_previous.py -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
 
 docs: setup-test ## build the manual into build/site
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
