@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+import threading
 from contextlib import suppress
 
 import pytest
@@ -14,6 +15,7 @@ from sqlalchemy.pool import AsyncAdaptedQueuePool
 from fencepost import AsyncClient, Refused
 from fencepost._core.port import run_sync
 from fencepost.cache.engine.writes import Invalidation
+from fencepost.cache.sessions import sqlalchemy as tracking
 from fencepost.cache.statements import may_write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from support.releases import RELEASES, release_env
@@ -107,19 +109,28 @@ def test_old_row_of_the_identity_map_is_not_cached(engine, cache, credit, kept):
 
 
 @pytest.mark.parametrize("expires", [False, True])
-def test_transaction_does_not_scan_the_rows_of_a_session_without_a_cache(engine, cache, expires):
-    class Rows(dict):
-        def values(self):
-            assert "fencepost" not in sys._getframe(1).f_globals["__name__"]
-            assert sys._getframe(1).f_back.f_code.co_name != "_keeps_rows"
-            return super().values()
-
+def test_transaction_does_not_scan_the_rows_of_a_session_without_a_cache(
+    engine, cache, expires, monkeypatch
+):
+    scans = []
     with Session(engine, expire_on_commit=expires) as session:
         session.add_all(users := [User(id=id, credit=0) for id in range(3, 200)])
         session.commit()
-        session.identity_map._dict = Rows(session.identity_map._dict)
+        monkeypatch.setattr(tracking, "_row_states", lambda session: scans.append(session) or [])
         users[0].credit = 1
         session.commit()
+    assert not scans
+
+
+def test_changed_interface_of_sqlalchemy_only_bypasses_the_cache(
+    engine, cache, credit, monkeypatch, caplog
+):
+    monkeypatch.setattr(tracking, "_tracking_failed", threading.Event())
+    monkeypatch.setattr(tracking, "_row_states", lambda session: session.renamed)
+    with Session(engine) as session:
+        assert session.get(User, 1).credit == credit(session, 1) == 49
+    assert cache.peek("credit:1") is None
+    assert caplog.text.count("cannot observe the sessions") == 1
 
 
 def test_read_only_request_fills_the_cache(engine, cache, credit):

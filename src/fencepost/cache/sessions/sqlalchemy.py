@@ -2,19 +2,24 @@
 
 Importing this module adds listeners to all engines and sessions, because a transaction begins
 before any cache sees it. A transaction that began before the import has an unknown age.
+
+The listeners also run for code that uses no cache, so a changed interface must not make them raise.
+Every session then counts as a writer, and so bypasses the cache.
 """
 
 from __future__ import annotations
 
+import functools
 import math
 import sys
+import threading
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Engine, event, inspect
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from fencepost._core.aio import clock
@@ -22,6 +27,7 @@ from fencepost._core.orm_rows import is_pristine
 from fencepost._core.values import rows_in
 from fencepost.cache.statements import may_write
 from fencepost.cache.view import SourceView
+from fencepost.observe import log
 
 _NOT_YET: Final = math.inf
 _UNKNOWN: Final = -math.inf
@@ -70,14 +76,19 @@ def _state_of(session: Session) -> _SessionState:
     return _sessions.get(session) or _sessions.setdefault(session, _SessionState(_UNKNOWN))
 
 
+def _row_states(session: Session) -> list[Any]:
+    return [inspect(row) for row in session.identity_map.values()]
+
+
 def _keeps_rows(session: Session) -> bool:
     """Return whether a session may hold rows that are not expired."""
-    state, rows = _state_of(session), session.identity_map._dict  # noqa: SLF001
+    state = _state_of(session)
+    rows = session.identity_map
     if state.expired:
         return False
     # Every session comes here, so only one that uses a cache pays for a scan of all its rows.
     limit = len(rows) if state.uses_cache else _MAX_SCANNED
-    return len(rows) > limit or not all(row.expired for row in list(rows.values()))
+    return len(rows) > limit or not all(row.expired for row in _row_states(session))
 
 
 class EarlierRows:
@@ -93,8 +104,9 @@ class EarlierRows:
         self.started = clock()
         self._inspected: set[int] = set()
         self._suspects: list[Any] = []
-        for session in () if view is None else view._sessions():  # noqa: SLF001
-            self.inspect(session)
+        if view is not None:
+            for session in view._sessions():  # noqa: SLF001
+                _fail_safe(self.inspect)(session)
 
     def __enter__(self) -> None:
         self._outer = _loading.get()
@@ -107,7 +119,7 @@ class EarlierRows:
         """Record the rows of a session that are not pristine, once per load."""
         if session.hash_key not in self._inspected:
             self._inspected.add(session.hash_key)
-            rows = session.identity_map.all_states()
+            rows = _row_states(session)
             if len(rows) <= _MAX_INSPECTED:
                 # The options of the request's query also filter the row's later lazy loads.
                 rows = [row for row in rows if row.load_options or not is_pristine(row)]
@@ -121,15 +133,34 @@ class EarlierRows:
 
 
 _loading: Final[ContextVar[EarlierRows | None]] = ContextVar("fencepost_rows", default=None)
+_tracking_failed: Final = threading.Event()
+
+
+def _fail_safe(listener: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(listener)
+    def guarded(*args: object) -> None:
+        try:
+            listener(*args)
+        except (AttributeError, TypeError):  # Others, such as a time limit, belong to the caller.
+            if not _tracking_failed.is_set():
+                _tracking_failed.set()
+                log.exception(
+                    "cannot observe the sessions of this SQLAlchemy version, so reads with a "
+                    "session now bypass the cache; upgrade fencepost or use an earlier SQLAlchemy"
+                )
+
+    return guarded
 
 
 @event.listens_for(Engine, "begin")
 @event.listens_for(Engine, "begin_twophase")
+@_fail_safe
 def _on_begin(connection: Connection, *_: object) -> None:
     _transactions[connection] = _Transaction()
 
 
 @event.listens_for(Engine, "before_cursor_execute")
+@_fail_safe
 def _on_statement(connection: Connection, cursor: object, statement: str, *_: object) -> None:
     if (transaction := _transactions.get(connection)) is None:
         return
@@ -143,12 +174,14 @@ def _on_statement(connection: Connection, cursor: object, statement: str, *_: ob
 
 
 @event.listens_for(Engine, "rollback")
+@_fail_safe
 def _on_rollback(connection: Connection) -> None:
     if (transaction := _transactions.get(connection)) is not None and transaction.written:
         transaction.undone, _undone_at[connection] = True, clock()
 
 
 @event.listens_for(Session, "after_transaction_create")
+@_fail_safe
 def _on_session_begin(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
         state = _state_of(session)
@@ -158,6 +191,7 @@ def _on_session_begin(session: Session, transaction: SessionTransaction) -> None
 
 
 @event.listens_for(Session, "after_begin")
+@_fail_safe
 def _on_connect(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     if transaction.parent is None:
         _state_of(session).transactions.append(joined := _transaction_of(connection))
@@ -165,6 +199,7 @@ def _on_connect(session: Session, transaction: SessionTransaction, connection: C
 
 
 @event.listens_for(Session, "after_transaction_end")
+@_fail_safe
 def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
         state = _state_of(session)
@@ -175,6 +210,7 @@ def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
 
 
 @event.listens_for(Session, "detached_to_persistent")
+@_fail_safe
 def _on_attach(session: Session, instance: object) -> None:
     _state_of(session).rows_read = _UNKNOWN  # Another session read this row.
 
@@ -209,6 +245,8 @@ class _ConnectionView(_View):
         return _transaction_of(self._connection).began != _NOT_YET
 
     def has_written(self) -> bool:
+        if _tracking_failed.is_set():
+            return True
         connection, since = self._connection, self._missed_at
         if since and connection is not None and _undone_at.get(connection, since) > since:
             return True
@@ -230,6 +268,8 @@ class _SessionView(_View):
 
     def age(self) -> float | None:
         session, state = self._session, _state_of(self._session)
+        if _tracking_failed.is_set():
+            return math.inf
         state.uses_cache = True
         times = [each.began for each in self._transactions()]
         if session.identity_map and (session.in_transaction() or _keeps_rows(session)):
@@ -240,13 +280,15 @@ class _SessionView(_View):
         return any(transaction.began != _NOT_YET for transaction in self._transactions())
 
     def has_written(self) -> bool:
+        if _tracking_failed.is_set():
+            return True
         for transaction in self._transactions():
             if transaction.written:
                 return True
         if (since := self._missed_at) and _undone_at.get(self._session, since) > since:
             return True
-        # The public new, dirty and deleted would each build a set on every hit.
-        return not self._session._is_clean()  # noqa: SLF001
+        session = self._session
+        return bool(session.identity_map.check_modified() or session.new or session.deleted)
 
 
 def factory_for(kind: type) -> Callable[[Any], SourceView] | None:

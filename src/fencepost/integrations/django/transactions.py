@@ -118,7 +118,8 @@ def atomic_connections() -> list[Any]:
 
 
 def _in_transaction(connection: Any) -> bool:
-    if blocks := connection.atomic_blocks:
+    # Every query comes here, so it must survive the removal of these undocumented attributes.
+    if blocks := getattr(connection, "atomic_blocks", None):
         # A TestCase never commits, and its tests expect the cache to work.
         return not getattr(blocks[0], "_from_testcase", False)
     return connection.connection is not None and not connection.autocommit
