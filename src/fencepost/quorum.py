@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, Generic, Self, TypeVar, Unpack, cast
 
 from fencepost._core import validate
-from fencepost._core.defaults import Defaults
+from fencepost._core.defaults import Defaults, Version
 from fencepost._core.forks import after_fork
+from fencepost._core.option import AUTO, Auto
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration, Key
 from fencepost.client import AsyncClient, Client
@@ -51,7 +52,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         urls: Iterable[ServerUrl],
         *,
         namespace: str = "fp",
-        defaults: str | None = None,
+        defaults: Version | None = None,
         max_ttl: Duration = MAX_TTL,
         timeout: Duration = 0.5,
         observe: Callable[[Event], None] | None = None,
@@ -91,7 +92,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         urls: Iterable[ServerUrl],
         *,
         namespace: str = "fp",
-        defaults: str | None = None,
+        defaults: Version | None = None,
         max_ttl: Duration = MAX_TTL,
         timeout: Duration = 0.5,
         observe: Callable[[Event], None] | None = None,
@@ -104,7 +105,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
             urls: At least three independent servers, which are neither replicas nor cluster nodes.
                 Three tolerate one failure, and five tolerate two.
             namespace: Prefix of every key.
-            defaults: ``"0.5"`` selects the recommended defaults of locks and elections.
+            defaults: ``"0.8"`` selects the recommended defaults of locks and elections.
             max_ttl: The longest ``ttl`` of any lock. A new or restarted server does not vote for
                 this long, unless you call ``init()``. Use the same value in every process.
             timeout: Seconds to wait for each server's reply.
@@ -131,9 +132,9 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         self,
         name: Key,
         *,
-        ttl: Duration = 10.0,
+        ttl: Duration | Auto = AUTO,
         wait: Duration = 10.0,
-        max_hold: Duration = 3600.0,
+        max_hold: Duration | Auto = AUTO,
         fair: bool = False,
         reentrant: bool = False,
         owner: str | None = None,
@@ -145,8 +146,10 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
             name: Lock name, shared by all processes. In a decorator, ``{parameter}`` fields are
                 filled in from the arguments of each call.
             ttl: Seconds until the lease expires without renewal. At most ``max_ttl``.
+                The default is 10, or less if another option requires that.
             wait: Seconds to wait for the lock. 0 tries once and ``math.inf`` waits forever.
-            max_hold: Seconds after which the lease is no longer renewed.
+            max_hold: Seconds after which the lease is no longer renewed. The default is an
+                hour, or ``ttl`` if that is longer.
             fair: Must be False, because the servers have no common queue.
             reentrant: Allow the holder to enter this lock object again.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
@@ -157,7 +160,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
             Refused: The name or an option is invalid.
         """
         options = LockOptions(
-            ttl=ttl,
+            ttl=limits.default_ttl(max_hold, self.max_ttl) if ttl is AUTO else ttl,
             wait=wait,
             max_hold=max_hold,
             fair=fair,
@@ -216,6 +219,9 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
 
     def _target(self, name: str = "any") -> QuorumTarget:
         return quorum_target(self.namespace, name, len(self._clients), self.max_ttl)
+
+    def _longest_ttl(self) -> float:
+        return self.max_ttl
 
     def _new_lock(self, name: str, options: LockOptions) -> LockT:
         if options.fair:

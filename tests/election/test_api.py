@@ -439,7 +439,7 @@ async def test_plain_lock_holder_appears_as_leader(rival: ElectionAdapter) -> No
         ({"ttl": 0.01}, "ttl"),
         ({"ttl": math.inf}, "ttl"),
         ({"ttl": "15"}, "ttl"),
-        ({"retry": 10}, "retry"),
+        ({"renew_deadline": 10, "retry": 10}, "retry"),
         ({"retry": 0}, "retry"),
         ({"retry": math.nan}, "retry"),
         ({"drain": -1}, "drain"),

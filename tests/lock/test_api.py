@@ -71,7 +71,8 @@ async def test_zero_wait_sends_one_request(
     [
         *({"ttl": bad} for bad in (0, -1, 0.0004, math.nan, math.inf, -math.inf, 1e9, "10", None)),
         *({"wait": bad} for bad in (-0.1, math.nan, -math.inf, "10", None, True)),
-        *({"max_hold": bad} for bad in (0, 5, math.nan, -1, None)),
+        *({"max_hold": bad} for bad in (0, math.nan, -1, None)),
+        {"ttl": 10, "max_hold": 5},
         *({"fair": 1}, {"reentrant": None}, {"owner": ""}),
     ],
     ids=str,

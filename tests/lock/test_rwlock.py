@@ -141,7 +141,7 @@ async def test_reentry_and_upgrade_are_rejected(
 
 @pytest.mark.parametrize(
     "options",
-    [{"ttl": 0}, {"ttl": math.nan}, {"wait": -1}, {"max_hold": 1}, {"owner": ""}],
+    [{"ttl": 0}, {"ttl": math.nan}, {"wait": -1}, {"ttl": 10, "max_hold": 1}, {"owner": ""}],
     ids=str,
 )
 def test_invalid_options_are_rejected(

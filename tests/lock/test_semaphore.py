@@ -81,7 +81,10 @@ async def test_weighted_acquire_is_atomic(api: LockAdapter, rival: LockAdapter) 
         *({"permits": bad} for bad in (0, -1, 1.5, math.nan, math.inf, True, "3", None, 10**9)),
         *({"permits": 3, "ttl": bad} for bad in (0, -1, math.nan, None)),
         *({"permits": 3, "wait": bad} for bad in (-1, math.nan, True)),
-        *({"permits": 3, **bad} for bad in ({"fair": 1}, {"owner": ""}, {"max_hold": 1})),
+        *(
+            {"permits": 3, **bad}
+            for bad in ({"fair": 1}, {"owner": ""}, {"ttl": 10, "max_hold": 1})
+        ),
     ],
     ids=str,
 )

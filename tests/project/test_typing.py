@@ -53,6 +53,7 @@ async def main() -> None:
     seconds: float = NearOptions(ttl=minute).ttl
     NearOptions(ttl="1")  # mistake
     Client.from_url("redis://", namespce="a")  # mistake
+    Client.from_env(defaults="0.6")  # mistake
     Client.embedded(budget="2")  # mistake
     client.cache("a", tll=1)  # mistake
     client.cache("a", on_down="ignore")  # mistake

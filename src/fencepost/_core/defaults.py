@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 
 from fencepost.errors import Refused
 
+Version = Literal["0.5", "0.8"]
 Feature = Literal[
     "cache",
     "django_cache",

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack
 
 from fencepost._core import commands
-from fencepost._core.defaults import Defaults
+from fencepost._core.defaults import Defaults, Version
 from fencepost._core.forks import after_fork
 from fencepost._core.keys import escape
 from fencepost._core.sampling import Samplers
@@ -48,7 +48,7 @@ class ClientKwargs(WireKwargs, total=False):
     """The keyword arguments of ``from_url``, ``from_env`` and ``embedded``."""
 
     namespace: str
-    defaults: str | None
+    defaults: Version | None
     observe: Callable[[Event], None] | None
 
 
@@ -79,7 +79,7 @@ class BaseClient(ABC):
         source: str | Path | None,
         *,
         namespace: str = "fp",
-        defaults: str | None = None,
+        defaults: Version | None = None,
         observe: Callable[[Event], None] | None = None,
         **options: Unpack[WireKwargs],
     ) -> None:
@@ -120,7 +120,7 @@ class BaseClient(ABC):
                 Use ``redis+sentinel://host,host/service`` for Sentinel and
                 ``redis+cluster://host,host`` for Cluster. The URL forms of redis-py and Celery
                 are accepted, as are pydantic DSNs.
-            **options: ``defaults="0.5"`` selects the recommended defaults of every feature.
+            **options: ``defaults="0.8"`` selects the recommended defaults of every feature.
                 ``namespace`` is the prefix of every key (default ``fp``). ``timeout`` limits
                 each call (default 2 seconds). ``observe`` is an event listener.
                 ``username``, ``password``, ``credential_provider`` and ``ssl_context`` override the
@@ -151,7 +151,8 @@ class BaseClient(ABC):
         namespace = os.environ.get("FENCEPOST_NAMESPACE", "")
         if namespace and use_env_namespace:
             options["namespace"] = namespace
-        options.setdefault("defaults", os.environ.get("FENCEPOST_DEFAULTS", "").strip() or None)
+        version: Any = os.environ.get("FENCEPOST_DEFAULTS", "").strip() or None
+        options.setdefault("defaults", version)
         client = cls(url, **options)
         if namespace not in ("", client.namespace) and "namespace" not in options:
             log.warning(

@@ -8,10 +8,12 @@ from typing import Any, Generic, Literal, TypeVar, cast
 
 from fencepost._core import validate
 from fencepost._core.defaults import Defaults
+from fencepost._core.option import AUTO, Auto
 from fencepost._core.port import run_sync
 from fencepost._core.script import Argument
 from fencepost._core.validate import Duration, Key
 from fencepost.election import AsyncElection, Election, ElectionOptions
+from fencepost.election.options import DEFAULT_TTL
 from fencepost.lock import (
     AsyncFencedScript,
     AsyncLock,
@@ -31,7 +33,7 @@ from fencepost.lock import (
 from fencepost.lock.context import LockContext
 from fencepost.lock.fenced import fenced_set
 from fencepost.lock.multi import ordered
-from fencepost.lock.options import COUNTER_TTL
+from fencepost.lock.options import COUNTER_TTL, MAX_TTL, default_ttl
 
 LockT = TypeVar("LockT")
 LocksT = TypeVar("LocksT")
@@ -53,6 +55,9 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
     def _new_lock(self, name: str, options: LockOptions) -> LockT:
         """Create a lock on this client or quorum."""
 
+    def _longest_ttl(self) -> float:
+        return MAX_TTL
+
     def _counter_ttl(self, given: Duration | None) -> Any:
         return self.defaults.value("lock", "counter_ttl", given, COUNTER_TTL)
 
@@ -60,9 +65,9 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
         self,
         names: Iterable[Key],
         *,
-        ttl: Duration = 10.0,
+        ttl: Duration | Auto = AUTO,
         wait: Duration = 10.0,
-        max_hold: Duration = 3600.0,
+        max_hold: Duration | Auto = AUTO,
         fair: bool = False,
         owner: str | None = None,
         counter_ttl: Duration | None = None,
@@ -74,8 +79,10 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
         Args:
             names: Lock names, in any order.
             ttl: Seconds until a lease expires if its holder stops renewing it.
+                The default is 10, or less if another option requires that.
             wait: Seconds to wait for the whole group. 0 tries each lock once.
-            max_hold: Seconds after which the leases are no longer renewed.
+            max_hold: Seconds after which the leases are no longer renewed. The default is an
+                hour, or ``ttl`` if that is longer.
             fair: Serve waiters in order of arrival. A quorum does not support this.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
             counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
@@ -85,7 +92,7 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
             Refused: ``names`` is empty or has a duplicate, or an option is invalid.
         """
         options = LockOptions(
-            ttl=ttl,
+            ttl=default_ttl(max_hold, self._longest_ttl()) if ttl is AUTO else ttl,
             wait=wait,
             max_hold=max_hold,
             fair=fair,
@@ -98,15 +105,18 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
         self,
         name: Key,
         *,
-        ttl: Duration = 15.0,
-        renew_deadline: Duration = 10.0,
-        retry: Duration = 2.0,
+        ttl: Duration | Auto = AUTO,
+        renew_deadline: Duration | Auto = AUTO,
+        retry: Duration | Auto = AUTO,
         drain: Duration = 5.0,
         identity: str | None = None,
         metadata: Mapping[str, str] | None = None,
         on_error: Literal["raise", "retry"] | None = None,
     ) -> ElectionT:
         """Create a candidate in a leader election. Call its ``run()`` or ``lead()`` to campaign.
+
+        ``ttl``, ``renew_deadline`` and ``retry`` are 15, 10 and 2 seconds by default. A default that
+        conflicts with a value that you pass is scaled to fit.
 
         Args:
             name: Election name. Candidates that use the same name compete with each other.
@@ -125,10 +135,11 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
         Raises:
             Refused: The name or an option is invalid.
         """
+        if ttl is AUTO and self._longest_ttl() < DEFAULT_TTL:
+            ttl = self._longest_ttl()
+        timing: dict[str, Any] = {"ttl": ttl, "renew_deadline": renew_deadline, "retry": retry}
         options = ElectionOptions(
-            ttl=ttl,
-            renew_deadline=renew_deadline,
-            retry=retry,
+            **{option: value for option, value in timing.items() if value is not AUTO},
             drain=drain,
             identity=identity,
             metadata=metadata,
@@ -154,9 +165,9 @@ class _ClientMethods(
         self,
         name: Key,
         *,
-        ttl: Duration = 10.0,
+        ttl: Duration | Auto = AUTO,
         wait: Duration = 10.0,
-        max_hold: Duration = 3600.0,
+        max_hold: Duration | Auto = AUTO,
         fair: bool = False,
         reentrant: bool = False,
         owner: str | None = None,
@@ -170,8 +181,10 @@ class _ClientMethods(
             name: Lock name, shared by all processes. In a decorator, ``{parameter}`` fields are
                 filled in from the arguments of each call.
             ttl: Seconds until the lease expires if its holder stops renewing it.
+                The default is 10, or less if another option requires that.
             wait: Seconds to wait for the lock. 0 tries once and ``math.inf`` waits forever.
-            max_hold: Seconds after which the lease is no longer renewed.
+            max_hold: Seconds after which the lease is no longer renewed. The default is an
+                hour, or ``ttl`` if that is longer.
             fair: Serve waiters in order of arrival.
             reentrant: Allow the holder to enter this lock object again.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
@@ -203,9 +216,9 @@ class _ClientMethods(
         name: Key,
         *,
         permits: int,
-        ttl: Duration = 10.0,
+        ttl: Duration | Auto = AUTO,
         wait: Duration = 10.0,
-        max_hold: Duration = 3600.0,
+        max_hold: Duration | Auto = AUTO,
         fair: bool = False,
         owner: str | None = None,
         counter_ttl: Duration | None = None,
@@ -217,8 +230,10 @@ class _ClientMethods(
                 are filled in from the arguments of each call.
             permits: Number of permits that can be held at once, from 1 to 100,000.
             ttl: Seconds until a lease expires if its holder stops renewing it.
+                The default is 10, or less if another option requires that.
             wait: Seconds to wait for a permit. 0 tries once and ``math.inf`` waits forever.
-            max_hold: Seconds after which a lease is no longer renewed.
+            max_hold: Seconds after which a lease is no longer renewed. The default is an
+                hour, or ``ttl`` if that is longer.
             fair: Serve waiters in order of arrival.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
             counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
@@ -242,9 +257,9 @@ class _ClientMethods(
         self,
         name: Key,
         *,
-        ttl: Duration = 10.0,
+        ttl: Duration | Auto = AUTO,
         wait: Duration = 10.0,
-        max_hold: Duration = 3600.0,
+        max_hold: Duration | Auto = AUTO,
         owner: str | None = None,
         counter_ttl: Duration | None = None,
     ) -> RWLockT:
@@ -254,8 +269,10 @@ class _ClientMethods(
             name: Lock name, shared by all processes. When ``read()`` or ``write()`` is used as a
                 decorator, ``{parameter}`` fields are filled in from the arguments of each call.
             ttl: Seconds until a lease expires if its holder stops renewing it.
+                The default is 10, or less if another option requires that.
             wait: Seconds to wait for the lock. 0 tries once and ``math.inf`` waits forever.
-            max_hold: Seconds after which a lease is no longer renewed.
+            max_hold: Seconds after which a lease is no longer renewed. The default is an
+                hour, or ``ttl`` if that is longer.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
             counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
                 or ten minutes with ``defaults="0.5"``.
@@ -315,6 +332,7 @@ class AsyncLockMethods(
             value: Value to store.
             lease: A lease, a term, or any object with ``fence`` and ``token`` attributes.
             ttl: Seconds until the value expires. None keeps it forever.
+                The default is 10, or less if another option requires that.
             remember: Seconds to keep the fencing token after the last write. Once it expires, a
                 stale holder can write again. None keeps it forever.
 
@@ -354,6 +372,7 @@ class LockMethods(_ClientMethods[Lock, Locks, Election, Semaphore, RWLock, Fence
             value: Value to store.
             lease: A lease, a term, or any object with ``fence`` and ``token`` attributes.
             ttl: Seconds until the value expires. None keeps it forever.
+                The default is 10, or less if another option requires that.
             remember: Seconds to keep the fencing token after the last write. Once it expires, a
                 stale holder can write again. None keeps it forever.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal, get_args
+from typing import Final, Literal, get_args
 
 from fencepost._core import option
 from fencepost._core.option import Converted, Seconds
@@ -13,6 +13,10 @@ from fencepost.lock.options import MAX_TTL, MIN_TTL
 from fencepost.lock.protocol import drift
 
 OnError = Literal["raise", "retry"]
+DEFAULT_TTL: Final = 15.0
+# The proportions of the defaults, which derived values keep.
+_TTL_PER_DEADLINE: Final = 1.5
+_RETRIES_PER_DEADLINE: Final = 5
 
 
 def _mapping(name: str, value: object) -> object:
@@ -47,15 +51,31 @@ class ElectionOptions:
         Refused: An option is invalid.
     """
 
-    ttl: Seconds = option.seconds(15.0, MIN_TTL, MAX_TTL)
-    renew_deadline: Seconds = option.seconds(10.0)
-    retry: Seconds = option.seconds(2.0)
+    ttl: Seconds = option.seconds(DEFAULT_TTL, MIN_TTL, MAX_TTL)
+    renew_deadline: Seconds = option.seconds(10.0, 0, MAX_TTL)
+    retry: Seconds = option.seconds(2.0, 0, MAX_TTL)
     drain: Seconds = option.seconds(5.0, 0, MAX_TTL)
     identity: str | None = None
     metadata: Converted[Mapping[str, str], Mapping[str, str] | None] = option.checked(
         None, _mapping
     )
     on_error: OnError = option.choice("raise", get_args(OnError))
+
+    @staticmethod
+    def _follow(draft: option.Draft) -> None:
+        longest = draft.given.get("ttl", MAX_TTL)
+        ceiling = longest - drift(longest)
+        floor = draft.given.get("retry", 0)
+        if draft["renew_deadline"] >= ceiling:
+            draft.derive("renew_deadline", longest / _TTL_PER_DEADLINE)
+        if draft["renew_deadline"] <= floor:
+            between = min((floor + ceiling) / 2, floor * _RETRIES_PER_DEADLINE)
+            draft.derive("renew_deadline", between)
+        deadline = draft["renew_deadline"]
+        if deadline >= draft["ttl"] - drift(draft["ttl"]):
+            draft.derive("ttl", min(deadline * _TTL_PER_DEADLINE, MAX_TTL))
+        if draft["retry"] >= deadline:
+            draft.derive("retry", deadline / _RETRIES_PER_DEADLINE)
 
     def __post_init__(self) -> None:
         if self.slack <= 0:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, NoReturn, Unpack
 
+from fencepost._core.defaults import Version
 from fencepost.client import Client
 from fencepost.errors import Refused
 from fencepost.wire.config import configure, url_text
@@ -33,7 +34,7 @@ class FlaskClient(Client):
         app: The application, if it exists already.
         namespace: The prefix of every key. Caches and queues use it from their creation, so it cannot
             come from the configuration.
-        defaults: The version of the defaults, such as ``"0.5"``. Caches and queues use it from their
+        defaults: The version of the defaults, such as ``"0.8"``. Caches and queues use it from their
             creation too. ``FENCEPOST_DEFAULTS`` can supply it only if ``app`` is passed here.
         observe: An event listener.
     """
@@ -43,13 +44,14 @@ class FlaskClient(Client):
         app: Flask | None = None,
         *,
         namespace: str = "fp",
-        defaults: str | None = None,
+        defaults: Version | None = None,
         observe: Callable[[Event], None] | None = None,
     ) -> None:
         if defaults is None and app is not None:
-            defaults = app.config.get("FENCEPOST_DEFAULTS")
-            if isinstance(defaults, str):
-                defaults = defaults.strip() or None
+            setting: Any = app.config.get("FENCEPOST_DEFAULTS")
+            if isinstance(setting, str):
+                setting = setting.strip() or None
+            defaults = setting
         super().__init__(None, namespace=namespace, defaults=defaults, observe=observe)
         self._app: Flask | None = None
         self._configured: Endpoint | None = None

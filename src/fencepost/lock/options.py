@@ -10,11 +10,14 @@ from typing import Final, Literal
 
 from fencepost._core import validate
 from fencepost._core.keys import shorten
+from fencepost._core.option import AUTO, Auto
 from fencepost._core.validate import Duration
 from fencepost.errors import Refused
 
 MIN_TTL: Final = 0.1
 MAX_TTL: Final = 86_400.0
+_TTL: Final = 10.0
+_MAX_HOLD: Final = 3600.0
 COUNTER_TTL: Final = 86_400.0
 MAX_FENCE: Final = 2**53
 """The largest fencing token. Lua numbers are exact up to this value."""
@@ -29,10 +32,11 @@ class LeaseOptions:
 
     Args:
         ttl: Seconds until a lease expires without renewal, from 0.1 to one day. The lease is
-            renewed three times per ``ttl``.
+            renewed three times per ``ttl``. The default is 10, or ``max_hold`` if that is less.
         wait: Seconds to wait. 0 tries once and ``math.inf`` waits forever.
         max_hold: Seconds after which a lease is no longer renewed, so that a hung holder cannot
-            block others forever. ``math.inf`` removes the limit.
+            block others forever. ``math.inf`` removes the limit. The default is an hour, or
+            ``ttl`` if that is longer.
         owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
         counter_ttl: Seconds that the server keeps the last fencing token, from a minute to a year.
             After that, only the server's clock keeps the tokens increasing.
@@ -50,14 +54,18 @@ class LeaseOptions:
     def __init__(
         self,
         *,
-        ttl: Duration = 10.0,
+        ttl: Duration | Auto = AUTO,
         wait: Duration = 10.0,
-        max_hold: Duration = 3600.0,
+        max_hold: Duration | Auto = AUTO,
         owner: str | None = None,
         counter_ttl: Duration = COUNTER_TTL,
     ) -> None:
+        if ttl is AUTO:
+            ttl = default_ttl(max_hold, MAX_TTL)
         _set(self, "ttl", validate.seconds("ttl", ttl, MIN_TTL, MAX_TTL))
         _set(self, "wait", validate.seconds("wait", wait))
+        if max_hold is AUTO:
+            max_hold = max(_MAX_HOLD, self.ttl)
         _set(self, "max_hold", validate.seconds("max_hold", max_hold))
         _set(self, "owner", owner)
         _set(self, "counter_ttl", validate.seconds("counter_ttl", counter_ttl, 60, 366 * 86_400))
@@ -90,9 +98,9 @@ class LockOptions(LeaseOptions):
     def __init__(
         self,
         *,
-        ttl: Duration = 10.0,
+        ttl: Duration | Auto = AUTO,
         wait: Duration = 10.0,
-        max_hold: Duration = 3600.0,
+        max_hold: Duration | Auto = AUTO,
         owner: str | None = None,
         counter_ttl: Duration = COUNTER_TTL,
         fair: bool = False,
@@ -100,6 +108,8 @@ class LockOptions(LeaseOptions):
         after_restart: Literal["trust", "wait"] = "trust",
         max_ttl: Duration = 30.0,
     ) -> None:
+        if ttl is AUTO and after_restart == "wait":
+            ttl = default_ttl(max_hold, validate.seconds("max_ttl", max_ttl, MIN_TTL, MAX_TTL))
         LeaseOptions.__init__(
             self, ttl=ttl, wait=wait, max_hold=max_hold, owner=owner, counter_ttl=counter_ttl
         )
@@ -129,9 +139,9 @@ class SemaphoreOptions(LeaseOptions):
         self,
         *,
         permits: int,
-        ttl: Duration = 10.0,
+        ttl: Duration | Auto = AUTO,
         wait: Duration = 10.0,
-        max_hold: Duration = 3600.0,
+        max_hold: Duration | Auto = AUTO,
         owner: str | None = None,
         counter_ttl: Duration = COUNTER_TTL,
         fair: bool = False,
@@ -141,6 +151,13 @@ class SemaphoreOptions(LeaseOptions):
         )
         _set(self, "permits", validate.integer("permits", permits, 1, MAX_PERMITS))
         _set(self, "fair", _boolean("fair", fair))
+
+
+def default_ttl(max_hold: Duration | Auto, max_ttl: float) -> float:
+    """Return the ``ttl`` of a lease whose caller gave none."""
+    if max_hold is AUTO:
+        return min(_TTL, max_ttl)
+    return min(_TTL, max_ttl, validate.seconds("max_hold", max_hold, MIN_TTL))
 
 
 def check_within_max_ttl(ttl: float, max_ttl: float) -> None:
