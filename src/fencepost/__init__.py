@@ -64,6 +64,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "0.7.3"
+__version__ = "0.8.0"
 
 _moved.install()
