@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import httpx
 import pytest
-from prometheus_client import Histogram, generate_latest
+from prometheus_client import generate_latest
 from sqlalchemy import create_engine, select, update
 from sqlalchemy.exc import OperationalError
 
@@ -786,33 +786,15 @@ async def test_allow_host_adds_a_name(settings: Settings) -> None:
 # -- metrics
 
 
-def test_request_durations_match_the_histogram_of_prometheus_client() -> None:
-    traffic = registry.Traffic()
-    standard = Histogram(
-        "campus_request_seconds", "", ["route"], registry=None, buckets=registry._BUCKETS
-    )
-    for route, seconds in (("/", 0), ("/", 0.001), ("/", 0.0011), ("/", 60), ("/hot", 5)):
-        traffic.record("GET", route, 200, seconds)
-        standard.labels(route).observe(seconds)
-    ours, theirs = (
-        {
-            line
-            for line in generate_latest(each).decode().splitlines()
-            if re.match(r"\w+seconds_[bs]|\w+_count", line)
-        }
-        for each in (traffic, standard)
-    )
-    assert (ours, len(ours)) == (theirs, 30)
-
-
-@pytest.mark.parametrize("enabled", [True, False])
-def test_creation_times_follow_the_setting_of_prometheus_client(monkeypatch, enabled) -> None:
-    monkeypatch.setattr("prometheus_client.metrics._use_created", enabled)
-    traffic = registry.Traffic()
-    traffic.record("GET", "/", 200, 0.1)
-    traffic.likes[True, True].total += 1
-    created = re.findall(r"^(\w+)_created\{", generate_latest(traffic).decode(), re.MULTILINE)
-    assert created == ["campus_requests", "campus_request_seconds", "campus_likes"] * enabled
+def test_request_metrics_keep_their_buckets_and_creation_times() -> None:
+    metrics = registry.Metrics()
+    metrics.record_request("GET", "/", 200, 0.1)
+    metrics.record_like(liked=True, changed=True)
+    text = generate_latest(metrics.registry).decode()
+    created = re.findall(r"^(campus_\w+)_created\{", text, re.MULTILINE)
+    assert created == ["campus_requests", "campus_request_seconds", "campus_likes"]
+    bounds = re.findall(r'campus_request_seconds_bucket\{le="(.+?)"', text)
+    assert " ".join(bounds) == "0.001 0.0025 0.005 0.01 0.025 0.05 0.1 0.25 0.5 1.0 2.5 5.0 +Inf"
 
 
 async def test_metrics_count_requests_and_likes(

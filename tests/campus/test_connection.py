@@ -14,7 +14,7 @@ REQUEST = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 TIMEOUT = 0.01
 
 
-async def responses_before_close(protocol_type, pipelined):
+async def responses_before_close(pipelined):
     """Send two requests, of which the second takes longer than the timeout."""
     transport, answered = Mock(spec=asyncio.Transport), []
     transport.get_extra_info.return_value = None
@@ -30,24 +30,15 @@ async def responses_before_close(protocol_type, pipelined):
             protocol.data_received(REQUEST)
 
     config = uvicorn.Config(app, ws="none", log_config=None, timeout_keep_alive=TIMEOUT)
-    protocol = protocol_type(config, ServerState(), {})
+    protocol = HttpProtocol(config, ServerState(), {})
     protocol.connection_made(transport)
     protocol.data_received(REQUEST * (1 + pipelined))
     await until(lambda: len(answered) == 2 and transport.close.called)
     protocol.connection_lost(None)
+    assert protocol.server_state.total_requests == 2
     return sum(answered)
 
 
 @pytest.mark.parametrize("pipelined", [False, True])
 async def test_connection_is_closed_only_after_its_last_response(pipelined):
-    assert await responses_before_close(HttpProtocol, pipelined) == 2
-
-
-async def test_control_a_request_that_leaves_the_deadline_loses_its_response():
-    class KeepsDeadline(HttpProtocol):
-        def data_received(self, data):
-            deadline = self._idle_until
-            super().data_received(data)
-            self._idle_until = deadline
-
-    assert await responses_before_close(KeepsDeadline, False) == 1
+    assert await responses_before_close(pipelined) == 2

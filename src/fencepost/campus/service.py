@@ -228,7 +228,7 @@ class Campus:
             if durability == "behind" or isinstance(error, ConfigMismatch):
                 raise
             raise not_durable(durability, error) from error
-        self.metrics.traffic.likes[liked, result.changed].total += 1
+        self.metrics.record_like(liked=liked, changed=result.changed)
         return result
 
     async def likers(self, activity_id: int, after: str | None, limit: int) -> Likers[Id]:

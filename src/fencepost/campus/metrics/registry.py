@@ -2,88 +2,23 @@
 
 from __future__ import annotations
 
-import math
-import time
-from bisect import bisect_left
-from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from functools import partial
-from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, generate_latest
-from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client.core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
-from prometheus_client.utils import floatToGoString
 
 from fencepost import AsyncClient
 from fencepost.integrations.prometheus import BacklogCollector, ProcessCollector
 
 _OMITTED_LABELS: Final = ("likes", "queue")  # Campus has one like cache and one queue.
 _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
-_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, math.inf)
+_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 _PUBLISH_INTERVAL: Final = 2.0
-
-
-@dataclass(slots=True)
-class _Series:
-    """A counter, or a histogram whose ``total`` is the sum of its values."""
-
-    total: float = 0
-    buckets: list[int] = field(default_factory=lambda: [0] * len(_BUCKETS))
-    created: float = field(default_factory=time.time)
-
-
-def _creation_times_enabled() -> bool:
-    """Return whether prometheus_client exports ``_created`` series. Its setting has no public getter."""
-    (family,) = Counter("probe", "", registry=None).collect()
-    return any(sample.name.endswith("_created") for sample in family.samples)
-
-
-class Traffic(Collector):
-    """The metrics that every request updates. Only the event loop does so, which needs no lock."""
-
-    def __init__(self) -> None:
-        self.likes: defaultdict[tuple[bool, bool], _Series] = defaultdict(_Series)
-        """The calls by ``liked`` and ``changed``."""
-        self._requests: defaultdict[tuple[str, str, int], _Series] = defaultdict(_Series)
-        self._seconds: defaultdict[str, _Series] = defaultdict(_Series)
-
-    def record(self, method: str, route: str | None, status: int, seconds: float) -> None:
-        """Count a request. ``route`` is the matched path template, or None if none matched."""
-        if route is None:
-            method, route = "any", "none"
-        elif method not in _METHODS:  # Clients choose the method, so it is not a safe label.
-            method = "other"
-        self._requests[method, route, status].total += 1
-        histogram = self._seconds[route]
-        histogram.buckets[bisect_left(_BUCKETS, seconds)] += 1
-        histogram.total += seconds
-
-    def collect(self) -> Iterable[Metric]:
-        requests = CounterMetricFamily(
-            "campus_requests", "HTTP requests.", labels=["method", "route", "status"]
-        )
-        for labels, series in self._requests.items():
-            requests.add_metric([*map(str, labels)], series.total, series.created)
-        meaning = "Time from the end of a request's headers to the end of its response."
-        seconds = HistogramMetricFamily("campus_request_seconds", meaning, labels=["route"])
-        for route, series in self._seconds.items():
-            buckets = zip(map(floatToGoString, _BUCKETS), accumulate(series.buckets), strict=True)
-            seconds.add_metric([route], [*buckets], series.total)
-            seconds.add_sample(f"{seconds.name}_created", {"route": route}, series.created)
-        meaning = "Likes and unlikes, by whether they had an effect."
-        likes = CounterMetricFamily("campus_likes", meaning, labels=["action", "changed"])
-        for (liked, changed), series in self.likes.items():
-            values = ["like" if liked else "unlike", "yes" if changed else "no"]
-            likes.add_metric(values, series.total, series.created)
-        if not _creation_times_enabled():
-            for family in (requests, seconds, likes):
-                family.samples = [s for s in family.samples if not s.name.endswith("_created")]
-        return requests, seconds, likes
 
 
 class Metrics:
@@ -95,8 +30,19 @@ class Metrics:
         """The per-process metrics to serve. With several workers, this combines all of them."""
         counter = partial(Counter, registry=self.registry)
         gauge = partial(Gauge, registry=self.registry)
-        self.traffic = Traffic()
-        self.registry.register(self.traffic)
+        self._requests = counter("campus_requests", "HTTP requests.", ["method", "route", "status"])
+        self._request_seconds = Histogram(
+            "campus_request_seconds",
+            "Time from the end of a request's headers to the end of its response.",
+            ["route"],
+            registry=self.registry,
+            buckets=_BUCKETS,
+        )
+        self._likes = counter(
+            "campus_likes",
+            "Likes and unlikes, by whether they had an effect.",
+            ["action", "changed"],
+        )
         self.problems = counter("campus_problems", "Failed requests, by problem type.", ["kind"])
         self.redis_up = gauge("campus_like_server_up", "1 if Redis passed its latest check.")
         self.is_leader = gauge("campus_leader", "1 while this process runs the periodic tasks.")
@@ -111,6 +57,20 @@ class Metrics:
         self.registry.register(self._library)
         self.backlog = BacklogCollector(omit_labels=_OMITTED_LABELS, auto_refresh=False)
         """Gauges of the whole installation, which need no ``worker`` label."""
+
+    def record_request(self, method: str, route: str | None, status: int, seconds: float) -> None:
+        """Count a request. ``route`` is the matched path template, or None if none matched."""
+        if route is None:
+            method = "any"
+            route = "none"
+        elif method not in _METHODS:  # Clients choose the method, so it is not a safe label.
+            method = "other"
+        self._requests.labels(method, route, status).inc()
+        self._request_seconds.labels(route).observe(seconds)
+
+    def record_like(self, *, liked: bool, changed: bool) -> None:
+        """Count a like or an unlike."""
+        self._likes.labels("like" if liked else "unlike", "yes" if changed else "no").inc()
 
     def instrument(self, client: AsyncClient) -> None:
         """Include the metrics of the client's caches, likes, jobs and locks."""

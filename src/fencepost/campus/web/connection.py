@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from typing import Any, Final, cast
 
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
@@ -15,26 +14,15 @@ class HttpProtocol(HttpToolsProtocol):
     """uvicorn's httptools protocol with buffered writes and a limit on the request head.
 
     httptools itself buffers a URL, header or trailer of any length.
-
-    A response moves the connection's keep-alive deadline. uvicorn would create a timer and cancel it
-    for each request.
     """
 
     _head_bytes = 0
-    _idle_until = math.inf
-    _idle_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(cast("asyncio.Transport", _BufferedTransport(transport)))
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
-        super().connection_lost(exc)
-
     def data_received(self, data: bytes) -> None:
         self._head_bytes += len(data)
-        self._idle_until = math.inf
         super().data_received(data)
         if self._head_bytes > HEAD_MAX and not self.transport.is_closing():
             self.send_400_response("The request headers are too large.")
@@ -46,22 +34,6 @@ class HttpProtocol(HttpToolsProtocol):
     def on_message_complete(self) -> None:
         self._head_bytes = 0
         super().on_message_complete()
-
-    def on_response_complete(self) -> None:
-        if self.pipeline or self.transport.is_closing():
-            super().on_response_complete()
-            return
-        self.flow.resume_reading()
-        self._idle_until = self.loop.time() + self.timeout_keep_alive
-        if self._idle_timer is None:
-            self._close_if_idle()
-
-    def _close_if_idle(self) -> None:
-        left, self._idle_timer = self._idle_until - self.loop.time(), None
-        if left <= 0:
-            self.timeout_keep_alive_handler()
-        elif left < math.inf:
-            self._idle_timer = self.loop.call_later(left, self._close_if_idle)
 
 
 class _BufferedTransport:
@@ -90,6 +62,7 @@ class _BufferedTransport:
         self._transport.close()
 
     def _flush(self) -> None:
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         if pending and not self.is_closing():
             self._transport.write(b"".join(pending))

@@ -101,7 +101,7 @@ class RequestMiddleware:
             campus.metrics.problems.labels(problem.slug).inc()
         finally:
             route = getattr(scope.get("route"), "path", None)
-            campus.metrics.traffic.record(scope["method"], route, status, perf_counter() - started)
+            campus.metrics.record_request(scope["method"], route, status, perf_counter() - started)
 
 
 def _check_credentials(request: Request, campus: Campus) -> None:
