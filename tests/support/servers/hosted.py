@@ -22,6 +22,7 @@ class HostedServer(LoopThread):
         limit: The number of connections that it serves at a time.
         refusal: How it treats further ones, as a key of ``REFUSALS``.
         error: If set, the reply to every command.
+        commands_before_error: The number of commands that still succeed once ``error`` is set.
         served: The connections that it is serving. One that is removed gets no more replies.
         refused: The number of connections that it has refused.
     """
@@ -32,6 +33,7 @@ class HostedServer(LoopThread):
         self.limit = limit
         self.refusal = "error"
         self.error = ""
+        self.commands_before_error = 0
         self.served = set()
         self.refused = 0
 
@@ -53,6 +55,15 @@ class HostedServer(LoopThread):
             writer.write(reply)
             await writer.drain()
 
+    def _rewrite(self, frame):
+        if not (error := self.error):
+            return frame
+        if self.commands_before_error:
+            self.commands_before_error -= 1
+            return frame
+        # The server sends the error, so that the replies stay in order.
+        return pack(("EVAL", "return {err=ARGV[1]}", 0, error))
+
     async def _forward(self, reader, writer):
         replies, upstream = await asyncio.open_unix_connection(self._socket)
 
@@ -60,10 +71,8 @@ class HostedServer(LoopThread):
             rest = b""
             while chunk := await reader.read(1 << 20):
                 frames, rest = split(rest + chunk)
-                if error := self.error:  # The server sends it, so that the replies stay in order.
-                    frames = [pack(("EVAL", "return {err=ARGV[1]}", 0, error))] * len(frames)
                 if writer in self.served:
-                    upstream.write(b"".join(frames))
+                    upstream.write(b"".join(map(self._rewrite, frames)))
 
         async def send_replies():
             while chunk := await replies.read(1 << 20):
