@@ -1,4 +1,4 @@
-"""A site that is configured with only a URL and ``defaults="0.5"`` rides out each kind of outage.
+"""A site that is configured with only a URL and the newest defaults rides out each kind of outage.
 
 The site has three caches, likes, jobs and a leader. Its sync and async forms run at the same time.
 """
@@ -20,6 +20,7 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from fencepost import AsyncClient, Client, FencepostError
 from fencepost.likes import SqlLikes
+from support.defaults import NEWEST
 from support.require import require
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess
@@ -27,6 +28,15 @@ from support.until import until_sync
 
 POSTS = range(1, 6)
 RECOVERY = 400  # After a long outage, the next retry of a job can be minutes away.
+CHANGES = (
+    lambda cache, post, version, save: cache.invalidate(post),
+    lambda cache, post, version, save: cache.clear(),
+    lambda cache, post, version, save: cache.set(post, version),
+    lambda cache, post, version, save: cache.set_many({post: version}),
+    lambda cache, post, version, save: cache.refresh(post, lambda: version),
+    lambda cache, post, version, save: cache.write_through(post, version, save),
+    lambda cache, post, version, save: cache.write_around(post, save),
+)
 metadata = sa.MetaData()
 posts = sa.Table(
     "posts",
@@ -59,6 +69,7 @@ class Site:
         self.likes = self.client.likes("posts", store=store)
         self.queue, self.election = self.client.jobs("mail"), self.client.election("poll")
         self.versions = dict.fromkeys(POSTS, 0)
+        self.changes = itertools.cycle(CHANGES)
         self.pages = self.polls = 0
         self.errors: list[Exception] = []
         self.stale: list[int] = []
@@ -91,11 +102,17 @@ class Site:
         self.pages += 1
 
     def edit(self, post: int) -> None:
-        with self.engine.begin() as db:
-            db.execute(posts.update().where(posts.c.id == post).values(version=posts.c.version + 1))
-        self.versions[post] += 1
+        """Change a post. The edits take turns with the methods that change an entry."""
+        version = self.versions[post] + 1
+
+        def save(*_: object) -> None:
+            with self.engine.begin() as db:
+                db.execute(posts.update().where(posts.c.id == post).values(version=version))
+
+        save()
         for cache in self.caches:
-            self.call(cache.invalidate, post)
+            self.call(next(self.changes), cache, post, version, save)
+        self.versions[post] = version
 
     def visit(self, leaving: threading.Event) -> None:
         for number, post in enumerate(itertools.cycle(POSTS)):
@@ -189,7 +206,7 @@ def outage(fault: str, seconds: float, **options: Any) -> Iterator[list[Site]]:
 @pytest.mark.parametrize("seconds", [3, 120])
 @pytest.mark.parametrize("fault", ["redis_stopped", "redis_frozen", "database_stopped"])
 def test_site_rides_out_the_outage(fault: str, seconds: float) -> None:
-    with outage(fault, seconds, defaults="0.5") as sites:
+    with outage(fault, seconds, defaults=NEWEST) as sites:
         for site in sites:
             check_recovery(site)
             assert site.errors == [] or fault == "database_stopped"

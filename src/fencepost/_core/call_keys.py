@@ -50,7 +50,10 @@ def encode_argument(value: Any) -> str:
 def _encode(value: Any) -> str:
     kind = type(value)
     if kind is int:
-        return str(value)
+        try:
+            return str(value)
+        except ValueError:
+            raise Refused("an integer has too many digits to be part of a key") from None
     if kind is str:
         return _encode_string(value)
     if value is None or kind is bool:

@@ -43,6 +43,22 @@ def mget(keys: Sequence[str], only: str = "") -> Call[list[bytes | None]]:
     return Call("mget", ("MGET", *keys), unchanged, (keys[0],), None, True, False, only)
 
 
+class Scan(Call[Any]):
+    """One page of SCAN.
+
+    Attributes:
+        next_node: The cursor that skips the rest of this cluster node, or 0 if no node follows.
+            The transport sets it when it routes the call.
+    """
+
+    __slots__ = ("next_node",)
+
+    def __init__(self, cursor: int, pattern: str, count: int) -> None:
+        args = ("SCAN", cursor, "MATCH", pattern, "COUNT", count)
+        super().__init__("scan", args, unchanged, resend=True)
+        self.next_node = 0
+
+
 class EncodedMget(Call[list[bytes | None]]):
     """An MGET of keys that are already encoded, which costs half as much for a page of likes.
 

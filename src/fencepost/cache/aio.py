@@ -175,8 +175,11 @@ class AsyncCache(BulkReads[T], Writes[T]):
         Another caller's load is used instead if it began after this call. If ``session`` is outdated
         or has uncommitted changes, the entry is removed instead of replaced.
         """
-        return await self._force_refresh(
-            key, load, read_options(tags, ttl, None, conditional, session=session)
+        return await self._replace(
+            key,
+            self._force_refresh(
+                key, load, read_options(tags, ttl, None, conditional, session=session)
+            ),
         )
 
     async def get_many(
@@ -330,7 +333,8 @@ class AsyncCache(BulkReads[T], Writes[T]):
             Whether the value was cached. Failures after a successful save are reported here.
 
         Raises:
-            Unavailable: The server could not be reached, and ``save`` was not called.
+            Unavailable: The server could not be reached, and ``save`` was not called. With
+                ``writes_on_down="invalidate"``, an outage raises no error and ``save`` is called.
             OutcomeUnknown: The server did not reply, and ``save`` was not called.
             Exception: Any exception from ``save``. The entry is removed.
         """
@@ -343,7 +347,8 @@ class AsyncCache(BulkReads[T], Writes[T]):
         If the process crashes after the save, the old entry expires within ``intent`` seconds.
 
         Raises:
-            Unavailable: The server could not be reached, and ``save`` was not called.
+            Unavailable: The server could not be reached, and ``save`` was not called. With
+                ``writes_on_down="invalidate"``, an outage raises no error and ``save`` is called.
             OutcomeUnknown: The server did not reply, and ``save`` was not called.
             Exception: Any exception from ``save``. The entry is removed.
         """

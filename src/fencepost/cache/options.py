@@ -19,6 +19,7 @@ DEFAULT_REMEMBER: Final = 60.0
 OnTimeout = Literal["raise", "stale", "load"]
 OnRejected = Literal["reread", "stale", "raise"]
 Coalesce = Literal["fleet", "process", "none"]
+WritesOnDown = Literal["raise", "invalidate"]
 OnDown = Literal["load", "raise"]
 
 
@@ -40,6 +41,7 @@ class CacheKwargs(TypedDict, total=False):
     on_rejected: OnRejected
     on_down: OnDown
     retry_invalidations: bool
+    writes_on_down: WritesOnDown
     keep_types: bool
     max_loads: int
     max_loads_total: int | None
@@ -83,7 +85,11 @@ class CacheOptions:
             ``"stale"`` returns a stale value if there is one, ``"raise"`` raises ``RefreshRejected``.
         on_down: Policy when the server is down: ``"load"`` without caching, or ``"raise"``.
         retry_invalidations: If true, an invalidation or ``clear()`` that fails because the server is
-            down returns normally, and is repeated in the background until it succeeds.
+            down returns normally, and is repeated in the background until it succeeds. Any other
+            change that fails in this way has its entries invalidated in the background.
+        writes_on_down: Policy of ``set``, ``set_many``, ``touch``, ``write_through`` and
+            ``write_around`` when the server is down. ``"raise"`` raises, and does not call ``save``.
+            ``"invalidate"`` calls ``save`` and returns. It applies only with ``retry_invalidations``.
         keep_types: If true, a cached function without a return annotation returns its result's own
             types instead of plain data.
         max_loads: Maximum concurrent loads per process, or per event loop in the async API. Further
@@ -121,6 +127,7 @@ class CacheOptions:
     on_rejected: OnRejected = option.choice("reread", get_args(OnRejected))
     on_down: OnDown = option.choice("load", get_args(OnDown))
     retry_invalidations: bool = option.choice(False)
+    writes_on_down: WritesOnDown = option.choice("raise", get_args(WritesOnDown))
     keep_types: bool = option.choice(False)
     max_loads: int = option.integer(64, 1, 100_000)
     max_loads_total: int | None = option.integer(None, 1, 100_000)
@@ -139,6 +146,8 @@ class CacheOptions:
         draft.keep_ascending("lease", "load_timeout", "remember")
         if draft["shards"]:
             draft.derive("on_down", "raise")
+        if draft["writes_on_down"] == "invalidate":
+            draft.derive("retry_invalidations", True)
 
     def __post_init__(self) -> None:
         _check_optional("near", self.near, NearOptions)

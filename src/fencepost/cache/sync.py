@@ -171,8 +171,11 @@ class Cache(BulkReads[T], Writes[T]):
         or has uncommitted changes, the entry is removed instead of replaced.
         """
         return run_sync(
-            self._force_refresh(
-                key, load, read_options(tags, ttl, None, conditional, session=session)
+            self._replace(
+                key,
+                self._force_refresh(
+                    key, load, read_options(tags, ttl, None, conditional, session=session)
+                ),
             )
         )
 
@@ -327,7 +330,8 @@ class Cache(BulkReads[T], Writes[T]):
             Whether the value was cached. Failures after a successful save are reported here.
 
         Raises:
-            Unavailable: The server could not be reached, and ``save`` was not called.
+            Unavailable: The server could not be reached, and ``save`` was not called. With
+                ``writes_on_down="invalidate"``, an outage raises no error and ``save`` is called.
             OutcomeUnknown: The server did not reply, and ``save`` was not called.
             Exception: Any exception from ``save``. The entry is removed.
         """
@@ -340,7 +344,8 @@ class Cache(BulkReads[T], Writes[T]):
         If the process crashes after the save, the old entry expires within ``intent`` seconds.
 
         Raises:
-            Unavailable: The server could not be reached, and ``save`` was not called.
+            Unavailable: The server could not be reached, and ``save`` was not called. With
+                ``writes_on_down="invalidate"``, an outage raises no error and ``save`` is called.
             OutcomeUnknown: The server did not reply, and ``save`` was not called.
             Exception: Any exception from ``save``. The entry is removed.
         """

@@ -176,6 +176,12 @@ class CacheBase(ABC, Generic[T]):
                 await io.run(commands.read("SET", name, self.options.remember))
         self._shards_checked_at = now
 
+    async def _check_shards_if_reachable(self, io: Port) -> None:
+        """Check the shard count, unless its server fails. It may be on another cluster node."""
+        if self._shard_check_due() and not self._server_down():
+            with contextlib.suppress(*SERVER_FAILURES), with_fallback():
+                await self._check_shards(io)
+
     @abstractmethod
     async def _apply(self, io: Port, entries: Entries) -> None:
         """Apply owed invalidations on the server. This may run in another thread."""

@@ -1,4 +1,8 @@
-"""Operations that change entries, and their effect on the state of this process."""
+"""Operations that change entries, and their effect on the state of this process.
+
+With ``retry_invalidations``, every change that does not reach the server owes an invalidation of its
+entries. The change itself is never repeated, because its value may be outdated by then.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,6 @@ from collections.abc import (
     Mapping,
 )
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, TypeVar
 
 from fencepost._core import validate
@@ -24,15 +27,17 @@ from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.entry import Entry
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.clear import clear
-from fencepost.cache.protocol.write import WriteResult
+from fencepost.cache.protocol.publish import Candidate
+from fencepost.cache.protocol.write import OutageRule, WriteResult, revision_of
 from fencepost.errors import (
     ClientClosed,
-    ConfigMismatch,
     FencepostError,
+    RefreshRejected,
     Refused,
 )
 from fencepost.wire.owed import Entries
-from fencepost.wire.retry import deferrable, is_temporary
+from fencepost.wire.partial import IndependentSteps
+from fencepost.wire.retry import deferrable, from_server, is_temporary
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -61,14 +66,21 @@ class Writes(CacheBase[T]):
         self, names: Collection[str], operation: Callable[..., Awaitable[R]], *args: Any
     ) -> R:
         """Run a write protocol, and drop the local state of its keys before and after."""
+        with self._dropping(names):
+            if self.options.retry_invalidations:
+                await self._check_shards_if_reachable(self._io)
+            elif self._shard_check_due():
+                await self._check_shards()
+            return await operation(self._io, self._context, *args)
+
+    @contextlib.contextmanager
+    def _dropping(self, names: Collection[str]) -> Iterator[None]:
         for name in names:
             self._function_keys.check_key(name)
             self._sample(name, write=True)
             self._drop_local(name)
         try:
-            if self._shard_check_due():
-                await self._check_shards()
-            return await operation(self._io, self._context, *args)
+            yield
         finally:
             for name in names:  # A concurrent read may have seen the old value.
                 self._drop_local(name)
@@ -83,7 +95,10 @@ class Writes(CacheBase[T]):
     async def _set(self, key: Key, value: Any, read: ReadOptions) -> Entry[T]:
         name = cache_key(key)
         self._forbid_write_behind()
-        result = await self._change((name,), write.set_value, name, value, read)
+        result = await self._store({name: value}, write.set_value, name, value, read)
+        if result is None:
+            candidate = Candidate.now(self._io, read).fill(self._context, name, value)
+            result = candidate.result("loaded_unpublished", reason="unreachable")
         return result.to_entry(validate.key("key", key))
 
     async def _set_many(self, values: Mapping[Any, Any], read: ReadOptions) -> None:
@@ -93,18 +108,67 @@ class Writes(CacheBase[T]):
             )
         self._forbid_write_behind()
         if by_name := {cache_key(key): value for key, value in values.items()}:
-            await self._change(by_name, write.set_values, by_name, read)
+            await self._store(by_name, write.set_values, by_name, read)
 
     async def _touch(self, key: Key, read: ReadOptions) -> bool:
         name = cache_key(key)
-        return await self._change((name,), write.touch, name, read.ttl)
+        return bool(await self._store({name: None}, write.touch, name, read.ttl))
+
+    async def _store(
+        self, values: Mapping[str, Any], operation: Callable[..., Awaitable[R]], *args: Any
+    ) -> R | None:
+        """Run a write protocol, or return None if it fails and ``writes_on_down`` allows that."""
+        rule = self._outage_rule
+        try:
+            with rule.waiting():
+                return await self._change(values, operation, *args)
+        except FencepostError as error:
+            if not is_temporary(error):
+                raise
+            for name, value in values.items():
+                rule.owe(name, revision_of(value), error)
+            if not rule.proceeds:
+                raise
+            return None
+
+    async def _replace(self, key: Key, refresh: Awaitable[Entry[T]]) -> Entry[T]:
+        """Await a forced refresh, and invalidate the old entry if the server has kept it."""
+        if not self.options.retry_invalidations:
+            return await refresh
+        try:
+            entry = await refresh
+        except FencepostError as error:
+            unconfirmed = isinstance(error, RefreshRejected) and error.reason == "unreachable"
+            if unconfirmed or (is_temporary(error) and from_server(error)):
+                self._owe_key(cache_key(key), None, error)
+            raise
+        if entry.reason == "unreachable" or (not entry.published and self._health.failing):
+            # The revision is left out, because it may come from an uncommitted transaction.
+            await self._send_invalidation(Invalidation({cache_key(key): None}))
+        return entry
+
+    @property
+    def _outage_rule(self) -> OutageRule:
+        if not self.options.retry_invalidations:
+            return OutageRule()
+        return OutageRule(self.options.writes_on_down == "invalidate", self._owe_key)
+
+    def _owe_key(self, name: str, revision: int | None, error: FencepostError) -> None:
+        self._owe({name: revision}, error)
+
+    def _owe(self, entries: Entries, error: FencepostError) -> None:
+        self._health.owe(self._owed, entries, error)
+        self._drop_entries(entries)
 
     async def _invalidate(self, keys: Iterable[Key], hard: bool, revision: int | None) -> None:
         if names := self._function_keys.with_meanings(map(cache_key, keys)):
-            remove = partial(write.invalidate, hard=hard, revision=revision)
-            with self._retrying(entries := dict.fromkeys(names, revision)):
+            entries = dict.fromkeys(names, revision)
+            with self._retrying(entries), self._dropping(names):
                 async with self._grouped(self._io, entries if hard else {}):
-                    await self._change(names, remove, names)
+                    await write.invalidate(
+                        self._io, self._context, names, hard=hard, revision=revision
+                    )
+                await self._check_shards_if_reachable(self._io)
 
     async def _invalidate_tags(self, tags: Iterable[str]) -> None:
         names = tag_names(tags)
@@ -143,8 +207,7 @@ class Writes(CacheBase[T]):
         except FencepostError as error:
             if not is_temporary(error):
                 raise
-            self._health.owe(self._owed, entries, error)
-            self._drop_entries(entries)
+            self._owe(entries, error)
 
     @contextlib.asynccontextmanager
     async def _grouped(self, io: Port, entries: Entries) -> AsyncIterator[None]:
@@ -154,12 +217,16 @@ class Writes(CacheBase[T]):
             return
         keys = [entry for entry in entries if isinstance(entry, str)]
         tags = [entry[1] for entry in entries if not isinstance(entry, str) and entry[0] == "tag"]
-        block = await write.block(io, self._context, keys, tags)
-        try:
-            yield
-        except (Refused, ConfigMismatch):
-            await write.unblock(io, self._context, keys, tags, block)
-            raise
+        with IndependentSteps() as steps:
+            with steps.step():
+                block = await write.block(io, self._context, keys, tags)
+            try:
+                with steps.step():
+                    yield
+            except Refused:
+                if steps.failure is None:
+                    await write.unblock(io, self._context, keys, tags, block)
+                raise
         await write.unblock(io, self._context, keys, tags, block)
 
     async def _block(self, invalidation: Invalidation) -> None:
@@ -179,13 +246,12 @@ class Writes(CacheBase[T]):
         keys = invalidation.keys
         entries = {**keys, **_tag_entries(invalidation.tags)}
         try:
-            with deferrable():
-                await self._change(keys, lambda io, _: self._remove(io, entries))
+            with deferrable(), self._dropping(keys):
+                await self._remove(self._io, entries)
         except (ClientClosed, Refused) as error:
             self._owed.log_loss(error)
         except FencepostError as error:
-            self._health.owe(self._owed, entries, error)
-            self._drop_entries(entries)
+            self._owe(entries, error)
 
     async def _apply(self, io: Port, entries: Entries) -> None:
         async with self._grouped(io, entries):
@@ -193,20 +259,24 @@ class Writes(CacheBase[T]):
 
     async def _remove(self, io: Port, entries: Entries) -> None:
         ctx = self._context
-        await self._check_shards(io)
         by_revision: dict[int | None, list[str]] = {}
         tags = []
-        for entry, revision in entries.items():
-            if isinstance(entry, str):
-                by_revision.setdefault(revision, []).append(entry)
-            elif entry[0] == "tag":
-                tags.append(entry[1])
-            else:
-                await clear(io, ctx, match=entry[1], prefix=entry[2])
-        for revision, keys in by_revision.items():  # A retried soft invalidation is a hard one.
-            await write.invalidate(io, ctx, keys, hard=True, revision=revision)
-        if tags:
-            await write.invalidate_tags(io, ctx, tuple(tags))
+        with IndependentSteps() as steps:
+            for entry, revision in entries.items():
+                if isinstance(entry, str):
+                    by_revision.setdefault(revision, []).append(entry)
+                elif entry[0] == "tag":
+                    tags.append(entry[1])
+                else:
+                    with steps.step():
+                        await clear(io, ctx, match=entry[1], prefix=entry[2])
+            for revision, keys in by_revision.items():
+                with steps.step():  # A retried soft invalidation is a hard one.
+                    await write.invalidate(io, ctx, keys, hard=True, revision=revision)
+            if tags:
+                with steps.step():
+                    await write.invalidate_tags(io, ctx, tuple(tags))
+        await self._check_shards_if_reachable(io)
 
     def _drop_entries(self, entries: Entries) -> None:
         """Make later reads ignore what this process has read or begun to load for the entries."""
@@ -225,7 +295,7 @@ class Writes(CacheBase[T]):
         name = cache_key(key)
         self._forbid_write_behind()
         try:
-            return await self._change((name,), operation, name, *args)
+            return await self._change((name,), operation, name, *args, self._outage_rule)
         except (Exception, GeneratorExit):
             raise
         except BaseException:

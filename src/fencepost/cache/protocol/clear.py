@@ -21,6 +21,7 @@ from fencepost.cache.format import MAX_VALUE_OFFSET, Unreadable, decode_metadata
 from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext
 from fencepost.cache.protocol.write import expire_tags, invalidation
 from fencepost.errors import ServerError
+from fencepost.wire.partial import IndependentSteps
 
 SCANS: Final = ("[lw]", "v")
 """The key suffixes of each scan: leases and write intents, then entries."""
@@ -36,17 +37,17 @@ async def clear(
 ) -> None:
     """Invalidate every cache key that starts with ``prefix`` and satisfies ``match``."""
     escaped = _GLOB_SPECIAL.sub(r"\\\g<0>", ctx.prefix)
-    # This must precede the scans. A load that misses this record already has a lease to revoke.
-    await expire_tags(io, ctx, (TAG_EPOCH,))
-    for suffix in SCANS:
-        cursor = b"0"
-        while True:
-            scan = commands.read("SCAN", cursor, "MATCH", f"{escaped}*:{suffix}", "COUNT", _PAGE)
-            cursor, page = await io.run(scan)
-            if selected := await _select(io, ctx, page, prefix, match):
-                await io.all([invalidation(io, ctx, keys, clearing=True) for keys in selected])
-            if int(cursor) == 0:
-                break
+
+    async def remove(page: list[bytes]) -> None:
+        if selected := await _select(io, ctx, page, prefix, match):
+            await io.all([invalidation(io, ctx, keys, clearing=True) for keys in selected])
+
+    with IndependentSteps() as steps:
+        # This must precede the scans. A load that misses this record already has a lease to revoke.
+        with steps.step():
+            await expire_tags(io, ctx, (TAG_EPOCH,))
+        for suffix in SCANS:
+            await steps.scan(io, f"{escaped}*:{suffix}", _PAGE, remove)
 
 
 async def _select(

@@ -16,8 +16,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from fencepost._core import commands
 from fencepost._core.iterables import batches
@@ -32,6 +33,8 @@ from fencepost.cache.protocol.lookup import GONE, Result, lookup
 from fencepost.cache.protocol.publish import Candidate, tag_versions
 from fencepost.cache.scripts import Invalidated, Older, Published, Touched
 from fencepost.errors import FencepostError, RefreshRejected, Refused
+from fencepost.wire.partial import IndependentSteps
+from fencepost.wire.retry import deferrable, is_temporary
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,8 +45,9 @@ class WriteResult:
         published: Whether the saved value was cached.
         reason: Why it was not cached. ``around``: the call was ``write_around``. ``overlapped``:
             another write overlapped, or the save outlasted ``intent``. ``refused``: the value cannot
-            be encoded, or the server is full. ``unreachable``: the server did not reply, so the old
-            entry may remain for up to ``intent`` seconds.
+            be encoded, or the server is full. ``unreachable``: the server failed. With
+            ``retry_invalidations``, the old entry is removed when the server returns. Otherwise it
+            may remain for up to ``intent`` seconds.
         saved: The return value of ``save``.
     """
 
@@ -53,6 +57,26 @@ class WriteResult:
 
 
 Written = WriteResult  # The name in earlier releases.
+
+
+@dataclass(frozen=True, slots=True)
+class OutageRule:
+    """What a write does if the server fails.
+
+    Args:
+        proceeds: Whether the write goes ahead without the server, instead of raising.
+        owe: Receives a key that may have kept its old entry, its new revision, and the failure.
+    """
+
+    proceeds: bool = False
+    owe: Callable[[str, int | None, FencepostError], None] = lambda *_: None
+
+    def waiting(self) -> AbstractContextManager[None]:
+        """Return the context for calls to the server. The user's code must run outside it."""
+        return deferrable() if self.proceeds else nullcontext()
+
+
+_REFUSE: Final = OutageRule()
 
 
 async def set_value(io: Port, ctx: CacheContext, key: str, value: Any, read: ReadOptions) -> Result:
@@ -143,8 +167,11 @@ def invalidation(
 async def invalidate_tags(io: Port, ctx: CacheContext, tags: tuple[str, ...]) -> None:
     """Turn every entry with one of the tags into a miss, including entries being loaded."""
     # Delete the epoch first: a load that reads a new tag version must also see a new epoch.
-    await io.run(commands.delete(ctx.tag_key(TAG_EPOCH)))
-    await expire_tags(io, ctx, tags)
+    with IndependentSteps() as steps:
+        with steps.step():
+            await io.run(commands.delete(ctx.tag_key(TAG_EPOCH)))
+        with steps.step():
+            await expire_tags(io, ctx, tags)
 
 
 async def expire_tags(io: Port, ctx: CacheContext, tags: Iterable[str]) -> None:
@@ -178,65 +205,108 @@ def _holders(ctx: CacheContext, keys: Iterable[str], tags: Iterable[str]) -> lis
 
 
 async def write_through(
-    io: Port, ctx: CacheContext, key: str, value: Any, save: Callable[..., Any], read: ReadOptions
+    io: Port,
+    ctx: CacheContext,
+    key: str,
+    value: Any,
+    save: Callable[..., Any],
+    read: ReadOptions,
+    rule: OutageRule = _REFUSE,
 ) -> WriteResult:
     """Call ``save(value)``, and cache the value if no other write overlapped."""
     check_header_size(key, read.tags)
-    token, saved = await _save(io, ctx, key, save, value)
+    token, announced, saved = await _save(io, ctx, key, save, value, rule=rule)
     # The source has the value. An exception from here on would suggest that the save failed.
     candidate = Candidate.now(io, read)
+    reason = "unreachable"
     try:
         candidate.fill(ctx, key, saved if isinstance(saved, Loaded) else value)
-        expiry = candidate.expiry(io, ctx, read)
-        versions = await tag_versions(io, ctx, candidate.tags, expiry.ttl_ms)
-        arguments = candidate.script_arguments(ctx, key, token, expiry, versions)
-        reply = await io.run(ctx.scripts.write_end(ctx.keys(key).all, arguments))
-    except UNREACHABLE:
+        if announced:  # An intent that arrives after the save cannot show that no write overlapped.
+            with rule.waiting():
+                published = await _end_with_value(io, ctx, key, token, candidate, read)
+            return WriteResult(published, "" if published else "overlapped", saved)
+    except UNREACHABLE as error:
         ctx.recorder.counts["ends_lost"] += 1
-        reason = "unreachable"
+        rule.owe(key, candidate.revision, error)
+        return WriteResult(False, reason, saved)
     except FencepostError:
-        ended = await _end_without_value(io, ctx, key, token, revision_text(candidate.revision))
-        reason = "refused" if ended else "unreachable"
-    else:
-        reason = "" if isinstance(reply, Published) else "overlapped"
-    return WriteResult(not reason, reason, saved)
-
-
-async def write_around(
-    io: Port, ctx: CacheContext, key: str, save: Callable[..., Any]
-) -> WriteResult:
-    """Call ``save()`` and remove the entry."""
-    token, saved = await _save(io, ctx, key, save)
-    reason = "around"
-    try:
-        floor = revision_text(saved.revision if isinstance(saved, Loaded) else None)
-    except Refused:
-        floor, reason = NO_REVISION, "refused"
-    ended = await _end_without_value(io, ctx, key, token, floor)
+        reason = "refused"
+    ended = await _end_without_value(io, ctx, key, token, candidate.revision, rule)
     return WriteResult(False, reason if ended else "unreachable", saved)
 
 
+async def write_around(
+    io: Port, ctx: CacheContext, key: str, save: Callable[..., Any], rule: OutageRule = _REFUSE
+) -> WriteResult:
+    """Call ``save()`` and remove the entry."""
+    token, _, saved = await _save(io, ctx, key, save, rule=rule)
+    reason = "around"
+    revision = revision_of(saved)
+    try:
+        revision_text(revision)
+    except Refused:
+        revision = None
+        reason = "refused"
+    ended = await _end_without_value(io, ctx, key, token, revision, rule)
+    return WriteResult(False, reason if ended else "unreachable", saved)
+
+
+def revision_of(value: object) -> int | None:
+    """Return the revision that a written value carries, if any."""
+    return value.revision if isinstance(value, Loaded) else None
+
+
 async def _save(
-    io: Port, ctx: CacheContext, key: str, save: Callable[..., Any], *args: Any
-) -> tuple[str, Any]:
-    """Register an intent and call ``save``. Returns the intent's token and the result."""
+    io: Port,
+    ctx: CacheContext,
+    key: str,
+    save: Callable[..., Any],
+    *args: Any,
+    rule: OutageRule = _REFUSE,
+) -> tuple[str, bool, Any]:
+    """Register an intent and call ``save``.
+
+    Returns:
+        The intent's token, whether the server confirmed the intent, and the result of ``save``.
+    """
     token = new_token(io)
     arguments = (token, int(ctx.options.intent * 1000), ctx.remember_ms)
-    await io.run(ctx.scripts.write_begin(ctx.keys(key).all, arguments))
+    announced = True
     try:
-        return token, await io.call(save, *args)
+        with rule.waiting():
+            await io.run(ctx.scripts.write_begin(ctx.keys(key).all, arguments))
+    except FencepostError as error:
+        if not (rule.proceeds and is_temporary(error)):
+            raise
+        announced = False
+    try:
+        return token, announced, await io.call(save, *args)
     except Exception:
-        await _end_without_value(io, ctx, key, token, NO_REVISION)  # It may have committed.
+        await _end_without_value(io, ctx, key, token, None, rule)  # It may have committed.
         raise
 
 
-async def _end_without_value(io: Port, ctx: CacheContext, key: str, token: str, floor: str) -> bool:
+async def _end_with_value(
+    io: Port, ctx: CacheContext, key: str, token: str, candidate: Candidate, read: ReadOptions
+) -> bool:
+    """Remove the intent, and return whether the value was stored."""
+    expiry = candidate.expiry(io, ctx, read)
+    versions = await tag_versions(io, ctx, candidate.tags, expiry.ttl_ms)
+    arguments = candidate.script_arguments(ctx, key, token, expiry, versions)
+    reply = await io.run(ctx.scripts.write_end(ctx.keys(key).all, arguments))
+    return isinstance(reply, Published)
+
+
+async def _end_without_value(
+    io: Port, ctx: CacheContext, key: str, token: str, revision: int | None, rule: OutageRule
+) -> bool:
     """Remove the intent and the entry, and return whether the server confirmed that."""
+    arguments = (token, revision_text(revision), b"", 1, ctx.remember_ms)
     try:
-        await io.run(
-            ctx.scripts.write_end(ctx.keys(key).all, (token, floor, b"", 1, ctx.remember_ms))
-        )
-    except FencepostError:
+        with rule.waiting():
+            await io.run(ctx.scripts.write_end(ctx.keys(key).all, arguments))
+    except FencepostError as error:
         ctx.recorder.counts["ends_lost"] += 1
+        rule.owe(key, revision, error)
         return False
     return True

@@ -214,6 +214,8 @@ def _cluster_scan(slots: Slots, call: Call[T]) -> Call[T]:
     node_cursor, index = divmod(int(call.args[1]), _MAX_PRIMARIES)
     tags = list(slots.primaries().values())
     index = min(index, len(tags) - 1)
+    if isinstance(call, commands.Scan):
+        call.next_node = (index + 1) % len(tags)
 
     def parse(reply: Any) -> T:
         cursor, keys = int(reply[0]), reply[1]

@@ -31,11 +31,13 @@ from fencepost.cache.protocol.handoff import Handoff
 from fencepost.cache.protocol.lease import SHARED_LOADS
 from fencepost.cache.protocol.view_check import Arrival
 from fencepost.cache.view import SourceView
-from fencepost.errors import FencepostError, Refused, ServerError
+from fencepost.errors import FencepostError, OutcomeUnknown, Refused, ServerError, Unavailable
 from fencepost.integrations.django.cache import changes, serializer
 from fencepost.integrations.django.cache.changes import REMEMBER_MS
 from fencepost.observe import log
 from fencepost.port import Call, Cancelled, Port, command, script
+from fencepost.wire.partial import IndependentSteps
+from fencepost.wire.retry import with_fallback
 
 T = TypeVar("T")
 Expiry: TypeAlias = int | Literal["never"]
@@ -170,6 +172,11 @@ async def delete(io: Port, keys: Sequence[str], only_loaded: bool = False) -> in
             raise
         calls = [_remove(key, only_loaded=only_loaded) for key in keys]
         deleted = sum(await _run_all(io, calls))
+    except (Unavailable, OutcomeUnknown):
+        if len(keys) > 1:  # In a cluster, only the node of the first key has failed.
+            with with_fallback():
+                await io.all([_remove(key, only_loaded=only_loaded) for key in keys], True)
+        raise
     if len(calls) > 1:  # Revoke what was loaded between two scripts.
         await _run_all(io, [_remove(key, only_loaded=True) for key in keys])
     return deleted
@@ -180,14 +187,17 @@ async def delete_matching(io: Port, pattern: str, page_size: int | None = None) 
 
     One scan finds every earlier load, because a key exists without a gap from claim to publication.
     """
-    await io.run(_record_change(changes.of_namespace(pattern)))
-    cursor, deleted = 0, 0
-    while True:
-        cursor, keys = await _scan(io, cursor, pattern, page_size)
-        removed: list[int] = await _run_all(io, [_remove(key, remember_ms=0) for key in keys])
-        deleted += sum(removed)
-        if cursor == 0:
-            return deleted
+    deleted = 0
+
+    async def remove(page: list[bytes]) -> None:
+        nonlocal deleted
+        deleted += sum(await _run_all(io, [_remove(key.decode(), remember_ms=0) for key in page]))
+
+    with IndependentSteps() as steps:
+        with steps.step():
+            await io.run(_record_change(changes.of_namespace(pattern)))
+        await steps.scan(io, pattern, page_size or _SCAN_PAGE, remove)
+    return deleted
 
 
 async def list_keys(io: Port, cursor: int, pattern: str, size: int | None) -> tuple[int, list[str]]:
