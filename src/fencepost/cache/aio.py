@@ -16,7 +16,7 @@ from fencepost.cache.engine.base import SERVER_FAILURES
 from fencepost.cache.engine.bulk import BulkReads
 from fencepost.cache.engine.limiter import AsyncFleetLimiter, AsyncLimiter, load_semaphore
 from fencepost.cache.engine.singleflight import AsyncFlights
-from fencepost.cache.engine.timeout import AsyncLoadRunner, call_later_on_loop
+from fencepost.cache.engine.timeout import AsyncLoadRunner, renewal_port
 from fencepost.cache.engine.writes import Writes
 from fencepost.cache.entry import Entry, Loaded
 from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions
@@ -63,7 +63,7 @@ class AsyncCache(BulkReads[T], Writes[T]):
             limiter=limiter,
             make_flights=AsyncFlights,
             make_waiter=lambda channel, token: AsyncWaiter(client.subscriber, channel, token),
-            call_later=call_later_on_loop,
+            renewal_port=lambda: renewal_port(client.health),
         )
         self._client = client
         self._runner = AsyncLoadRunner(name, options, limiter)

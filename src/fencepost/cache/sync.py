@@ -17,7 +17,7 @@ from fencepost.cache.engine.base import SERVER_FAILURES
 from fencepost.cache.engine.bulk import BulkReads
 from fencepost.cache.engine.limiter import SyncFleetLimiter, SyncLimiter, load_semaphore
 from fencepost.cache.engine.singleflight import SyncFlights
-from fencepost.cache.engine.timeout import ThreadTimers, with_sync_timeout
+from fencepost.cache.engine.timeout import with_sync_timeout
 from fencepost.cache.engine.writes import Writes
 from fencepost.cache.entry import Entry, Loaded
 from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions
@@ -64,7 +64,6 @@ class Cache(BulkReads[T], Writes[T]):
             limiter=limiter,
             make_flights=partial(SyncFlights, spawn=client.port.spawn),
             make_waiter=lambda channel, token: SyncWaiter(client.subscriber, channel, token),
-            call_later=ThreadTimers().call_later,
         )
         self._client = client
 

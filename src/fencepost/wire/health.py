@@ -17,7 +17,7 @@ import contextlib
 import math
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from time import monotonic, sleep
@@ -31,6 +31,7 @@ from fencepost._core.script import Call
 from fencepost._core.sync import SyncPort
 from fencepost.errors import Denied, FencepostError, OutcomeUnknown, Unavailable
 from fencepost.observe import Hook
+from fencepost.wire import failures
 from fencepost.wire.endpoint import Endpoint, endpoint_for_key, one_key_per_primary
 from fencepost.wire.options import WireOptions
 from fencepost.wire.owed import Entries, Owed
@@ -180,6 +181,14 @@ class Health(PerProcess):
             owed.log.warning("%s: an invalidation failed; retrying: %s", owed.subject, error)
         if new or not self._thread.running:
             self._start()  # If that fails, reads of these keys stay blocked until the next attempt.
+
+    def run_in_thread(self, calls: Sequence[Call[Any]]) -> list[Any]:
+        """Pipeline calls from a background thread, even while the client's event loop is blocked."""
+        client = self._client()
+        if client is None or client.closed:
+            raise failures.closed()
+        with contextlib.closing(self._connect(client)) as transport:
+            return transport.all(calls)
 
     def close(self) -> None:
         """Retry the owed invalidations for one grace period, and log those that are lost."""

@@ -22,6 +22,7 @@ from fencepost.wire.resp import ASKING
 
 RETRY_INTERVAL: Final = 5.0
 """Seconds after a refusal in which a pool opens no connection that it can do without."""
+_PREFERRED_WAIT: Final = 0.1  # A peer that takes longer probably has a blocked event loop.
 
 
 class BlockingConnection(Protocol):
@@ -112,7 +113,7 @@ class Sharing:
     @property
     def active(self) -> bool:
         """Whether callers share open connections instead of opening one."""
-        return self._peers.preferred or monotonic() < self._retry_at
+        return monotonic() < self._retry_at
 
     def lenders(self) -> list[Lender]:
         """Return the peers that are connected to this pool's server."""
@@ -126,6 +127,12 @@ class Sharing:
                 self.report(loan.connection.server)
                 return loan
         return None
+
+    def borrow_if_preferred(self, deadline: float) -> Loan | None:
+        """Return a peer's connection if this pool would rather not connect, without a long wait."""
+        if not self._peers.preferred:
+            return None
+        return self.borrow(min(deadline, monotonic() + _PREFERRED_WAIT))
 
     def report(self, server: str) -> None:
         """Log the refusal once, now that an open connection has taken the new one's place."""

@@ -22,6 +22,7 @@ from fencepost._core.sampling import Sampler
 from fencepost._core.script import Call
 from fencepost.cache.engine.local_state import LocalState, RecentFailures
 from fencepost.cache.engine.singleflight import AsyncFlights, Release, SyncFlights
+from fencepost.cache.engine.timeout import ThreadTimers
 from fencepost.cache.functions.codecs import function_codecs
 from fencepost.cache.functions.keys import KeyRegistry
 from fencepost.cache.options import DEFAULT_REMEMBER, CacheOptions
@@ -29,7 +30,6 @@ from fencepost.cache.protocol.context import (
     UNREACHABLE,
     CacheContext,
     CacheRecorder,
-    CallLater,
     Limiter,
 )
 from fencepost.cache.protocol.lease import release_leases
@@ -64,7 +64,7 @@ class CacheBase(ABC, Generic[T]):
         limiter: Limiter,
         make_flights: Callable[[Release], AsyncFlights | SyncFlights],
         make_waiter: Callable[[str, str], Waiter],
-        call_later: CallLater,
+        renewal_port: Callable[[], Port] | None = None,
     ) -> None:
         track_sessions()
         self.name = name
@@ -87,7 +87,8 @@ class CacheBase(ABC, Generic[T]):
             recorder,
             limiter=limiter,
             make_waiter=make_waiter,
-            call_later=call_later,
+            call_later=ThreadTimers().call_later,
+            renewal_port=renewal_port,
             function_codec=self._function_codecs.find,
         )
         self._flights = make_flights(partial(release_leases, self._io, ctx))

@@ -10,8 +10,9 @@ import contextlib
 import contextvars
 import inspect
 import threading
+import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
 from functools import partial
@@ -23,11 +24,15 @@ from msgspec import Struct
 from fencepost._core.aio import call_function, clock, is_async, run_to_completion
 from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import PerProcess
+from fencepost._core.port import Port
+from fencepost._core.script import Call
+from fencepost._core.sync import SyncPort
 from fencepost.cache.engine.limiter import AsyncFleetLimiter, AsyncLimiter
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import Loader
 from fencepost.cache.protocol.lease import LoadContext
-from fencepost.errors import Refused, WaitTimeout
+from fencepost.errors import Refused, Unavailable, WaitTimeout
+from fencepost.wire.health import Health
 
 _IDLE_CHECK: Final = 0.1
 
@@ -55,7 +60,8 @@ class AsyncLoadRunner(PerProcess):
             scope = asyncio.Timeout(None)
             stop = partial(_expire, scope)
             # Cancelling a query breaks its session, which the caller needs after a lost lease.
-            context.stop = None if context.borrows else stop
+            if not context.borrows:  # The renewal thread calls this.
+                context.stop = partial(_call_on_loop, asyncio.get_running_loop(), stop)
             timer = call_later_on_loop(limit, stop)
             try:
                 async with scope:
@@ -85,18 +91,31 @@ class AsyncLoadRunner(PerProcess):
                 await run_to_completion(future.exception)
             elif future.running():  # The thread still uses the source, so it keeps its slot.
                 self._limiter.retain()
-                future.add_done_callback(lambda _: self._release_slot(loop))
+                future.add_done_callback(lambda _: _call_on_loop(loop, self._limiter.release))
             raise
-
-    def _release_slot(self, loop: asyncio.AbstractEventLoop) -> None:
-        with contextlib.suppress(RuntimeError):  # The loop is closed.
-            loop.call_soon_threadsafe(self._limiter.release)
 
     def close(self) -> None:
         """Shut down the thread pool without waiting for running loaders."""
         threads, self._threads = self._threads, None
         if threads is not None:
             threads.shutdown(wait=False, cancel_futures=True)
+
+
+def renewal_port(health: Health) -> Port:
+    """Return a port that renews leases in a thread, because a loader may block the running loop."""
+    loop = asyncio.get_running_loop()
+
+    def run_all(calls: Sequence[Call[Any]], _: bool = False) -> list[Any]:
+        if not loop.is_running():  # Like a paused process, it must not keep others from loading.
+            raise Unavailable("the event loop of the load is not running")
+        return health.run_in_thread(calls)
+
+    return SyncPort(lambda call: run_all([call])[0], run_all, lambda: time.time() * 1000)
+
+
+def _call_on_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
+    with contextlib.suppress(RuntimeError):  # The loop is closed.
+        loop.call_soon_threadsafe(callback)
 
 
 def with_sync_timeout(load: Loader, context: LoadContext, limit: float) -> Loader:

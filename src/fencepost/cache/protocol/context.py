@@ -31,6 +31,7 @@ from fencepost.observe import Event, Hook, OnceAMinute, Refresh, log
 _HISTORY_PER_KEY: Final = 16
 _HISTORY: Final = 4096
 _LOAD_TIMES: Final = 256
+_REPEATED_REJECTIONS: Final = 3
 _COUNTERS: Final = (
     *("hits", "misses", "early", "stale", "loads", "published", "unpublished", "unreachable"),
     *("failed", "rejected_invalidated", "rejected_expired", "rejected_successor"),
@@ -41,6 +42,12 @@ _ADVICE: Final = {
     "uncommitted": "its loader's transaction had written; read the cache before the first write",
     "request_state": "its session already held one of its rows, with attributes or relationships "
     "that may belong to that request; read the cache before you load the row in another way",
+    "expired": "its loads keep losing their lease; the process is paused, holds the GIL or cannot "
+    "reach the server for longer than lease, so increase lease and load_timeout",
+    "successor": "other loads keep taking over its lease; increase lease and load_timeout",
+    "invalidated": "it keeps being invalidated while it loads; check whether the loader changes it",
+    "writing": "writes keep overlapping its loads; check how long save takes",
+    "older": "its loader keeps returning an outdated revision; check the lag of the source",
 }
 
 
@@ -76,6 +83,7 @@ class CacheRecorder:
         self._history: deque[RefreshRecord] = deque(maxlen=_HISTORY)
         self._old_session_warning = OnceAMinute()
         self._unexplained = dict(_ADVICE)
+        self._rejections: dict[str, int] = {}  # By key, since its last published load.
 
     def explain_once(self, cache: str, key: str, reason: str) -> None:
         """Log the first value that is not stored for a reason which the application can remove."""
@@ -102,11 +110,24 @@ class CacheRecorder:
             self._on_refresh(refresh.key)
         counter = f"rejected_{refresh.reason}" if refresh.outcome == "rejected" else refresh.outcome
         self.counts[counter] += 1
+        if refresh.outcome == "rejected":
+            self._explain_if_repeated(refresh)
+        elif refresh.outcome == "published":
+            self._rejections.pop(refresh.key, None)
         if not aborted:
             self._load_times.append(refresh.ended - refresh.began)
         self._history.append(refresh)
         if self.hook.listener is not None:
             self.hook.listener(refresh.to_event())
+
+    def _explain_if_repeated(self, refresh: RefreshRecord) -> None:
+        if len(self._rejections) >= _HISTORY:
+            self._rejections.clear()
+        rejections = self._rejections[refresh.key] = self._rejections.get(refresh.key, 0) + 1
+        if refresh.reason == "expired":  # This is no race, so it counts across keys.
+            rejections = self.counts["rejected_expired"]
+        if rejections >= _REPEATED_REJECTIONS:
+            self.explain_once(refresh.cache, refresh.key, refresh.reason)
 
     def history(self, key: str) -> tuple[Refresh, ...]:
         """Return the recent refreshes of a key, oldest first."""
@@ -153,6 +174,7 @@ class CacheContext:
         limiter: Limits concurrent loads. None applies no limit.
         make_waiter: Creates a pub/sub waiter from a channel and an id. With None, waiters poll.
         call_later: Schedules the start of lease renewal. With None, leases are not renewed.
+        renewal_port: Returns the port on which a load renews its leases, if that is not its own.
         implicit_tags: Tags whose versions are read before every load. It gains ``TAG_EPOCH`` when a
             loader first returns a tag that its caller did not pass.
         own_tokens: Recent lease tokens of this process, for ``coalesce="process"``.
@@ -173,6 +195,7 @@ class CacheContext:
     implicit_tags: set[str] = field(default_factory=set, compare=False)
     own_tokens: OrderedDict[str, None] = field(default_factory=OrderedDict, compare=False)
     function_codec: Callable[[str], Codec[Any] | None] | None = field(default=None, compare=False)
+    renewal_port: Callable[[], Port] | None = field(default=None, compare=False)
     borrowers: dict[Any, SourceView] = field(default_factory=dict, compare=False)
 
     @property

@@ -349,14 +349,16 @@ async def release_after(io: Port, ctx: CacheContext, state: RefreshState, error:
 class Renewal:
     """Renews the leases of a load until it is cancelled or the load exceeds its limit.
 
-    Most loads finish before the first renewal is due, so no task or thread is started until then.
+    Most loads finish before the first renewal is due, so no thread is started until then.
     When every lease is lost, the load is aborted.
     """
 
     def __init__(
         self, io: Port, ctx: CacheContext, state: RefreshState, call_later: CallLater
     ) -> None:
-        self._io, self._ctx, self._state = io, ctx, state
+        self._io = io if ctx.renewal_port is None else ctx.renewal_port()
+        self._ctx = ctx
+        self._state = state
         self._leases = state.leases
         self._active = True
         self._task: Task | None = None
@@ -376,8 +378,9 @@ class Renewal:
         io, options, load = self._io, self._ctx.options, self._state.load
         deadline = io.now() + 2 * options.load_timeout  # A loader that adds tags may run twice.
         while self._active and io.now() < deadline and not (load is not None and load.over):
+            following = io.now() + options.lease / _RENEWALS_PER_LEASE
             await self._renew()
-            await io.sleep(options.lease / _RENEWALS_PER_LEASE)
+            await io.sleep(max(following - io.now(), 0))
 
     async def _renew(self) -> None:
         sent, lease_ms = self._io.now(), int(self._ctx.options.lease * 1000)

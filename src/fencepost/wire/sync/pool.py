@@ -101,13 +101,14 @@ class Pool:
         sharing = self._sharing
         if self._all or self._closed or not sharing.lenders():
             return self._acquire_own(deadline)
-        if not sharing.active:
+        loan = sharing.borrow_if_preferred(deadline)
+        if loan is None and not sharing.active:
             try:
                 return self._acquire_own(halfway_to(deadline))
             except Unavailable as error:
                 self._check_open()
                 sharing.refused(error)
-        loan = sharing.borrow(deadline)
+        loan = loan or sharing.borrow(deadline)
         if loan is None:
             return self._acquire_own(deadline)
         self._loans[loan.connection] = loan

@@ -1,0 +1,55 @@
+"""Async loaders that block their event loop, and loads that keep being rejected."""
+
+import asyncio
+import time
+
+import pytest
+
+from fencepost import AsyncClient
+from support.until import until_sync
+
+LEASE = 3
+
+
+@pytest.mark.extended
+async def test_loader_that_blocks_its_loop_is_cached(server_url, namespace, defaults):
+    async with AsyncClient.from_url(server_url, namespace=namespace, defaults=defaults) as client:
+        cache = client.cache("reports", lease=LEASE, beta=0)
+
+        async def load():
+            time.sleep(LEASE + 0.2)
+            return 42
+
+        assert [await cache.get("k", load) for _ in range(2)] == [42, 42]
+        assert cache.stats()["loads"] == 1
+
+
+def test_control_load_on_a_stopped_loop_loses_its_lease(client, server_url, namespace):
+    other = AsyncClient.from_url(server_url, namespace=namespace)
+    cache = other.cache("reports", lease=0.2, load_timeout=3600)
+    began = asyncio.Event()
+
+    async def load():
+        began.set()
+        await asyncio.Future()
+
+    with asyncio.Runner() as runner:
+        read = runner.get_loop().create_task(cache.get("k", load))
+        runner.run(began.wait())
+        until_sync(lambda: not client.command("EXISTS", cache._context.keys("k").lease))
+        read.cancel()
+        runner.run(other.aclose())
+
+
+def test_repeated_rejections_are_logged_once(client, caplog):
+    cache = client.cache("reports", rounds=1)
+
+    def load():
+        cache.invalidate("k")
+        return 42
+
+    cache.get("k", load)
+    assert not caplog.text
+    for _ in range(5):
+        cache.get("k", load)
+    assert caplog.text.count("keeps being invalidated") == 1
