@@ -20,8 +20,13 @@ async def test_loader_that_blocks_its_loop_is_cached(server_url, namespace, defa
             time.sleep(LEASE + 0.2)
             return 42
 
-        assert [await cache.get("k", load) for _ in range(2)] == [42, 42]
-        assert cache.stats()["loads"] == 1
+        async def quick():
+            return 1
+
+        await cache.get("first", quick)
+        for _ in range(2):
+            assert await asyncio.gather(cache.get("a", quick), cache.get("k", load)) == [1, 42]
+        assert cache.stats()["loads"] == 3
 
 
 def test_control_load_on_a_stopped_loop_loses_its_lease(client, server_url, namespace):

@@ -278,7 +278,7 @@ class Reads(CacheBase[T]):
             if failure is None:
                 try:
                     if self._shard_check_due():
-                        await self._check_shards()
+                        await self._check_shards_for_read()
                     results = await refresh_keys(io, ctx, found, load, read, state)
                 except SERVER_FAILURES as error:
                     if state.raised_by_loader(error) or isinstance(error, TooManyLoads):
@@ -303,6 +303,11 @@ class Reads(CacheBase[T]):
             raise
         finally:
             ctx.borrowers.pop(state.load, None)
+
+    def _check_shards_for_read(self) -> Awaitable[None]:
+        if self.options.on_down == "load":
+            return self._check_shards_if_reachable(self._io)
+        return self._check_shards()
 
     def _record_results(
         self, found: Mapping[str, Lookup], results: dict[str, Result], state: RefreshState
@@ -481,7 +486,7 @@ class Reads(CacheBase[T]):
                 self._remember(found, reservation)
                 result = found.result()
         if result is None:
-            await self._check_shards()
+            await self._check_shards_for_read()
             return None
         return result.to_entry(validate.key("key", key))
 

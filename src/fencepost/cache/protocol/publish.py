@@ -210,13 +210,29 @@ async def load_and_publish(
     state: RefreshState,
 ) -> Outcomes:
     """Load and publish the keys of ``state.leases``, and release the limiter slot."""
+    # Renewal covers the publication too, because another loader may block the event loop first.
+    renewal = None if ctx.call_later is None else Renewal(io, ctx, state, ctx.call_later)
+    try:
+        return await _load_under_lease(io, ctx, load, read, previous, state)
+    finally:
+        if renewal is not None:
+            renewal.cancel()
+
+
+async def _load_under_lease(
+    io: Port,
+    ctx: CacheContext,
+    load: Loader,
+    read: ReadOptions,
+    previous: StoredEntry[Any] | None,
+    state: RefreshState,
+) -> Outcomes:
     tokens = {lease.key: lease.token for lease in state.leases}
     tags = (*read.tags, *(previous.header.tag_versions if previous is not None else ()))
     candidates: dict[str, Candidate] = {}
     private: dict[str, str] = {}
     if state.load is not None:
         state.load.stoppable, state.load.lost = True, ""
-    renewal = None if ctx.call_later is None else Renewal(io, ctx, state, ctx.call_later)
     try:
         # The second pass reads the versions of the loader's tags in advance.
         for repeated in (False, True):
@@ -253,8 +269,6 @@ async def load_and_publish(
         private = dict.fromkeys(tokens, "unreachable")
     finally:
         state.release_slot()
-        if renewal is not None:
-            renewal.cancel()
         if state.load is not None:
             state.load.stoppable = False
     if private:
