@@ -15,9 +15,7 @@ from support.servers.postgres import PostgresProcess, has_postgres
 POSTS = 100_000
 CURRENT_POSTS = 20_000  # In a site's traffic, the other posts are read rarely.
 OLD_POSTS = 400_000  # These follow the others, and have 1 to 400 likes or none.
-ARCHIVED_POSTS = (
-    320_000  # Old posts whose ids precede the others, for a sweep that starts at the top.
-)
+ARCHIVED_POSTS = 320_000  # Old posts with the lowest ids, which a sweep reaches last.
 _LIKES_PER_TOP_LIKE = 12  # With Zipf popularity, the top post has a twelfth of all likes.
 _USERS, _STEP = 2_000_003, 611_953  # The first is prime, so a post's likers are distinct.
 metadata = sa.MetaData()

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from fencepost.likes.protocol import lifecycle
+from fencepost.likes.protocol.load import load_many
+from fencepost.likes.protocol.shard import LoadRequest
 from fencepost.likes.scripts import Filled
 from fencepost.testing import Faults, Scenario, SimPort, View, delete, expiry, failover
 from likes.explored import cached
@@ -72,6 +74,19 @@ def load_after_the_log_expired(**options: Any) -> Scenario:
     w = world(options)
     lost = expiry(1, lambda key: key == w.keys.log("1"))
     return w.scenario({"x": lost}, b=w.load(), c=w.load(), s=w.sets((1, 1, UNLIKE)))
+
+
+@explored(deep="warm split large")
+def sweep_renews_an_item(**options: Any) -> Scenario:
+    """The sweep's steps for a large item meet an unlike, its flush and a page."""
+    w = world(options)
+
+    async def sweep(io: SimPort) -> None:
+        await lifecycle.invalidate(io, w.shard, "1")
+        await load_many(io, [LoadRequest(w.own(), w.known, "1", None)], wait=False)
+        await w.load(take_over=True)(io)
+
+    return w.scenario(b=sweep, s=w.sets((1, 1, UNLIKE)), f=w.flush(), d=w.page(1))
 
 
 @explored("counted")
