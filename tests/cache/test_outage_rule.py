@@ -42,8 +42,6 @@ def hosted(kind):
 @contextlib.asynccontextmanager
 async def connect(kind, url, defaults=NEWEST, **options):
     wire = {"defaults": defaults, "timeout": 30, "reconnect_timeout": 0.001}
-    if defaults == NEWEST:
-        options.setdefault("writes_on_down", "invalidate")
     api = CacheAdapter(kind, url, "test", wire=wire, ttl=3600, intent=3600, **options)
     try:
         yield api

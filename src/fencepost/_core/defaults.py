@@ -41,6 +41,7 @@ VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
         "task": {"retries": 60, "hold_on_timeout": True},
     },
     "0.8": {
+        "cache": {"writes_on_down": "invalidate"},
         "likes": {"list_pending": True, "auto_flush": True, "pause_when_idle": True},
         "write_behind": {"pause_when_idle": True},
     },
