@@ -54,6 +54,12 @@ class QuorumSubscriber:
     def __init__(self, subscribers: Sequence[Subscriber]) -> None:
         self._subscribers = subscribers
 
+    @property
+    def failing(self) -> bool:
+        """Whether too few servers can be reached for a majority to confirm a subscription."""
+        reachable = sum(not subscriber.failing for subscriber in self._subscribers)
+        return reachable <= len(self._subscribers) // 2
+
     def add(
         self, channel: str, message: str, notify: Callable[[], None], ready: Callable[[], None]
     ) -> None:
