@@ -294,7 +294,7 @@ def test_long_and_invalid_unicode_names_are_hashed(key: str) -> None:
     "options",
     [
         {"every": 0}, {"every": True}, {"counters": 4}, {"rows": 300}, {"rows": 64, "counters": 16},
-        {"interval": 0.0}, {"enter": float("nan")}, {"leave": 1_000.0}, {"names": "none"},
+        {"interval": 0.0}, {"enter": float("nan")}, {"enter": 9, "leave": 9}, {"names": "none"},
         {"prefix": -1}, {"secret": b""}, {"enter": "9"},
     ],
 )  # fmt: skip

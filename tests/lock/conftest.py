@@ -26,7 +26,7 @@ def either_url(request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.fixture
 async def open_adapter(
-    server_url: str, namespace: str
+    server_url: str, namespace: str, defaults: str | None
 ) -> AsyncIterator[Callable[..., LockAdapter]]:
     """A factory for sync or async clients that share one namespace."""
     made: list[LockAdapter] = []
@@ -34,7 +34,7 @@ async def open_adapter(
     def make(kind: str = "async", url: str = server_url, **wire: Any) -> LockAdapter:
         if url == server_url:  # No faults are injected here, so allow for a slow machine.
             wire = {"timeout": 20.0, **wire}
-        made.append(LockAdapter(kind, url, namespace, **wire))
+        made.append(LockAdapter(kind, url, namespace, **{"defaults": defaults, **wire}))
         return made[-1]
 
     yield make

@@ -119,7 +119,7 @@ def test_interrupted_quorum_block_is_not_renewed(server_url, namespace):
 
 def test_interrupted_campaign_is_not_renewed(client):
     def run(name):
-        election = client.election(name, **LONG_TERM)
+        election = client.election(name, on_error="raise", **LONG_TERM)
         election.run(lambda term: setattr(election, "stopping", True))
 
     errors = interrupt_everywhere(run)

@@ -12,6 +12,7 @@ from fencepost.cache import Unsaveable
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.resharding import journals, protocol, reshard, reshard_async
 from fencepost.sql.gate import AsyncSqlGate
+from support.defaults import every_defaults
 from support.explore import mutate_script
 from support.releases import release_env
 
@@ -56,7 +57,8 @@ def counts(engine):
 
 
 @pytest.mark.parametrize("engine", ["sqlite_url", "postgres_url", "mariadb_url"], indirect=True)
-def test_likes_grow_and_shrink_and_the_old_number_is_rejected(likes, engine, caplog):
+@every_defaults
+def test_likes_grow_and_shrink_and_the_old_number_is_rejected(likes, engine, caplog, defaults):
     for user, (before, after) in enumerate([(2, 5), (5, 2), (2, 3), (3, 1)], 1):
         old = likes(before)
         assert {old.like(item, user).count for item in ITEMS} == {user}
@@ -66,9 +68,13 @@ def test_likes_grow_and_shrink_and_the_old_number_is_rejected(likes, engine, cap
         assert counts(engine) == {user}
         reshard(old, after)
         for item in ITEMS:
-            for call in (old.like, old.status):
+            with pytest.raises(ConfigMismatch, match="shards"):
+                old.like(item, 99)
+            if defaults is None:
                 with pytest.raises(ConfigMismatch, match="shards"):
-                    call(item, 99)
+                    old.status(item, 99)
+            else:
+                assert old.status(item, 99).count == user  # SQL answers.
     assert "lost" not in caplog.text
 
 
