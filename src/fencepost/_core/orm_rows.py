@@ -12,6 +12,8 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, ClassVar, Final
 
+from fencepost._core import undocumented
+
 STATE: Final = "_sa_instance_state"
 RESULT_ROWS: Final = {
     "Row": ("sqlalchemy", "Row"),
@@ -48,8 +50,7 @@ def result_row_tag(cls: Any) -> str | None:
 
 def split_result_row(row: Any) -> tuple[Any, ...]:
     """Return the column names of a result row, followed by its values."""
-    # The _fields of SQLAlchemy's Row omit unnamed columns.
-    return tuple(row._parent.keys if hasattr(row, "_parent") else row.keys()), *row  # noqa: SLF001
+    return undocumented.column_names(row), *row
 
 
 def build_result_row(tag: str, names: tuple[str, ...], *values: Any) -> Any:
@@ -66,7 +67,7 @@ def _result_row_factory(tag: str, names: tuple[str, ...]) -> Any:
         return library.result_tuple(names)
     if tag == "Record":
         positions = _Positions(names)
-        return functools.partial(library.protocol.protocol._create_record, positions)  # noqa: SLF001
+        return functools.partial(undocumented.asyncpg_record_factory(library), positions)
     # A row of sqlite3 takes its names from a cursor.
     columns = ", ".join('NULL AS "{}"'.format(name.replace('"', '""')) for name in names)
     with contextlib.closing(library.connect(":memory:")) as connection:

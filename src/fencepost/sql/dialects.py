@@ -25,6 +25,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
+from fencepost._core import undocumented
 from fencepost.errors import Refused
 from fencepost.sql import failures, idle
 from fencepost.sql.types import MYSQL
@@ -212,7 +213,7 @@ def _begin_mysql(connection: Connection, level: str, write: bool) -> Transaction
 def is_autocommit(connection: Connection) -> bool:
     """Return whether the connection commits each statement separately."""
     level = connection.get_execution_options().get("isolation_level")
-    level = level or getattr(connection.dialect, "_on_connect_isolation_level", None)
+    level = level or undocumented.engine_isolation_level(connection.dialect)
     if level != "AUTOCOMMIT":
         return False
     driver: Any = connection.connection.driver_connection

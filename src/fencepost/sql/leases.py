@@ -20,6 +20,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
 from sqlalchemy.util import greenlet_spawn
 
+from fencepost._core import undocumented
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import Unavailable
@@ -268,7 +269,7 @@ def _address_of(connection: Connection) -> tuple[str, object]:
     url, driver = connection.engine.url, connection.connection.driver_connection
     if host := url.query.get("unix_socket") or url.query.get("host") or url.host:
         return str(host), url.port or url.query.get("port")
-    if peer := getattr(driver, "_addr", None):  # asyncpg
+    if peer := undocumented.asyncpg_address(driver):
         return (peer, None) if isinstance(peer, str) else peer
     info = getattr(driver, "info", driver)  # psycopg has `info`, and PyMySQL has attributes.
     host = getattr(info, "unix_socket", None) or getattr(info, "host", None)

@@ -16,6 +16,7 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
+from fencepost._core import undocumented
 from fencepost._core.backoff import Backoff, jitter
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.sql import dialects, engines, failures
@@ -167,28 +168,20 @@ def discarding_if_read_only(connection: Connection) -> Iterator[None]:
         yield
     except DBAPIError as error:
         if failures.is_read_only(error) and not connection.invalidated:
-            # SQLAlchemy does the same after a disconnect. Connections in use finish their work.
-            connection.engine.pool._invalidate(connection.connection, error)  # noqa: SLF001
-            connection.invalidate(error)
+            undocumented.invalidate_pool(connection, error)  # Those in use finish their work.
         raise
 
 
 def _run_autocommit(connection: Connection, work: Work[T]) -> T:
-    if connection.dialect.driver != "asyncpg" or _keeps_prepared_statements(connection):
+    # An application that keeps prepared statements has no pooler that loses them.
+    is_asyncpg = connection.dialect.driver == "asyncpg"
+    if not is_asyncpg or undocumented.keeps_prepared_statements(connection.connection):
         return work(connection.execution_options(isolation_level="AUTOCOMMIT"))
     # asyncpg sends a statement and its parameters separately. Outside a transaction, PgBouncer in
     # transaction mode could route them to different server connections.
     result = work(connection.execution_options(isolation_level="READ COMMITTED"))
     connection.commit()
     return result
-
-
-def _keeps_prepared_statements(connection: Connection) -> bool:
-    """Return whether both statement caches of asyncpg are on, so that no pooler loses a statement."""
-    pooled = connection.connection
-    cache = getattr(pooled.dbapi_connection, "_prepared_statement_cache", None)
-    config = getattr(pooled.driver_connection, "_config", None)
-    return cache is not None and bool(getattr(config, "statement_cache_size", 0))
 
 
 class _Attempts:

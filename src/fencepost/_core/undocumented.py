@@ -1,0 +1,53 @@
+"""The private attributes of SQLAlchemy and asyncpg for which they have no public interface.
+
+Check this module when one of them is updated. Each function says what it does without its attribute.
+``orm_rows`` also relies on the names under which SQLAlchemy keeps its state in a mapped object.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+# SQLAlchemy
+
+
+def engine_isolation_level(dialect: Any) -> str | None:
+    """Return the level that was passed to ``create_engine``, or None if it is unknown."""
+    return getattr(dialect, "_on_connect_isolation_level", None)
+
+
+def invalidate_pool(connection: Any, error: Exception) -> None:
+    """Replace a pool's connections as SQLAlchemy does after a disconnect, or else only this one."""
+    if invalidate := getattr(connection.engine.pool, "_invalidate", None):
+        invalidate(connection.connection, error)
+    connection.invalidate(error)
+
+
+def column_names(row: Any) -> tuple[str, ...]:
+    """Return the column names of a result row, or else SQLAlchemy's list without unnamed columns."""
+    if (names := getattr(getattr(row, "_parent", None), "keys", None)) is not None:
+        return tuple(names)
+    return tuple(row._fields if hasattr(row, "_fields") else row.keys())
+
+
+# asyncpg
+
+
+def keeps_prepared_statements(pooled: Any) -> bool:
+    """Return whether the statement caches of asyncpg and of its adapter are known to be on."""
+    cache = getattr(pooled.dbapi_connection, "_prepared_statement_cache", None)
+    config = getattr(pooled.driver_connection, "_config", None)
+    return cache is not None and bool(getattr(config, "statement_cache_size", 0))
+
+
+def asyncpg_address(driver: Any) -> Any:
+    """Return a connection's socket path, or its host and port, or None if they are unknown."""
+    return getattr(driver, "_addr", None)
+
+
+def asyncpg_record_factory(asyncpg: Any) -> Any:
+    """Return the constructor of records. A ``LookupError`` makes a stored record unreadable."""
+    try:
+        return asyncpg.protocol.protocol._create_record  # noqa: SLF001
+    except AttributeError as error:
+        raise LookupError("this version of asyncpg cannot build a record") from error
