@@ -81,25 +81,6 @@ def test_its_own_tests_pass(manage):
     assert manage("test", "blog").wait(100) == 0
 
 
-def test_project_in_the_guide(tmp_path):
-    docs = MANAGE.parents[2] / "docs"
-    guide = "".join((docs / name).read_text() for name in ("django-likes.md", "testing.md"))
-    (tmp_path / "blog").mkdir()
-    (tmp_path / "blog" / "__init__.py").touch()
-    for name, code in re.findall(r"```py\w*\n# (\S+)\n(.*?)```", guide, re.DOTALL):
-        (tmp_path / name).write_text(code)
-    (tmp_path / "full.py").write_text(
-        "from settings import *\n"
-        f"FENCEPOST['LOCATION'] = 'unix://{tmp_path}/absent'\n"
-        "INSTALLED_APPS += ['django.contrib.auth', 'django.contrib.contenttypes']\n"
-        "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db'}}"
-    )
-    command = [sys.executable, "-mdjango", "test", "--settings=full", "blog.tests", "blog.views"]
-    command.append("--testrunner=fencepost.testing.django.runner.FencepostRunner")
-    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200)
-    assert (result.returncode, "Ran 1 test" in result.stderr) == (0, True), result.stderr
-
-
 class TestDeployed:
     @pytest.fixture
     def redis(self):

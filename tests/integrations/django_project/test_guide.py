@@ -1,0 +1,201 @@
+"""A new project with only the code and the settings of the guides, used as a developer would."""
+
+import contextlib
+import os
+import re
+import sqlite3
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+from django.core.management import call_command
+
+from support.servers.valkey import ServerProcess, free_port
+from support.until import until_sync
+
+ROOT = Path(__file__).parents[3]
+pytestmark = pytest.mark.extended
+
+SEED = """
+from django.core.management import call_command
+from django.test import Client
+call_command("migrate", verbosity=0)
+Post.objects.bulk_create([Post(text="First"), Post(text="Second")])
+browser = Client()
+browser.force_login(User.objects.create(username="ann"))
+print(browser.cookies["sessionid"].value)
+"""
+API_TEST = """
+from unittest import mock
+from django.contrib.auth.models import User
+from django.test import TestCase
+from .api import Post, likes
+
+class ApiTests(TestCase):
+    def test_page_takes_one_read(self):
+        Post.objects.bulk_create(Post(pk=pk) for pk in (1, 2, 3))
+        assert self.client.put("/api/posts/2/like/").status_code == 403
+        assert self.client.get("/api/posts/2/").json()["liked"] is False
+        self.client.force_login(User.objects.create())
+        assert self.client.put("/api/posts/2/like/").json() == {"like_count": 1, "liked": True}
+        with mock.patch.object(likes, "status_many", wraps=likes.status_many) as read:
+            page = self.client.get("/api/posts/").json()
+        assert read.call_count == 1
+        assert [post["liked"] for post in page] == [False, True, False]
+        assert self.client.get("/api/posts/2/").json()["like_count"] == 1
+        assert self.client.delete("/api/posts/2/like/").json()["like_count"] == 0
+"""
+MYPY = """
+[mypy]
+strict = True
+plugins = mypy_django_plugin.main
+[mypy-mysite.settings]
+ignore_errors = True
+[mypy.plugins.django-stubs]
+django_settings_module = mysite.settings
+"""
+MISTAKES = """
+from .models import Post
+from .views import likes
+likes.like(Post(), 1.5)
+likes.attach(Post.objects.all())[0].like_status.cuont
+Post().like_count.upper()
+"""
+
+
+class Project:
+    def __init__(self, folder):
+        self.folder = folder
+        self.database = folder / "db.sqlite3"
+        self.env = {**os.environ, "FENCEPOST_URL": "", "REDIS_URL": ""}
+        call_command("startproject", "mysite", str(folder))
+        (folder / "blog/templates").mkdir(parents=True)
+        (folder / "blog/__init__.py").touch()
+        (folder / "mysite/urls.py").unlink()
+        for page in ("django-likes.md", "testing.md"):
+            blocks = r"```(?:py|html)\n\{?# (\S+)(?: #})?\n(.*?)```"
+            for name, code in re.findall(blocks, (ROOT / "docs" / page).read_text(), re.DOTALL):
+                with open(folder / name, "a") as file:
+                    file.write(code)
+
+    def python(self, *args, answer="", code=0, **env):
+        done = subprocess.run(
+            [sys.executable, *args],
+            cwd=self.folder,
+            env=self.env | env,
+            input=answer,
+            capture_output=True,
+            text=True,
+        )
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stderr + done.stdout
+
+    def manage(self, *args, **options):
+        return self.python("manage.py", *args, **options)
+
+    def migrate_and_seed(self):
+        """Return the session of a new user."""
+        return self.manage("shell", "-c", SEED).split()[-1]
+
+    def sql(self, path=None):
+        return contextlib.closing(sqlite3.connect(path or self.database, timeout=60))
+
+    def saved_likes(self):
+        with self.sql() as db:
+            return sorted(post for (post,) in db.execute("SELECT post_id FROM blog_like"))
+
+    @contextlib.contextmanager
+    def runserver(self):
+        address = f"127.0.0.1:{free_port()}"
+        command = [sys.executable, "manage.py", "runserver", "--noreload", address]
+        with (
+            subprocess.Popen(command, cwd=self.folder, env=self.env) as server,
+            httpx.Client(base_url=f"http://{address}", timeout=60, trust_env=False) as http,
+        ):
+
+            def is_up():
+                with contextlib.suppress(httpx.ConnectError):
+                    return http.get("/").raise_for_status()
+
+            try:
+                until_sync(is_up, timeout=100, interval=0.1)
+                http.headers["X-CSRFToken"] = http.cookies["csrftoken"]
+                yield http
+            finally:
+                server.kill()
+
+
+@pytest.fixture
+def project(tmp_path):
+    return Project(tmp_path)
+
+
+@pytest.fixture
+def redis(project):
+    with ServerProcess() as server:
+        project.env["REDIS_URL"] = server.url
+        yield
+
+
+def buttons(http, path="/"):
+    return re.findall(r"[♥♡] \d+", http.get(path).raise_for_status().text)
+
+
+def like(http, post):
+    return http.post(f"/{post}/like", data={"like": ""})
+
+
+def eventually(read, expected):
+    until_sync(lambda: read() == expected, timeout=60, interval=0.2)
+
+
+@pytest.mark.usefixtures("redis")
+def test_migrate_like_list_test_reset_and_restore(project):
+    project.manage("makemigrations", "blog")
+    session = project.migrate_and_seed()
+    (project.folder / "blog/test_api.py").write_text(API_TEST)
+    assert "Ran 3 tests" in project.manage("test", REDIS_URL="")
+
+    with project.runserver() as http:
+        http.cookies["sessionid"] = session
+        assert like(http, 1).is_redirect
+        assert buttons(http, "/liked") == ["♥ 1"]
+        eventually(project.saved_likes, [1])
+        with project.sql() as db, project.sql(project.folder / "dump") as dump:
+            dump.executescript("\n".join(db.iterdump()))
+        assert like(http, 2).is_redirect
+        eventually(project.saved_likes, [1, 2])
+
+        # The dump is restored while the site runs.
+        (project.folder / "dump").replace(project.database)
+        project.manage("fencepost_likes", "discard-journal", "--noinput")
+        assert buttons(http) == ["♡ 0", "♥ 1"]
+
+        # The site stops with a like that is still pending, because it could not be inserted.
+        with project.sql() as db:
+            db.execute("ALTER TABLE blog_like DROP COLUMN created")
+        assert like(http, 2).is_redirect
+
+    project.database.unlink()
+    session = project.migrate_and_seed()
+    with project.runserver() as http:
+        http.cookies["sessionid"] = session
+        assert buttons(http) == ["♡ 0", "♡ 0"]
+        assert buttons(http, "/liked") == []
+        assert "manage.py fencepost_likes discard-journal" in like(http, 2).text
+        assert "of 1 items" in project.manage("fencepost_likes", "discard-journal", answer="yes")
+        assert like(http, 1).is_redirect
+        assert buttons(http) == ["♡ 0", "♥ 1"]
+        eventually(project.saved_likes, [1])
+
+
+@pytest.mark.robustness  # A first run of mypy takes too long for CI.
+def test_mypy_with_django_stubs_reports_only_planted_mistakes(project):
+    (project.folder / "mypy.ini").write_text(MYPY)
+    (project.folder / "blog/mistakes.py").write_text(MISTAKES)
+    output = project.python("-m", "mypy", "blog", "mysite/urls.py", code=1)
+    assert re.findall(r"(\S+): error", output) == [f"blog/mistakes.py:{n}" for n in (4, 5, 6)], (
+        output
+    )
