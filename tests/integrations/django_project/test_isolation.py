@@ -8,8 +8,9 @@ from django.core.cache import cache
 
 from fencepost.integrations.django import get_redis_connection
 from fencepost.integrations.django.likes import get_async_likes, get_likes
+from fencepost.journal import background
 from fencepost.likes import LikeStatus
-from fencepost.testing.django import FencepostTestMixin, keep_likes_pending
+from fencepost.testing.django import FencepostTestMixin, Isolation, keep_likes_pending
 from integrations.django_project.like_site import (
     counts,
     liked_post,
@@ -105,3 +106,15 @@ def test_likes_can_stay_pending_as_in_production():
             assert post.fans.count() == 3
 
     assert run(Case) == 1
+
+
+@on_sqlite
+@pytest.mark.usefixtures("auto_flush")
+def test_no_automatic_flusher_runs_under_isolation():
+    def flushes():
+        liked_post(pending=members(1))
+        return any(each.is_running() for each in list(background._automatic))
+
+    assert flushes()
+    with Isolation():
+        assert not flushes()
