@@ -173,7 +173,9 @@ class Loader(PerProcess):
     async def preload(self, io: Port, items: Iterable[str]) -> int:
         """Load the items now. Return the number whose likers are cached afterwards."""
         loaded = 0
-        for unique in batches(dict.fromkeys(items), MAX_LOAD_BATCH):
+        wanted = dict.fromkeys(items)
+        is_bulk = len(wanted) > MAX_LOAD_BATCH  # A few chosen items are about to get likes.
+        for unique in batches(wanted, MAX_LOAD_BATCH):
             shards = {item: self._shard_of(item) for item in unique}
             rows = await read_rows(io, RowQuery(shards, set(shards)))
             left = {item: count for item in shards if (count := rows.counts[item]) is not None}
@@ -181,14 +183,22 @@ class Loader(PerProcess):
                 missing = await self._incomplete(io, batch)
                 loaded += len(batch) - len(missing)
                 for _ in range(3):  # An item may need a flush first, or be invalidated meanwhile.
-                    done, missing = await self._load_likers(io, missing, take_over=True)
+                    done, missing = await self._load_likers(
+                        io, missing, take_over=True, quiet=is_bulk
+                    )
                     loaded += done
                 for item in batch:
                     del left[item]
         return loaded
 
     async def _load_likers(
-        self, io: Port, items: Sequence[str], *, scan: bool = True, take_over: bool = False
+        self,
+        io: Port,
+        items: Sequence[str],
+        *,
+        scan: bool = True,
+        take_over: bool = False,
+        quiet: bool = False,
     ) -> tuple[int, list[str]]:
         """Try once to cache the likers. Return how many items have them, and those worth a retry."""
         requests = [await self._request(io, item) for item in items]
@@ -198,7 +208,6 @@ class Loader(PerProcess):
             return 0, []
         scan &= self._options.loads_large_items and "scan_likers" in self._shards[0].extensions
         reserve = partial(self._reserve, io)
-        quiet = {item for item in items if item not in self._outgrown}
         loads = await load_likers(io, usable, reserve, scan=scan, take_over=take_over, quiet=quiet)
         done = 0
         again = []

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import zlib
-from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -103,7 +103,7 @@ async def load_likers(
     *,
     scan: bool = True,
     take_over: bool = False,
-    quiet: Container[str] = (),
+    quiet: bool = False,
     sizes: Sizes = SIZES,
 ) -> list[Load]:
     """Try once to cache all likers of each item.
@@ -114,11 +114,11 @@ async def load_likers(
         reserve: The memory budget.
         scan: Whether to load items above ``full_max``. Otherwise they get only their count.
         take_over: Whether to stop another load of the same item, instead of leaving the item to it.
-        quiet: The items that are not known to grow. They reserve less room.
+        quiet: Whether the items are unlikely to get likes soon. They then reserve less room.
         sizes: The sizes of the steps.
     """
     loads = [
-        Load(request, io.token(), room=_QUIET_ROOM if request.item in quiet else _GROWING_ROOM)
+        Load(request, io.token(), room=_QUIET_ROOM if quiet else _GROWING_ROOM)
         for request in requests
     ]
     await _send(io, loads, [_watch_call(load, take_over) for load in loads])

@@ -220,7 +220,7 @@ class Walk:
         requests = [await self._request(item) for item in items]
         # The process that began this sweep may have died in the middle of these loads.
         loads = await load_likers(
-            self._io, requests, reserve, scan=scan, take_over=True, quiet={*items}
+            self._io, requests, reserve, scan=scan, take_over=True, quiet=True
         )
         for load in loads:
             if isinstance(load.reply, Closed):
