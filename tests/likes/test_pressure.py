@@ -560,8 +560,8 @@ async def test_likes_between_polls_send_no_extra_commands(engine: Engine) -> Non
             await likes.like(1, "u")
             likes._engine.flushing.pressure.next_poll = float("inf")
             before = await client.command("INFO", "commandstats")
-            for number in range(50):
-                await likes.set(1, f"v{number}", liked=True)
+            for number in range(50):  # A growing item would be loaded again in the background.
+                await likes.set(1, "v", liked=number % 2 == 0)
             after = await client.command("INFO", "commandstats")
 
     def calls(info: bytes, verb: str) -> int:

@@ -109,6 +109,7 @@ def test_async_client_releases_its_lease_after_its_engine_is_disposed(engine, cl
 
 
 @on_sqlite
+@pytest.mark.parametrize("defaults", ["0.5"])  # Later defaults pause while idle.
 def test_idle_process_renews_its_lease(engine, client, other, monkeypatch):
     monkeypatch.setattr("fencepost.journal.presence.RENEWAL_INTERVAL", 0.02)
     idle = likes_in(client, engine)
