@@ -60,4 +60,6 @@ async def test_slow_flusher_delays_the_writers_of_another_client(
                 users.update(batch)
                 await asyncio.gather(*(writer.like(1, user) for user in batch))
                 await asyncio.sleep(0.02)
-            await until(lambda: rows_of(engine, 1) == users and not flusher._throttle.active)
+            await until(
+                lambda: rows_of(engine, 1) == users and not flusher._engine.flushing.throttle.active
+            )

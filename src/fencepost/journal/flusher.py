@@ -195,6 +195,8 @@ class Flusher:
         pressure = self._plan.pressure
         if not await self._standby.has_work():
             pressure.note_empty(self._io.now())
+            if pressure.throttle is not None:
+                await pressure.throttle.record_idle(self._io)
             self._log.succeeded()
             self._failed_passes = 0
             return State.IDLE

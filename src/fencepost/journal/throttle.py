@@ -63,6 +63,12 @@ class Throttle:
                 with contextlib.suppress(FencepostError):  # The write will report it.
                     self.active = await io.run(self.poll_call()) is not None
 
+    async def record_idle(self, io: Port) -> None:
+        """Release the writers, because the journal is empty and no further visit will follow."""
+        self._behind_since.clear()
+        self._last_batch.clear()
+        await self.record_visit(io, 0, io.now(), 0, more=False)
+
     async def record_visit(
         self, io: Port, number: int, started: float, saved: int, *, more: bool
     ) -> None:
