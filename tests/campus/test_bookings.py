@@ -8,6 +8,7 @@ from campus.running import Forms, campus, open_app
 from campus.test_pages import as_browser, sign_in, submit
 from campus.test_seats import make
 from fencepost.campus.domain import bookings
+from fencepost.campus.pages.seats import NOTICES
 
 
 @pytest.fixture(autouse=True)
@@ -45,6 +46,57 @@ async def test_seat_holders_are_told_of_a_deletion_until_they_dismiss_it(each_da
         for user, expected in (("ada", []), ("bob", [item]), ("eve", [])):
             notices = (await api.get(f"/api/users/{user}/cancellations")).json()["items"]
             assert [notice["activity"] for notice in notices] == expected
+
+
+async def test_seat_holders_are_told_of_a_new_time_or_place(each_database):
+    async with open_app(each_database) as api:
+        item = await make(api)
+        url = f"/api/activities/{item}"
+        dismiss = f"/activities/{item}/dismiss"
+
+        async def notices():
+            return {(await api.get(path)).text.count("has moved to") for path in ("/", "/seats")}
+
+        await sign_in(as_browser(api))
+        await api.put(f"{url}/seats/bob")
+        await api.patch(url, json={"place": "Hall"})
+        await api.put(f"{url}/seats/ada")
+        await api.patch(url, json={"place": "Hall", "capacity": 5, "description": "Bring a clock"})
+        assert await notices() == {0}
+
+        await api.patch(url, json={"place": "<i>Roof"})
+        assert await notices() == {1}
+        page = (await api.get("/")).text
+        assert "&lt;i&gt;Roof</bdi>. It was planned for" in page
+        await api.patch(url, json={"starts_at": "2199-01-01T12:00:00Z"})
+        await api.post(dismiss, data=Forms(page).forms[dismiss])  # That page lacks the new time.
+        assert await notices() == {1}
+        await submit(api, dismiss)
+        assert await notices() == {0}
+
+        for deleted in (f"{url}/seats/ada", url):
+            await api.patch(url, json={"place": deleted})
+            assert await notices() == {1}
+            await api.delete(deleted)
+            await api.put(f"{url}/seats/ada")
+            assert await notices() == {0}
+
+
+async def test_seat_page_claims_only_the_seat_that_the_visitor_has(api):
+    item = await make(api, capacity=1)
+    await sign_in(as_browser(api))
+    held = {"is held for you"}
+    confirmed = {"The seat is yours", "You have a seat"}
+    claims = held | confirmed | {"You have no seat", "none is free", "You will be reminded"}
+    for method, path, expected in (
+        ("PUT", "bob", {"You have no seat", "none is free"}),
+        ("DELETE", "bob", {"You have no seat"}),
+        ("PUT", "ada", held),
+        ("PUT", "ada/confirmation", confirmed),
+    ):
+        await api.request(method, f"/api/activities/{item}/seats/{path}")
+        pages = [await api.get(f"/activities/{item}/seat?notice={name}") for name in NOTICES]
+        assert {claim for claim in claims for page in pages if claim in page.text} == expected
 
 
 async def test_long_list_of_bookings_has_pages(api, monkeypatch):

@@ -6,26 +6,31 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
-from sqlalchemy import event
+from sqlalchemy import MetaData, event
 
 from campus.running import campus, eventually, open_app
 from campus.test_pages import as_browser, sign_in
 from campus.test_seats import RULE, SPRING, make
-from fencepost.campus.domain import booking_tables, periodic, tables
+from fencepost.campus.domain import booking_tables, detail_tables, periodic, tables
 from fencepost.sql import migrations
 
 
-@pytest.mark.parametrize("module", [tables, booking_tables], ids=["campus", "bookings"])
-def test_revisions_produce_the_declared_tables(each_database, module):
+def test_revisions_produce_the_declared_tables(each_database):
+    modules = [tables, booking_tables, detail_tables]
     engine = tables.open_engine(each_database)
-    migrations.upgrade(engine, module.SCHEMA)
+    migrations.upgrade(engine, *(module.SCHEMA for module in modules))
+    declared = MetaData()
+    for module in modules:
+        for table in module.SCHEMA.tables:
+            table.to_metadata(declared)
+    version_tables = {module.SCHEMA.version_table.name for module in modules}
     options = {
         "compare_type": engine.dialect.name in ("sqlite", "postgresql"),
-        "include_name": lambda name, *_: name != module.SCHEMA.version_table.name,
+        "include_name": lambda name, *_: name not in version_tables,
     }
     with engine.connect() as connection:
         context = MigrationContext.configure(connection, opts=options)
-        differences = compare_metadata(context, module.metadata)
+        differences = compare_metadata(context, declared)
     engine.dispose()
     assert differences == []
 
@@ -89,7 +94,7 @@ async def record_statements(api):
     for path in ("seats/ada", "seats/ada/confirmation", "reminders/ada"):
         (await api.put(f"{url}/{path}", json=RULE)).raise_for_status()
     (await api.get("/seats")).raise_for_status()
-    await api.patch(url, json={"capacity": 7})
+    await api.patch(url, json={"capacity": 7, "place": "Roof", "description": ""})
     campus(api).reservations.sweep()
     with campus(api).engine.connect() as connection:
         periodic.digest(connection, datetime.now(UTC) - timedelta(days=1), datetime.now(UTC))

@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from fencepost._core.keys import like_shard
 from fencepost.campus.connections import stored_shards
-from fencepost.campus.domain import booking_tables, tables
+from fencepost.campus.domain import booking_tables, detail_tables, tables
 from fencepost.campus.logs import log
 from fencepost.errors import ConfigMismatch, FencepostError
 from fencepost.jobs import outbox
@@ -32,6 +32,7 @@ PROBE_TIMEOUT: Final = 1.0
 SCHEMAS: Final = (
     tables.SCHEMA,
     booking_tables.SCHEMA,
+    detail_tables.SCHEMA,
     fence.SCHEMA,
     guards.SCHEMA,
     likes_schema.SCHEMA,

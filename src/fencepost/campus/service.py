@@ -82,13 +82,16 @@ class Campus:
             self.settings, self.engine, self.client, self.likes, self.metrics
         )
 
-    async def page(self, user: str | None, after: Cursor, limit: int) -> Page:
+    async def page(self, user: str | None, after: Cursor, limit: int, search: str = "") -> Page:
         """Return a page of cards. If Redis is down, the activities come from SQL without likes."""
         statuses: dict[int, LikeStatus] = {}
-        if (outage := await self.outage()) is not None:
-            activities, cursor = await run_in_threadpool(self.activities.table.page, after, limit)
+        outage = await self.outage()
+        if search or outage is not None:  # Searches rarely repeat, so they are not cached.
+            table = self.activities.table
+            activities, cursor = await run_in_threadpool(table.page, after, limit, search)
         else:
             activities, cursor = await self.activities.page(after, limit)
+        if outage is None:
             try:
                 statuses = await self.statuses((activity.id for activity in activities), user)
             except FencepostError as error:
@@ -136,13 +139,15 @@ class Campus:
             FencepostError: The database failed.
         """
         try:
-            return await self.activities.change(activity_id, changes)
+            activity = await self.activities.change(activity_id, changes)
         except (UnknownItem, Overloaded):
             raise
         except FencepostError as error:
             if from_database(error):
                 raise
             raise unchanged(error) from error
+        await self.reservations.bookings.activity_changed()
+        return activity
 
     async def delete(self, activity_id: int) -> None:
         """Delete an activity with its likes, including unflushed ones.

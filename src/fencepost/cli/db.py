@@ -62,7 +62,8 @@ def _upgrade(engine: Engine, names: tuple[str, ...], campus: bool, sql: bool) ->
 
     with engine.connect() as connection:
         selected = set(names or SCHEMA_MODULES.keys() - CAMPUS_SCHEMAS)
-        if "campus" in names or campus or (not names and "campus" in installed_schemas(connection)):
+        needs_activities = "campus" in names or "details" in names
+        if needs_activities or campus or (not names and "campus" in installed_schemas(connection)):
             selected |= CAMPUS_SCHEMAS
         schemas = [load_schema(name) for name in SCHEMA_MODULES if name in selected]
         statuses = [schema.status(connection) for schema in schemas]

@@ -29,6 +29,7 @@ _SCHEMA_FEATURES: Final = {
     "outbox": ("jobs",),
     "campus": ("campus",),
     "bookings": ("campus",),
+    "details": ("campus",),
 }
 _UPGRADE: Final = "Run `fencepost db upgrade`, or call create_tables()."
 

@@ -18,8 +18,9 @@ SCHEMA_MODULES: Final = {
     "outbox": "fencepost.jobs.outbox",
     "campus": "fencepost.campus.domain.tables",
     "bookings": "fencepost.campus.domain.booking_tables",
+    "details": "fencepost.campus.domain.detail_tables",
 }
-CAMPUS_SCHEMAS: Final = frozenset({"campus", "bookings"})
+CAMPUS_SCHEMAS: Final = frozenset({"campus", "bookings", "details"})
 
 
 def load_schema(name: str) -> Schema:

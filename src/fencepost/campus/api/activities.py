@@ -6,6 +6,7 @@ from collections.abc import Awaitable
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from msgspec import UNSET
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -31,6 +32,7 @@ def to_schema(card: Card, user: str | None = None) -> schemas.Activity:
         created_at=activity.created_at.replace(microsecond=0),
         like_count=None if status is None else status.count,
         liked=None if status is None or user is None else status.liked,
+        description=activity.description or UNSET,
     )
 
 
@@ -64,7 +66,7 @@ async def get_activity(request: Request) -> Response:
 
 
 async def replace_activity(request: Request) -> Response:
-    return await _change(request, vars(forms.new_activity(await forms.read_json(request))))
+    return await _change(request, forms.replacement(await forms.read_json(request)))
 
 
 async def change_activity(request: Request) -> Response:

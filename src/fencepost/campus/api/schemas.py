@@ -10,12 +10,14 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fencepost.campus.domain.activities import ID_MAX
+from fencepost.campus.domain.detail_tables import DESCRIPTION_MAX
 from fencepost.campus.domain.tables import TEXT_MAX, USER_MAX
 from fencepost.campus.problems import KINDS
 from fencepost.campus.web.forms import CAPACITY_MAX, DAYS_MAX
 
 Id = Annotated[int, Meta(ge=1, le=ID_MAX)]
 Text = Annotated[str, Meta(min_length=1, max_length=TEXT_MAX)]
+Description = Annotated[str, Meta(max_length=DESCRIPTION_MAX)]
 User = Annotated[str, Meta(min_length=1, max_length=USER_MAX)]
 Time = Annotated[datetime, Meta(tz=True)]
 Count = Annotated[int, Meta(ge=0)]
@@ -28,10 +30,13 @@ class Body(Struct, forbid_unknown_fields=True):
 
 
 class NewActivity(Body):
+    """An update without `description` keeps the current one. An empty string removes it."""
+
     title: Text
     place: Text
     starts_at: Time
     capacity: Capacity
+    description: Description | UnsetType = UNSET
 
 
 class ActivityChange(Body):
@@ -41,6 +46,7 @@ class ActivityChange(Body):
     place: Text | UnsetType = UNSET
     starts_at: Time | UnsetType = UNSET
     capacity: Capacity | UnsetType = UNSET
+    description: Description | UnsetType = UNSET
 
 
 class Activity(Body):
@@ -54,6 +60,7 @@ class Activity(Body):
     created_at: Time
     like_count: Count | None
     liked: bool | None
+    description: Description | UnsetType = UNSET
 
 
 class ActivityPage(Body):

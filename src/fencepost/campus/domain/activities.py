@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from sqlalchemy import Connection, Engine, Select, delete, insert, select, update
+from sqlalchemy import Connection, Engine, Select, delete, func, insert, or_, select, update
 
-from fencepost.campus.domain import seats
+from fencepost.campus.domain import change_notices, seats
+from fencepost.campus.domain.detail_tables import descriptions
 from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.domain.tables import activities, once
 from fencepost.sql import guards
-from fencepost.sql.dialects import insert_if_absent
+from fencepost.sql.dialects import insert_if_absent, upsert
 from fencepost.sql.transactions import reading, transact
 
 Cursor = ScheduleCursor | int | None
@@ -21,6 +22,9 @@ Cursor = ScheduleCursor | int | None
 
 ID_MAX = 2**63 - 1
 _COLUMNS = [column for column in activities.c if column.name not in ("like_count", "remind_at")]
+_DESCRIPTION = func.coalesce(descriptions.c.description, "").label("description")
+_ALL = select(*_COLUMNS, _DESCRIPTION).outerjoin_from(activities, descriptions)
+_SEARCHED = (activities.c.title, activities.c.place, descriptions.c.description)
 
 
 @dataclass(frozen=True)
@@ -31,6 +35,7 @@ class NewActivity:
     place: str
     starts_at: datetime
     capacity: int
+    description: str = field(default="", kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -47,7 +52,36 @@ def _load(connection: Connection, query: Select[Any]) -> list[Activity]:
 
 
 def _find(connection: Connection, activity_id: int) -> Activity | None:
-    return next(iter(_load(connection, select(*_COLUMNS).filter_by(id=activity_id))), None)
+    return next(iter(_load(connection, _ALL.where(activities.c.id == activity_id))), None)
+
+
+def _matching(search: str) -> Select[Any]:
+    """Select the activities that contain every word of ``search``, in any letter case."""
+    query = _ALL
+    for word in search.split():
+        query = query.where(or_(*(text.icontains(word, autoescape=True) for text in _SEARCHED)))
+    return query
+
+
+def _insert(
+    connection: Connection, new: NewActivity, created: datetime, organiser: str | None = None
+) -> Activity:
+    row = {**vars(new), "created_at": created, "organiser": organiser}
+    del row["description"]
+    (new_id,) = connection.execute(insert(activities), row).inserted_primary_key or (None,)
+    if new_id is None:
+        raise LookupError("the database returned no id for the new activity")
+    if new.description:
+        _set_description(connection, new_id, new.description)
+    return Activity(**vars(new), id=int(new_id), created_at=created, organiser=organiser)
+
+
+def _set_description(connection: Connection, activity_id: int, description: str) -> None:
+    if description:
+        row = {"activity_id": activity_id, "description": description}
+        connection.execute(upsert(connection, descriptions, ["activity_id"], ["description"]), row)
+    else:
+        connection.execute(delete(descriptions).filter_by(activity_id=activity_id))
 
 
 class Activities:
@@ -69,22 +103,18 @@ class Activities:
                 exists.
             organiser: The verified user who may edit the activity, if any.
         """
-        created, key = datetime.now(UTC).replace(microsecond=0), f"campus:activity:{request_id}"
+        created = datetime.now(UTC).replace(microsecond=0)
+        key = f"campus:activity:{request_id}"
 
         def work(connection: Connection) -> Activity:
             if request_id and not (attempt := guards.once(connection, key)):
                 first = _find(connection, int(attempt.result or 0))
                 if first is not None:
                     return first
-            result = connection.execute(
-                insert(activities).values(**vars(new), created_at=created, organiser=organiser)
-            )
-            (new_id,) = result.inserted_primary_key or (None,)
-            if new_id is None:
-                raise LookupError("the database returned no id for the new activity")
+            activity = _insert(connection, new, created, organiser)
             if request_id:
-                guards.keep_result(connection, key, str(new_id))
-            return Activity(**vars(new), id=int(new_id), created_at=created, organiser=organiser)
+                guards.keep_result(connection, key, str(activity.id))
+            return activity
 
         return transact(self._engine, work, write=True)
 
@@ -95,30 +125,34 @@ class Activities:
 
     def get_many(self, ids: Iterable[int]) -> dict[int, Activity]:
         """Return each of these activities that exists, by id."""
-        query = select(*_COLUMNS).where(activities.c.id.in_(list(ids)))
+        query = _ALL.where(activities.c.id.in_(list(ids)))
         with reading(self._engine) as connection:
             return {activity.id: activity for activity in _load(connection, query)}
 
-    def page(self, after: Cursor, limit: int) -> tuple[list[Activity], int | str | None]:
-        """Return a page of activities, and the next page's cursor if there is one."""
+    def page(
+        self, after: Cursor, limit: int, search: str = ""
+    ) -> tuple[list[Activity], int | str | None]:
+        """Return a page of the activities that match ``search``, and the next page's cursor, if any."""
         if isinstance(after, ScheduleCursor):
-            return self._upcoming_first(after, limit)
-        return self._newest_first(after, limit)
+            return self._upcoming_first(_matching(search), after, limit)
+        return self._newest_first(_matching(search), after, limit)
 
     def _upcoming_first(
-        self, cursor: ScheduleCursor, limit: int
+        self, matching: Select[Any], cursor: ScheduleCursor, limit: int
     ) -> tuple[list[Activity], str | None]:
         rows: list[Activity] = []
         with reading(self._engine) as connection:
-            for query in cursor.ranges(select(*_COLUMNS).limit(limit + 1)):
+            for query in cursor.ranges(matching.limit(limit + 1)):
                 rows += _load(connection, query)
                 if len(rows) > limit:
                     following = ScheduleCursor(cursor.now, (rows[limit].starts_at, rows[limit].id))
                     return rows[:limit], str(following)
         return rows, None
 
-    def _newest_first(self, after: int | None, limit: int) -> tuple[list[Activity], int | None]:
-        query = select(*_COLUMNS).order_by(activities.c.id.desc()).limit(limit + 1)
+    def _newest_first(
+        self, matching: Select[Any], after: int | None, limit: int
+    ) -> tuple[list[Activity], int | None]:
+        query = matching.order_by(activities.c.id.desc()).limit(limit + 1)
         if after is not None:
             query = query.where(activities.c.id < after)
         with reading(self._engine) as connection:
@@ -128,13 +162,27 @@ class Activities:
     def change(self, activity_id: int, changes: Mapping[str, Any]) -> Activity | None:
         """Update an activity and return the result, or None if it does not exist.
 
+        A new time or place gives each seat holder a notice.
+
         Raises:
             Problem: The new capacity is below the number of reserved seats (422).
         """
+        columns = {name: value for name, value in changes.items() if name != "description"}
+        time_and_place = select(activities.c.starts_at, activities.c.place).filter_by(
+            id=activity_id
+        )
 
         def work(connection: Connection) -> Activity | None:
-            # The update locks the row, so the values read below are the ones that get committed.
-            connection.execute(update(activities).filter_by(id=activity_id).values(**changes))
+            # The row stays locked, so the values read below are the ones that get committed.
+            old = connection.execute(time_and_place.with_for_update()).first()
+            if old is None:
+                return None
+            if columns:
+                connection.execute(update(activities).filter_by(id=activity_id).values(**columns))
+            if "description" in changes:
+                _set_description(connection, activity_id, changes["description"])
+            if any(changes.get(name, value) != value for name, value in old._asdict().items()):
+                change_notices.record(connection, activity_id, old.place, old.starts_at)
             if "capacity" in changes:
                 seats.check_capacity(connection, activity_id)
             self.changed(connection, activity_id)
@@ -160,7 +208,7 @@ class Activities:
         whose primary key is the name.
         """
         created = datetime.now(UTC).replace(microsecond=0)
-        rows = [{**vars(activity), "created_at": created} for activity in new]
+        batch = list(new)
         with reading(self._engine) as connection:  # Most starts need no write lock.
             if connection.scalar(select(once).where(once.c.name == name)):
                 return False
@@ -168,7 +216,8 @@ class Activities:
         def work(connection: Connection) -> bool:
             first = insert_if_absent(connection, once, {"name": name})
             if first:
-                connection.execute(insert(activities), rows)
+                for activity in batch:
+                    _insert(connection, activity, created)
             return first
 
         return transact(self._engine, work, write=True)

@@ -1,4 +1,4 @@
-"""What pages show about bookings: seat counts, who has booked, and cancellation notices.
+"""What pages show about bookings: seat counts, who has booked, and notices to seat holders.
 
 The board reads counts and notices through caches, and leaves them out while SQL is down. Booking a
 seat never relies on these caches.
@@ -17,8 +17,10 @@ from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
 
 from fencepost._core.text import printable
+from fencepost.campus.domain import change_notices
 from fencepost.campus.domain.booking_tables import cancellations, people
 from fencepost.campus.domain.catalogue import CACHE_LIMITS
+from fencepost.campus.domain.change_notices import ChangeNotice
 from fencepost.campus.domain.tables import USER_MAX, activities, seats
 from fencepost.campus.logs import log
 from fencepost.errors import FencepostError
@@ -77,6 +79,9 @@ class Bookings:
         self._notices: AsyncCache[list[Cancellation]] = client.cache(
             "cancellations", type=list[Cancellation], ttl=_NOTICES_TTL, **CACHE_LIMITS
         )
+        self._changes: AsyncCache[list[ChangeNotice]] = client.cache(
+            "changes", type=list[ChangeNotice], ttl=_NOTICES_TTL, **CACHE_LIMITS
+        )
 
     async def counts(self, ids: list[int], *, cached: bool) -> dict[int, int]:
         """Return the number of reserved seats by activity, or nothing if SQL is unavailable."""
@@ -92,6 +97,13 @@ class Bookings:
     async def seats_changed(self) -> None:
         """Make the board show a booking or its cancellation."""
         await _optional("refreshing the seat counts", self._counts.invalidate_tags(_ALL))
+
+    async def seat_cancelled(self, user: str) -> None:
+        """Make the board show the free seat, and drop the user's notice of a change."""
+        await asyncio.gather(
+            self.seats_changed(),
+            _optional("refreshing the notices", self._changes.invalidate(user)),
+        )
 
     async def holders(self, activity_id: int, start: str, limit: int) -> list[Any]:
         """Return the ``user_id``, ``name`` and ``state`` of seats, from the user ``start`` on."""
@@ -128,7 +140,10 @@ class Bookings:
 
     async def activity_deleted(self) -> None:
         """Make the board show the notices of a deleted activity."""
-        await _optional("refreshing the notices", self._notices.invalidate_tags(_ALL))
+        await asyncio.gather(
+            _optional("refreshing the notices", self._notices.invalidate_tags(_ALL)),
+            self.activity_changed(),
+        )
 
     async def dismiss(self, activity_id: int, user: str) -> None:
         """Delete a user's cancellation notice."""
@@ -137,6 +152,33 @@ class Bookings:
             transact, self._engine, lambda connection: connection.execute(query), write=True
         )
         await _optional("refreshing the notices", self._notices.invalidate(user))
+
+    async def changes(self, user: str) -> list[ChangeNotice]:
+        """Return a user's change notices from SQL, soonest first."""
+        return await run_in_threadpool(self._load_changes, user)
+
+    async def changes_for_board(self, user: str | None, *, cached: bool) -> list[ChangeNotice]:
+        """Return a visitor's change notices, or none if SQL is unavailable."""
+        if user is None:
+            return []
+        return await _for_board(self._changes, user, partial(self._load_changes, user), cached)
+
+    async def activity_changed(self) -> None:
+        """Make the board show the notices of an edited activity."""
+        await _optional("refreshing the notices", self._changes.invalidate_tags(_ALL))
+
+    async def dismiss_change(self, activity_id: int, user: str, change_id: str) -> None:
+        """Delete a user's notice of one change."""
+        work = partial(
+            change_notices.dismiss, activity_id=activity_id, user=user, change_id=change_id
+        )
+        await run_in_threadpool(transact, self._engine, work, write=True)
+        await _optional("refreshing the notices", self._changes.invalidate(user))
+
+    def _load_changes(self, user: str) -> list[ChangeNotice]:
+        since = datetime.now(UTC) - _KEPT_AFTER_START
+        work = partial(change_notices.of_user, user=user, since=since, limit=_NOTICES_SHOWN)
+        return transact(self._engine, work, write=False)
 
     def _load_notices(self, user: str, limit: int) -> list[Cancellation]:
         table = cancellations.c

@@ -126,7 +126,7 @@ class Reservations:
     async def cancel(self, activity_id: int, user: str) -> bool:
         """Cancel a held or confirmed seat, and return whether there was one."""
         found = await self._write(seats.cancel, activity_id, user)
-        await self.bookings.seats_changed()
+        await self.bookings.seat_cancelled(user)
         return found
 
     async def seat(self, activity_id: int, user: str) -> Seat | None:

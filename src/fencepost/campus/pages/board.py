@@ -27,7 +27,7 @@ from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.problems import KINDS, Problem, to_problem
 from fencepost.campus.service import Card, Page
 from fencepost.campus.web import render
-from fencepost.campus.web.forms import at_cursor, new_activity, number, path_id
+from fencepost.campus.web.forms import at_cursor, new_activity, number, path_id, replacement
 from fencepost.campus.web.paths import local_page, route_path
 from fencepost.campus.web.request import (
     BOARD,
@@ -62,7 +62,9 @@ NOTICES: Final = {
 async def _feed(visit: Visit, position: ListPosition) -> Page:
     """Return one page of the board or of the visitor's likes."""
     if position.path == "/":
-        return await visit.campus.page(visit.name, position.board_cursor(), PAGE_SIZE)
+        return await visit.campus.page(
+            visit.name, position.board_cursor(), PAGE_SIZE, position.search
+        )
     if visit.name is None:
         return Page([], None)
     return await at_cursor(visit.campus.liked(visit.name, position.after or None, PAGE_SIZE))
@@ -89,11 +91,12 @@ async def render_board(
     """
     trusted = visit.campus.sessions.trusted(visit.session)
     feed = await _feed(visit, position) if trusted else Page([], None)
-    reserved, cancelled = await asyncio.gather(
+    bookings = visit.campus.reservations.bookings
+    user = visit.name if trusted else None
+    reserved, cancelled, changed = await asyncio.gather(
         _reserved(visit, feed),
-        visit.campus.reservations.bookings.cancellations_for_board(
-            visit.name if trusted else None, cached=feed.outage is None
-        ),
+        bookings.cancellations_for_board(user, cached=feed.outage is None),
+        bookings.changes_for_board(user, cached=feed.outage is None),
     )
     return visit.reply(
         "board.html" if position.path == "/" else "likes.html",
@@ -101,6 +104,7 @@ async def render_board(
         feed=feed,
         reserved=reserved,
         cancelled=cancelled,
+        changed=changed,
         next_page=local_page(next_page or ("" if position == BOARD else position.url())),
         position=position,
         notice=NOTICES.get(notice, ""),
@@ -231,7 +235,9 @@ async def redirect_to_activity(
         listed: list[Activity] = []
         with suppress(SQLAlchemyError):  # The activity is saved, so the request must not fail.
             table = visit.campus.activities.table
-            listed, _ = await run_in_threadpool(table.page, position.board_cursor(), PAGE_SIZE)
+            listed, _ = await run_in_threadpool(
+                table.page, position.board_cursor(), PAGE_SIZE, position.search
+            )
         if all(other.id != activity.id for other in listed):
             cursor = ScheduleCursor(datetime.now(UTC), (activity.starts_at, activity.id))
             position = ListPosition("/", str(cursor))
@@ -266,7 +272,7 @@ async def edit(request: Request) -> Response:
         # Keep the seconds, which the form omits.
         body["starts_at"] = activity.starts_at.isoformat()
     try:
-        activity = await visit.campus.change(activity_id, vars(new_activity(body)))
+        activity = await visit.campus.change(activity_id, replacement(body))
     except Problem as problem:
         if not (errors := by_field(problem)):
             raise
@@ -281,6 +287,7 @@ def _form_values(activity: Activity) -> dict[str, str]:
         "place": activity.place,
         "starts_at": render.without_zone(activity.starts_at),
         "capacity": str(activity.capacity),
+        "description": activity.description,
     }
 
 

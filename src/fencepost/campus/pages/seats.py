@@ -10,10 +10,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from fencepost.campus.domain.activities import Activity
-from fencepost.campus.domain.seats import ReminderRule
+from fencepost.campus.domain.seats import HELD, TAKEN, ReminderRule
 from fencepost.campus.problems import Problem, invalid
 from fencepost.campus.web import render
-from fencepost.campus.web.forms import path_id, reminder_rule, user_name
+from fencepost.campus.web.forms import optional_text, path_id, reminder_rule, user_name
 from fencepost.campus.web.request import (
     ListPosition,
     Visit,
@@ -75,13 +75,28 @@ async def _render(
     errors: Mapping[str, str] | None = None,
     status: int = 200,
 ) -> Response:
-    reservations, name = visit.campus.reservations, visit.name or ""
+    reservations = visit.campus.reservations
+    name = visit.name or ""
     own_seat = await reservations.seat(activity.id, name)
     left = (
         (own_seat.until - datetime.now(UTC)).total_seconds() if own_seat and own_seat.until else 0.0
     )
     rule = await reservations.rule(activity.id, name)
-    due, now = rule.due(activity.starts_at) if rule else None, datetime.now(UTC)
+    due = rule.due(activity.starts_at) if rule else None
+    now = datetime.now(UTC)
+    occupancy = await reservations.occupancy(activity.id)
+    # The notice comes from the URL, which may be reloaded or shared after it has become untrue.
+    is_true = {
+        "held": own_seat is not None and own_seat.state == HELD and left >= 1,
+        "confirmed": own_seat is not None and own_seat.state == TAKEN,
+        "given-back": own_seat is None and occupancy.free > 0,
+        "begun": activity.starts_at <= now,
+        "full": own_seat is None and not occupancy.free,
+        "hold-over": own_seat is None,
+        "over": own_seat is None,
+        "reminded": due is not None and due > now,
+        "not-reminded": due is None,
+    }
     holders = []
     if visit.may_edit(activity):
         start = visit.request.query_params.get("start", "")
@@ -95,7 +110,7 @@ async def _render(
         status=status,
         activity=activity,
         position=position,
-        occupancy=await reservations.occupancy(activity.id),
+        occupancy=occupancy,
         seat=own_seat,
         left=max(int(left), 0),
         minutes=max(round(reservations.hold_seconds / 60), 1),
@@ -106,8 +121,7 @@ async def _render(
         clock=str(render.zone()),
         draft=draft,
         errors=errors or {},
-        # A browser whose clock runs fast can report the expiry before it has happened.
-        notice="" if notice == "over" and own_seat else NOTICES.get(notice, ""),
+        notice=NOTICES[notice] if is_true.get(notice) else "",
     )
 
 
@@ -169,16 +183,22 @@ async def seats(request: Request) -> Response:
             notice for notice in reminded if notice.starts_at == begins.get(notice.activity_id)
         ],
         cancelled=await visit.campus.reservations.bookings.cancellations(visit.name),
+        changed=await visit.campus.reservations.bookings.changes(visit.name),
         now=now,
     )
 
 
 async def dismiss(request: Request) -> Response:
-    """Remove the visitor's notice about a deleted activity."""
+    """Remove the visitor's notice about a changed or deleted activity."""
     visit = require_access(request)
-    position = ListPosition.read(await visit.form())
+    form = await visit.form()
+    position = ListPosition.read(form)
+    bookings = visit.campus.reservations.bookings
     if visit.name is not None:
-        await visit.campus.reservations.bookings.dismiss(path_id(request), visit.name)
+        if change_id := optional_text(form, "change"):
+            await bookings.dismiss_change(path_id(request), visit.name, change_id)
+        else:
+            await bookings.dismiss(path_id(request), visit.name)
     return redirect_to_list(request, position=position)
 
 

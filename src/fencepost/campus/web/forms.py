@@ -17,6 +17,7 @@ from starlette.requests import Request
 
 from fencepost._core.keys import bounded
 from fencepost.campus.domain.activities import ID_MAX, NewActivity
+from fencepost.campus.domain.detail_tables import DESCRIPTION_MAX
 from fencepost.campus.domain.seats import ReminderRule
 from fencepost.campus.domain.tables import TEXT_MAX, USER_MAX, ZONE_MAX
 from fencepost.campus.problems import Problem, from_database, invalid
@@ -30,7 +31,8 @@ DAYS_MAX = 30
 LIMIT_MAX = 100
 LIMIT_DEFAULT = 20
 _FIRST, _LAST = datetime(2000, 1, 1, tzinfo=UTC), datetime(2200, 1, 1, tzinfo=UTC)
-FIELDS = ("title", "place", "starts_at", "capacity")
+REQUIRED_FIELDS = ("title", "place", "starts_at", "capacity")
+FIELDS = (*REQUIRED_FIELDS, "description")
 _TIME_OF_DAY = re.compile(r"(?:[01][0-9]|2[0-3]):[0-5][0-9]")
 _DIGITS = re.compile(r"[0-9]{1,19}")
 _PLAIN_NAME = re.compile(rf"\w[\w.@+-]{{0,{USER_MAX - 1}}}", re.ASCII)  # Passes every other check.
@@ -92,8 +94,13 @@ async def read_json(request: Request) -> dict[str, Any]:
 
 def new_activity(body: Mapping[str, Any]) -> NewActivity:
     """Validate all fields of an activity."""
-    missing = {name: "is missing" for name in FIELDS if name not in body}
-    return NewActivity(**_validate(body, missing))
+    return NewActivity(**replacement(body))
+
+
+def replacement(body: Mapping[str, Any]) -> dict[str, Any]:
+    """Validate an update of all required fields. It changes the description only if it has one."""
+    missing = {name: "is missing" for name in REQUIRED_FIELDS if name not in body}
+    return _validate(body, missing)
 
 
 def changes(body: Mapping[str, Any]) -> dict[str, Any]:
@@ -103,13 +110,19 @@ def changes(body: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _validate(body: Mapping[str, Any], errors: dict[str, str]) -> dict[str, Any]:
-    checks = {"title": text, "place": text, "starts_at": instant, "capacity": capacity}
+    checks = {
+        "title": text,
+        "place": text,
+        "starts_at": instant,
+        "capacity": capacity,
+        "description": description,
+    }
     values: dict[str, Any] = {}
     for name, value in body.items():
         if name not in checks:
             errors[_printable_name(name)] = f"is not a known field; use {', '.join(FIELDS)}"
             continue
-        if isinstance(value, str) and not value.strip():
+        if name in REQUIRED_FIELDS and isinstance(value, str) and not value.strip():
             errors[name] = "must not be empty"
             continue
         try:
@@ -165,6 +178,28 @@ def text(value: object) -> str:
     if not _visible(line):
         raise InvalidValue("must contain a visible character")
     return line
+
+
+def description(value: object) -> str:
+    """Validate and trim plain text, which may be empty or have several lines."""
+    if not isinstance(value, str):
+        raise InvalidValue("must be a string")
+    lines = value.strip().replace("\t", " ").splitlines()
+    joined = "\n".join(lines)
+    if len(joined) > DESCRIPTION_MAX:
+        raise InvalidValue(f"must have at most {DESCRIPTION_MAX} characters, got {len(joined)}")
+    if forbidden := _forbidden("".join(lines)):
+        raise InvalidValue(f"must not contain the character {forbidden}")
+    return joined
+
+
+def optional_text(fields: Mapping[str, str], name: str) -> str:
+    """Return a form or query field as words separated by single spaces. It may be absent."""
+    words = " ".join(fields.get(name, "").split())
+    try:
+        return text(words) if words else ""
+    except InvalidValue as error:
+        raise invalid({name: str(error)}) from error
 
 
 def instant(value: object) -> datetime:

@@ -11,7 +11,7 @@ from starlette.responses import RedirectResponse, Response
 from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.problems import Problem
 from fencepost.campus.web import render
-from fencepost.campus.web.forms import CAPACITY_MAX, FIELDS, number
+from fencepost.campus.web.forms import CAPACITY_MAX, REQUIRED_FIELDS, number, optional_text
 from fencepost.campus.web.paths import current_page, root
 
 if TYPE_CHECKING:
@@ -31,22 +31,24 @@ class ListPosition:
     Args:
         path: The list's path: ``/``, ``/likes`` or ``/seats``.
         after: The page's cursor, or an empty string for the first page.
+        search: The words that the board is filtered by, if any.
     """
 
     path: str = "/"
     after: str = ""
+    search: str = ""
 
     @classmethod
     def read(cls, fields: Mapping[str, str], path: str = "") -> ListPosition:
         """Read a position from form or query fields. ``path`` overrides the ``from`` field.
 
         Raises:
-            Problem: The board's cursor is invalid (422).
+            Problem: The board's cursor or search is invalid (422).
         """
         after = fields.get("after", "")
         origin = fields.get("from", "")
         path = path or (f"/{origin}" if origin in ("likes", "seats") else "/")
-        position = cls(path, after)
+        position = cls(path, after, optional_text(fields, "q") if path == "/" else "")
         if path == "/":
             position.board_cursor()
         return position
@@ -60,20 +62,20 @@ class ListPosition:
     @property
     def fields(self) -> dict[str, str]:
         """This position as hidden form fields."""
-        fields = {"from": self.path[1:], "after": self.after}
+        fields = {"from": self.path[1:], "q": self.search, "after": self.after}
         return {name: value for name, value in fields.items() if value}
 
     def url(self, notice: str = "", anchor: str = "") -> str:
-        fields = {"after": self.after, "notice": notice}
+        fields = {"q": self.search, "after": self.after, "notice": notice}
         return _url(self.path, fields) + (f"#{anchor}" if anchor else "")
 
     def next(self, after: str) -> str:
         """Return the URL of the page at a cursor."""
-        return _url(self.path, {"after": after})
+        return _url(self.path, {"q": self.search, "after": after})
 
     def more(self, after: str) -> str:
         """Return the URL of a fragment with only the cards at a cursor."""
-        return _url(self.path.rstrip("/") + "/more", {"after": after})
+        return _url(self.path.rstrip("/") + "/more", {"q": self.search, "after": after})
 
     def edit(self, activity_id: int) -> str:
         """Return the URL of an activity's edit form."""
@@ -192,7 +194,12 @@ def redirect_to_list(
 def ask_for_name(request: Request, notice: str, position: ListPosition = BOARD) -> Response:
     """Redirect to the sign-in form, which leads back to the requested page."""
     position = BOARD if position.path == "/seats" else position  # That list has no such form.
-    fields = {"after": position.after, "notice": notice, "next": current_page(request)}
+    fields = {
+        "q": position.search,
+        "after": position.after,
+        "notice": notice,
+        "next": current_page(request),
+    }
     return redirect(request, _url(position.path, fields) + "#sign-in")
 
 
@@ -206,7 +213,9 @@ def redirect(request: Request, path: str) -> Response:
 
 def read_activity_form(form: Mapping[str, str]) -> tuple[dict[str, str], dict[str, Any]]:
     """Return an activity form's fields as typed, and converted for ``new_activity``."""
-    draft = {name: form.get(name, "") for name in FIELDS}
+    draft = {name: form.get(name, "") for name in REQUIRED_FIELDS}
+    if "description" in form:
+        draft["description"] = form["description"]
     body: dict[str, Any] = {**draft, "starts_at": render.with_zone(draft["starts_at"].strip())}
     if (capacity := draft["capacity"].strip()).isascii() and capacity.isdecimal():
         body["capacity"] = int(capacity[:9])

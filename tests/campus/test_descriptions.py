@@ -1,0 +1,84 @@
+"""Descriptions of activities, their migration, and the board's search."""
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from campus.running import Forms, open_app
+from campus.test_api import NEW
+from campus.test_pages import as_browser, sign_in
+from campus.test_seats import make
+from support.releases import PREVIOUS_RELEASE, release_env
+from support.until import until
+
+
+def listed(page):
+    page.raise_for_status()
+    return [int(item) for item in re.findall(r'class="card" id="activity-(\d+)"', page.text)]
+
+
+async def test_description_is_plain_text_and_changes_only_when_it_is_sent(api):
+    item = await make(api, description=" </textarea><b>\r\nBring a clock ")
+    url = f"/api/activities/{item}"
+    await sign_in(as_browser(api))
+    for path in ("/", f"/activities/{item}/seat", f"/activities/{item}/edit"):
+        assert ">&lt;/textarea&gt;&lt;b&gt;\nBring a clock<" in (await api.get(path)).text
+    for invalid in ("x" * 1001, "a\0b", None, 7):
+        response = await api.patch(url, json={"description": invalid})
+        assert [error["field"] for error in response.json()["errors"]] == ["description"]
+    assert (await api.put(url, json=NEW)).json()["description"] == "</textarea><b>\nBring a clock"
+    await api.patch(url, json={"description": ""})
+    assert "description" not in (await api.get(url)).json()
+    assert (await api.patch("/api/activities/999", json={"description": "x"})).status_code == 404
+
+
+async def test_search_finds_every_word_in_the_title_place_or_description(each_database):
+    async with open_app(replace(each_database, samples=False)) as api:
+        chess = await make(api, title="Chess", place="Roof", description="100% fun 🩷")
+        choir = await make(api, title="Choir", place="Roof")
+        for words, expected in {
+            " ": [chess, choir],
+            "ROOF": [chess, choir],
+            "fun  chess roof": [chess],
+            "choir fun": [],
+            "%": [chess],
+            "_": [],
+            "'\\": [],
+        }.items():
+            assert listed(await api.get("/", params={"q": words})) == expected, words
+        for invalid in ("a\0", "x" * 201):
+            assert (await api.get("/", params={"q": invalid})).status_code == 422
+
+
+async def test_search_lasts_through_paging_and_liking(api, monkeypatch):
+    monkeypatch.setattr("fencepost.campus.pages.board.PAGE_SIZE", 2)
+    items = [await make(api, title=title) for title in ("École", "École", "École", "Other")]
+    await sign_in(as_browser(api))
+    first = await api.get("/", params={"q": "école"})
+    (more,) = [link for link in Forms(first.text).links if "after=" in link]
+    second = await api.get(more)
+    assert listed(first) + listed(second) == items[:3]
+    assert listed(await api.get(more.replace("/?", "/more?"))) == [items[2]]
+    like = f"/activities/{items[2]}/like"
+    assert listed(await api.post(like, data=Forms(second.text).forms[like])) == [items[2]]
+    assert "matches “<bdi>&lt;b&gt;" in (await api.get("/", params={"q": "<b>"})).text
+
+
+@pytest.mark.extended
+async def test_previous_release_keeps_working_after_the_migration(serve, settings):
+    options = ("--url", settings.url, "--namespace", settings.namespace)
+    service = serve(*options, PYTHONPATH=release_env(PREVIOUS_RELEASE)["PYTHONPATH"])
+    with service.client() as old:
+        url = old.post("/api/activities", json=NEW).headers["Location"]
+        before = old.get(url).json()
+        async with open_app(settings) as new:
+            assert (await new.get(url)).json() == before
+            await new.patch(url, json={"title": "Go", "description": "Bring stones"})
+            assert old.get(url).json()["title"] == "Go"
+            old.patch(url, json={"place": "Roof"}).raise_for_status()
+            edits = {"title": "Go", "description": "Bring stones", "place": "Roof"}
+            assert (await new.get(url)).json() == before | edits
+            await until(lambda: old.get("/healthz").is_success)
+            old.delete(url).raise_for_status()
+            assert (await new.get(url)).status_code == 404
