@@ -647,3 +647,27 @@ def test_phone_reaches_the_new_activity_form_from_the_top(visit) -> None:
         expect(visitor.page.get_by_label("What")).not_to_be_in_viewport()
         link.click()
         expect(visitor.page.get_by_label("What")).to_be_in_viewport()
+
+
+def test_search_edit_and_change_notice_on_a_phone(visit, service: Serve) -> None:
+    item = make(service, "Kite building")
+    with service.client() as client:
+        client.put(f"/api/activities/{item}/seats/kim").raise_for_status()
+    with visit(viewport=PHONE) as visitor:
+        visitor.sign_in("kim")
+        page = visitor.page
+        page.get_by_role("searchbox").fill("kite")
+        page.get_by_role("button", name="Search").click()
+        page.wait_for_url("**/?q=kite")
+        page.get_by_role("link", name="Edit Kite building").click()
+        expect(page.get_by_role("button", name="Save")).to_be_visible()
+        page.get_by_label("Where").fill("W" * 200)
+        page.get_by_label("Description").fill("Bring <string>\n" + "W" * 900)
+        page.get_by_role("button", name="Save").click()
+        expect(page.locator(".card")).to_contain_text("Bring <string>")
+        expect(page.locator(".changed")).to_contain_text("has moved to")
+        page.wait_for_load_state("load")
+        assert overflow(page) == 0
+        page.get_by_role("button", name="Dismiss").click()
+        expect(page.locator(".changed")).to_have_count(0)
+        expect(page.get_by_role("searchbox")).to_have_value("kite")
