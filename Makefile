@@ -24,7 +24,7 @@ marked = $(shell grep -rlsE --include='*.py' 'mark\.$(1)\b' tests)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help serve test test-extended test-all test-previous docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
+.PHONY: help serve test test-extended test-all test-previous coverage docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
 
 help: ## show this
 	@echo "Everything below does its own set-up; nothing but Python 3.11 or newer is needed."
@@ -51,6 +51,13 @@ test-all: test test-extended ## run make test and then the long tests
 
 test-previous: setup-test ## run the last release's own tests against this source
 	PYTHONPATH=tests $(BIN)/python tools/test_previous.py -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
+
+coverage: setup-test ## report the code that make test does not run, in build/coverage/html
+	rm -rf build/coverage
+	-$(BIN)/coverage run -m pytest -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage report
+	$(BIN)/coverage html --directory build/coverage/html
 
 docs: setup-test ## build the manual into build/site
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
