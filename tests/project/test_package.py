@@ -137,6 +137,12 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", head.lower()).replace(" ", "-") for head in heads}
 
 
+def has_anchor(page: Path, anchor: str) -> bool:
+    """Accept a heading, or a name under an object that the page generates. MkDocs checks those."""
+    generated = re.findall(r"^::: (\S+)", page.read_text(encoding="utf-8"), flags=re.M)
+    return anchor in anchors(page) or any(f"{anchor}.".startswith(f"{name}.") for name in generated)
+
+
 def broken_links(page: Path) -> list[str]:
     """Return a page's links to missing files or headings."""
     broken = []
@@ -145,7 +151,7 @@ def broken_links(page: Path) -> list[str]:
             continue
         file, _, anchor = target.partition("#")
         to = (page.parent / file).resolve() if file else page
-        if not to.exists() or (anchor and anchor not in anchors(to)):
+        if not to.exists() or (anchor and not has_anchor(to, anchor)):
             broken.append(target)
     return broken
 
