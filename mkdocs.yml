@@ -36,9 +36,8 @@ plugins:
             extensions: [tools/griffe_options.py]
             filters:
               - "!^_"
-              - "!^(lock_services|subscriber|taps|track|transport)$"
               # CHANGELOG.md lists the names of earlier releases.
-              - "!^(aside|budget|load_limit|poison|standing|waiting)$"
+              - "!^(aside|budget|load_limit|standing|waiting)$"
             show_overloads: false
             inherited_members: true
             merge_init_into_class: true
@@ -57,7 +56,7 @@ nav:
   - index.md
   - tutorial.md
   - concepts.md
-  - Likes: [adopting-likes.md, likes.md, campus.md]
+  - Likes: [adopting-likes.md, likes.md, flushers.md, campus.md]
   - Caching: [cache.md, cached-functions.md, cache-writes.md, near-cache.md, hotkeys.md, eviction.md]
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, cron.md]
