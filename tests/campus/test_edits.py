@@ -272,6 +272,8 @@ class Statements:
             self._changed.notify_all()
 
     def _execute(self, _c: Any, _cursor: Any, statement: str, *_: Any) -> None:
+        if statement in ("BEGIN", "ROLLBACK"):  # These enclose each read.
+            return
         with self._changed:
             self.seen.append(statement)
             self._changed.notify_all()
