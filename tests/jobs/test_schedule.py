@@ -231,7 +231,7 @@ def test_worker_catches_up_on_a_missed_run(client: Client, hourly: str) -> None:
 async def test_many_workers_enqueue_each_run_once(aclient: AsyncClient, hourly: str) -> None:
     jobs, ran = aclient.jobs("mail"), []
 
-    @jobs.cron(hourly, missed="all", overlap="allow")
+    @jobs.cron(hourly, missed="all")
     async def tidy() -> None:
         ran.append(1)
 
@@ -290,7 +290,7 @@ def test_preview_lists_the_next_runs_in_the_schedules_zone(client: Client) -> No
         ({"tz": "Mars/Olympus"}, "unknown time zone"),
         ({"missed": "two"}, "missed"),
         ({"overlap": "some"}, "overlap"),
-        ({"missed": "all"}, "overlap"),
+        ({"missed": "all", "overlap": "skip"}, "overlap"),
         ({"unique": "pending"}, "unique"),
         ({"retries": -1}, "retries"),
     ],

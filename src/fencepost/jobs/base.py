@@ -11,7 +11,14 @@ from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.cron.expression import Cron
-from fencepost.jobs.cron.schedule import Interval, Schedule, Trigger, check_policies
+from fencepost.jobs.cron.schedule import (
+    Interval,
+    Missed,
+    Overlap,
+    Schedule,
+    Trigger,
+    check_policies,
+)
 from fencepost.jobs.dead import DeadHook, DeadHookTask
 from fencepost.jobs.hooks import LifecycleHook, Middleware, SendHook
 from fencepost.jobs.log import log
@@ -137,8 +144,8 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
         expression: str,
         *,
         tz: str = "UTC",
-        missed: str = "one",
-        overlap: str = "skip",
+        missed: Missed = "one",
+        overlap: Overlap | None = None,
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
         **options: Unpack[ScheduleKwargs],
@@ -151,6 +158,7 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
             missed: Runs to catch up on after an outage: ``"one"`` (the latest), ``"all"`` (the
                 latest 100) or ``"skip"`` (none).
             overlap: Whether to ``"skip"`` or ``"allow"`` a run while the previous one is unfinished.
+                The default is ``"skip"``, or ``"allow"`` with ``missed="all"``.
             args: Positional arguments for each run.
             kwargs: Keyword arguments for each run.
             **options: The fields of ``TaskOptions``, except ``unique`` and ``debounce``.
@@ -166,8 +174,8 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
         self,
         interval: Duration,
         *,
-        missed: str = "one",
-        overlap: str = "skip",
+        missed: Missed = "one",
+        overlap: Overlap | None = None,
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
         **options: Unpack[ScheduleKwargs],
@@ -178,6 +186,7 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
             interval: Time between runs, at least 1 s. Runs fall on its multiples in Unix time.
             missed: Runs to catch up on after an outage: ``"one"``, ``"all"`` or ``"skip"``.
             overlap: Whether to ``"skip"`` or ``"allow"`` a run while the previous one is unfinished.
+                The default is ``"skip"``, or ``"allow"`` with ``missed="all"``.
             args: Positional arguments for each run.
             kwargs: Keyword arguments for each run.
             **options: The fields of ``TaskOptions``, except ``unique`` and ``debounce``.
@@ -208,12 +217,14 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
     def _schedule_decorator(
         self,
         trigger: Trigger,
-        missed: str,
-        overlap: str,
+        missed: Missed,
+        overlap: Overlap | None,
         args: Sequence[Any],
         kwargs: Mapping[str, Any] | None,
         options: ScheduleKwargs,
     ) -> CronDecoratorT:
+        if overlap is None:
+            overlap = "allow" if missed == "all" else "skip"
         check_policies(missed, overlap)
         if rejected := {"unique", "debounce", "key"} & options.keys():
             raise Refused(f"a schedule does not take {', '.join(sorted(rejected))}; use overlap=")

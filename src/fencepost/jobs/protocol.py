@@ -125,12 +125,7 @@ class Ack(NamedTuple):
     Attributes:
         id: Escaped job id.
         epoch: Epoch of the claim.
-        verdict: ``D`` (done) and ``C`` (cancelled) finish the job. ``R`` (failed), ``K`` (crashed),
-            ``S`` (snoozed) and ``B`` (returned) requeue it. ``X`` (failed), ``Z`` (crashed) and
-            ``P`` (unreadable) dead-letter it. ``E`` (expired) and ``U`` (left to other workers) act
-            like ``C`` and ``S``, but do not count towards a rate limit. ``T`` acts like ``B``, and
-            replaces the job's record. ``r`` and ``x`` act like ``R`` and ``X``, but the handler is
-            still running and keeps its share under the id ``~epoch``.
+        verdict: A ``Verdict``, or its letter.
         number: The result's TTL, or the delay before the next attempt, in milliseconds.
         text: The encoded result, the reason or the new record.
     """

@@ -21,7 +21,7 @@ import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 from fencepost._core import validate
 from fencepost._core.keys import bounded
@@ -43,6 +43,9 @@ ID_TTL: Final = 86_400.0
 CHECK_INTERVAL: Final = 60.0
 """Maximum seconds between reads of the server's clock, which may be adjusted."""
 _NEVER_MS: Final = 1 << 52
+
+Missed: TypeAlias = Literal["one", "all", "skip"]
+Overlap: TypeAlias = Literal["skip", "allow"]
 
 
 class Interval:
@@ -117,8 +120,8 @@ class Schedule:
 
     name: str
     cron: Trigger
-    missed: str = "one"
-    overlap: str = "skip"
+    missed: Missed = "one"
+    overlap: Overlap = "skip"
     record: bytes = field(default=b"", repr=False)
 
     def __post_init__(self) -> None:

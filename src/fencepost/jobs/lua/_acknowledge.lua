@@ -1,21 +1,40 @@
+-- Verdict in verdicts.py describes these codes.
+local DONE = 'D'
+local CANCELLED = 'C'
+local EXPIRED = 'E'
+local RETRY = 'R'
+local DEAD = 'X'
+local CRASHED = 'K'
+local CRASHED_DEAD = 'Z'
+local UNREADABLE = 'P'
+local SNOOZED = 'S'
+local DEFERRED = 'U'
+local RETURNED = 'B'
+local REWRITTEN = 'T'
+local HOLDING = {r = RETRY, x = DEAD}
+local NEVER_STARTED = {[EXPIRED] = true, [DEFERRED] = true, [REWRITTEN] = true, [UNREADABLE] = true}
+
 -- Returns an unfinished job to the queue, or dead-letters it.
 local function requeue(q, id, claim, verdict, number, text, now_ms)
   local record = redis.call('HGET', q.bodies, id)
   if not record then return end
-  if verdict == 'T' then
-    record, text, verdict = text, '', 'B'
+  if verdict == REWRITTEN then
+    record = text
+    text = ''
+    verdict = RETURNED
     redis.call('HSET', q.bodies, id, record)
   end
   local _, priority, _, window, key = parse_header(record)
   local tries, crashes, unseen, reason = parse_counts(redis.call('HGET', q.counts, id))
-  local failed, crashed = verdict == 'R' or verdict == 'X', verdict == 'K' or verdict == 'Z'
+  local failed = verdict == RETRY or verdict == DEAD
+  local crashed = verdict == CRASHED or verdict == CRASHED_DEAD
   if failed then tries = tries + 1 end
   -- A job that ends an attempt without crashing did not cause the crashes in which other jobs ran beside it.
   if crashed then crashes = crashes + 1 else crashes = crashes - shared_crashes(reason) end
   if failed or crashed or text ~= '' then set_counts(q, id, tries, crashes, unseen, text) end
-  if verdict == 'X' or verdict == 'P' or verdict == 'Z' then return dead_letter(q, id, record, now_ms) end
+  if verdict == DEAD or verdict == UNREADABLE or verdict == CRASHED_DEAD then return dead_letter(q, id, record, now_ms) end
   regain_key(q, id, window, key)
-  if verdict == 'B' then -- A returned job keeps its position.
+  if verdict == RETURNED then -- A returned job keeps its position.
     put(q, id, record, priority, math.min(claim:match('^%d+ %d+ %d+ (%d+)') or 0, now_ms), now_ms)
   else
     put(q, id, record, priority, now_ms + number, now_ms)
@@ -36,19 +55,19 @@ local function acknowledge(q, args, from, names, first, now_ms)
   for i, id in ipairs(ids) do
     local at, claim = from + 5 * i, held[i]
     local epoch, verdict, number, text = args[at - 4], args[at - 3], tonumber(args[at - 2]), args[at - 1]
-    if verdict == 'r' or verdict == 'x' then
-      verdict = verdict:upper()
+    if HOLDING[verdict] then
+      verdict = HOLDING[verdict]
       local counter = (redis.call('HGET', q.usage, 's' .. id) or ''):match('^[^\t]*')
       local until_ms = now_ms + parse_header(redis.call('HGET', q.bodies, id) or '')
       move_share(q, '~' .. epoch, counter, until_ms)
     end
-    if verdict == 'E' then verdict = 'C' elseif verdict == 'U' then verdict = 'S' end
+    if verdict == EXPIRED then verdict = CANCELLED elseif verdict == DEFERRED then verdict = SNOOZED end
     -- Check the following space (byte 32) too, so that a prefix of the epoch does not match.
     if claim and claim:sub(1, #epoch) == epoch and claim:byte(#epoch + 1) == 32 then
       accepted_count = accepted_count + 1
       codes[i], accepted[accepted_count] = 'A', id
-      if q.history_size > 0 then log_attempt(q, verdict == 'T' and 'B' or verdict, id, now_ms, claim) end
-      if verdict == 'D' or verdict == 'C' then
+      if q.history_size > 0 then log_attempt(q, verdict == REWRITTEN and RETURNED or verdict, id, now_ms, claim) end
+      if verdict == DONE or verdict == CANCELLED then
         ended = ended + 1
         gone[ended] = id
         local flag = claim:sub(flag_at, flag_at)
@@ -75,7 +94,7 @@ local function acknowledge(q, args, from, names, first, now_ms)
   if #counted > 0 then redis.call('HDEL', q.counts, unpack(counted)) end
   -- A stale acknowledgement frees a share too, because it shows that a cancelled job has stopped.
   for i = 1, q.limited and count or 0 do
-    local never_started = codes[i] == 'A' and args[from + 5 * i - 3]:find('[EUTP]')
+    local never_started = codes[i] == 'A' and NEVER_STARTED[args[from + 5 * i - 3]]
     release_share(q, ids[i], now_ms, never_started)
   end
   return table.concat(codes)

@@ -1,7 +1,7 @@
 -- Jobs can be added in bulk if they have no unique key, no limits and no remembered id.
 local function can_batch(q, args, from, count, remember_ms)
   local _, _, _, window = parse_header(args[from + 1])
-  if remember_ms ~= '0' or window ~= '-' or args[from + 1]:byte(3) == 48 then return false end
+  if remember_ms ~= '0' or window ~= '-' or args[from + 1]:byte(3) == LEADING_ZERO then return false end
   for n = 1, has_rules(q) and count or 0 do
     if is_unsorted(q, args[from + 2 * n - 1]) then return false end
   end

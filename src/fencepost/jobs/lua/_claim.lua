@@ -16,8 +16,8 @@ local function claim_ready(q, worker, turn, slots, batch, now_us, now_ms)
   local header, until_text, window, key, last_due_ms, ready_ms, middle
   for i, id in ipairs(ids) do
     local record = records[i]
-    local due_ms = record and scores[i] % 4398046511104
-    if record and not admitted[id] and (record:byte(3) == 48 or is_unsorted(q, record)) then
+    local due_ms = record and scores[i] % PRIORITY_STEP
+    if record and not admitted[id] and (record:byte(3) == LEADING_ZERO or is_unsorted(q, record)) then
       due_ms = admit(q, id, record, due_ms, now_ms)
     end
     if due_ms then

@@ -1,6 +1,7 @@
 -- A debounced job runs only after its predecessor has ended, including all retries. In the unique hash, the
 -- field '~key' holds the id of the job that has started. If a successor was postponed, its id and new due
 -- time follow, and '~~key' holds its original due time, from which its expiry counts.
+local RECHECK_MS = 20000
 
 local function has_ended(q, id, key)
   -- A job that was cancelled while it ran keeps its share until its handler has stopped.
@@ -17,8 +18,8 @@ local function follow_predecessor(q, id, record, due_ms, now_ms)
   local original = successor == id and redis.call('HGET', q.unique, '~~' .. key)
   if original and tonumber(until_ms) == due_ms then due_ms = tonumber(original) end
   if started and started ~= id and not has_ended(q, started, key) then
-    put(q, id, record, priority, now_ms + 20000, now_ms)
-    local state = table.concat({started, id, digits(now_ms + 20000)}, ' ')
+    put(q, id, record, priority, now_ms + RECHECK_MS, now_ms)
+    local state = table.concat({started, id, digits(now_ms + RECHECK_MS)}, ' ')
     redis.call('HSET', q.unique, '~' .. key, state, '~~' .. key, exact(due_ms))
     return
   end

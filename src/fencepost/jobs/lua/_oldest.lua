@@ -2,9 +2,9 @@
 local function oldest_ready_ms(ready)
   local oldest_ms = math.huge
   for priority = 0, 9 do
-    local from = digits(priority * 4398046511104)
+    local from = digits(priority * PRIORITY_STEP)
     local first = redis.call('ZRANGEBYSCORE', ready, from, '+inf', 'WITHSCORES', 'LIMIT', 0, 1)[2]
-    if first then oldest_ms = math.min(oldest_ms, first % 4398046511104) end
+    if first then oldest_ms = math.min(oldest_ms, first % PRIORITY_STEP) end
   end
   return oldest_ms
 end

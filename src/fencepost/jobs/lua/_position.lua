@@ -3,7 +3,7 @@
 -- job's score is due time + priority / 16, so promotion does not have to read its record. A due time has a
 -- fraction in steps of 1/128, which orders the jobs of one millisecond. A delayed job stores it divided by 32.
 local function position(q, priority, due_ms, now_ms)
-  if due_ms < now_ms + 1 then return q.ready, exact(priority * 4398046511104 + due_ms) end
+  if due_ms < now_ms + 1 then return q.ready, exact(priority * PRIORITY_STEP + due_ms) end
   return q.due, exact(math.floor(due_ms) + priority / 16 + due_ms % 1 / 32)
 end
 
@@ -29,7 +29,7 @@ end
 -- Returns a due time that places a job behind the others of its millisecond, and the time to use as the present.
 -- Members with equal scores sort by id, so the fraction grows only when an id is lower than the one before it.
 local function last_place(q, id, priority, parked, due_ms, now_ms)
-  local key, base, step = q.ready, priority * 4398046511104, 1 / 128
+  local key, base, step = q.ready, priority * PRIORITY_STEP, 1 / 128
   if parked then key, base = q.due, PARKED elseif due_ms > now_ms then key, base, step = q.due, priority / 16, 1 / 4096 end
   local wanted, slot = base + due_ms
   local ms = q.last_wanted == wanted and q.last_ms or due_ms

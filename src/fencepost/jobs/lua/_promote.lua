@@ -8,7 +8,7 @@ local function promote(q, now_ms, batch)
   for i = 1, #found, 2 do
     local score = tonumber(found[i + 1])
     local priority = math.floor(score % 1 * 16)
-    adds[i], adds[i + 1] = exact(priority * 4398046511104 + math.floor(score) + score % (1 / 16) * 32), found[i]
+    adds[i], adds[i + 1] = exact(priority * PRIORITY_STEP + math.floor(score) + score % (1 / 16) * 32), found[i]
     gone[#gone + 1] = found[i]
   end
   redis.call('ZADD', q.ready, unpack(adds))

@@ -1,3 +1,5 @@
+local MAX_UNSEEN = 10
+
 -- Returns up to `batch` jobs with expired leases to their old positions in the ready set. A loss counts as
 -- a crash only if the worker had confirmed the claim; otherwise the reply may have been lost. Ten
 -- unconfirmed losses mean that merely receiving the job kills a worker. The result is the number of expired
@@ -25,7 +27,7 @@ local function reclaim(q, now_ms, batch)
       local later = tonumber(last_poll:match('^%d+')) - 1
       if worker == q.worker then later = tonumber(q.turn) - 1 end
       local confirmed = math.max(tonumber(redis.call('HGET', q.known, worker or '') or '0'), later)
-      local stopping = turn == '999999999999' -- stopping.lua stores this poll number.
+      local stopping = turn == STOPPING_TURN
       if confirmed >= tonumber(turn or '0') then crashes = crashes + 1 else unseen = unseen + 1 end
       -- Any job in the process may have caused the crash, so only a job that ran alone is dead-lettered.
       local alone = not last_poll:match('^%d+%+')
@@ -34,7 +36,7 @@ local function reclaim(q, now_ms, batch)
       reason = 'lost by worker ' .. (worker or '?')
       if shared > 0 then reason = reason .. ' (' .. shared .. ' shared with other jobs)' end
       if not stopping then set_counts(q, id, tries, crashes, unseen, reason) end
-      if alone and (crashes >= max_crashes or unseen >= 10) and not stopping then
+      if alone and (crashes >= max_crashes or unseen >= MAX_UNSEEN) and not stopping then
         dead_letter(q, id, record, now_ms)
         reply[#reply + 1] = id
       else

@@ -1,3 +1,7 @@
+local PRIORITY_STEP = 4398046511104 -- 2^42 ms. A ready job's score is its priority times this, plus its due time.
+local LEADING_ZERO = 48 -- The byte '0'. Before a stored number, it is a flag that older releases ignore.
+local STOPPING_TURN = '999999999999' -- The poll number in the claims of a worker that is shutting down.
+
 -- Returns the lease, priority, crash limit, uniqueness window, unique key and result TTL of a record. A
 -- malformed record gets defaults, so that a worker can claim it and report it.
 local function parse_header(record)

@@ -74,7 +74,7 @@ local function select_jobs(q, slots, batch, now_ms)
   local limited_next = alternates and redis.call('HGET', q.head, 'next') == 'limited'
   while count < slots and (q.bytes or 0) <= q.max_bytes do
     local id, score = ready[2 * plain + 1], ready[2 * plain + 2]
-    local lead = open[1] and (id and math.floor(score / 4398046511104) or 10) - math.floor(open[2] / 4398046511104)
+    local lead = open[1] and (id and math.floor(score / PRIORITY_STEP) or 10) - math.floor(open[2] / PRIORITY_STEP)
     if lead and (lead > 0 or (lead == 0 and limited_next)) then
       id, score = select_limited(q, open[1], now_ms)
       if id then admitted[id], limited_next = true, false else batch = batch - 1 end

@@ -15,7 +15,7 @@ local function sweep(q, key, rank, barrier_ms)
   for i, record in ipairs(redis.call('HMGET', q.bodies, unpack(ids))) do
     if found[2 * i] ~= score then -- The jobs of a batch share their score.
       score = found[2 * i]
-      due_ms, prefix = score % 4398046511104, nil
+      due_ms, prefix = score % PRIORITY_STEP, nil
     end
     if record and (barrier_ms and due_ms >= barrier_ms or is_unsorted(q, record)) then
       if not prefix then prefix, parked_score = unsorted_member('', due_ms), exact(PARKED + due_ms) end

@@ -18,7 +18,7 @@ local function has_rules(q)
 end
 
 local function is_unsorted(q, record)
-  local has_limits = record:byte(3) == 48
+  local has_limits = record:byte(3) == LEADING_ZERO
   if not has_rules(q) and not has_limits then return false end
   local task = task_of(record)
   if not q.stamps[task] then q.stamps[task] = (redis.call('HGET', q.rules, 't' .. task) or ''):match('^%S*') end

@@ -1,9 +1,9 @@
 -- The index of jobs that have a concurrency or rate limit. limits.py explains the design and the formats.
 local PARKED = 8796093022208 -- 2^43 ms. This is added to a limited job's score in the delayed set.
 
--- Returns the limits at the end of a record, or nil. A lease with a leading zero (byte 48) announces them.
+-- Returns the limits at the end of a record, or nil. A lease with a leading zero announces them.
 local function limits_of(record)
-  return record:byte(3) == 48 and record:sub(-600):match('\n([^\n]+)$') or nil
+  return record:byte(3) == LEADING_ZERO and record:sub(-600):match('\n([^\n]+)$') or nil
 end
 
 -- Returns the name of a job's group, or nil if the job has neither a concurrency nor a rate limit.
@@ -34,8 +34,8 @@ end
 local function open_counter(q, counter)
   local entry = first_entry(q, counter)
   if not entry then return end
-  local from = tonumber(entry:sub(1, 1)) * 4398046511104
-  local last = redis.call('ZREVRANGEBYSCORE', q.open, digits(from + 4398046511103), digits(from),
+  local from = tonumber(entry:sub(1, 1)) * PRIORITY_STEP
+  local last = redis.call('ZREVRANGEBYSCORE', q.open, digits(from + PRIORITY_STEP - 1), digits(from),
     'WITHSCORES', 'LIMIT', 0, 1)[2]
   redis.call('ZADD', q.open, 'LT', digits(tonumber(last or from) + 1), counter)
 end

@@ -14,7 +14,7 @@ for i = 1, #page[2], 2 do
   local id, record = page[2][i], page[2][i + 1]
   local score = (task == '' or task_of(record) == task)
     and (redis.call('ZSCORE', q.ready, id) or redis.call('ZSCORE', q.due, id))
-  local due_ms = score and score % 4398046511104
+  local due_ms = score and score % PRIORITY_STEP
   if due_ms and (delayed == '1' or due_ms < now_ms + 1) then
     take_out(q, id, record, now_ms)
     redis.call('ZREM', q.waiting, unsorted_member(id, due_ms))

@@ -1,7 +1,7 @@
 -- stopping: mark the claims of a worker that is shutting down, so that losing them is not a crash.
 -- KEYS   claims {ns:jobs:queue}:e
 -- ARGV   held…
--- needs: full
+-- needs: record, full
 -- flags: allow-oom
 -- resend: harmless, it sets a mark
 -- ->     OK    Each valid claim (id, epoch) has been marked.
@@ -12,7 +12,7 @@ for i = 1, #ARGV, 2 do
   local epoch, rest = (redis.call('HGET', claims, ARGV[i]) or ''):match('^(%d+) %d+ (.*)$')
   -- The mark is a poll number that is never confirmed, so older releases count no crash either.
   if epoch == ARGV[i + 1] then
-    redis.call('HSET', claims, ARGV[i], epoch .. ' 999999999999 ' .. rest)
+    redis.call('HSET', claims, ARGV[i], epoch .. ' ' .. STOPPING_TURN .. ' ' .. rest)
   end
 end
 return 'OK'

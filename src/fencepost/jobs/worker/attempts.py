@@ -15,6 +15,12 @@ from fencepost.jobs.protocol import Ack
 from fencepost.jobs.record import Metadata, parse_header, unpack, with_metadata
 from fencepost.jobs.scripts import NO_FAILURES, Claim
 from fencepost.jobs.task import Task, Tasks
+from fencepost.jobs.verdicts import (
+    CRASHES,
+    HOLDING,
+    LEFT_TO_OTHERS,
+    Verdict,
+)
 from fencepost.jobs.worker.execution import Executor
 from fencepost.jobs.worker.isolation import is_suspect, isolation
 from fencepost.jobs.worker.maintenance import Maintenance
@@ -154,7 +160,7 @@ class Attempts:
             if backstop is not None:
                 backstop.cancel()
             self._abandoned.discard(job)
-            if outcome.verdict in "PU" and metadata.expires.startswith("+"):
+            if outcome.verdict in LEFT_TO_OTHERS and metadata.expires.startswith("+"):
                 outcome = self._keep_deadline(job, metadata, outcome)
             self._finish(job, outcome)
 
@@ -183,16 +189,16 @@ class Attempts:
         if job.ended:
             return
         job.ended = True
-        if outcome.verdict == "P":
+        if outcome.verdict == Verdict.UNREADABLE:
             outcome = self._defer_unreadable(job, outcome)
-        elif outcome.verdict in "KZ" and self._poller.stop_requested:
+        elif outcome.verdict in CRASHES and self._poller.stop_requested:
             outcome = RETURNED  # A process manager may kill the children before their supervisor.
         elif outcome.name == "snoozed" and (job.crashes or isolation.suspect is job):
             outcome.reason = "snoozed"  # A new reason ends the suspicion.
         ack = outcome.ack(job)
-        job.holds = job.holds and ack.verdict in "RX" and self.is_running(job)
+        job.holds = job.holds and outcome.verdict in HOLDING and self.is_running(job)
         if job.holds:
-            ack = ack._replace(verdict=ack.verdict.lower())
+            ack = ack._replace(verdict=HOLDING[outcome.verdict])
             self.lingering.add(job)
         self.acks.append(ack)
         self._free_slot(job)
@@ -215,7 +221,7 @@ class Attempts:
             return dead
         if since == now:
             self._reporter.log.warning("job %s is left to other workers: %s", job.id, dead.reason)
-        return Outcome("returned", "U", dead.reason, UNKNOWN_TASK_DELAY)
+        return Outcome("returned", Verdict.DEFERRED, dead.reason, UNKNOWN_TASK_DELAY)
 
     async def _handle_unknown_fields(
         self, job: Job, task: Task[..., Any], metadata: Metadata, outcome: Outcome
@@ -254,7 +260,7 @@ class Attempts:
             log.warning("job %s is left to other workers: %s", job.id, reason)
             return rewritten(with_metadata(job.record, deferred_ms=now_ms))
         delay = min(max(UNKNOWN_TASK_DELAY, waited / 10), self._deploy_wait - waited)
-        return Outcome("returned", "U", reason, delay)
+        return Outcome("returned", Verdict.DEFERRED, reason, delay)
 
     @property
     def _deploy_wait(self) -> float:

@@ -23,6 +23,9 @@ from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job, current_job
 from fencepost.jobs.record import Body, UnknownTask
 from fencepost.jobs.task import Task
+from fencepost.jobs.verdicts import (
+    Verdict,
+)
 from fencepost.jobs.worker import outcome
 from fencepost.jobs.worker.outcome import Outcome
 from fencepost.jobs.worker.time_limits import call_handler, thread_traceback, with_time_limit
@@ -133,7 +136,7 @@ class LocalExecutor:
         current_job.set(job)
         try:
             if fields := task.load(job, body):
-                return Outcome("returned", "U", unknown_fields=tuple(fields))
+                return Outcome("returned", Verdict.DEFERRED, unknown_fields=tuple(fields))
             if task.limits and task.has_stamped(body):
                 record = task.add_limits(job.record, body.limits, job.args, job.kwargs)
                 if record is not job.record:

@@ -15,6 +15,11 @@ from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.protocol import Ack, ms
 from fencepost.jobs.record import error_message, pack_missing_value, pack_value, parse_header
 from fencepost.jobs.scripts import TRACEBACK_SEPARATOR
+from fencepost.jobs.verdicts import (
+    CANCELLATIONS,
+    WITH_PAYLOAD,
+    Verdict,
+)
 
 MAX_TRACEBACK_LENGTH: Final = 4000
 
@@ -24,7 +29,7 @@ class Outcome(msgspec.Struct, array_like=True):
 
     Attributes:
         name: The outcome as ``JobFinished`` reports it.
-        verdict: The code for the server; see ``Ack``.
+        verdict: What the server does with the job.
         reason: Why the attempt did not succeed, or why its result is missing.
         delay: Seconds before the next attempt.
         result: The encoded return value, or the job's new record.
@@ -35,7 +40,7 @@ class Outcome(msgspec.Struct, array_like=True):
     """
 
     name: str
-    verdict: str
+    verdict: Verdict
     reason: str = ""
     delay: float = 0.0
     result: bytes = b""
@@ -46,21 +51,21 @@ class Outcome(msgspec.Struct, array_like=True):
 
     def ack(self, job: Job) -> Ack:
         """Build the acknowledgement for the server."""
-        if self.verdict in "DT":
+        if self.verdict in WITH_PAYLOAD:
             return Ack(job.stored, job.fence, self.verdict, job.keep_ms, self.result)
         text = self.reason.replace(TRACEBACK_SEPARATOR, " ")
         if self.name == "dead" and self.traceback:
             text += TRACEBACK_SEPARATOR + self.traceback
-        number = job.keep_ms if self.verdict in "CE" else ms(self.delay)
+        number = job.keep_ms if self.verdict in CANCELLATIONS else ms(self.delay)
         # Lua's string.format would cut the text at a null byte.
         return Ack(
             job.stored, job.fence, self.verdict, number, text.replace("\0", r"\x00").encode()
         )
 
 
-RETURNED: Final = Outcome("returned", "B")
-EXPIRED: Final = Outcome("expired", "E", "it expired before it could start")
-_DONE: Final = Outcome("done", "D")
+RETURNED: Final = Outcome("returned", Verdict.RETURNED)
+EXPIRED: Final = Outcome("expired", Verdict.EXPIRED, "it expired before it could start")
+_DONE: Final = Outcome("done", Verdict.DONE)
 
 
 def succeeded(job: Job, value: object, max_result: int) -> Outcome:
@@ -71,13 +76,13 @@ def succeeded(job: Job, value: object, max_result: int) -> Outcome:
         if (size := minimum_size(value)) <= max_result:
             result = pack_value(value, "its result")
             if (size := len(result)) <= max_result:
-                return Outcome("done", "D", result=result)
+                return Outcome("done", Verdict.DONE, result=result)
         reason = f"its result takes at least {size} bytes, more than max_result ({max_result})"
     except Refused as error:
         reason = error_message(error)
     except Exception as error:  # An application's serializer may raise anything.
         reason = f"its result cannot be stored: {error_message(error)}"
-    return Outcome("done", "D", reason, result=pack_missing_value(reason))
+    return Outcome("done", Verdict.DONE, reason, result=pack_missing_value(reason))
 
 
 def raised(job: Job, options: TaskOptions, error: BaseException) -> Outcome:
@@ -85,12 +90,12 @@ def raised(job: Job, options: TaskOptions, error: BaseException) -> Outcome:
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]  # A TaskGroup wraps the exception of its one failed task.
     if isinstance(error, Snooze):
-        return Outcome("snoozed", "S", delay=error.after)
+        return Outcome("snoozed", Verdict.SNOOZED, delay=error.after)
     if isinstance(error, Cancel):
-        return Outcome("cancelled", "C", error_message(error))
-    outcome = Outcome("dead", "X", f"{type(error).__name__}: {error_message(error)}")
+        return Outcome("cancelled", Verdict.CANCELLED, error_message(error))
+    outcome = Outcome("dead", Verdict.DEAD, f"{type(error).__name__}: {error_message(error)}")
     if job.tries < options.retries and _is_retryable(error, options):
-        outcome.name, outcome.verdict = "retry", "R"
+        outcome.name, outcome.verdict = "retry", Verdict.RETRY
         outcome.delay = options.backoff.delay(job.tries + 1, random.random())
         if isinstance(error, Retry):
             outcome.delay = outcome.delay if error.after is None else error.after
@@ -104,18 +109,20 @@ def raised(job: Job, options: TaskOptions, error: BaseException) -> Outcome:
 def crashed(job: Job, options: TaskOptions, reason: str) -> Outcome:
     """Requeue or dead-letter a job whose child process died."""
     if job.crashes + 1 >= parse_header(job.record).max_crashes:
-        return Outcome("dead", "Z", reason)
-    return Outcome("crashed", "K", reason, options.backoff.delay(job.crashes + 1, random.random()))
+        return Outcome("dead", Verdict.CRASHED_DEAD, reason)
+    return Outcome(
+        "crashed", Verdict.CRASHED, reason, options.backoff.delay(job.crashes + 1, random.random())
+    )
 
 
 def unreadable(error: Exception) -> Outcome:
     """Dead-letter a job that this worker cannot decode."""
-    return Outcome("dead", "P", error_message(error))
+    return Outcome("dead", Verdict.UNREADABLE, error_message(error))
 
 
 def rewritten(record: bytes) -> Outcome:
     """Return a job to its position in the queue with a new record, without running it."""
-    return Outcome("returned", "T", result=record)
+    return Outcome("returned", Verdict.REWRITTEN, result=record)
 
 
 def _is_retryable(error: BaseException, options: TaskOptions) -> bool:

@@ -31,6 +31,9 @@ from fencepost.jobs.protocol import (
     poll_call,
     renew,
 )
+from fencepost.jobs.verdicts import (
+    Verdict,
+)
 from fencepost.jobs.worker.attempts import Attempts
 from fencepost.wire.factory import open_sync
 
@@ -118,7 +121,7 @@ class Renewer:
                 run_sync(renew(self._port, self._queue, self._worker, [(_holder(job), 0, 0)]))
             if self._closing:  # The worker no longer polls.
                 acks = [ack for ack in self._attempts.acks if ack.epoch == job.fence]
-                self._acknowledge(acks or [Ack(job.stored, job.fence, "B")])
+                self._acknowledge(acks or [Ack(job.stored, job.fence, Verdict.RETURNED)])
         self._attempts.released(job)
 
     def _mark_claims(self) -> None:
@@ -133,7 +136,7 @@ class Renewer:
         for job in jobs:
             job.lose("its worker was forced to stop")
         for batch in batches(jobs, MAX_BATCH):
-            self._acknowledge([Ack(job.stored, job.fence, "B") for job in batch])
+            self._acknowledge([Ack(job.stored, job.fence, Verdict.RETURNED) for job in batch])
 
     def _acknowledge(self, acks: list[Ack]) -> None:
         # The event loop owns the worker's poll numbers, so this poll needs its own identity.

@@ -15,10 +15,19 @@ from fencepost.jobs.job import Job
 from fencepost.jobs.log import ThrottledLog
 from fencepost.jobs.protocol import Ack
 from fencepost.jobs.scripts import PollResult
+from fencepost.jobs.verdicts import (
+    Verdict,
+)
 from fencepost.jobs.worker.outcome import Outcome
 from fencepost.observe.jobs import JobFinished, JobsReclaimed, JobStarted
 
-_COUNTERS: Final = {"D": "done", "R": "failed", "X": "failed", "K": "crashed", "Z": "crashed"}
+_COUNTERS: Final = {
+    Verdict.DONE: "done",
+    Verdict.RETRY: "failed",
+    Verdict.DEAD: "failed",
+    Verdict.CRASHED: "crashed",
+    Verdict.CRASHED_DEAD: "crashed",
+}
 REPEATS_PER_MINUTE: Final = 5
 """Number of times that a worker logs the same message for one task and error."""
 _FRAME: Final = re.compile(r'File ".*", line \d+')
@@ -45,7 +54,7 @@ class Reporter:
         for ack, applied in zip(acks, reply.applied, strict=True):
             if not applied:
                 counts["refused"] += 1
-                if ack.verdict != "B":
+                if ack.verdict != Verdict.RETURNED:
                     self.log.warning(
                         "job %s lost its claim, so its outcome is ignored", unescape(ack.id)
                     )

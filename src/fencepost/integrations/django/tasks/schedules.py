@@ -12,6 +12,7 @@ from fencepost._core.hints import lazy_signature
 from fencepost.errors import Refused
 from fencepost.integrations.django.tasks.backend import FencepostBackend
 from fencepost.integrations.django.tasks.framework import base
+from fencepost.jobs.cron.schedule import Missed, Overlap
 
 T = TypeVar("T")
 
@@ -20,8 +21,8 @@ def cron(
     expression: str,
     *,
     tz: str | None = None,
-    missed: str = "one",
-    overlap: str = "skip",
+    missed: Missed = "one",
+    overlap: Overlap | None = None,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     name: str | None = None,
@@ -35,6 +36,7 @@ def cron(
         tz: IANA name of the expression's time zone. The default is ``TIME_ZONE``.
         missed: Runs to catch up on after an outage: ``"one"``, ``"all"`` or ``"skip"``.
         overlap: Whether to ``"skip"`` or ``"allow"`` a run while the previous one is unfinished.
+            The default is ``"skip"``, or ``"allow"`` with ``missed="all"``.
         args: Positional arguments for each run.
         kwargs: Keyword arguments for each run.
         name: Identifies the schedule. The default is the task's path.
