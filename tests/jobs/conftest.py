@@ -2,14 +2,8 @@
 
 import pytest
 
-from fencepost import AsyncClient, Client
+from fencepost import AsyncClient
 from support.worlds.jobs import QueueDriver
-
-
-@pytest.fixture
-def client(server_url, namespace, defaults):
-    with Client.from_url(server_url, namespace=namespace, defaults=defaults) as client:
-        yield client
 
 
 @pytest.fixture

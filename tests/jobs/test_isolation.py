@@ -149,7 +149,7 @@ def test_timed_out_threads_free_their_slots_up_to_a_bound(client, release, monke
     monkeypatch.setattr(loop, "POLL_INTERVAL", 0.02)
     queue, lost = client.jobs("q"), []
 
-    @queue.job(time_limit=0.02, retries=0)
+    @queue.job(time_limit=0.02, retries=0, wait_on_timeout=False)
     def hangs():
         release.wait()
         lost.append(this_job().lost)
@@ -185,7 +185,7 @@ async def test_coroutine_that_ignores_its_time_limit_is_abandoned(aclient, monke
     monkeypatch.setattr(attempts, "CANCEL_TIMEOUT", 0.01)
     queue, release = aclient.jobs("q"), asyncio.Event()
 
-    @queue.job(time_limit=0.01, retries=0)
+    @queue.job(time_limit=0.01, retries=0, wait_on_timeout=False)
     async def stubborn():
         while not release.is_set():
             with contextlib.suppress(asyncio.CancelledError):

@@ -104,7 +104,7 @@ def test_cancelled_handler_keeps_its_share(make_app):
 
 @pytest.mark.parametrize("holds", [True, False], ids=["holds", "control"])
 def test_timed_out_thread_keeps_its_share(make_app, holds):
-    app = make_app(time_limit=0.5, retries=0, hold_on_timeout=holds)
+    app = make_app(time_limit=0.5, retries=0, hold_on_timeout=holds, wait_on_timeout=False)
     with app.queue.worker():
         until_sync(lambda: app.job and app.first.status().state == "dead")
         if holds:

@@ -26,6 +26,8 @@ Feature = Literal[
     "write_behind",
 ]
 
+_FAILING_JOBS: Final = {"wait_on_timeout": True, "fixed_deadline": True, "replace_retries": True}
+
 # Each version lists its changes, and includes the versions above it.
 VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
     "0.5": {
@@ -44,6 +46,8 @@ VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
         "cache": {"writes_on_down": "invalidate"},
         "likes": {"list_pending": True, "auto_flush": True, "pause_when_idle": True},
         "write_behind": {"pause_when_idle": True},
+        "task": _FAILING_JOBS,
+        "schedule": {**_FAILING_JOBS, "overlap_by_arguments": True},
     },
 }
 

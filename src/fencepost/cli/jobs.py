@@ -88,6 +88,9 @@ def stats(target: Target, queue: str, max_late: float | None) -> None:
     lines = [_format_stats(row) if row.exists else f"there is no {target.describe('queue', queue)}"]
     lines += [f"  worker {name}: polled {age:.0f} s ago" for name, age in row.workers.items()]
     lines += [f"  schedule {name}: checked up to {utc(at)}" for name, at in row.schedules.items()]
+    if error := row.last_error:
+        lines += [f"  latest error, in job {quote(error.id)} of {error.task} at {utc(error.at)}:"]
+        lines += [f"    {line}" for line in (error.traceback or error.reason).splitlines()]
     target.print(row, lines)
     if max_late is not None and row.late > max_late:
         raise SystemExit(2)
@@ -97,6 +100,10 @@ def _format_stats(row: QueueReport) -> str:
     line = f"{row.queue}: {row.ready} ready, {row.due} due, {row.running} running"
     if row.dead:
         line += f", {row.dead} dead"
+    if row.retrying:
+        line += f"; {row.retrying} retrying"
+    if row.overrunning:
+        line += f"; {row.overrunning} running too long"
     if row.late > 0:
         line += f"; the oldest job is {row.late:.1f} s late"
     if row.full_limits:
@@ -248,9 +255,17 @@ def _format_event(entry: HistoryEntry) -> str:
 
 
 @_queue_command()
-@click.argument("ids", nargs=-1, required=True)
-def retry(target: Target, queue: str, ids: tuple[str, ...]) -> None:
-    """Run dead or delayed jobs now. Exit 1 if any job is neither dead nor waiting."""
+@click.argument("ids", nargs=-1)
+@click.option("--all", "every", is_flag=True, help="Run all jobs that wait for a retry.")
+@click.option("--task", help="Run the jobs of this task that wait for a retry.")
+def retry(target: Target, queue: str, ids: tuple[str, ...], every: bool, task: str | None) -> None:
+    """Run dead or delayed jobs now. Exit 1 if any of IDS is neither dead nor waiting."""
+    if bool(ids) == (every or task is not None):
+        raise click.UsageError("pass either job ids, or --all or --task")
+    if not ids:
+        count = _open(target, queue, must_exist=True).retry_now(task)
+        target.print({"queue": queue, "retried": count}, [f"{count} ready"])
+        return
     opened = _open(target, queue)
     results = {id: bool(opened.dead.replay(id)) or opened.handle(id).move(seconds=0) for id in ids}
     problem = f"neither dead nor waiting in {target.describe('queue', queue)}"

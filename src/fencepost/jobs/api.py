@@ -90,6 +90,14 @@ class AsyncJobs(
         """
         return await protocol.purge(self.binding.client.port, self.binding.context, task, delayed)
 
+    async def retry_now(self, task: str | None = None) -> int:
+        """Make the jobs that wait for a retry due at once, and return their number.
+
+        Args:
+            task: Name of the only task whose jobs are retried.
+        """
+        return await protocol.retry_now(self.binding.client.port, self.binding.context, task)
+
     async def count(self) -> QueueStats:
         """Return the number of jobs in each state, and how late the queue is."""
         return await protocol.count(self.binding.client.port, self.binding.context)
@@ -153,6 +161,14 @@ class Jobs(TypedQueue[Decorator, CronDecorator, SyncTask[..., Any], JobHandle[An
         return run_sync(
             protocol.purge(self.binding.client.port, self.binding.context, task, delayed)
         )
+
+    def retry_now(self, task: str | None = None) -> int:
+        """Make the jobs that wait for a retry due at once, and return their number.
+
+        Args:
+            task: Name of the only task whose jobs are retried.
+        """
+        return run_sync(protocol.retry_now(self.binding.client.port, self.binding.context, task))
 
     def count(self) -> QueueStats:
         """Return the number of jobs in each state, and how late the queue is."""

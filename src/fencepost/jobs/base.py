@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Generic, TypeVar, Unpack, cast
 
 from fencepost._context import ClientContext
+from fencepost._core import validate
 from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
 from fencepost.jobs.binding import QueueBinding
@@ -28,6 +29,7 @@ from fencepost.jobs.options import (
     SenderKwargs,
     TaskKwargs,
     TaskOptions,
+    with_defaults,
 )
 from fencepost.jobs.protocol import MAX_BATCH, Added, NewJob, batch_length
 from fencepost.jobs.task import Message, Task, Tasks, remote_function, stored_id
@@ -126,7 +128,7 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
         Raises:
             Refused: An option is invalid, or the task's name is taken.
         """
-        validated = TaskOptions(**{**self.binding.client.defaults.of("task"), **options})
+        validated = TaskOptions(**with_defaults(self.binding.client.defaults.of("task"), options))
 
         def decorate(function: Callable[..., Any]) -> Task[..., Any]:
             task = self._task_type(self, function, validated, key)
@@ -231,11 +233,17 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
         if not isinstance(args, list | tuple):
             raise Refused(f"args must be a tuple or a list, got {args!r}")
         defaults = self.binding.client.defaults.of("schedule")
-        validated = TaskOptions(**{**defaults, **options}, unique="running")
+        merged = with_defaults(defaults, options)
+        by_arguments = merged.pop("overlap_by_arguments", False)
+        validate.choice("overlap_by_arguments", by_arguments, (True, False))
+        validated = TaskOptions(**merged, unique="running")
 
         def decorate(function: Callable[..., Any]) -> Task[..., Any]:
-            def key(*_args: Any, **_kwargs: Any) -> str:
-                # A unique key is held from the enqueue until the last retry has finished.
+            def key(*sent_args: Any, **sent_kwargs: Any) -> str:
+                if by_arguments:
+                    digest = task.digest(sent_args, sent_kwargs)
+                    if digest != task.digest(args, kwargs or {}):
+                        return f"cron:{digest}"
                 return f"cron:{task.name}"
 
             task = self._cron_type(self, function, validated, key if overlap == "skip" else None)

@@ -22,7 +22,13 @@ class QueueBinding:
         self.client = client
         self.name = name
         self.options = options
-        self.context = QueueContext(name, job_keys(client.namespace, name), history=options.history)
+        self.context = QueueContext(
+            name,
+            job_keys(client.namespace, name),
+            history=options.history,
+            namespace=client.namespace,
+        )
+        self.skipped_ms = 0  # The time that DueJobs has skipped, which counts towards deadlines.
         self.hooks = Hooks()
         self.destination = Destination(client, self.context.keys)
 

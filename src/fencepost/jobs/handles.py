@@ -99,9 +99,10 @@ class _Handle(Generic[R]):
             case "gone":
                 problem = "is unknown; it never existed, or its result_ttl has passed"
             case state:
-                raise WaitTimeout(
-                    f"job {self.id!r} is {state} and did not finish within {seconds:g} s"
-                )
+                message = f"job {self.id!r} is {state} and did not finish within {seconds:g} s"
+                if status.counts.reason:
+                    message += f"; its last attempt ended with: {status.counts.reason}"
+                raise WaitTimeout(message)
         raise JobFailed(f"job {self.id!r} {problem}", state=status.state)
 
     def __repr__(self) -> str:

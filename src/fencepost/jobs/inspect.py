@@ -14,7 +14,7 @@ from fencepost._core.port import Port
 from fencepost.jobs.limits import PARKED
 from fencepost.jobs.protocol import MAX_BATCH, QueueContext, server_time_ms
 from fencepost.jobs.record import unpack_for_display
-from fencepost.jobs.scripts import NO_FAILURES, Counts, parse_counts
+from fencepost.jobs.scripts import NO_FAILURES, TRACEBACK_SEPARATOR, Counts, parse_counts
 
 STATES: Final = ("due", "ready", "running", "dead")
 # A ready job's score is its priority times this, plus its due time.
@@ -91,6 +91,27 @@ class HistoryEntry:
     def late(self) -> float:
         """Seconds between the due time and the start of the attempt."""
         return max(self.began - self.due, 0.0) if self.began else 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A failed attempt of the job ``id``. The traceback is shortened, and is empty for a crash."""
+
+    id: str
+    task: str
+    at: float
+    reason: str
+    traceback: str
+
+
+async def last_error(io: Port, queue: QueueContext) -> Failure | None:
+    """Return the latest failure in a queue, if one is stored."""
+    stored = await io.run(commands.read("HGET", queue.keys.head, "error"))
+    if stored is None:
+        return None
+    at_ms, id, task, text = stored.decode(errors="replace").split("\n", 3)
+    reason, _, traceback = text.partition(TRACEBACK_SEPARATOR)
+    return Failure(unescape(id), task, int(at_ms) / 1000, reason, traceback)
 
 
 async def history(io: Port, queue: QueueContext, id: str = "") -> list[HistoryEntry]:

@@ -51,6 +51,7 @@ class Job:
         "crashes",
         "due",
         "ended",
+        "expires_ms",
         "fence",
         "headers",
         "holds",
@@ -62,12 +63,14 @@ class Job:
         "lease",
         "loss_reason",
         "name",
+        "overran",
         "queue",
         "record",
         "renewed_at",
         "started_at",
         "stored",
         "task",
+        "thread_id",
         "tries",
     )
 
@@ -92,6 +95,9 @@ class Job:
         self.task: asyncio.Task[Any] | None = None  # None while a thread runs the handler.
         self.in_thread = False  # This can outlast the attempt, because a thread cannot be stopped.
         self.holds = False  # Whether the handler keeps its share after a timeout.
+        self.thread_id = 0
+        self.overran = False  # Whether the handler is past its time limit, and keeps its claim.
+        self.expires_ms = 0  # The deadline for all later attempts, if there is one.
         self.ended = False
         self.loss_reason = ""
 
@@ -119,7 +125,7 @@ class Job:
 
     @property
     def lost(self) -> bool:
-        """Whether the handler should stop, because another worker may be running the job."""
+        """Whether the handler should stop, because its time is up or its claim may be lost."""
         return not self.remaining()
 
     def check(self, at_least: Duration = 0.0) -> float:

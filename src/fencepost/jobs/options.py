@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Final, Literal, TypeAlias, TypedDict
+from typing import Any, Final, Literal, TypeAlias, TypedDict
 
 from fencepost._core import option, validate
 from fencepost._core.option import OptionalSeconds, Seconds
@@ -102,6 +102,12 @@ class TaskOptions:
         hold_on_timeout: Whether a thread that exceeds ``time_limit`` counts towards ``concurrency``
             until it ends. It is True with ``defaults="0.5"``.
         expires: Cancel the job if an attempt cannot start within this time after it became due.
+        fixed_deadline: Whether ``expires`` counts from the first due time only. Otherwise a retry or
+            a snooze starts it again. It is True with ``defaults="0.8"``.
+        wait_on_timeout: Whether a handler that cannot be stopped at ``time_limit`` keeps its claim,
+            so that its own outcome counts. It is True with ``defaults="0.8"``.
+        replace_retries: Whether a job that waits for a retry is cancelled in favour of a newer job
+            of its key or schedule. It is True with ``defaults="0.8"``.
         crashes: Number of crashes after which a job that kills its process is dead-lettered.
         priority: From 0 (runs first) to 9 (runs last).
         unique: How long a job's ``key`` blocks duplicates: ``"pending"`` (until it starts),
@@ -136,6 +142,9 @@ class TaskOptions:
     rate_limit: RateLimit | None = None
     ignore_fields: Collection[str] = option.checked((), _field_names)
     hold_on_timeout: bool = False
+    wait_on_timeout: bool = option.choice(False)
+    fixed_deadline: bool = option.choice(False)
+    replace_retries: bool = option.choice(False)
 
     def __post_init__(self) -> None:
         if not isinstance(self.backoff, Backoff):
@@ -148,6 +157,14 @@ class TaskOptions:
             raise Refused(
                 f"rate_limit must be a RateLimit such as RateLimit(10, per=60), got {self.rate_limit!r}"
             )
+
+
+def with_defaults(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Complete the given task options with the versioned defaults that do not contradict them."""
+    options = {**defaults, **given}
+    if given.get("hold_on_timeout") is False and "wait_on_timeout" not in given:
+        options["wait_on_timeout"] = False  # A job that keeps its claim also keeps its share.
+    return options
 
 
 class _RecordKwargs(TypedDict, total=False):
@@ -167,9 +184,7 @@ class SenderKwargs(_RecordKwargs, total=False):
     debounce: Duration | None
 
 
-class ScheduleKwargs(_RecordKwargs, total=False):
-    """The ``TaskOptions`` that ``cron()`` and ``every()`` accept."""
-
+class _WorkerKwargs(_RecordKwargs, total=False):
     name: str | None
     retries: int
     backoff: Backoff
@@ -178,9 +193,19 @@ class ScheduleKwargs(_RecordKwargs, total=False):
     time_limit: Duration | None
     ignore_fields: Collection[str]
     hold_on_timeout: bool
+    wait_on_timeout: bool
+    fixed_deadline: bool
+    replace_retries: bool
 
 
-class TaskKwargs(ScheduleKwargs, SenderKwargs, total=False):
+class ScheduleKwargs(_WorkerKwargs, total=False):
+    """The ``TaskOptions`` that ``cron()`` and ``every()`` accept, and one further option."""
+
+    overlap_by_arguments: bool
+    """Whether only jobs with equal arguments overlap. It is True with ``defaults="0.8"``."""
+
+
+class TaskKwargs(_WorkerKwargs, SenderKwargs, total=False):
     """The keyword arguments of ``job()``. ``TaskOptions`` describes each of them."""
 
 

@@ -46,6 +46,7 @@ from fencepost.errors import (
     Refused,
     Unavailable,
 )
+from fencepost.jobs.details import delete_details
 from fencepost.jobs.scripts import (
     SCRIPTS,
     VERDICTS,
@@ -93,6 +94,7 @@ class QueueContext:
     keys: JobKeys
     scripts: Scripts = SCRIPTS
     history: int = 0
+    namespace: str = ""
 
 
 class NewJob(NamedTuple):
@@ -418,6 +420,11 @@ async def mark_stopping(io: Port, queue: QueueContext, claims: Sequence[tuple[st
     await io.run(queue.scripts.stopping((queue.keys.claims,), args))
 
 
+async def mark_overrun(io: Port, queue: QueueContext, job: str, epoch: int) -> None:
+    """Record for operators that an attempt has exceeded its time limit."""
+    await io.run(commands.hset(queue.keys.head, f"overrun {job}", epoch))
+
+
 async def maintain(
     io: Port, queue: QueueContext, cursor: int, max_dead: int | None, dead_ttl: float | None
 ) -> MaintenanceResult:
@@ -463,16 +470,36 @@ async def purge(
     progress: Callable[[int], object] = lambda _: None,
 ) -> int:
     """Delete waiting jobs page by page, and return their number. ``progress`` gets each subtotal."""
-    if task is not None and not (isinstance(task, str) and task):
-        raise Refused(f"task must be the name of a task, or None for all tasks, got {task!r}")
-    cursor, total = b"0", 0
+    _check_task_name(task)
+    cursor = b"0"
+    total = 0
     while True:
         args = (cursor, task or "", int(delayed))
-        cursor, count = await io.run(queue.scripts.purge(queue.keys.all, args))
-        total += int(count)
+        cursor, ids = await io.run(queue.scripts.purge(queue.keys.all, args))
+        await delete_details(io, queue.namespace, [id.decode() for id in ids])
+        total += len(ids)
         progress(total)
         if cursor == b"0":
             return total
+
+
+async def retry_now(io: Port, queue: QueueContext, task: str | None = None) -> int:
+    """Make the jobs that wait for a retry due, and return their number."""
+    _check_task_name(task)
+    cursor = b"0"
+    total = 0
+    while True:
+        cursor, moved = await io.run(
+            queue.scripts.retry_now(queue.keys.enqueue, (cursor, task or ""))
+        )
+        total += int(moved)
+        if cursor == b"0":
+            return total
+
+
+def _check_task_name(task: object) -> None:
+    if task is not None and not (isinstance(task, str) and task):
+        raise Refused(f"task must be the name of a task, or None for all tasks, got {task!r}")
 
 
 async def pause(io: Port, queue: QueueContext, paused: bool) -> None:
@@ -483,7 +510,7 @@ async def pause(io: Port, queue: QueueContext, paused: bool) -> None:
 async def count(io: Port, queue: QueueContext) -> QueueStats:
     """Return the number of jobs in each state."""
     keys = queue.keys
-    names = (keys.due, keys.ready, keys.claimed, keys.dead, keys.head)
+    names = (keys.due, keys.ready, keys.claimed, keys.dead, keys.head, keys.counts, keys.claims)
     return await io.run(queue.scripts.count(names))
 
 

@@ -75,6 +75,7 @@ class Metadata(msgspec.Struct, omit_defaults=True):
         declared: Whether the sender's task declares the fields of its arguments.
         deadline: The number of failed attempts, and the Unix time in milliseconds at which the next
             attempt expires. It is set when a worker postpones a job, which changes its due time.
+        fixed: Whether ``expires`` was a duration, which a worker has converted to a time.
     """
 
     headers: dict[str, str] = {}
@@ -85,6 +86,7 @@ class Metadata(msgspec.Struct, omit_defaults=True):
     deferred_ms: int = 0
     declared: bool = False
     deadline: tuple[int, int] | None = None
+    fixed: bool = False
 
 
 class Body(msgspec.Struct, array_like=True):

@@ -26,7 +26,7 @@ class Counts:
         tries: Number of failed attempts.
         crashes: Number of workers that died or lost the lease while they ran the job.
         unseen: Number of expired claims that their worker never confirmed.
-        traceback: Shortened traceback of the failure that dead-lettered the job.
+        traceback: Shortened traceback of the latest failure. Among very many retrying jobs, it is empty.
     """
 
     tries: int = 0
@@ -199,6 +199,9 @@ class QueueStats:
         paused: Whether the queue is paused.
         late: Seconds for which the oldest due job has been waiting.
         limited: The ready jobs that have a concurrency or rate limit.
+        retrying: The waiting and running jobs that have failed, crashed or met a worker that could
+            not read them.
+        overrunning: The running jobs that have exceeded their time limit.
     """
 
     ready: int
@@ -209,6 +212,8 @@ class QueueStats:
     paused: bool
     late: float
     limited: int = field(default=0, kw_only=True)
+    retrying: int = field(default=0, kw_only=True)
+    overrunning: int = field(default=0, kw_only=True)
 
 
 def parse_counts(stored: bytes) -> Counts:
@@ -280,9 +285,20 @@ def _parse_dead_list(reply: list[bytes]) -> list[DeadRecord]:
 
 
 def _parse_count(reply: list[Any]) -> QueueStats:
-    ready, due, overdue, running, dead, paused, late_ms, limited = map(int, reply)
+    ready, due, overdue, running, dead, paused, late_ms, limited, retrying, overrunning = map(
+        int, reply
+    )
     return QueueStats(
-        ready, due, overdue, running, dead, bool(paused), late_ms / 1000, limited=limited
+        ready,
+        due,
+        overdue,
+        running,
+        dead,
+        bool(paused),
+        late_ms / 1000,
+        limited=limited,
+        retrying=retrying,
+        overrunning=overrunning,
     )
 
 
@@ -318,6 +334,7 @@ class Scripts:
     unsorted: Script[list[Any]] = _load("unsorted", list)
     sort: Script[int] = _load("sort", int)
     purge: Script[list[Any]] = _load("purge", list)
+    retry_now: Script[list[Any]] = _load("retry_now", list)
 
 
 SCRIPTS: Final = Scripts()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import inspect
 import itertools
 import re
@@ -154,6 +155,18 @@ class Task(Generic[P, R]):
                 metadata = Metadata(headers, expires, [], exact, ignored, declared=declared)
                 record = header + pack(self.name, args, kwargs, max_body, metadata)
         return self.add_limits(record, "", args, kwargs) if self.has_limits else record
+
+    def digest(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """Identify a call of this task, whether its arguments are passed by position or by name."""
+        try:
+            call = self._signature.bind(*args, **kwargs)
+        except TypeError:  # A decorator may accept other arguments than its function.
+            pass
+        else:
+            args = call.args
+            kwargs = call.kwargs
+        body = pack(self.name, tuple(args), dict(kwargs), self.binding.options.max_body)
+        return hashlib.sha256(body).hexdigest()[:32]
 
     def add_limits(
         self, record: bytes, stored: str, args: Sequence[Any], kwargs: Mapping[str, Any]

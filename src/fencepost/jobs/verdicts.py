@@ -17,6 +17,12 @@ class Verdict(StrEnum):
     """Cancel a job that did not start, and refund its rate limit."""
     RETRY = "R"
     """Count a failure, and run the job again after a delay."""
+    REPLACEABLE = "Y"
+    """Retry the job, unless a newer job of its key replaces it."""
+    REPLACEABLE_HOLDING = "y"
+    """Retry a replaceable job whose handler is still running, and keep its share."""
+    AMENDED = "W"
+    """Store a new record, and keep the claim for the acknowledgement that follows."""
     DEAD = "X"
     """Count a failure, and dead-letter the job."""
     RETRY_HOLDING = "r"
@@ -39,7 +45,11 @@ class Verdict(StrEnum):
     """Return a job that did not start to its position, with a new record."""
 
 
-HOLDING: Final = {Verdict.RETRY: Verdict.RETRY_HOLDING, Verdict.DEAD: Verdict.DEAD_HOLDING}
+HOLDING: Final = {
+    Verdict.RETRY: Verdict.RETRY_HOLDING,
+    Verdict.REPLACEABLE: Verdict.REPLACEABLE_HOLDING,
+    Verdict.DEAD: Verdict.DEAD_HOLDING,
+}
 """The variant of each failure for a handler that is still running."""
 CRASHES: Final = frozenset({Verdict.CRASHED, Verdict.CRASHED_DEAD})
 CANCELLATIONS: Final = frozenset({Verdict.CANCELLED, Verdict.EXPIRED})

@@ -21,7 +21,9 @@ _SHIFT = load_script(__package__, "shift_jobs", int)
 async def _shift(queue: QueueBinding, max_ms: int) -> int:
     keys = queue.context.keys
     names = (keys.due, keys.claimed, keys.remembered, keys.waiting, keys.sleeping, keys.expiries)
-    return await queue.client.port.run(_SHIFT(names, (max_ms,)))
+    skipped_ms = await queue.client.port.run(_SHIFT(names, (max_ms,)))
+    queue.skipped_ms += skipped_ms
+    return skipped_ms
 
 
 class AsyncDueJobs:

@@ -14,6 +14,7 @@ from fencepost.integrations.django import outbox
 from fencepost.integrations.django.tasks import cron
 from fencepost.integrations.django.tasks.framework import exceptions, signals, task_backends
 from fencepost.jobs import Backoff, JobFailed
+from fencepost.jobs.details import details_key
 from fencepost.testing import DueJobs
 from integrations.django_project.forum import tasks
 from support.defaults import original_defaults
@@ -157,7 +158,7 @@ def test_values_that_cannot_be_stored(work, set_options):
 
 @original_defaults  # Later versions retry a failed task.
 def test_time_limit_and_cancellation_fail_the_result(set_options):
-    set_options(time_limit=0.05)
+    set_options(time_limit=0.05, wait_on_timeout=False)
     slow, cancelled = tasks.wait.enqueue(), tasks.echo.enqueue()
     assert queue().handle(cancelled.id).cancel()
     with queue().worker():
@@ -298,3 +299,23 @@ def test_cron_runs_a_task(monkeypatch):
     tasks.echo.enqueue("sent")
     with queue().worker():
         until_sync(lambda: set(tasks.calls) == {"sent", "scheduled"})
+
+
+def test_task_whose_result_cannot_be_stored_runs_once(work, set_options):
+    set_options(retries=5, backoff=Backoff(0))
+    result = tasks.unserializable.enqueue()
+    work()
+    assert (status(result), result.attempts) == ("FAILED", 1)
+
+
+def test_record_of_many_failures_is_small_and_a_purge_deletes_records(work, set_options, client):
+    set_options(retries=60, backoff=Backoff(0))
+    failed = tasks.fail_until.enqueue(99)
+    work()
+    assert (status(failed), failed.attempts, len(failed.errors)) == ("FAILED", 61, 61)
+    assert "in fail_until" in failed.errors[-1].traceback
+    assert client.command("MEMORY", "USAGE", details_key(client.namespace, failed.id)) < 8000
+    key = details_key(client.namespace, tasks.echo.enqueue().id)
+    assert client.command("EXISTS", key)
+    client.jobs("default").purge()
+    assert not client.command("EXISTS", key)

@@ -25,6 +25,7 @@ class QueueReport(QueueStats):
         stuck: Why waiting jobs are not being started, or an empty string.
         exists: Whether the queue has jobs or has been used by a worker.
         full_limits: Some of the concurrency and rate limits that hold jobs back.
+        last_error: The latest failure, while any job is retrying or dead.
     """
 
     queue: str
@@ -33,6 +34,7 @@ class QueueReport(QueueStats):
     stuck: str
     exists: bool
     full_limits: list[str] = field(default_factory=list, kw_only=True)
+    last_error: inspect.Failure | None = field(default=None, kw_only=True)
 
     @property
     def waiting(self) -> int:
@@ -62,6 +64,7 @@ async def read_queue(client: ClientContext, name: str) -> QueueReport:
         stuck=_why_stuck(counts, ages),
         exists=await inspect.exists(io, queue),
         full_limits=await inspect.full_limits(io, queue) if counts.limited else [],
+        last_error=await inspect.last_error(io, queue) if counts.retrying or counts.dead else None,
     )
 
 

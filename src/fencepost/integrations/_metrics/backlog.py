@@ -37,6 +37,8 @@ def _gauge(feature: str, name: str, description: str, *labels: str) -> Metric:
 _UP = _gauge("backlog", "up", "1 if the latest read of queue depths and flush lag succeeded.")
 _JOBS = _gauge("jobs", "queue", "Jobs by state; due includes overdue.", "queue", "state")
 _JOBS_LATE = _gauge("jobs", "late_seconds", "Lateness of the oldest runnable job.", "queue")
+_JOBS_RETRYING = _gauge("jobs", "retrying", "Unfinished jobs that have failed.", "queue")
+_JOBS_OVERRUNNING = _gauge("jobs", "overrunning", "Jobs running past their time limit.", "queue")
 _JOBS_PAUSED = _gauge("jobs", "paused", "1 while the queue is paused.", "queue")
 _LIKE_ITEMS = _gauge("likes", "backlog_items", "Items with unflushed changes.", "likes")
 _LIKE_CHANGES = _gauge(
@@ -146,6 +148,8 @@ def _readings(backlog: QueueStats | Backlog | WriteBacklog) -> Readings:
         case QueueStats():
             for state in ("ready", "due", "overdue", "running", "dead"):
                 yield _JOBS, getattr(backlog, state), (state,)
+            yield _JOBS_RETRYING, backlog.retrying, ()
+            yield _JOBS_OVERRUNNING, backlog.overrunning, ()
             yield _JOBS_LATE, backlog.late, ()
             yield _JOBS_PAUSED, backlog.paused, ()
         case Backlog():

@@ -1,3 +1,4 @@
+-- needs: replace
 -- Verdict in verdicts.py describes these codes.
 local DONE = 'D'
 local CANCELLED = 'C'
@@ -11,11 +12,24 @@ local SNOOZED = 'S'
 local DEFERRED = 'U'
 local RETURNED = 'B'
 local REWRITTEN = 'T'
-local HOLDING = {r = RETRY, x = DEAD}
+local REPLACEABLE = 'Y'
+local AMENDED = 'W'
+local HOLDING = {r = RETRY, y = REPLACEABLE, x = DEAD}
 local NEVER_STARTED = {[EXPIRED] = true, [DEFERRED] = true, [REWRITTEN] = true, [UNREADABLE] = true}
+local MAX_TRACEBACKS = 100 -- Beyond this many retrying jobs, a retry stores only its reason.
+
+-- Stores a failure as the queue's latest, and returns the text to store with the job.
+local function record_failure(q, id, record, verdict, text, now_ms)
+  local reason = without_traceback(text)
+  if verdict == RETRY and reason == text then return text end -- The handler has requested the retry.
+  local task = task_of(record):gsub('\n', ' ')
+  redis.call('HSET', q.head, 'error', table.concat({digits(now_ms), id, task, text}, '\n'))
+  local retrying = redis.call('HLEN', q.counts) - redis.call('ZCARD', q.dead)
+  return verdict == RETRY and retrying >= MAX_TRACEBACKS and reason or text
+end
 
 -- Returns an unfinished job to the queue, or dead-letters it.
-local function requeue(q, id, claim, verdict, number, text, now_ms)
+local function requeue(q, id, claim, verdict, number, text, now_ms, replaceable)
   local record = redis.call('HGET', q.bodies, id)
   if not record then return end
   if verdict == REWRITTEN then
@@ -28,11 +42,20 @@ local function requeue(q, id, claim, verdict, number, text, now_ms)
   local tries, crashes, unseen, reason = parse_counts(redis.call('HGET', q.counts, id))
   local failed = verdict == RETRY or verdict == DEAD
   local crashed = verdict == CRASHED or verdict == CRASHED_DEAD
+  if failed or crashed or verdict == UNREADABLE then text = record_failure(q, id, record, verdict, text, now_ms) end
   if failed then tries = tries + 1 end
   -- A job that ends an attempt without crashing did not cause the crashes in which other jobs ran beside it.
   if crashed then crashes = crashes + 1 else crashes = crashes - shared_crashes(reason) end
   if failed or crashed or text ~= '' then set_counts(q, id, tries, crashes, unseen, text) end
   if verdict == DEAD or verdict == UNREADABLE or verdict == CRASHED_DEAD then return dead_letter(q, id, record, now_ms) end
+  if replaceable and window ~= '-' then
+    -- A debounced job that was sent during this attempt would wait for all of its retries.
+    local successor = (limits_of(record) or ''):sub(1, 1) == 'd' and redis.call('HGET', q.unique, key)
+    if successor and successor ~= id and redis.call('HEXISTS', q.bodies, successor) == 1 then
+      return replace_job(q, id, record, successor, now_ms)
+    end
+    redis.call('HSET', q.counts, id, '0' .. redis.call('HGET', q.counts, id))
+  end
   regain_key(q, id, window, key)
   if verdict == RETURNED then -- A returned job keeps its position.
     put(q, id, record, priority, math.min(claim:match('^%d+ %d+ %d+ (%d+)') or 0, now_ms), now_ms)
@@ -61,9 +84,14 @@ local function acknowledge(q, args, from, names, first, now_ms)
       local until_ms = now_ms + parse_header(redis.call('HGET', q.bodies, id) or '')
       move_share(q, '~' .. epoch, counter, until_ms)
     end
+    local replaceable = verdict == REPLACEABLE
+    if replaceable then verdict = RETRY end
     if verdict == EXPIRED then verdict = CANCELLED elseif verdict == DEFERRED then verdict = SNOOZED end
+    if verdict == AMENDED then
+      codes[i] = (claim or ''):match('^%d+') == epoch and 'A' or 'S'
+      if codes[i] == 'A' then redis.call('HSET', q.bodies, id, text) end
     -- Check the following space (byte 32) too, so that a prefix of the epoch does not match.
-    if claim and claim:sub(1, #epoch) == epoch and claim:byte(#epoch + 1) == 32 then
+    elseif claim and claim:sub(1, #epoch) == epoch and claim:byte(#epoch + 1) == 32 then
       accepted_count = accepted_count + 1
       codes[i], accepted[accepted_count] = 'A', id
       if q.history_size > 0 then log_attempt(q, verdict == REWRITTEN and RETURNED or verdict, id, now_ms, claim) end
@@ -78,7 +106,7 @@ local function acknowledge(q, args, from, names, first, now_ms)
         end
         store_result(q, id, names[first + i - 1], number, verdict, text)
       else
-        requeue(q, id, claim, verdict, number, text, now_ms)
+        requeue(q, id, claim, verdict, number, text, now_ms, replaceable)
       end
     else
       codes[i] = 'S'

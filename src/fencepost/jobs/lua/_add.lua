@@ -1,3 +1,4 @@
+-- needs: replace
 -- Converts a due time: a signed number is milliseconds from now, and any other is a Unix time in milliseconds.
 local function due_time(when, now_ms)
   local number = tonumber(when)
@@ -37,7 +38,13 @@ local function add_one(q, id, when, mode, remember_ms, record, result, now_ms)
   if result and redis.call('EXISTS', result) == 1 then return 'K', id end
   if window ~= '-' then
     local code, holder = key_conflict(q, id, key, now_ms)
-    if code == 'K' and mode == 'm' then
+    if code == 'K' and is_replaceable(q, holder) and redis.call('HEXISTS', q.bodies, id) == 0 then
+      local old = redis.call('HGET', q.bodies, holder)
+      take_out(q, holder, old, now_ms)
+      replace_job(q, holder, old, id, now_ms)
+      if redis.call('HGET', q.unique, '~' .. key) == holder then redis.call('HDEL', q.unique, '~' .. key) end
+      code = nil
+    elseif code == 'K' and mode == 'm' then
       redis.call('HDEL', q.counts, holder) -- The failures belonged to the old arguments.
       take_out(q, holder, redis.call('HGET', q.bodies, holder), now_ms)
       put_last(q, holder, record, priority, due_ms, now_ms)

@@ -1,10 +1,3 @@
--- Encodes a string as msgpack's bin 32.
-local function pack_bytes(text)
-  local size = {}
-  for i = 1, 4 do size[i] = math.floor(#text / 256 ^ (4 - i)) % 256 end
-  return string.char(198, unpack(size)) .. text
-end
-
 -- Enqueues one job per on_dead hook of this worker, with a copy of the dead job (see dead.py).
 local function enqueue_dead_hooks(q, id, record, now_ms)
   local args = {id, digits(now_ms), redis.call('HGET', q.counts, id) or '', record}

@@ -27,3 +27,12 @@ local function set_counts(q, id, tries, crashes, unseen, reason)
   redis.call('HSET', q.counts, id, string.format('%d %d %d %s', tries, crashes, unseen, reason))
 end
 
+local function without_traceback(reason) return reason:match('^[^\30]*') end
+
+-- Encodes a string as msgpack's bin 32.
+local function pack_bytes(text)
+  local size = {}
+  for i = 1, 4 do size[i] = math.floor(#text / 256 ^ (4 - i)) % 256 end
+  return string.char(198, unpack(size)) .. text
+end
+

@@ -26,6 +26,14 @@ if deleted > 0 then
   redis.call('ZREM', q.dead, unpack(ids))
 end
 
+-- Forget the latest error once no job is failing, and the overruns of attempts that have ended.
+if redis.call('EXISTS', q.counts) == 0 then redis.call('HDEL', q.head, 'error') end
+local fields = redis.call('HGETALL', q.head)
+for i = 1, #fields, 2 do
+  local id = fields[i]:match('^overrun (.*)')
+  if id and redis.call('HEXISTS', q.claims, id) == 0 then redis.call('HDEL', q.head, fields[i]) end
+end
+
 -- Every job belongs to exactly one of four sorted sets. An orphan is in none of them, because a key was
 -- evicted or deleted, or because a script failed halfway.
 local page, recovered = redis.call('HSCAN', q.bodies, cursor, 'COUNT', SCAN_BATCH), 0

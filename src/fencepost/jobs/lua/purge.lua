@@ -3,13 +3,14 @@
 -- ARGV   cursor, task, delayed
 -- needs: keys, clock, record, position, debounce, full
 -- flags: allow-oom
--- ->     cursor deleted    The cursor is 0 after the last page. An empty task selects all tasks.
+-- ->     cursor ids    The ids are those of the deleted jobs. The cursor is 0 after the last page. An empty task selects all tasks.
 local cursor, task, delayed = ARGV[1], ARGV[2], ARGV[3]
 
 local q = all_keys(KEYS)
 local _, now_ms = clock()
 allow_writes_when_full(q.counts)
-local page, deleted = redis.call('HSCAN', q.bodies, cursor, 'COUNT', 200), 0
+local page = redis.call('HSCAN', q.bodies, cursor, 'COUNT', 200)
+local deleted = {}
 for i = 1, #page[2], 2 do
   local id, record = page[2][i], page[2][i + 1]
   local score = (task == '' or task_of(record) == task)
@@ -23,7 +24,7 @@ for i = 1, #page[2], 2 do
     local _, _, _, window, key = parse_header(record)
     if redis.call('HGET', q.unique, key) == id then redis.call('HDEL', q.unique, key) end
     if window == 'p' then release_successor(q, id, key, now_ms) end
-    deleted = deleted + 1
+    deleted[#deleted + 1] = id
   end
 end
 return {page[1], deleted}

@@ -126,7 +126,7 @@ class _Child:
             return Report(unreadable(error))
         job.name, deadline = task.name, clock() + (task.options.time_limit or math.inf)
         outcome = await self._executor.execute(job, task, body)
-        outcome.error = None
+        outcome.release_error()
         exiting = clock() >= deadline or self._interrupted or bool(self._executor.abandoned)
         return Report(outcome, _resident_bytes(), exiting, self._count_new_processes())
 
@@ -207,6 +207,8 @@ class MainThread(HandlerThreads):
         needed: Whether any sync task has a time limit. All handlers share one thread, because they
             may share objects that are bound to it. Without time limits, that is an ordinary thread.
     """
+
+    can_interrupt = True
 
     def __init__(self, needed: bool) -> None:
         super().__init__()

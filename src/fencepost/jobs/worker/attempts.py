@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import threading
 from typing import Any, Final, Protocol
 
@@ -24,15 +25,28 @@ from fencepost.jobs.verdicts import (
 from fencepost.jobs.worker.execution import Executor
 from fencepost.jobs.worker.isolation import is_suspect, isolation
 from fencepost.jobs.worker.maintenance import Maintenance
-from fencepost.jobs.worker.outcome import EXPIRED, RETURNED, Outcome, raised, rewritten, unreadable
+from fencepost.jobs.worker.outcome import (
+    EXPIRED,
+    RETURNED,
+    Outcome,
+    raised,
+    replaced,
+    rewritten,
+    unreadable,
+)
 from fencepost.jobs.worker.reporting import Reporter
-from fencepost.jobs.worker.time_limits import coroutine_traceback, time_limit_error
+from fencepost.jobs.worker.time_limits import (
+    coroutine_traceback,
+    thread_traceback,
+    time_limit_error,
+)
 
 UNKNOWN_TASK_WAIT: Final = 600.0
 """The default of ``deploy_wait`` in seconds, which outlasts a rolling deployment."""
 UNKNOWN_TASK_DELAY: Final = 5.0
 CANCEL_TIMEOUT: Final = 5.0
 """Seconds after which a coroutine that ignores its cancellation is abandoned."""
+_REPLACED_TASK: Final = "fencepost.replaced"
 _NO_METADATA: Final = Metadata()
 _STOPPING: Final = "its worker is shutting down"
 
@@ -64,7 +78,9 @@ class Attempts:
     """The running jobs of one worker.
 
     Attributes:
-        running: The jobs that occupy a slot, by epoch.
+        running: The jobs whose outcome the worker waits for, by epoch.
+        overrunning: The running jobs that have exceeded their time limit, and when they did. They
+            occupy no slot.
         lingering: The jobs without a slot whose claim or share is renewed while their handler runs.
         acks: Acknowledgements that the server has not answered yet.
         interrupted: Whether the shutdown grace period is over.
@@ -86,6 +102,7 @@ class Attempts:
         self._reporter = reporter
         self._loop = asyncio.get_running_loop()
         self.running: dict[int, Job] = {}
+        self.overrunning: dict[Job, float] = {}
         self.lingering: set[Job] = set()
         self.acks: list[Ack] = []
         self.interrupted = False
@@ -96,8 +113,13 @@ class Attempts:
 
     @property
     def abandoned(self) -> int:
-        """The number of handlers that are still running without a claim."""
-        return len(self._abandoned | self._executor.abandoned)
+        """The number of handlers that are still running without a slot."""
+        return len(self._abandoned | self._executor.abandoned) + len(self.overrunning)
+
+    @property
+    def occupied(self) -> int:
+        """The number of slots in use."""
+        return len(self.running) - len(self.overrunning)
 
     def is_running(self, job: Job) -> bool:
         """Return whether the handler of a lingering job is still running. Any thread may call this."""
@@ -135,6 +157,10 @@ class Attempts:
                 return
             body = unpack(job.record)
             job.name, metadata = body.task, body.metadata or metadata
+            if body.task == _REPLACED_TASK:
+                outcome = replaced(job, body.args)
+                await self._poller.maintenance.delete_details(job.stored)
+                return
             if metadata.expires and self._time_left(job, metadata) < 0:
                 outcome = EXPIRED
                 return
@@ -147,9 +173,9 @@ class Attempts:
                 self._poller.stop()
                 return
             if task.options.time_limit is not None:
-                delay = task.options.time_limit + CANCEL_TIMEOUT + self._executor.cleanup_time
-                job.holds = task.options.hold_on_timeout and task.has_limits
-                backstop = self._loop.call_later(delay, self._force_timeout, job, task.options)
+                backstop = self._start_timer(job, task, task.options.time_limit)
+            if metadata.expires and task.options.fixed_deadline:
+                job.expires_ms = int(self._now_ms() + self._time_left(job, metadata))
             self._reporter.started(job)
             outcome = await self._executor.execute(job, task, body)
             if outcome.unknown_fields:
@@ -172,6 +198,8 @@ class Attempts:
 
     def _time_left(self, job: Job, metadata: Metadata) -> float:
         """Return the milliseconds until a job that has an expiry expires."""
+        if metadata.fixed:
+            return int(metadata.expires) - self._now_ms()
         if metadata.deadline and metadata.deadline[0] == job.tries:
             return metadata.deadline[1] - self._poller.server_ms()
         if metadata.expires.startswith("+"):
@@ -185,6 +213,18 @@ class Attempts:
         deadline_ms = int(self._poller.server_ms() + self._time_left(job, metadata))
         return rewritten(with_metadata(job.record, deadline=(job.tries, deadline_ms)))
 
+    def _now_ms(self) -> float:
+        return self._poller.server_ms() + self._queue.skipped_ms
+
+    def _fix_deadline(self, job: Job, outcome: Outcome) -> None:
+        """Store a relative expiry as a time, and let the job wait no longer than until then."""
+        metadata = unpack(job.record).metadata or _NO_METADATA
+        if metadata.expires.startswith("+"):
+            record = with_metadata(job.record, expires=str(job.expires_ms), fixed=True)
+            self.acks.append(Ack(job.stored, job.fence, Verdict.AMENDED, text=record))
+        # The extra second allows for an inexact estimate of the server's clock.
+        outcome.delay = min(outcome.delay, max(job.expires_ms - self._now_ms(), 0) / 1000 + 1)
+
     def _finish(self, job: Job, outcome: Outcome) -> None:
         if job.ended:
             return
@@ -193,8 +233,10 @@ class Attempts:
             outcome = self._defer_unreadable(job, outcome)
         elif outcome.verdict in CRASHES and self._poller.stop_requested:
             outcome = RETURNED  # A process manager may kill the children before their supervisor.
-        elif outcome.name == "snoozed" and (job.crashes or isolation.suspect is job):
-            outcome.reason = "snoozed"  # A new reason ends the suspicion.
+        elif outcome.name == "snoozed" and (job.last_reason or isolation.suspect is job):
+            outcome.reason = "snoozed"  # A new reason ends the suspicion, and any retry.
+        if job.expires_ms and outcome.name in ("retry", "snoozed", "crashed"):
+            self._fix_deadline(job, outcome)
         ack = outcome.ack(job)
         job.holds = job.holds and outcome.verdict in HOLDING and self.is_running(job)
         if job.holds:
@@ -203,9 +245,12 @@ class Attempts:
         self.acks.append(ack)
         self._free_slot(job)
         self._reporter.finished(job, outcome)
+        if outcome.error is not None:
+            outcome.release_error()
 
     def _free_slot(self, job: Job) -> None:
         self.running.pop(job.fence, None)
+        self.overrunning.pop(job, None)
         if isolation.suspect is job:
             isolation.release()
         self._poller.wake()
@@ -291,6 +336,32 @@ class Attempts:
             self._abandoned.add(job)
             self.lingering.add(job)
             self._free_slot(job)
+
+    def _start_timer(self, job: Job, task: Task[..., Any], limit: float) -> asyncio.TimerHandle:
+        """Plan for a handler that the executor cannot stop at its time limit."""
+        options = task.options
+        if options.wait_on_timeout and not self._executor.cleanup_time:
+            delay = limit + CANCEL_TIMEOUT if task.is_async else limit
+            return self._loop.call_later(delay, self._overrun, job, options)
+        job.holds = options.hold_on_timeout and task.has_limits
+        delay = limit + CANCEL_TIMEOUT + self._executor.cleanup_time
+        return self._loop.call_later(delay, self._force_timeout, job, options)
+
+    def _overrun(self, job: Job, options: TaskOptions) -> None:
+        """Ask a handler to stop and free its slot, but keep its claim and wait for its outcome."""
+        if job.fence not in self.running:
+            return
+        if job.task is None:
+            where = thread_traceback(sys._current_frames().get(job.thread_id))  # noqa: SLF001
+        else:
+            where = coroutine_traceback(job.task.get_coro())
+        self._reporter.overran(job, time_limit_error(options, where))
+        job.overran = True
+        job.lose("it exceeded its time limit")
+        self.overrunning[job] = clock()
+        if isolation.suspect is job:
+            isolation.release()
+        self._poller.wake()
 
     def _force_timeout(self, job: Job, options: TaskOptions) -> None:
         job.lose("it exceeded its time limit")

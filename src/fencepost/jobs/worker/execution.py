@@ -19,6 +19,7 @@ from typing import Any, Protocol
 
 from fencepost._core import forks
 from fencepost._core.aio import call_in_worker, close_connections
+from fencepost.errors import LeaseLost
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job, current_job
 from fencepost.jobs.record import Body, UnknownTask
@@ -28,7 +29,12 @@ from fencepost.jobs.verdicts import (
 )
 from fencepost.jobs.worker import outcome
 from fencepost.jobs.worker.outcome import Outcome
-from fencepost.jobs.worker.time_limits import call_handler, thread_traceback, with_time_limit
+from fencepost.jobs.worker.time_limits import (
+    call_handler,
+    thread_traceback,
+    time_limit_error,
+    with_time_limit,
+)
 
 CallResult = tuple[Any, BaseException | None]
 _Call = tuple[Callable[[], Any], asyncio.Future[CallResult]]
@@ -36,6 +42,8 @@ _Call = tuple[Callable[[], Any], asyncio.Future[CallResult]]
 
 class HandlerThreads:
     """Starts a thread whenever none is idle. Use it from one event loop only."""
+
+    can_interrupt = False
 
     def __init__(self) -> None:
         self._calls = queue.SimpleQueue[_Call | None]()
@@ -91,7 +99,7 @@ class Executor(Protocol):
     abandoned: set[Job]
     """Jobs whose attempt has ended, but whose thread is still running."""
     cleanup_time: float
-    """Seconds after a time limit within which the executor ends the attempt by force."""
+    """Seconds after a time limit within which the executor ends the attempt by force, or 0."""
 
     @property
     def capacity(self) -> int:
@@ -156,6 +164,8 @@ class LocalExecutor:
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and job.lost:
                 return outcome.RETURNED
+            if job.overran and isinstance(error, LeaseLost):  # It has stopped at job.check().
+                error = time_limit_error(task.options, error.__traceback__)
             return outcome.raised(job, task.options, error)
         return outcome.succeeded(job, value, self._max_result)
 
@@ -173,14 +183,17 @@ class LocalExecutor:
         call: Awaitable[Any] = (
             task.function(*job.args, **job.kwargs) if task.is_async else self._in_thread(job, task)
         )
-        return call if task.options.time_limit is None else with_time_limit(call, task.options)
+        if task.options.time_limit is None:
+            return call
+        if task.options.wait_on_timeout and not (task.is_async or self._threads.can_interrupt):
+            return call
+        return with_time_limit(call, task.options)
 
     async def _in_thread(self, job: Job, task: Task[..., Any]) -> Any:
-        context, thread_id = contextvars.copy_context(), 0
+        context = contextvars.copy_context()
 
         def call() -> Any:
-            nonlocal thread_id
-            thread_id = threading.get_ident()
+            job.thread_id = threading.get_ident()
             try:
                 return context.run(self._call_sync, job, task)
             finally:
@@ -196,17 +209,22 @@ class LocalExecutor:
         try:
             value, error = await asyncio.shield(future)
         except asyncio.CancelledError as cancelled:
-            where = thread_traceback(sys._current_frames().get(thread_id))  # noqa: SLF001
+            where = thread_traceback(sys._current_frames().get(job.thread_id))  # noqa: SLF001
             job.lose("its attempt timed out or was interrupted")
             self.abandoned.add(job)
             future.add_done_callback(lambda _: self.abandoned.discard(job))
             await self._threads.interrupt(future)
+            if task.options.wait_on_timeout and future.done() and future.result()[1] is None:
+                return future.result()[0]  # The handler finished before the interruption.
             if future.done() and isinstance(error := future.result()[1], TimeoutError):
                 where = error.__traceback__
             raise cancelled.with_traceback(where) from None
         job.task = awaiting
         if error is not None:
-            raise error
+            try:
+                raise error
+            finally:
+                del error, future  # Both would form a reference cycle with this frame.
         return value
 
     def _call_sync(self, job: Job, task: Task[..., Any]) -> Any:

@@ -251,13 +251,20 @@ class WorkerLoop:
                     wait = 0
             self._claiming = False
             self._report_abandoned()
-            if not attempts.running and not attempts.acks:
+            if not attempts.acks and not self._awaits_jobs():
                 if self.stop_requested:
                     return
                 if self.burst and wait != 0 and (slots or attempts.abandoned > MAX_ABANDONED):
                     await self._run_once(self.maintenance.catch_up)
                     return
             await self._sleep(0 if not slots and self._free_slots() else wait)
+
+    def _awaits_jobs(self) -> bool:
+        """Return whether jobs are running. A job past its time limit counts for the grace period."""
+        attempts = self.attempts
+        if attempts.occupied or self.stop_requested:
+            return bool(attempts.running)
+        return any(clock() < since + self._grace for since in attempts.overrunning.values())
 
     async def _poll(self, slots: int) -> PollResult:
         attempts, queue = self.attempts, self._queue.context
@@ -366,7 +373,7 @@ class WorkerLoop:
     @property
     def busy(self) -> bool:
         """Whether jobs are running, or the poll in flight may claim some."""
-        return self._claiming or bool(self.attempts.running)
+        return self._claiming or bool(self.attempts.occupied)
 
     @property
     def exhausted(self) -> bool:
@@ -383,10 +390,10 @@ class WorkerLoop:
         acks = self.attempts.acks
         if acks and protocol.batch_length([len(ack.text) for ack in acks]) < len(acks):
             return 0
-        return max(self._usable_slots() - len(self.attempts.running), 0)
+        return max(self._usable_slots() - self.attempts.occupied, 0)
 
     def _jobs_in_process(self) -> int:
-        return len(self.attempts.running) + isolation.is_shared(self)
+        return self.attempts.occupied + isolation.is_shared(self)
 
     async def wait_until_alone(self) -> None:
         """Wait until a poll has reported that the suspect is the only job in the process."""

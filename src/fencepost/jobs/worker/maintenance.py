@@ -12,6 +12,7 @@ from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.jobs import protocol
 from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.details import delete_details
 from fencepost.jobs.log import ThrottledLog
 from fencepost.jobs.task import Task, Tasks
 
@@ -66,6 +67,10 @@ class Maintenance:
         """Repeat the step until nothing is left to do."""
         while not await self.step():
             pass
+
+    async def delete_details(self, stored_id: str) -> None:
+        """Delete the details of a job that was replaced."""
+        await delete_details(self._port, self._queue.context.namespace, [stored_id])
 
     async def publish_fields(self) -> None:
         """Record that this worker knows the fields of its tasks' arguments."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import inspect
 import random
 import traceback
 from typing import Any, Final
 
 import msgspec
 
+from fencepost._core.keys import unescape
 from fencepost._core.values import minimum_size
 from fencepost.errors import Refused
 from fencepost.jobs.job import Cancel, Job, Retry, Snooze
@@ -22,6 +25,7 @@ from fencepost.jobs.verdicts import (
 )
 
 MAX_TRACEBACK_LENGTH: Final = 4000
+_RESUMABLE: Final = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
 class Outcome(msgspec.Struct, array_like=True):
@@ -49,12 +53,29 @@ class Outcome(msgspec.Struct, array_like=True):
     unknown_fields: tuple[str, ...] = ()
     requested: bool = False
 
+    def release_error(self) -> None:
+        """Free the handler's local variables, which reference cycles of an exception would keep."""
+        errors = [self.error]
+        self.error = None
+        seen = set()
+        while errors:
+            error = errors.pop()
+            if error is None or id(error) in seen:
+                continue
+            seen.add(id(error))
+            errors += (error.__cause__, error.__context__)
+            for frame, _ in traceback.walk_tb(error.__traceback__):
+                # Clearing the frame of a suspended coroutine or generator would close it.
+                if not frame.f_code.co_flags & _RESUMABLE:
+                    with contextlib.suppress(RuntimeError):  # The frame is still running.
+                        frame.clear()
+
     def ack(self, job: Job) -> Ack:
         """Build the acknowledgement for the server."""
         if self.verdict in WITH_PAYLOAD:
             return Ack(job.stored, job.fence, self.verdict, job.keep_ms, self.result)
         text = self.reason.replace(TRACEBACK_SEPARATOR, " ")
-        if self.name == "dead" and self.traceback:
+        if self.traceback or (self.name == "retry" and not self.requested):
             text += TRACEBACK_SEPARATOR + self.traceback
         number = job.keep_ms if self.verdict in CANCELLATIONS else ms(self.delay)
         # Lua's string.format would cut the text at a null byte.
@@ -90,20 +111,35 @@ def raised(job: Job, options: TaskOptions, error: BaseException) -> Outcome:
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]  # A TaskGroup wraps the exception of its one failed task.
     if isinstance(error, Snooze):
-        return Outcome("snoozed", Verdict.SNOOZED, delay=error.after)
+        return Outcome("snoozed", Verdict.SNOOZED, delay=error.after, error=error)
     if isinstance(error, Cancel):
-        return Outcome("cancelled", Verdict.CANCELLED, error_message(error))
+        return Outcome("cancelled", Verdict.CANCELLED, error_message(error), error=error)
     outcome = Outcome("dead", Verdict.DEAD, f"{type(error).__name__}: {error_message(error)}")
-    if job.tries < options.retries and _is_retryable(error, options):
-        outcome.name, outcome.verdict = "retry", Verdict.RETRY
+    if error.__traceback__ is not None:
+        outcome.error = error
+    if will_retry(job, options, error):
+        outcome.name = "retry"
+        outcome.verdict = Verdict.REPLACEABLE if options.replace_retries else Verdict.RETRY
         outcome.delay = options.backoff.delay(job.tries + 1, random.random())
         if isinstance(error, Retry):
             outcome.delay = outcome.delay if error.after is None else error.after
             outcome.requested = True
             return outcome
     if error.__traceback__ is not None:
-        outcome.error, outcome.traceback = error, _format_traceback(error)
+        outcome.traceback = format_traceback(error)
     return outcome
+
+
+def will_retry(job: Job, options: TaskOptions, error: BaseException) -> bool:
+    """Return whether a job runs again after it has failed with ``error``."""
+    return job.tries < options.retries and _is_retryable(error, options)
+
+
+def replaced(job: Job, notice: list[bytes]) -> Outcome:
+    """Cancel a job that ``_replace.lua`` has turned into a notice, and restore its task's name."""
+    job.name, newer_id, error = (part.decode(errors="replace") for part in notice)
+    reason = f"it was replaced by job {unescape(newer_id)} after it failed with {error}"
+    return Outcome("cancelled", Verdict.EXPIRED, reason)
 
 
 def crashed(job: Job, options: TaskOptions, reason: str) -> Outcome:
@@ -135,7 +171,8 @@ def _is_retryable(error: BaseException, options: TaskOptions) -> bool:
     return isinstance(error, options.retry_on)
 
 
-def _format_traceback(error: BaseException) -> str:
+def format_traceback(error: BaseException) -> str:
+    """Return the end of an exception's traceback, in a form that is safe to store."""
     try:
         parts = traceback.format_exception(error)
     except Exception:  # The exception has a broken attribute, such as __notes__.

@@ -27,6 +27,7 @@ from fencepost.jobs.protocol import (
     Ack,
     PollOptions,
     WorkerIdentity,
+    mark_overrun,
     mark_stopping,
     poll_call,
     renew,
@@ -61,6 +62,7 @@ class Renewer:
         self._thread = BackgroundThread("fencepost-renewer", self._step)
         self._stopping = False
         self._marked: set[tuple[str, int]] = set()
+        self._overruns: set[Job] = set()
         self._closing = False
         self.counts = Counter[str]()
 
@@ -105,6 +107,7 @@ class Renewer:
                 self._mark_claims()
             for batch in batches(due, MAX_BATCH):
                 self._renew(batch)
+            self._mark_overruns({job for job in running if job.overran})
         except FencepostError as error:  # Do not back off, because the leases are running out.
             self._failures.failed(error)
         for job in ended:
@@ -123,6 +126,11 @@ class Renewer:
                 acks = [ack for ack in self._attempts.acks if ack.epoch == job.fence]
                 self._acknowledge(acks or [Ack(job.stored, job.fence, Verdict.RETURNED)])
         self._attempts.released(job)
+
+    def _mark_overruns(self, jobs: set[Job]) -> None:
+        for job in jobs - self._overruns:
+            run_sync(mark_overrun(self._port, self._queue, job.stored, job.fence))
+        self._overruns = jobs
 
     def _mark_claims(self) -> None:
         claims = {(job.stored, job.fence) for job in list(self._attempts.running.values())}

@@ -18,12 +18,13 @@ from fencepost.jobs.scripts import PollResult
 from fencepost.jobs.verdicts import (
     Verdict,
 )
-from fencepost.jobs.worker.outcome import Outcome
+from fencepost.jobs.worker.outcome import Outcome, format_traceback
 from fencepost.observe.jobs import JobFinished, JobsReclaimed, JobStarted
 
 _COUNTERS: Final = {
     Verdict.DONE: "done",
     Verdict.RETRY: "failed",
+    Verdict.REPLACEABLE: "failed",
     Verdict.DEAD: "failed",
     Verdict.CRASHED: "crashed",
     Verdict.CRASHED_DEAD: "crashed",
@@ -74,6 +75,14 @@ class Reporter:
         if self._hook.listener is not None:
             self._hook.listener(JobStarted(job.queue, job.name, job.id, job.tries, job.late))
 
+    def overran(self, job: Job, error: TimeoutError) -> None:
+        """Report a handler that is still running at its time limit."""
+        message = "job %s of %s is still running, and keeps its claim: %s"
+        args = (job.id, job.name, str(error))
+        self._outcome_log.write(
+            logging.ERROR, message, *args, traceback=format_traceback(error), topic=job.name
+        )
+
     def finished(self, job: Job, outcome: Outcome) -> None:
         """Report the end of an attempt."""
         self.counts[_COUNTERS.get(outcome.verdict, outcome.name)] += 1
@@ -118,7 +127,7 @@ def _log_entry(job: Job, outcome: Outcome) -> tuple[int, str] | None:
             entry = logging.ERROR, "job %s of %s crashed: %s"
         case "dead":
             entry = logging.ERROR, "job %s of %s is dead: %s"
-        case "expired":
+        case "expired" | "cancelled" if outcome.verdict == Verdict.EXPIRED:
             entry = logging.WARNING, "job %s of %s was cancelled: %s"
         case "done":
             entry = logging.WARNING, "job %s of %s succeeded, but %s"

@@ -11,7 +11,7 @@ import re
 import secrets
 import time
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Any, Final, cast
 
 import msgspec
@@ -38,7 +38,7 @@ from fencepost.integrations.django.tasks.framework import (
     signals,
 )
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Record, TaskCall
-from fencepost.integrations.django.tasks.runner import Runner, clear_query_log
+from fencepost.integrations.django.tasks.runner import Runner, UnstorableResult, clear_query_log
 from fencepost.jobs import JobFailed, JobHandle, Jobs, JobStatus, Message
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.record import unpack
@@ -46,7 +46,16 @@ from fencepost.jobs.task import Task, Tasks
 from fencepost.jobs.task_api import SyncTask
 from fencepost.port import command, run_sync
 
-_TASK_OPTIONS: Final = ("retries", "backoff", "lease", "time_limit", "crashes", "result_ttl")
+_TASK_OPTIONS: Final = (
+    "retries",
+    "backoff",
+    "lease",
+    "time_limit",
+    "crashes",
+    "result_ttl",
+    "wait_on_timeout",
+    "replace_retries",
+)
 _QUEUE_OPTIONS: Final = (
     "limit",
     "history",
@@ -143,7 +152,8 @@ class FencepostBackend(BaseTaskBackend):
         explicit = {key: self.options[key] for key in _TASK_OPTIONS if key in self.options}
         options = {**tasks.options, **get_client().defaults.of("schedule"), **explicit, **policies}
         options |= {"name": name, "priority": _level(call.priority)}
-        runner = dataclasses.replace(tasks.runner, retries=options["retries"])
+        limits = dataclasses.replace(tasks.runner.options, retries=options["retries"])
+        runner = dataclasses.replace(tasks.runner, options=limits)
         tasks.queue.cron(expression, args=[call], **options)(runner.run)
 
     def check(self, **kwargs: object) -> list[Any]:
@@ -168,9 +178,8 @@ class FencepostBackend(BaseTaskBackend):
             name if self.alias == "default" else f"{self.alias}.{name}", **queue_options
         )
         queue.middleware(clear_query_log)
-        ttl = options["result_ttl"]
-        seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
-        runner = Runner(get_guard(), type(self), options["retries"], seconds, outage_wait)
+        options["no_retry_on"] = UnstorableResult
+        runner = Runner(get_guard(), type(self), TaskOptions(**options), outage_wait)
         queue.tasks = _DjangoTasks(queue, runner, options)
         return queue
 

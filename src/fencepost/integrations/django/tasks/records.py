@@ -8,11 +8,11 @@ value always come from the queue, which accepts only the current claim's outcome
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib.resources import files
 from typing import Any, Final
-from urllib.parse import quote
 
 import msgspec
 from django.conf import settings
@@ -20,10 +20,12 @@ from django.utils.module_loading import import_string
 
 from fencepost.integrations.django.outages import Guard
 from fencepost.integrations.django.tasks.framework import base
+from fencepost.jobs.details import details_key
 from fencepost.port import command, run_sync, script
 
 UNFINISHED_TTL: Final = 30 * 86_400.0
 """Seconds for which the record of a due task is kept. A worker restores it from the job."""
+_RECENT_ATTEMPTS: Final = 3
 
 _RECORD: Final = script((files(__package__) / "lua" / "record.lua").read_text("utf-8"))
 
@@ -58,6 +60,7 @@ class Attempt(msgspec.Struct):
     Attributes:
         error: The exception's class path and its traceback.
         postponed: Whether an outage ended the run, which then used no retry.
+        number: The position among all attempts, from 1. It is 0 if it follows the previous one.
     """
 
     fence: int
@@ -65,6 +68,7 @@ class Attempt(msgspec.Struct):
     started_at: float
     error: tuple[str, str] | None = None
     postponed: bool = False
+    number: int = 0
 
 
 @dataclass
@@ -78,7 +82,9 @@ class Record:
     def result(self, status: str, finished_at: float | None = None, value: str = "null") -> Any:
         """Build Django's ``TaskResult``. ``value`` is the return value as JSON."""
         args, kwargs = json.loads(self.call.arguments)
-        attempts = self.attempts
+        attempts: list[Attempt] = []
+        for attempt in self.attempts:  # An attempt also represents the deleted ones before it.
+            attempts += [attempt] * max(attempt.number - len(attempts), 1)
         errors = [attempt.error for attempt in attempts if attempt.error]
         result = base.TaskResult(
             task=self.call.task(),
@@ -100,13 +106,38 @@ class Record:
         return result
 
 
-def save(guard: Guard, id: str, call: TaskCall, attempt: Attempt | None, ttl: float) -> Record:
-    """Store the call and an attempt for ``ttl`` seconds, and return the whole record."""
+def save(
+    guard: Guard,
+    id: str,
+    call: TaskCall,
+    attempt: Attempt | None,
+    ttl: float,
+    earlier: Sequence[Attempt] = (),
+) -> Record:
+    """Store the call and an attempt for ``ttl`` seconds, shorten ``earlier``, and return all."""
     encode = msgspec.json.encode
     field = (0, b"") if attempt is None else (attempt.fence, encode(attempt))
-    request = _RECORD((_key(guard, id),), (encode(call), *field, int(ttl * 1000)))
+    request = _RECORD(
+        (_key(guard, id),), (encode(call), *field, int(ttl * 1000), *_shortened(earlier, attempt))
+    )
     port = guard.port if attempt is None else guard.worker_port
     return _parse(id, run_sync(port.run(request)))
+
+
+def _shortened(earlier: Sequence[Attempt], current: Attempt | None) -> list[int | bytes]:
+    """Keep the first attempt, the latest ones and the start of an outage, with one traceback."""
+    outage_start = len(earlier)
+    while outage_start and earlier[outage_start - 1].postponed:
+        outage_start -= 1
+    kept = {0, outage_start - 1, outage_start, *range(len(earlier))[-_RECENT_ATTEMPTS:]}
+    fields: list[int | bytes] = []
+    for index, attempt in enumerate(earlier):
+        error = attempt.error
+        if error and current and current.error:
+            error = error[0], error[1].rstrip().rpartition("\n")[2][:200]
+        value = msgspec.json.encode(msgspec.structs.replace(attempt, error=error))
+        fields += (attempt.fence, value if index in kept else b"")
+    return fields
 
 
 def load(guard: Guard, id: str) -> Record | None:
@@ -119,11 +150,15 @@ def _parse(id: str, reply: list[bytes] | dict[bytes, bytes]) -> Record:
     fields = reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
     call = msgspec.json.decode(fields.pop(b"call"), type=TaskCall)
     attempts = [msgspec.json.decode(data, type=Attempt) for data in fields.values()]
-    return Record(id, call, sorted(attempts, key=lambda attempt: attempt.fence))
+    attempts.sort(key=lambda attempt: attempt.fence)
+    number = 0
+    for attempt in attempts:
+        number = attempt.number = attempt.number or number + 1
+    return Record(id, call, attempts)
 
 
 def _key(guard: Guard, id: str) -> str:
-    return f"{quote(guard.client.namespace)}:django-task:{quote(id, errors='replace')}"
+    return details_key(guard.client.namespace, id)
 
 
 def _datetime(timestamp: float | None) -> datetime | None:

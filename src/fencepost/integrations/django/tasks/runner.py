@@ -8,7 +8,6 @@ import logging
 import os
 import socket
 import time
-import traceback
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
@@ -29,13 +28,19 @@ from fencepost.integrations.django.tasks import records
 from fencepost.integrations.django.tasks.framework import base, normalize_json, signals
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Attempt, Record, TaskCall
 from fencepost.jobs import Cancel, Job, Snooze, this_job
+from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.record import UnknownTask
+from fencepost.jobs.worker.outcome import format_traceback, will_retry
 from fencepost.observe import OnceAMinute
 
 log = logging.getLogger("fencepost.django")
 _outage_warning: Final = OnceAMinute()
 _MIN_DELAY: Final = 1.0
 _MAX_DELAY: Final = 30.0
+
+
+class UnstorableResult(TypeError):
+    """A task ran to its end, but its return value is not JSON. It must not run again."""
 
 
 def clear_query_log(_job: Job) -> Iterator[None]:
@@ -50,8 +55,7 @@ class Runner:
 
     guard: Guard
     sender: type
-    retries: int
-    result_ttl: float
+    options: TaskOptions
     outage_wait: float
 
     def run(self, call: TaskCall) -> tuple[float, str]:
@@ -75,18 +79,19 @@ class Runner:
         try:
             value = _call(result)
         except Snooze:
+            self._save(record, attempt, UNFINISHED_TTL)
             raise
         except BaseException as error:
             if self.outage_wait and not isinstance(error, Cancel) and is_outage(error):
                 self._postpone(record, attempt, error)
             attempt.error = _describe(error)
-            final = job.tries >= self.retries or isinstance(error, Cancel)
-            self._save(record, attempt, self.result_ttl if final else UNFINISHED_TTL)
+            final = not will_retry(job, self.options, error) or isinstance(error, Cancel)
+            self._save(record, attempt, self.options.result_ttl if final else UNFINISHED_TTL)
             if final:
                 self._announce(job, record.result("FAILED", time.time()))
             raise
         finished_at = time.time()
-        self._save(record, attempt, self.result_ttl)
+        self._save(record, attempt, self.options.result_ttl)
         self._announce(job, record.result("SUCCESSFUL", finished_at, value))
         return finished_at, value
 
@@ -110,13 +115,14 @@ class Runner:
         record.attempts = [
             attempt if old.fence == attempt.fence else old for old in record.attempts
         ]
+        earlier = [old for old in record.attempts if old.fence < attempt.fence]
         try:
-            records.save(self.guard, record.id, record.call, attempt, ttl)
+            records.save(self.guard, record.id, record.call, attempt, ttl, earlier)
         except FencepostError as error:
             log.warning("the details of task %s were not recorded: %s", record.id, error)
 
     def _announce(self, job: Job, result: Any) -> None:
-        if not job.lost:
+        if job.overran or not job.lost:
             signals.task_finished.send_robust(self.sender, task_result=result)
 
 
@@ -134,12 +140,16 @@ def _require_known(call: TaskCall) -> None:
 
 def _call(result: Any) -> str:
     context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
-    return json.dumps(normalize_json(result.task.call(*context, *result.args, **result.kwargs)))
+    value = result.task.call(*context, *result.args, **result.kwargs)
+    try:
+        return json.dumps(normalize_json(value))
+    except Exception as error:
+        raise UnstorableResult(f"the task ran, but its result is not JSON: {error}") from error
 
 
 def _describe(error: BaseException) -> tuple[str, str]:
-    text = "".join(traceback.format_exception(error)).encode(errors="backslashreplace").decode()
-    return f"{type(error).__module__}.{type(error).__qualname__}", text
+    kind = type(error.__cause__ if isinstance(error, UnstorableResult) else error)
+    return f"{kind.__module__}.{kind.__qualname__}", format_traceback(error)
 
 
 def is_outage(error: BaseException) -> bool:

@@ -1,6 +1,6 @@
 -- record: store a task's call and one of its attempts, and return the whole record.
 -- KEYS   record
--- ARGV   call, fence, attempt, ttl_ms
+-- ARGV   call, fence, attempt, ttl_ms, earlier…
 -- flags: allow-oom
 -- resend: harmless, the same fields are written again
 -- ->     fields    alternating names and values
@@ -12,5 +12,9 @@ if redis.call('HSET', record, 'call', call) == 0 and attempt == '' then
   return redis.call('HGETALL', record)
 end
 if attempt ~= '' then redis.call('HSET', record, fence, attempt) end
+-- Each earlier attempt is a fence and its shortened value. An empty value deletes the attempt.
+for i = 5, #ARGV, 2 do
+  if ARGV[i + 1] == '' then redis.call('HDEL', record, ARGV[i]) else redis.call('HSET', record, ARGV[i], ARGV[i + 1]) end
+end
 redis.call('PEXPIRE', record, ttl_ms)
 return redis.call('HGETALL', record)

@@ -1,0 +1,218 @@
+"""Cross each task option with a handler that fails, fails for an hour, overruns or hangs."""
+
+import dataclasses
+import gc
+import subprocess
+import sys
+import threading
+import weakref
+
+import pytest
+
+from fencepost import WaitTimeout
+from fencepost._core.port import run_sync
+from fencepost.dashboard.queries.queues import read_queue
+from fencepost.jobs import Backoff, JobFailed, RateLimit, Snooze, TaskOptions, this_job
+from fencepost.testing import DueJobs
+from support.releases import PREVIOUS_RELEASE, release_env
+from support.until import until_sync
+from support.worlds.jobs import keys_of
+
+KEYED = {"key": lambda version: "document"}
+SLOW = Backoff(1500, factor=1, jitter=0)  # Attempts start after 0, 25, 50 and 75 minutes.
+# The options, and the attempts of a job that fails for 80 minutes.
+OPTIONS = {
+    "name": ({"name": "other"}, 4),
+    "retries": ({"retries": 1}, 2),
+    "backoff": ({"backoff": Backoff(1400, factor=1, jitter=0)}, 4),
+    "retry_on": ({"retry_on": OSError}, 4),
+    "no_retry_on": ({"no_retry_on": OSError}, 1),
+    "lease": ({"lease": 3600}, 4),
+    "time_limit": ({"time_limit": 600}, 4),
+    "expires": ({"expires": 2000}, 2),
+    "crashes": ({"crashes": 1}, 4),
+    "priority": ({"priority": 0}, 4),
+    "unique": ({"unique": "running", **KEYED}, 4),
+    "debounce": ({"debounce": 0.001, **KEYED}, 4),
+    "result_ttl": ({"result_ttl": 0}, 4),
+    "concurrency": ({"concurrency": 1}, 4),
+    "rate_limit": ({"rate_limit": RateLimit(5, per=1)}, 4),
+    "ignore_fields": ({"ignore_fields": "*"}, 4),
+    "hold_on_timeout": ({"hold_on_timeout": True, "concurrency": 1}, 4),
+    "wait_on_timeout": ({"wait_on_timeout": True}, 4),
+    "fixed_deadline": ({"fixed_deadline": False, "expires": 2000}, 4),
+    "replace_retries": ({"replace_retries": False, **KEYED}, 4),
+}
+
+
+class Upload:
+    pass
+
+
+class Site:
+    """A task whose version 0 is faulty, next to a healthy task."""
+
+    def __init__(self, client, **options):
+        self.client = client
+        self.queue = client.jobs("q")
+        self.advance = DueJobs(self.queue, concurrency=1).advance
+        self.attempts = []
+        self.effects = []
+        self.uploads = weakref.WeakSet()
+        self.fault = self.fail
+        self.healthy = self.queue.job(name="healthy")(lambda: "ok")
+
+        def save(version):
+            upload = Upload()
+            self.uploads.add(upload)
+            if version == 0:
+                self.attempts.append(this_job())
+                self.fault()
+            self.effects.append(version)
+
+        self.task = self.queue.job(**{"backoff": SLOW, **options})(save)
+        self.job = self.task.send(0)
+
+    def fail(self):
+        raise OSError("the provider is down")
+
+    def report(self):
+        return run_sync(read_queue(self.client, "q"))
+
+    def stored_bytes(self):
+        return sum(self.client.command("MEMORY", "USAGE", key) or 0 for key in keys_of(self.client))
+
+
+@pytest.fixture
+def no_cycle_collector():
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def test_table_has_every_option():
+    assert set(OPTIONS) == {field.name for field in dataclasses.fields(TaskOptions)}
+
+
+@pytest.mark.parametrize("recovers", [False, True], ids=["always", "for an hour"])
+@pytest.mark.parametrize("option", OPTIONS)
+def test_handler_that_fails(client, caplog, no_cycle_collector, option, recovers):
+    options, attempts = OPTIONS[option]
+    site = Site(client, **options)
+    other = site.healthy.send()
+    site.advance(1)
+    assert other.result() == "ok"
+    report = site.report()
+    assert (report.retrying, report.dead) == ((1, 0) if attempts > 1 else (0, 1))
+    assert (report.last_error.id, report.last_error.task) == (site.job.id, site.task.name)
+    assert "in fail" in report.last_error.traceback
+    assert [record.levelname for record in caplog.records if record.exc_info] == ["ERROR"]
+    with pytest.raises((WaitTimeout, JobFailed), match="provider is down"):
+        site.job.result()
+    site.advance(hours=1)
+    if recovers:
+        site.fault = lambda: None
+    site.advance(minutes=20)
+    assert len(site.attempts) == attempts
+    assert site.effects == ([0] if recovers and attempts == 4 else [])
+    assert site.report().retrying == (not recovers and attempts == 4)
+    assert not site.uploads
+    assert site.stored_bytes() < 20_000
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("hangs", [False, True], ids=["overruns", "hangs"])
+@pytest.mark.parametrize("option", OPTIONS)
+def test_handler_that_exceeds_its_time_limit(client, caplog, option, hangs):
+    site = Site(client, **{**OPTIONS[option][0], "time_limit": 0.02, "backoff": Backoff(0)})
+    proceed = threading.Event()
+    site.fault = lambda: proceed.wait(120)
+    with site.queue.worker(concurrency=1):
+        try:
+            until_sync(lambda: site.attempts and site.attempts[0].lost)
+            if hangs:
+                until_sync(lambda: site.report().overrunning == 1)
+                assert site.healthy.send().result(wait=60) == "ok"
+                assert site.advance(0) == 0
+                assert site.job.status().state == "running"
+        finally:
+            proceed.set()
+    assert (len(site.attempts), site.effects) == (1, [0])
+    assert "exceeded its time_limit" in caplog.text
+    report = site.report()
+    assert report.overrunning == report.running == report.ready == report.retrying == 0
+    assert not site.uploads
+    assert site.stored_bytes() < 20_000
+
+
+def test_handler_that_stops_when_asked_has_timed_out(client):
+    site = Site(client, time_limit=0.02, retry_on=TimeoutError)
+    site.fault = lambda: until_sync(lambda: not this_job().check())
+    site.advance(0)
+    assert site.report().retrying == 1
+    assert site.job.status().counts.reason.startswith("TimeoutError")
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"unique": "pending"}, {"unique": 60}, {"debounce": 1}, {"concurrency": 1}]
+)
+def test_newer_job_replaces_one_that_waits_for_a_retry(client, caplog, options):
+    site = Site(client, **KEYED, **options)
+    site.advance(5)
+    newer = site.task.send(1)
+    site.advance(5)
+    assert (site.effects, site.report().due) == ([1], 0)
+    with pytest.raises(JobFailed, match=f"replaced by job {newer.id}.*provider is down"):
+        site.job.result()
+    assert f"job {site.job.id} of save was cancelled" in caplog.text
+
+
+@pytest.mark.parametrize("replaces", [True, False], ids=["replaces", "control"])
+def test_debounced_job_that_arrives_during_the_failing_attempt(client, replaces):
+    site = Site(client, **KEYED, debounce=1, replace_retries=replaces)
+    site.fault = lambda: (site.task.send(1), site.fail())
+    site.advance(5)
+    assert site.effects == ([1] if replaces else [])
+
+
+def test_schedule_drops_only_calls_with_the_same_arguments(client):
+    report = client.jobs("q").cron("@yearly", args=["sales"])(lambda kind: None)
+    assert [report.send(kind).created for kind in ("sales", "a", "b")] == [True] * 3
+    assert not report.send(kind="sales").created
+
+
+def test_retry_now_leaves_delayed_and_snoozed_jobs(client):
+    def snooze():
+        raise Snooze(3600)
+
+    site = Site(client)
+    site.task.after(hours=1).send(1)
+    site.advance(0)
+    site.fault = snooze
+    assert (site.queue.retry_now("healthy"), site.queue.retry_now()) == (0, 1)
+    assert (site.advance(0), site.queue.retry_now()) == (1, 0)
+
+
+@pytest.mark.extended
+def test_previous_release_cancels_a_replaced_job_and_retries_another(client, server_url):
+    site = Site(client, **KEYED, expires=9000)
+    site.advance(0)
+    retried = site.task.send(0)
+    site.advance(0)
+    newest = site.task.send(1)
+    failed = site.queue.task("save").send(0)
+    site.queue.handle(failed.id).move(hours=1)
+    program = f"""
+from fencepost import Client
+with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
+    queue = client.jobs("q")
+    queue.job(name="save")(lambda version: version)
+    queue.worker().run(burst=True)
+"""
+    command = [sys.executable, "-c", program]
+    subprocess.run(command, env=release_env(PREVIOUS_RELEASE), check=True)
+    assert (retried.status().state, newest.result()) == ("cancelled", 1)
+    site.advance(hours=1)
+    assert site.queue.retry_now() == 1
+    subprocess.run(command, env=release_env(PREVIOUS_RELEASE), check=True)
+    assert (failed.result(), site.report().retrying) == (0, 0)
