@@ -200,7 +200,7 @@ def test_previous_release_cancels_a_replaced_job_and_retries_another(client, ser
     retried = site.task.send(0)
     site.advance(0)
     newest = site.task.send(1)
-    failed = site.queue.task("save").send(0)
+    failed = client.jobs("q").task("save").send(0)
     site.queue.handle(failed.id).move(hours=1)
     program = f"""
 from fencepost import Client

@@ -14,6 +14,7 @@ from fencepost._core.port import run_sync
 from fencepost.jobs import Backoff, ConcurrencyLimit, RateLimit, inspect, protocol, this_job
 from fencepost.jobs.protocol import WorkerIdentity
 from fencepost.testing import DueJobs
+from support.defaults import original_defaults
 from support.releases import EARLY_RELEASES, release_env
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
@@ -214,6 +215,7 @@ def test_random_operations_keep_both_limits_and_waste_no_slot(driver, seed):
 
 
 @pytest.mark.parametrize("debounce", [0.001, None], ids=["debounced", "control"])
+@original_defaults
 def test_debounced_job_runs_after_the_retries_of_its_predecessor(client, debounce):
     queue, written = client.jobs("q"), []
 

@@ -14,6 +14,7 @@ from fencepost.integrations.django.clients import get_client, project_settings
 from fencepost.integrations.django.database import get_engine
 from fencepost.jobs import Message
 from fencepost.jobs.outbox import Relay, insert_statement
+from fencepost.jobs.outbox.tables import DELIVERED
 
 __all__ = ["add", "relay"]
 
@@ -47,9 +48,12 @@ def contains(job_id: str) -> bool:
 
 
 def stored_job(job_id: str) -> bytes | None:
-    """Return the encoded job, if the caller's transaction sees its row."""
+    """Return the encoded job, if the caller's transaction sees its undelivered row."""
     with _connection().cursor() as cursor:
-        cursor.execute("SELECT record FROM fencepost_outbox WHERE id = %s", [job_id])
+        cursor.execute(
+            "SELECT record FROM fencepost_outbox WHERE id = %s AND task NOT LIKE %s",
+            [job_id, f"{DELIVERED}%"],
+        )
         row = cursor.fetchone()
     return None if row is None else bytes(row[0])
 

@@ -9,7 +9,7 @@ from sqlalchemy import Connection, Dialect, Insert, func, insert, select
 from fencepost._core.keys import shorten, unescape
 from fencepost.errors import Refused
 from fencepost.jobs.job import Job
-from fencepost.jobs.outbox.tables import NowMs, outbox
+from fencepost.jobs.outbox.tables import IS_DELIVERED, NowMs, outbox
 from fencepost.jobs.protocol import ms
 from fencepost.jobs.task import Message, Task, Timing
 from fencepost.sql import guards
@@ -73,8 +73,8 @@ def insert_statement(message: Message, dialect: Dialect) -> Insert:
 
 
 def backlog(where: Session | Connection) -> tuple[int, float]:
-    """Return the number of rows in the outbox, and the age of the oldest in seconds."""
-    query = select(func.count(), func.max(NowMs() - outbox.c.at_ms)).select_from(outbox)
+    """Return the number of undelivered rows, and the age of the oldest in seconds."""
+    query = select(func.count(), func.max(NowMs() - outbox.c.at_ms)).where(~IS_DELIVERED)
     count, age_ms = where.execute(query).one()
     return count, max(float(age_ms or 0), 0.0) / 1000
 

@@ -14,8 +14,11 @@ No job is enqueued twice:
 
 A row that another transaction has locked is not deleted, so it stays remembered for ``ROW_TTL``.
 
-A server that loses acknowledged writes, as in a failover, loses the jobs of deleted rows. A job can
-be enqueued twice if its relay dies before the deletion and no relay runs for ``ROW_TTL``.
+A server can lose acknowledged writes, as in a failover. It then loses a job together with its record
+of the row. A relay can therefore mark a row as delivered instead of deleting it. It later delivers the
+row again if the record is missing, and deletes the row once the record is old enough.
+
+A job can be enqueued twice if its relay dies before it changes the row, and none runs for ``ROW_TTL``.
 """
 
 from __future__ import annotations
@@ -102,6 +105,12 @@ class Store(Protocol):
     def read(self, limit: int, excluded: Sequence[Route], after: int) -> Any:
         """Return the oldest rows beyond the number ``after``, except those of the excluded routes."""
 
+    def read_delivered(self, limit: int, after: int) -> Any:
+        """Return the oldest rows beyond the number ``after`` that await their confirmation."""
+
+    def mark(self, rows: Sequence[Row]) -> Any:
+        """Mark rows as delivered, and return those that another transaction may have locked."""
+
     def delete(self, rows: Sequence[Row]) -> Any:
         """Delete rows, and return those that another transaction may have locked."""
 
@@ -139,10 +148,13 @@ async def deliver(
     deadline_ms: int,
     scripts: RelayScripts = SCRIPTS,
     locked: set[str] | None = None,
+    *,
+    keep: bool = False,
 ) -> int:
     """Enqueue and delete rows of one route, and return their number. Errors lose nothing.
 
     ``locked`` tracks the names of delivered rows that could not be deleted. They count only once.
+    With ``keep``, the rows are marked for ``confirm`` instead of being deleted.
     """
     delivered, locked = 0, set() if locked is None else locked
     while count := batch_length([len(row.record) for row in rows]):
@@ -153,12 +165,44 @@ async def deliver(
             args += row.script_args
         if await io.run(scripts.relay(keys.enqueue, args)) is None:
             break
-        remaining = await _delete(io, store, batch, scripts)
+        if keep:
+            remaining = {row.name for row in await io.call(store.mark, batch)}
+        else:
+            remaining = await _delete(io, store, batch, scripts)
         names = {row.name for row in batch}
         delivered += len(names - locked)
         locked -= names
         locked |= remaining
     return delivered
+
+
+async def read_delivered(io: Port, store: Store, limit: int, after: int) -> tuple[list[Row], int]:
+    """Return the oldest marked rows, and the server time until which they may be delivered."""
+    deadline_ms = await server_time_ms(io) + ms(MAX_READ_AGE)  # The clock must be read first.
+    return await io.call(store.read_delivered, limit, after), deadline_ms
+
+
+async def confirm(
+    io: Port, store: Store, rows: Sequence[Row], deadline_ms: int, window: float
+) -> int:
+    """Delete the marked rows of one route that the server has remembered for ``window`` seconds.
+
+    Returns:
+        The number of rows that the server had lost, and that were delivered again.
+    """
+    remembered = job_keys(rows[0].namespace, rows[0].queue).remembered
+    expiries = await io.run(commands.read("ZMSCORE", remembered, *[f"r{row.name}" for row in rows]))
+    read_ms = deadline_ms - ms(MAX_READ_AGE)
+    confirmed = []
+    lost = []
+    for row, expiry_ms in zip(rows, expiries, strict=True):
+        if expiry_ms is None and row.age_ms < ms(ROW_TTL - MAX_READ_AGE):
+            lost.append(row)
+        elif expiry_ms is None or float(expiry_ms) - ms(ROW_TTL) + ms(window) <= read_ms:
+            confirmed.append(row)  # The record of a very old row may have expired.
+    if confirmed:
+        await _delete(io, store, confirmed, SCRIPTS)
+    return await deliver(io, store, lost, deadline_ms, keep=True)
 
 
 async def _delete(io: Port, store: Store, rows: Sequence[Row], scripts: RelayScripts) -> set[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import math
 import threading
 from collections.abc import AsyncIterator, Collection, Iterator
 from functools import partial
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 _LOCK_TTL: Final = 5.0
 _LOCK_WAIT: Final = 2.0
 _STRANDED_AFTER_MS: Final = 60_000
+_CONFIRM_INTERVAL: Final = 10.0
 
 
 class _SyncClient(SyncContext, LockFactory[Lock], Protocol): ...
@@ -57,7 +59,12 @@ class _Relay:
     _woken: threading.Event | asyncio.Event
 
     def __init__(
-        self, client: ClientContext, every: Duration, batch: int, adopt: Collection[str]
+        self,
+        client: ClientContext,
+        every: Duration,
+        batch: int,
+        adopt: Collection[str],
+        confirm_after: Duration | None,
     ) -> None:
         self._client = client
         self._every = validate.seconds("every", every, 0.01, 3600)
@@ -66,6 +73,11 @@ class _Relay:
         self._stopping = False
         self._locked: set[str] = set()
         self._resume_after = 0
+        window = client.defaults.value("relay", "confirm_after", confirm_after, 0)
+        self._window = validate.seconds("confirm_after", window, 0, 86_400)
+        self._confirm_at = -math.inf
+        self._confirm_started = 0.0
+        self._confirm_cursor = 0  # The last row that the current round of confirmations has read.
         self._failures = FailureLog("the outbox relay", log)
         self._log = ThrottledLog(per_minute=1)
         self.carried = 0
@@ -98,7 +110,12 @@ class _Relay:
                 try:
                     if await self._accepts(group[0]):
                         count = await protocol.deliver(
-                            io, self._store, group, deadline_ms, locked=self._locked
+                            io,
+                            self._store,
+                            group,
+                            deadline_ms,
+                            locked=self._locked,
+                            keep=self._window > 0,
                         )
                         delivered += count
                         self.carried += count
@@ -117,6 +134,45 @@ class _Relay:
         if failure is not None:
             self._log.warning("the outbox relay skipped a queue: %s", str(failure))
         return delivered
+
+    async def _confirm_batch(self) -> bool:
+        """Confirm one batch of delivered rows if a round is due. Return whether it continues."""
+        io = self._client.port
+        if io.now() < self._confirm_at:
+            return False
+        if not self._confirm_cursor:
+            self._confirm_started = io.now()
+        elapsed_ms = (io.now() - self._confirm_started) * 1000
+        rows, deadline_ms = await protocol.read_delivered(
+            io, self._store, self._batch, self._confirm_cursor
+        )
+        for route in dict.fromkeys(row.route for row in rows):
+            await self._confirm([row for row in rows if row.route == route], deadline_ms)
+        # A round ends at the rows that are younger than itself, so that steady traffic cannot prolong it.
+        if len(rows) == self._batch and rows[-1].age_ms >= elapsed_ms:
+            self._confirm_cursor = rows[-1].number
+            return True
+        self._confirm_cursor = 0
+        self._confirm_at = io.now() + min(self._window or math.inf, _CONFIRM_INTERVAL)
+        return False
+
+    async def _confirm(self, rows: list[Row], deadline_ms: int) -> None:
+        try:
+            if not await self._accepts(rows[0]):
+                return
+            lost = await protocol.confirm(
+                self._client.port, self._store, rows, deadline_ms, self._window
+            )
+        except ServerError as error:
+            self._log.warning("the outbox relay skipped a queue: %s", str(error))
+            return
+        if lost:
+            self._log.warning("the server lost %d outbox jobs, which were delivered again", lost)
+
+    async def _once(self) -> int:
+        while await self._confirm_batch():
+            pass
+        return await self._deliver_batch()
 
     async def _accepts(self, row: Row) -> bool:
         if row.destination in self._adopted or await serves(self._client, *row.route):
@@ -143,12 +199,13 @@ class _Relay:
     async def _step(self) -> bool:
         """Deliver one batch and log any failure. Return whether more rows may be waiting."""
         try:
+            confirming = await self._confirm_batch()
             delivered = await self._deliver_batch()
         except Exception as error:
             self._failed(error)
             return False
         self._failures.succeeded()
-        return delivered == self._batch
+        return confirming or delivered == self._batch
 
     async def _catch_up(self) -> None:
         while await self._step() and not self._stopping:
@@ -169,6 +226,8 @@ class AsyncRelay(_Relay):
         every: Time between polls of an empty outbox.
         batch: Number of rows to deliver at once, from 1 to 1000.
         adopt: Further ``destination`` values to deliver, after their server has been replaced.
+        confirm_after: How long a delivered row is kept, so that its job survives a failover. The
+            default is 0, or 30 s with ``defaults="0.8"``.
     """
 
     _woken: asyncio.Event
@@ -181,8 +240,9 @@ class AsyncRelay(_Relay):
         every: Duration = 0.5,
         batch: int = 100,
         adopt: Collection[str] = (),
+        confirm_after: Duration | None = None,
     ) -> None:
-        super().__init__(client, every, batch, adopt)
+        super().__init__(client, every, batch, adopt, confirm_after)
         self._store = AsyncStore(engine)
         self._woken = asyncio.Event()
         self._lock = partial(client.lock, _lock_name(engine), ttl=_LOCK_TTL, wait=_LOCK_WAIT)
@@ -194,7 +254,7 @@ class AsyncRelay(_Relay):
             Unavailable: The database or the server is unreachable. It is safe to call again.
             OutcomeUnknown: A reply was lost. It is safe to call again.
         """
-        return await self._deliver_batch()
+        return await self._once()
 
     async def cancel(self, queue: QueueBase, id: Key, *, running: bool = False) -> CancelResult:
         """Cancel a committed job, whether it is still in the outbox or already in its queue.
@@ -260,6 +320,8 @@ class Relay(_Relay):
         every: Time between polls of an empty outbox.
         batch: Number of rows to deliver at once, from 1 to 1000.
         adopt: Further ``destination`` values to deliver, after their server has been replaced.
+        confirm_after: How long a delivered row is kept, so that its job survives a failover. The
+            default is 0, or 30 s with ``defaults="0.8"``.
     """
 
     _woken: threading.Event
@@ -272,8 +334,9 @@ class Relay(_Relay):
         every: Duration = 0.5,
         batch: int = 100,
         adopt: Collection[str] = (),
+        confirm_after: Duration | None = None,
     ) -> None:
-        super().__init__(client, every, batch, adopt)
+        super().__init__(client, every, batch, adopt, confirm_after)
         self._store = SyncStore(engine)
         self._woken = threading.Event()
         self._lock = partial(client.lock, _lock_name(engine), ttl=_LOCK_TTL, wait=_LOCK_WAIT)
@@ -285,7 +348,7 @@ class Relay(_Relay):
             Unavailable: The database or the server is unreachable. It is safe to call again.
             OutcomeUnknown: A reply was lost. It is safe to call again.
         """
-        return run_sync(self._deliver_batch())
+        return run_sync(self._once())
 
     def cancel(self, queue: QueueBase, id: Key, *, running: bool = False) -> CancelResult:
         """Cancel a committed job, whether it is still in the outbox or already in its queue.

@@ -1,4 +1,4 @@
-"""Read and delete outbox rows, on sync and async engines.
+"""Read, mark and delete outbox rows, on sync and async engines.
 
 A deletion does not wait for the locks of other transactions. Their holder may be a long transaction
 of the application, or another relay that has stalled before its commit. A row that cannot be
@@ -11,13 +11,26 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from sqlalchemy import ColumnElement, Connection, Engine, and_, delete, func, select, tuple_
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Delete,
+    Engine,
+    Update,
+    and_,
+    delete,
+    func,
+    select,
+    tuple_,
+    update,
+)
 from sqlalchemy.exc import DBAPIError
 
 from fencepost._core.aio import run_to_completion
 from fencepost.errors import Unavailable
+from fencepost.jobs.log import ThrottledLog
 from fencepost.jobs.outbox.protocol import Route, Row
-from fencepost.jobs.outbox.tables import NowMs, outbox
+from fencepost.jobs.outbox.tables import DELIVERED, IS_DELIVERED, NowMs, outbox
 from fencepost.sql import engines
 from fencepost.sql.dialects import is_mysql
 from fencepost.sql.failures import is_locked
@@ -28,6 +41,9 @@ if TYPE_CHECKING:
 
 _LOCK_WAIT_MS: Final = 100
 """The wait where locked rows cannot be skipped. It lets a relay pass between short transactions."""
+_MYSQL_DENIED: Final = (1142, 1143)
+_MARK: Final = update(outbox).values(task=DELIVERED + func.substr(outbox.c.task, 1, 200))
+_log: Final = ThrottledLog(per_minute=1)
 T = TypeVar("T")
 E = TypeVar("E", Engine, "AsyncEngine")
 _ROWS = select(
@@ -38,6 +54,12 @@ _ROWS = select(
 
 def delete_unlocked(connection: Connection, rows: Sequence[Row]) -> set[int]:
     """Delete the rows that no other transaction has locked, and return their numbers."""
+    return _change_unlocked(connection, rows, delete(outbox))
+
+
+def _change_unlocked(
+    connection: Connection, rows: Sequence[Row], change: Delete | Update
+) -> set[int]:
     numbers = [row.number for row in rows]
     # The row number alone is not enough, because a table may reuse numbers after a restore.
     identity = tuple_(outbox.c.number, outbox.c.at_ms, outbox.c.id)
@@ -46,14 +68,16 @@ def delete_unlocked(connection: Connection, rows: Sequence[Row]) -> set[int]:
         identity.in_([(row.number, row.at_ms, row.id) for row in rows]),
     )
     if connection.dialect.name == "sqlite":
-        _delete_on_sqlite(connection, matches)
+        _change_on_sqlite(connection, matches, change)
         return set(numbers)
     if is_mysql(connection.dialect):
-        return _delete_on_mysql(connection, matches)
-    return _delete_on_postgres(connection, matches)
+        return _change_on_mysql(connection, matches, change)
+    return _change_on_postgres(connection, matches, change)
 
 
-def _delete_on_sqlite(connection: Connection, matches: ColumnElement[bool]) -> None:
+def _change_on_sqlite(
+    connection: Connection, matches: ColumnElement[bool], change: Delete | Update
+) -> None:
     # The statement runs outside the caller's read transaction. With a separate COMMIT, a relay that
     # stalled before it would keep the application from writing to the whole database.
     execute = connection.exec_driver_sql
@@ -61,27 +85,34 @@ def _delete_on_sqlite(connection: Connection, matches: ColumnElement[bool]) -> N
     try:
         execute("ROLLBACK")
         execute(f"PRAGMA busy_timeout = {_LOCK_WAIT_MS}").close()
-        connection.execute(delete(outbox).where(matches))
+        connection.execute(change.where(matches))
     finally:
         if not connection.invalidated:
             execute(f"PRAGMA busy_timeout = {busy_timeout}").close()
             execute("BEGIN")
 
 
-def _delete_on_postgres(connection: Connection, matches: ColumnElement[bool]) -> set[int]:
+def _change_on_postgres(
+    connection: Connection, matches: ColumnElement[bool], change: Delete | Update
+) -> set[int]:
     may_lock = connection.scalar(
         select(
             func.has_table_privilege(_table_name(connection), "UPDATE"),
             func.set_config("lock_timeout", f"{_LOCK_WAIT_MS}ms", True),
         )
     )
-    if may_lock:  # FOR UPDATE needs this privilege, which nothing else in the outbox does.
+    if may_lock:  # FOR UPDATE needs this privilege.
         unlocked = select(outbox.c.number).where(matches).with_for_update(skip_locked=True)
         matches = outbox.c.number.in_(unlocked)
-    return set(connection.scalars(delete(outbox).where(matches).returning(outbox.c.number)))
+    elif change is _MARK:
+        _warn_of_missing_privilege()
+        change = delete(outbox)
+    return set(connection.scalars(change.where(matches).returning(outbox.c.number)))
 
 
-def _delete_on_mysql(connection: Connection, matches: ColumnElement[bool]) -> set[int]:
+def _change_on_mysql(
+    connection: Connection, matches: ColumnElement[bool], change: Delete | Update
+) -> set[int]:
     query, dialect = select(outbox.c.number).where(matches), connection.dialect
     skips_since = (10, 6) if getattr(dialect, "is_mariadb", False) else (8,)
     if (dialect.server_version_info or ()) >= skips_since:
@@ -91,11 +122,33 @@ def _delete_on_mysql(connection: Connection, matches: ColumnElement[bool]) -> se
         # With IN, the optimizer scans a small table, and waits for every uncommitted row in it.
         listed = " UNION ALL ".join(f"SELECT {number:d} AS number" for number in numbers)
         table = _table_name(connection)
-        connection.exec_driver_sql(
-            f"DELETE {table} FROM ({listed}) AS listed STRAIGHT_JOIN {table} "
+        joined = (
+            f"({listed}) AS listed STRAIGHT_JOIN {table} "
             f"FORCE INDEX (PRIMARY) ON {table}.number = listed.number"
         )
+        if not (change is _MARK and _mark_on_mysql(connection, joined)):
+            connection.exec_driver_sql(f"DELETE {table} FROM {joined}")
     return numbers
+
+
+def _mark_on_mysql(connection: Connection, joined: str) -> bool:
+    try:
+        connection.exec_driver_sql(
+            f"UPDATE {joined} SET task = CONCAT('{DELIVERED}', LEFT(task, 200))"  # noqa: S608
+        )
+    except DBAPIError as error:
+        if not any(code in getattr(error.orig, "args", ()) for code in _MYSQL_DENIED):
+            raise
+        _warn_of_missing_privilege()
+        return False
+    return True
+
+
+def _warn_of_missing_privilege() -> None:
+    _log.warning(
+        "the relay deletes delivered rows at once, so a failover can lose their jobs; "
+        "grant UPDATE on fencepost_outbox, or pass confirm_after=0"
+    )
 
 
 def _table_name(connection: Connection) -> str:
@@ -104,11 +157,21 @@ def _table_name(connection: Connection) -> str:
 
 
 def _read(connection: Connection, limit: int, excluded: Sequence[Route], after: int) -> list[Row]:
-    query = _ROWS.where(outbox.c.number > after).limit(limit)
+    query = _ROWS.where(outbox.c.number > after, ~IS_DELIVERED).limit(limit)
     if excluded:
         route = tuple_(outbox.c.namespace, outbox.c.queue, outbox.c.destination)
         query = query.where(route.not_in(excluded))
     return [Row(**row) for row in connection.execute(query).mappings()]
+
+
+def _read_delivered(connection: Connection, limit: int, after: int) -> list[Row]:
+    query = _ROWS.where(outbox.c.number > after, IS_DELIVERED).limit(limit)
+    return [Row(**row) for row in connection.execute(query).mappings()]
+
+
+def _mark(connection: Connection, rows: Sequence[Row]) -> list[Row]:
+    marked = _change_unlocked(connection, rows, _MARK)
+    return [row for row in rows if row.number not in marked]
 
 
 def _find(connection: Connection, queue: str, id: str) -> list[Row]:
@@ -156,6 +219,17 @@ class SyncStore:
         """Return the oldest rows beyond the number ``after``, except those of the excluded routes."""
         return self._transact(lambda db: _read(db, limit, excluded, after), write=False)
 
+    def read_delivered(self, limit: int, after: int) -> list[Row]:
+        """Return the oldest rows beyond the number ``after`` that await their confirmation."""
+        return self._transact(lambda db: _read_delivered(db, limit, after), write=False)
+
+    def mark(self, rows: Sequence[Row]) -> Sequence[Row]:
+        """Mark rows as delivered, and return those that another transaction may have locked."""
+        write = _deletes_in_transaction(self._engine)
+        with _unless_locked():
+            rows = self._transact(lambda db: _mark(db, rows), write=write)
+        return rows
+
     def find(self, queue: str, id: str) -> list[Row]:
         """Return the rows of one job id."""
         return self._transact(lambda db: _find(db, queue, id), write=False)
@@ -180,6 +254,17 @@ class AsyncStore:
     async def read(self, limit: int, excluded: Sequence[Route], after: int) -> list[Row]:
         """Return the oldest rows beyond the number ``after``, except those of the excluded routes."""
         return await self._transact(lambda db: _read(db, limit, excluded, after), write=False)
+
+    async def read_delivered(self, limit: int, after: int) -> list[Row]:
+        """Return the oldest rows beyond the number ``after`` that await their confirmation."""
+        return await self._transact(lambda db: _read_delivered(db, limit, after), write=False)
+
+    async def mark(self, rows: Sequence[Row]) -> Sequence[Row]:
+        """Mark rows as delivered, and return those that another transaction may have locked."""
+        write = _deletes_in_transaction(self._engine)
+        with _unless_locked():
+            rows = await self._transact(lambda db: _mark(db, rows), write=write)
+        return rows
 
     async def find(self, queue: str, id: str) -> list[Row]:
         """Return the rows of one job id."""

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 metadata: Final = MetaData()
 
-# `Row` in protocol.py describes the columns. `task` exists only for operators to read.
+# `Row` in protocol.py describes the columns. `task` is for operators, and carries the mark below.
 outbox: Final = Table(
     "fencepost_outbox",
     metadata,
@@ -47,6 +47,10 @@ outbox: Final = Table(
     # If numbers were reused, a slow relay could delete a new row that it has never delivered.
     sqlite_autoincrement=True,
 )
+
+DELIVERED: Final = "[delivered] "
+"""Precedes the task of a row that awaits its confirmation. Earlier releases ignore the column."""
+IS_DELIVERED: Final = outbox.c.task.like(f"{DELIVERED}%")
 
 SCHEMA: Final = migrations.Schema(
     "outbox", metadata.sorted_tables, Path(__file__).parent / "revisions"

@@ -17,7 +17,10 @@ end
 for _, key in ipairs({due, claimed, remembered, sleeping, expiries}) do
   local all = redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
   for i = 1, #all, 2 do
-    redis.call('ZADD', key, string.format('%.17g', tonumber(all[i + 1]) - step_ms), all[i])
+    -- An outbox row does not age with the queue, so its delivery must stay remembered.
+    if key ~= remembered or all[i]:sub(1, 1) ~= 'r' then
+      redis.call('ZADD', key, string.format('%.17g', tonumber(all[i + 1]) - step_ms), all[i])
+    end
   end
 end
 local members = redis.call('ZRANGE', waiting, 0, -1)

@@ -1,0 +1,73 @@
+"""A relay keeps each row until the server confirms the delivery a second time."""
+
+import subprocess
+import sys
+
+import pytest
+from sqlalchemy import create_engine, func, select
+
+from fencepost.jobs import outbox
+from support.releases import PREVIOUS_RELEASE, release_env
+from support.until import until_sync
+from support.worlds.jobs import keys_of
+
+
+class Shop:
+    def __init__(self, client, engine):
+        self.engine = engine
+        self.queue = client.jobs("billing")
+        self.charged = []
+        charge = self.queue.job(name="charge")(lambda order: self.charged.append(order))
+        outbox.create_tables(engine)
+        with engine.begin() as connection:
+            for order in range(3):
+                outbox.add(connection, charge, order)
+
+    def rows(self):
+        with self.engine.connect() as connection:
+            return connection.scalar(select(func.count()).select_from(outbox.outbox))
+
+    def work(self):
+        self.queue.worker().run(burst=True)
+        return sorted(self.charged)
+
+
+@pytest.fixture
+def shop(client, database_url):
+    engine = create_engine(database_url)
+    yield Shop(client, engine)
+    engine.dispose()
+
+
+@pytest.mark.parametrize(
+    ("window", "charged"), [(None, [0, 1, 2]), (0, [])], ids=["kept", "control"]
+)
+def test_jobs_that_the_server_lost_are_delivered_again(client, shop, window, charged):
+    assert outbox.Relay(client, shop.engine, confirm_after=window).once() == 3
+    client.command("DEL", *keys_of(client))
+    outbox.Relay(client, shop.engine, batch=2).once()
+    assert shop.work() == charged
+
+
+def test_kept_rows_are_no_backlog_and_run_once(client, shop):
+    relay = outbox.Relay(client, shop.engine, confirm_after=3600)
+    assert (relay.once(), relay.once(), shop.rows(), shop.work()) == (3, 0, 3, [0, 1, 2])
+    with shop.engine.connect() as connection:
+        assert outbox.backlog(connection) == (0, 0)
+    with outbox.Relay(client, shop.engine, batch=2, confirm_after=0.01).running():
+        until_sync(lambda: not shop.rows())
+    assert shop.work() == [0, 1, 2]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+def test_relay_of_the_previous_release_repeats_no_kept_row(client, shop, server_url):
+    outbox.Relay(client, shop.engine).once()
+    shop.work()
+    program = f"""
+import fencepost.jobs.outbox, sqlalchemy
+with fencepost.Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
+    fencepost.jobs.outbox.Relay(client, sqlalchemy.create_engine("{shop.engine.url}")).once()
+"""
+    subprocess.run([sys.executable, "-c", program], env=release_env(PREVIOUS_RELEASE), check=True)
+    assert (shop.rows(), shop.work()) == (0, [0, 1, 2])
