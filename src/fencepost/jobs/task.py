@@ -8,7 +8,7 @@ import inspect
 import itertools
 import re
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Self, TypeVar
 
@@ -365,6 +365,8 @@ def stored_id(id: Key) -> str:
 class Tasks:
     """The tasks and schedules that are registered on a queue."""
 
+    imports_on_demand = False
+
     def __init__(self) -> None:
         self.by_name: dict[str, Task[..., Any]] = {}
         self.schedules: list[Schedule] = []
@@ -381,6 +383,13 @@ class Tasks:
                     "task, but has different values; use the same values or another name"
                 )
         self.by_name[task.name] = task
+
+    async def load(self, name: str) -> Task[..., Any]:
+        """Return the task of a stored job, after importing it if the registry does that."""
+        return self.find(name)
+
+    async def adopt(self, names: Iterable[str]) -> None:
+        """Register the importable tasks that have limits or one of ``names``, to declare them."""
 
     def find(self, name: str) -> Task[..., Any]:
         """Return the task of a stored job, or raise ``Unreadable``."""

@@ -127,3 +127,20 @@ assert web.cache.add("deleted", "old")"""
     assert cache.get("deleted") == "old"
     assert start("-m", "django", "fencepost_worker", "--burst").wait(100) == 0
     assert (tmp_path / "version-1").exists()
+
+
+def test_child_process_interrupts_a_task_at_its_own_time_limit(start, tmp_path, client):
+    hang = """
+from fencepost.integrations.django.tasks import task_options
+@task_options(time_limit=1)
+@task
+def hang():
+    time.sleep(600)
+"""
+    (tmp_path / "web.py").write_text(WEB + hang)
+    assert start("-c", "import web; web.hang.enqueue()").wait(100) == 0
+    worker = start("-m", "django", "fencepost_worker", "--processes=1")
+    until_sync(client.jobs("default").dead.list, timeout=100, interval=0.05)
+    assert "time_limit of 1 s" in client.jobs("default").dead.list()[0].reason
+    worker.terminate()
+    assert worker.wait(100) == 0

@@ -11,9 +11,10 @@ from django.utils import timezone
 
 from fencepost import Refused
 from fencepost.integrations.django import outbox
-from fencepost.integrations.django.tasks import cron
+from fencepost.integrations.django.tasks import cron, task_options
 from fencepost.integrations.django.tasks.framework import exceptions, signals, task_backends
-from fencepost.jobs import Backoff, JobFailed
+from fencepost.integrations.django.tasks.options import declared, scheduled
+from fencepost.jobs import Backoff, JobFailed, RateLimit
 from fencepost.jobs.details import details_key
 from fencepost.testing import DueJobs
 from integrations.django_project.forum import tasks
@@ -29,6 +30,8 @@ def reset_tasks():
     tasks.calls.clear()
     tasks.proceed.clear()
     yield
+    declared.clear()
+    scheduled.clear()
     tasks.proceed.set()
 
 
@@ -319,3 +322,25 @@ def test_record_of_many_failures_is_small_and_a_purge_deletes_records(work, set_
     assert client.command("EXISTS", key)
     client.jobs("default").purge()
     assert not client.command("EXISTS", key)
+
+
+def test_task_has_its_own_retries(work):
+    task_options(retries=2, backoff=Backoff(0))(tasks.fail_until)
+    result = tasks.fail_until.enqueue(9)
+    work()
+    assert (status(result), result.attempts) == ("FAILED", 3)
+    with pytest.raises(Refused, match="no option 'retrys'"):
+        task_options(retrys=1)
+
+
+def test_limit_of_a_task_can_be_added_and_removed_while_jobs_wait(work, set_options):
+    for value in "aaab":
+        tasks.echo.enqueue(value)
+    task_options(rate_limit=RateLimit(1, per=3600, key=lambda value: value))(tasks.echo)
+    set_options(history=1)  # Other options create a new queue object, as a deployment does.
+    work()
+    assert sorted(tasks.calls) == ["a", "b"]
+    declared.clear()
+    set_options(history=2)
+    work()
+    assert sorted(tasks.calls) == list("aaab")

@@ -121,7 +121,7 @@ class _Child:
     async def _execute(self, job: Job) -> Report:
         try:
             body = unpack(job.record)
-            task = self._queue.tasks.find(body.task)
+            task = await self._queue.tasks.load(body.task)
         except Unreadable as error:  # The code on disk changed after the supervisor started.
             return Report(unreadable(error))
         job.name, deadline = task.name, clock() + (task.options.time_limit or math.inf)

@@ -23,6 +23,7 @@ from fencepost.jobs.options import MAX_CONCURRENCY
 from fencepost.jobs.worker.execution import Executor, LocalExecutor
 from fencepost.jobs.worker.loop import WorkerLoop
 from fencepost.jobs.worker.signals import run_event_loop, stop_on_signals
+from fencepost.jobs.worker.slots import SharedSlots
 
 MAX_SILENCE: Final = 10.0
 """Seconds without a poll after which a worker counts as unhealthy."""
@@ -42,11 +43,13 @@ class _Worker:
         grace: Duration,
         name: str | None,
         executor: Executor | None = None,
+        shared: SharedSlots | None = None,
     ) -> None:
         self._queue = queue
         self._concurrency = validate.integer("concurrency", concurrency, 1, MAX_CONCURRENCY)
         self._grace = validate.seconds("grace", grace, 0, 86_400)
         self._executor = executor
+        self._shared = shared
         self.name = name_prefix(
             name or f"{socket.gethostname()}:{os.getpid()}"
         ) + secrets.token_hex(4)
@@ -106,7 +109,9 @@ class _Worker:
     def _create_loop(self, burst: bool) -> WorkerLoop:
         self._check_unused()
         executor = self._executor or LocalExecutor(self._queue.binding, self._concurrency)
-        self._loop = loop = WorkerLoop(self._queue, executor, self.name, self._grace, burst)
+        self._loop = loop = WorkerLoop(
+            self._queue, executor, self.name, self._grace, burst, self._shared
+        )
         if self._stopped:
             loop.stop()
         self._started.set()

@@ -164,7 +164,7 @@ class Attempts:
             if metadata.expires and self._time_left(job, metadata) < 0:
                 outcome = EXPIRED
                 return
-            task = self._tasks.find(body.task)
+            task = self._tasks.by_name.get(body.task) or await self._tasks.load(body.task)
             if not task.is_async and not threading.main_thread().is_alive():
                 # The interpreter is shutting down, and may refuse to start threads.
                 self._reporter.log.warning(

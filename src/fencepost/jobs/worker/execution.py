@@ -49,6 +49,7 @@ class HandlerThreads:
         self._calls = queue.SimpleQueue[_Call | None]()
         self._started = 0
         self._busy = 0
+        self.users = 0
 
     def submit(
         self, function: Callable[[], Any], *, interruptible: bool = False
@@ -68,7 +69,10 @@ class HandlerThreads:
         """Stop an ``interruptible`` call if that is possible, which it is only in a child process."""
 
     def close(self) -> None:
-        """Let each thread exit after its current call."""
+        """Let each thread exit after its current call, unless another executor uses them."""
+        self.users -= 1
+        if self.users > 0:
+            return
         for _ in range(self._started):
             self._calls.put(None)
 
@@ -128,6 +132,7 @@ class LocalExecutor:
         self._hooks = queue.hooks
         self._max_result = queue.options.max_result
         self._threads = threads or HandlerThreads()
+        self._threads.users += 1
         self._pid = forks.pid()
 
     async def start(self, on_capacity: Callable[[], None]) -> None:

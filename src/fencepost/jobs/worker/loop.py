@@ -10,12 +10,10 @@ import asyncio
 import contextlib
 import logging
 import math
-import random
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from typing import Any, Final
 
-from fencepost._core.aio import AsyncPort, clock, new_task
+from fencepost._core.aio import clock, new_task
 from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost._core.script import Call
 from fencepost.errors import ClientClosed, FencepostError, Refused
@@ -25,6 +23,7 @@ from fencepost.jobs.log import log
 from fencepost.jobs.protocol import POLL_INTERVAL, PollOptions, WorkerIdentity
 from fencepost.jobs.scripts import PollResult
 from fencepost.jobs.worker.attempts import Attempts
+from fencepost.jobs.worker.connections import shared_connections
 from fencepost.jobs.worker.execution import Executor
 from fencepost.jobs.worker.isolation import isolation
 from fencepost.jobs.worker.maintenance import Maintenance
@@ -32,8 +31,8 @@ from fencepost.jobs.worker.renewer import Renewer
 from fencepost.jobs.worker.reporting import Reporter
 from fencepost.jobs.worker.scheduler import Scheduler
 from fencepost.jobs.worker.signals import contain_exits
+from fencepost.jobs.worker.slots import SharedSlots
 from fencepost.jobs.worker.sorter import Sorter
-from fencepost.wire.factory import open_async
 
 FINAL_POLL_TIMEOUT: Final = 5.0
 """Seconds after the grace period for interrupted jobs to end and be acknowledged."""
@@ -51,15 +50,22 @@ class WorkerLoop:
     """One run of a worker. Create it on the event loop that will run it.
 
     Args:
-        queue: A sync or async queue. The worker opens its own connections to the queue's server.
+        queue: A sync or async queue. Workers use other connections than the queue's client.
         executor: Runs the handlers.
         name: The worker's unique name.
         grace: Seconds that running jobs get to finish on shutdown.
         burst: Whether to stop as soon as no job is due.
+        shared: A limit on running jobs that the worker shares with others.
     """
 
     def __init__(
-        self, queue: QueueBase, executor: Executor, name: str, grace: float, burst: bool
+        self,
+        queue: QueueBase,
+        executor: Executor,
+        name: str,
+        grace: float,
+        burst: bool,
+        shared: SharedSlots | None = None,
     ) -> None:
         self._queue = queue.binding
         self._tasks = queue.tasks
@@ -76,7 +82,7 @@ class WorkerLoop:
         self._stopping = self._loop.create_future()
         self._forced = self._loop.create_future()
         self._woken = asyncio.Event()
-        self._wants_jobs = asyncio.Event()
+        self._shared = shared
         self._claiming = False
         self._reported_alone = False
         self._reported_abandoned = 0
@@ -121,16 +127,12 @@ class WorkerLoop:
             self._loop.call_soon_threadsafe(request)
 
     async def _start_services(self, stack: contextlib.AsyncExitStack) -> None:
-        client = self._queue.client
-        options = client.wire_options
-        transport = open_async(client.endpoint, options, client.hook)
-        stack.push_async_callback(transport.aclose)
-        self._port = AsyncPort(transport.run, transport.all, transport.server_ms)
-        # BLPOP blocks its connection, so it needs a separate one with a longer timeout.
-        options = replace(options, timeout=options.timeout + POLL_INTERVAL)
-        self._blocking_transport = open_async(client.endpoint, options, client.hook)
-        stack.push_async_callback(self._blocking_transport.aclose)
-        self._renewer = Renewer(self._queue, self._identity, self.attempts)
+        self._connections = await stack.enter_async_context(shared_connections(self._queue.client))
+        self._port = self._connections.port
+        stack.callback(self._connections.unlisten, self.wake)
+        if self._shared:
+            stack.callback(self._shared.withdraw, self)
+        self._renewer = Renewer(self._queue, self._identity, self.attempts, self._connections)
         self._renewer.start()
         self._announce_stop = self._renewer.announce_stop
         stack.push_async_callback(self._close_renewer)
@@ -143,8 +145,9 @@ class WorkerLoop:
         self.maintenance = Maintenance(self._port, self._queue, self._tasks)
         name, max_body = self._identity.name, self._queue.options.max_body
         self._sorter = Sorter(self._port, self._queue.context, self._tasks, name, max_body)
-        steps: dict[str, Callable[[], Awaitable[float | None]]] = {"wakeup": self._wait_for_token}
-        steps |= {"limits": self._sorter.keep_declared}
+        steps: dict[str, Callable[[], Awaitable[float | None]]] = {
+            "limits": self._sorter.keep_declared
+        }
         if not self.burst:
             steps |= {"scheduler": self._scheduler.step, "maintenance": self.maintenance.step}
             steps |= {"sorter": self._sorter.step}
@@ -237,6 +240,8 @@ class WorkerLoop:
             # Set this before reading `isolation`, which other threads change.
             self._claiming = True
             slots = self._free_slots()
+            if self._shared:
+                slots = self._shared.borrow(self, slots)
             self._claiming = slots > 0
             wait = None
             # A busy worker keeps polling to show that it is alive. An exhausted one does not.
@@ -257,7 +262,7 @@ class WorkerLoop:
                 if self.burst and wait != 0 and (slots or attempts.abandoned > MAX_ABANDONED):
                     await self._run_once(self.maintenance.catch_up)
                     return
-            await self._sleep(0 if not slots and self._free_slots() else wait)
+            await self._sleep(0 if not slots and self._may_claim() else wait)
 
     def _awaits_jobs(self) -> bool:
         """Return whether jobs are running. A job past its time limit counts for the grace period."""
@@ -296,8 +301,13 @@ class WorkerLoop:
             self._confirmations.add(task)
             task.add_done_callback(self._confirmations.discard)
             await asyncio.sleep(0)  # The transport then writes before the first job starts.
+        if self._shared:
+            self._shared.release(self)
         for claim in reply.claims:
-            self._renewer.watch(attempts.start(claim, sent))
+            job = attempts.start(claim, sent)
+            self._renewer.watch(job)
+            if self._shared and self._shared.free < 0:  # A poll that failed had lost its slots.
+                job.lose("other queues use all slots")
         return reply
 
     def _poll_options(self, now: float, *, reports_all: bool) -> PollOptions:
@@ -325,6 +335,8 @@ class WorkerLoop:
         )
         if retry:
             self._failures.failed(error)
+        if self._shared:
+            self._shared.withdraw(self)
         return retry
 
     async def _run_once(self, step: Callable[[], Awaitable[object]]) -> None:
@@ -340,27 +352,17 @@ class WorkerLoop:
     async def _sleep(self, until_due: float | None) -> None:
         """Wait for a finished job, a wake-up token, the next due job or the poll interval."""
         seconds = POLL_INTERVAL
-        if self._free_slots():
-            self._wants_jobs.set()
+        if self._may_claim():
+            self._connections.listen(self.wake, self._queue.context.keys.wake)
             seconds = seconds if until_due is None else min(seconds, until_due)
         else:
-            self._wants_jobs.clear()
+            self._connections.unlisten(self.wake)
         if not self.attempts.acks:
             timer = self._loop.call_later(seconds, self.wake)
             try:
                 await self._woken.wait()
             finally:
                 timer.cancel()
-
-    async def _wait_for_token(self) -> float:
-        await self._wants_jobs.wait()
-        key = self._queue.context.keys.wake
-        seconds = f"{POLL_INTERVAL * random.uniform(0.5, 1):.3f}"
-        await self._blocking_transport.run(
-            Call("wake", ("BLPOP", key, seconds), bool, (key,), resend=True)
-        )
-        self.wake()
-        return 0.0
 
     def _stop_if_client_closed(self) -> None:
         """Stop, because every job that uses the closed client would fail until it is dead."""
@@ -379,6 +381,14 @@ class WorkerLoop:
     def exhausted(self) -> bool:
         """Whether abandoned handlers occupy every slot, or no child process is available."""
         return self._usable_slots() <= 0
+
+    @property
+    def occupied(self) -> int:
+        """The number of slots in use."""
+        return self.attempts.occupied
+
+    def _may_claim(self) -> bool:
+        return self._free_slots() > 0 and not (self._shared and self in self._shared.waiting)
 
     def _usable_slots(self) -> int:
         return self._executor.capacity - max(self.attempts.abandoned - MAX_ABANDONED, 0)

@@ -1,4 +1,4 @@
-"""Renew a worker's leases from a thread with its own connection.
+"""Renew a worker's leases from a thread with a separate connection.
 
 Leases therefore survive a handler that blocks the event loop. They expire only if every thread
 stops, as in a paused process or in C code that holds the GIL.
@@ -36,7 +36,7 @@ from fencepost.jobs.verdicts import (
     Verdict,
 )
 from fencepost.jobs.worker.attempts import Attempts
-from fencepost.wire.factory import open_sync
+from fencepost.jobs.worker.connections import Connections
 
 LONG_RUN: Final = 600.0
 """Seconds after which a running job is logged."""
@@ -46,11 +46,16 @@ _MAX_INTERVAL: Final = 0.5
 class Renewer:
     """Renews each running job's lease three times per lease period."""
 
-    def __init__(self, queue: QueueBinding, worker: WorkerIdentity, attempts: Attempts) -> None:
-        client = queue.client
-        self._transport = transport = open_sync(
-            client.endpoint, client.wire_options, client.hook, peers=client.health.peers
-        )
+    def __init__(
+        self,
+        queue: QueueBinding,
+        worker: WorkerIdentity,
+        attempts: Attempts,
+        connections: Connections,
+    ) -> None:
+        self._connections = connections
+        connections.retain_renewals(self)
+        self._transport = transport = connections.renewals
         self._port = SyncPort(transport.run, transport.all, transport.server_ms)
         self._queue = queue.context
         self._hooks = queue.hooks
@@ -89,7 +94,7 @@ class Renewer:
             self._closing = True
             return
         self._thread.close(timeout=5.0)
-        self._transport.close()
+        self._connections.release_renewals(self)
 
     def _step(self) -> float | None:
         attempts = self._attempts
@@ -113,7 +118,7 @@ class Renewer:
         for job in ended:
             self._release(job)
         if self._closing and not attempts.lingering:
-            self._transport.close()
+            self._connections.release_renewals(self)
             return None
         return self._interval
 

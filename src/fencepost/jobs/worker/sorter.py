@@ -54,6 +54,7 @@ class Sorter:
         self._keys = queue.keys
         self._started_us = 0
         self._version = ""
+        self._adopts = tasks.imports_on_demand
         self._changed = self._page_was_full = False
         self._overruled: set[str] = set()
         self.wanted = asyncio.Event()
@@ -61,6 +62,10 @@ class Sorter:
 
     async def declare(self) -> None:
         """Publish the limits of the worker's tasks, and find out which of them rule."""
+        if self._adopts:  # A task whose limit was removed must be declared too.
+            rules = await self._port.run(commands.hgetall(self._keys.rules))
+            await self._tasks.adopt([field[1:] for field in rules if field.startswith("t")])
+            self._adopts = False
         rows = []
         for task in list(self._tasks.by_name.values()):
             rates = [limit for limit in task.limits if limit.prefix[0] == "r"]
@@ -133,6 +138,8 @@ class Sorter:
         for entry, record in page:
             body = unpack_for_display(record)
             task = self._tasks.by_name.get(body.task)
+            if task is None:
+                self._adopts = self._tasks.imports_on_demand
             if body.task in self._overruled:
                 continue
             if task is not None and body.limits and task.has_stamped(body):

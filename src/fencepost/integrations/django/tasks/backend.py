@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import bisect
 import contextlib
-import dataclasses
 import functools
 import json
 import re
 import secrets
+import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, cast
 
@@ -19,9 +20,11 @@ from django import db
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperation
 from django.db import transaction
+from django.utils.module_loading import import_string
 
 from fencepost import Denied, FencepostError, OutcomeUnknown, Refused, Unavailable
 from fencepost._core import validate
+from fencepost._core.aio import call_function
 from fencepost.integrations.django.clients import (
     get_client,
     get_guard,
@@ -37,6 +40,7 @@ from fencepost.integrations.django.tasks.framework import (
     normalize_json,
     signals,
 )
+from fencepost.integrations.django.tasks.options import declared, scheduled
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Record, TaskCall
 from fencepost.integrations.django.tasks.runner import Runner, UnstorableResult, clear_query_log
 from fencepost.jobs import JobFailed, JobHandle, Jobs, JobStatus, Message
@@ -150,11 +154,12 @@ class FencepostBackend(BaseTaskBackend):
         """Register a cron schedule for a task. Applications use ``@cron`` instead."""
         call, tasks = self._call(task, args, kwargs, 0.0), self._tasks(task.queue_name)
         explicit = {key: self.options[key] for key in _TASK_OPTIONS if key in self.options}
-        options = {**tasks.options, **get_client().defaults.of("schedule"), **explicit, **policies}
+        options = tasks.options_of(call.path, {**get_client().defaults.of("schedule"), **explicit})
+        options.pop("overlap_by_arguments", None)
         options |= {"name": name, "priority": _level(call.priority)}
-        limits = dataclasses.replace(tasks.runner.options, retries=options["retries"])
-        runner = dataclasses.replace(tasks.runner, options=limits)
-        tasks.queue.cron(expression, args=[call], **options)(runner.run)
+        runner = tasks.runner(TaskOptions(**options))
+        tasks.queue.cron(expression, args=[call], **options, **policies)(runner.run)
+        scheduled.add(call.path)
 
     def check(self, **kwargs: object) -> list[Any]:
         """Report invalid settings to Django's system checks."""
@@ -170,17 +175,15 @@ class FencepostBackend(BaseTaskBackend):
         client = get_client()
         options = {**_DEFAULTS, **client.defaults.of("task"), **self.options}
         queue_options = {key: options.pop(key) for key in _QUEUE_OPTIONS if key in options}
-        # A task without retries may not be safe to repeat, and postponing it would do that many times.
-        default_wait = _OUTAGE_WAIT if options["retries"] else 0
-        outage_wait = validate.seconds("outage_wait", options.pop("outage_wait", default_wait))
+        outage_wait = None
+        if "outage_wait" in options:
+            outage_wait = validate.seconds("outage_wait", options.pop("outage_wait"))
         # Backends have separate queues, because a worker applies its own backend's options.
         queue = client.jobs(
             name if self.alias == "default" else f"{self.alias}.{name}", **queue_options
         )
         queue.middleware(clear_query_log)
-        options["no_retry_on"] = UnstorableResult
-        runner = Runner(get_guard(), type(self), TaskOptions(**options), outage_wait)
-        queue.tasks = _DjangoTasks(queue, runner, options)
+        queue.tasks = _DjangoTasks(queue, type(self), options, outage_wait)
         return queue
 
     def _tasks(self, queue: str) -> _DjangoTasks:
@@ -247,18 +250,72 @@ class FencepostBackend(BaseTaskBackend):
 class _DjangoTasks(Tasks):
     """Treats every unregistered dotted name as a Django task, because Django has no registry."""
 
-    def __init__(self, queue: Jobs, runner: Runner, options: Mapping[str, Any]) -> None:
+    imports_on_demand = True
+
+    def __init__(
+        self, queue: Jobs, sender: type, options: Mapping[str, Any], outage_wait: float | None
+    ) -> None:
         super().__init__()
-        self.queue, self.runner, self.options = queue, runner, options
+        self.queue = queue
+        self._sender = sender
+        self._guard = get_guard()
+        self._options = options
+        self._outage_wait = outage_wait
+        self._imported: set[str] = set()
         self.job = functools.lru_cache(4096)(self._create)
         self.job("django.task", 0)  # Reject invalid options now.
 
     def find(self, name: str) -> Task[..., Any]:
         return super().find(name) if name in self.by_name or "." not in name else self.job(name, 0)
 
+    async def load(self, name: str) -> Task[..., Any]:
+        # Importing a task declares its options. It may query the database, so it needs a thread.
+        if name not in self._imported and "." in name:
+            try:
+                if not _is_loaded(name):
+                    await asyncio.to_thread(call_function, import_string, name)
+            except Exception:  # The attempt reports the error.
+                return self._create(name, 0)
+            self._imported.add(name)
+        task = self.find(name)
+        if task.has_limits:
+            self.by_name.setdefault(name, task)
+        return task
+
+    async def adopt(self, names: Iterable[str]) -> None:
+        limited = [path for path in list(declared) if self.job(path, 0).has_limits]
+        for name in {*names, *limited} - self.by_name.keys():
+            if "." in name:
+                task = await self.load(name)
+                if name in self._imported:
+                    self.by_name.setdefault(name, task)
+
+    def options_of(self, path: str, defaults: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the backend's options, overridden by ``defaults`` and then by the task's own."""
+        options = {**self._options, **defaults, **declared.get(path, {})}
+        final = options.get("no_retry_on", ())
+        options["no_retry_on"] = (
+            UnstorableResult,
+            *(final if isinstance(final, tuple) else [final]),
+        )
+        return options
+
+    def runner(self, options: TaskOptions) -> Runner:
+        """Return the handler for a task with these options."""
+        outage_wait = self._outage_wait
+        if outage_wait is None:
+            # A task without retries may not be safe to repeat, and postponing it would do that.
+            outage_wait = _OUTAGE_WAIT if options.retries else 0
+        return Runner(self._guard, self._sender, options, outage_wait)
+
     def _create(self, name: str, level: int) -> SyncTask[..., Any]:
-        options = TaskOptions(name=name, priority=level, **self.options)
-        return SyncTask(self.queue, self.runner.run, options, None)
+        options = TaskOptions(name=name, priority=level, **self.options_of(name, {}))
+        return SyncTask(self.queue, self.runner(options).run, options, None)
+
+
+def _is_loaded(path: str) -> bool:
+    module, _, attribute = path.rpartition(".")
+    return attribute in getattr(sys.modules.get(module), "__dict__", ())
 
 
 def _level(priority: int) -> int:

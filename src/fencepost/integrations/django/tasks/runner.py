@@ -31,6 +31,7 @@ from fencepost.jobs import Cancel, Job, Snooze, this_job
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.record import UnknownTask
 from fencepost.jobs.worker.outcome import format_traceback, will_retry
+from fencepost.jobs.worker.time_limits import Interrupted, time_limit_error
 from fencepost.observe import OnceAMinute
 
 log = logging.getLogger("fencepost.django")
@@ -77,7 +78,7 @@ class Runner:
         result = record.result("RUNNING")
         signals.task_started.send_robust(self.sender, task_result=result)
         try:
-            value = _call(result)
+            value = _call(result, self.options)
         except Snooze:
             self._save(record, attempt, UNFINISHED_TTL)
             raise
@@ -138,9 +139,12 @@ def _require_known(call: TaskCall) -> None:
         raise UnknownTask(f"this worker cannot run the task {call.path!r}: {error}") from error
 
 
-def _call(result: Any) -> str:
+def _call(result: Any, options: TaskOptions) -> str:
     context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
-    value = result.task.call(*context, *result.args, **result.kwargs)
+    try:
+        value = result.task.call(*context, *result.args, **result.kwargs)
+    except Interrupted as error:
+        raise time_limit_error(options, error.__traceback__) from None
     try:
         return json.dumps(normalize_json(value))
     except Exception as error:

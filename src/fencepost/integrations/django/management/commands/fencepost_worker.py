@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import json
 import os
 import signal
 import sys
 import threading
 from argparse import ArgumentParser
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from django.conf import settings
@@ -19,7 +21,9 @@ from django.utils.module_loading import autodiscover_modules
 
 from fencepost.errors import FencepostError
 from fencepost.integrations.django.clients import project_settings
-from fencepost.jobs import Jobs, Worker
+from fencepost.jobs.base import QueueBase
+from fencepost.jobs.service import AnyRelay, ServiceOptions, WorkerService, exit_now, parse_size
+from fencepost.jobs.worker.signals import run_event_loop
 
 
 class Command(BaseCommand):
@@ -30,24 +34,35 @@ class Command(BaseCommand):
         "SIGTERM and Ctrl-C stop it gracefully, and a second Ctrl-C stops it at once."
     )
 
+    _exit_code = 0
+
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Declare the command's options."""
         add = parser.add_argument
         add("--backend", help="An alias in TASKS (default: every fencepost backend).")
         add("--queue", action="append", help="A queue to serve; repeatable (default: all QUEUES).")
-        add("--concurrency", type=int, default=10, help="Threads per queue (default: 10).")
+        add("--concurrency", type=int, help="Threads per queue (default: 10).")
+        add("--total-concurrency", type=int, help="Tasks to run at once in all queues together.")
+        add("--processes", type=int, help="Run tasks in this many child processes per queue.")
+        add("--max-jobs", type=int, help="Replace a child after this many tasks.")
+        add("--max-memory", help="Replace a child that uses more than this, such as 500M.")
+        add(
+            "--keep-subprocesses", action="store_true", help="Let a task's subprocesses outlive it."
+        )
+        add("--name", help="Name of the workers (default: host:pid).")
         add("--grace", type=float, default=20, help="Seconds to finish on shutdown (default: 20).")
         add("--burst", action="store_true", help="Exit as soon as no task is due.")
         add("--reload", action="store_true", help="Restart when the code changes (development).")
 
     def handle(self, *args: str, **options: Any) -> None:
         """Work until a signal arrives or, with ``--burst``, until nothing is due."""
+        service = WorkerService(_service_options(options))
         if not options["reload"]:
-            self._run(options, _Shutdown())
+            self._run(options, service)
         elif options["burst"]:
             raise CommandError("--reload cannot be combined with --burst")
         else:
-            self._run_with_reloader(options)
+            self._run_with_reloader(options, service)
 
     def execute(self, *args: str, **options: Any) -> Any:
         """With ``--reload``, postpone the system checks, so that a typo does not end the command."""
@@ -55,31 +70,33 @@ class Command(BaseCommand):
         options["skip_checks"] |= options["reload"]
         return super().execute(*args, **options)
 
-    def _run_with_reloader(self, options: dict[str, Any]) -> None:
-        shutdown, running = _Shutdown(), threading.Lock()
+    def _run_with_reloader(self, options: dict[str, Any], service: WorkerService) -> None:
+        running = threading.Lock()
 
         def run() -> None:
             with running:
                 if options["check_later"]:
                     self.check()
-                self._run(options, shutdown)
+                self._run(options, service)
 
         try:
             autoreload.run_with_reloader(run)
         finally:  # The reloader exits to restart, so let the running tasks finish first.
             code = getattr(sys.exception(), "code", 0)
-            shutdown.exit_code = code if isinstance(code, int) else 0
-            shutdown.request()
+            self._exit_code = code if isinstance(code, int) else 0
+            service.stop()
             running.acquire()
 
-    def _run(self, options: dict[str, Any], shutdown: _Shutdown) -> None:
+    def _run(self, options: dict[str, Any], service: WorkerService) -> None:
         autodiscover_modules("tasks")  # These modules may register schedules and middleware.
         try:
-            self._work(_queues(options["backend"], options["queue"] or []), options, shutdown)
-        except (FencepostError, ImproperlyConfigured) as error:
+            self._work(_queues(options["backend"], options["queue"] or []), options, service)
+        except (FencepostError, ChildProcessError, ImproperlyConfigured) as error:
             raise CommandError(str(error)) from error
 
-    def _work(self, queues: list[Jobs], options: dict[str, Any], shutdown: _Shutdown) -> None:
+    def _work(
+        self, queues: dict[QueueBase, list[str]], options: dict[str, Any], service: WorkerService
+    ) -> None:
         config = project_settings()
         services = [f"queue {queue.name}" for queue in queues]
         services += ["the outbox"] if config.get("OUTBOX") else []
@@ -87,49 +104,64 @@ class Command(BaseCommand):
         if not services:
             raise CommandError("nothing to run; configure TASKS, or OUTBOX or LIKES in FENCEPOST")
         with contextlib.ExitStack() as stack:
-            shutdown.handle_signals(stack)
+            _handle_signals(stack, service)
             _start_flushers(stack)
             if options["verbosity"]:
                 self.stdout.write(f"Serving {', '.join(services)}")
                 self.stdout.flush()
-            if options["burst"]:
-                _drain_outbox()
-                # A task may have enqueued others, through the outbox or on a finished queue.
-                while _run_workers(queues, options, shutdown) and not shutdown.requested.is_set():
-                    _drain_outbox()
-            else:
-                _start_relay(stack)
-                _run_workers(queues, options, shutdown)
-                if not queues:
-                    shutdown.requested.wait()
-        if shutdown.requested.is_set() and any(worker.abandoned for worker in shutdown.workers):
-            self.stderr.write("Exiting with unfinished tasks; another worker will run them again.")
+            served = threading.Event()
+            # The calling thread may have an event loop or a transaction of its own.
+            thread = ThreadPoolExecutor(1, "fencepost-worker")
+            run = thread.submit(run_event_loop, _serve(service, queues, _relays(), served))
+            thread.shutdown(wait=False)
+            served.wait()  # Closing the event loop may take forever, if a coroutine hangs.
+        if service.stopping and service.abandoned:
             self.stdout.flush()
-            os._exit(shutdown.exit_code)  # A normal exit could wait for their threads.
+            exit_now(self._exit_code, "another worker will run their tasks again")
+        service.keep_process()
+        run.result()
 
 
-class _Shutdown:
-    """Passes a stop request to every worker."""
-
-    def __init__(self) -> None:
-        self.requested = threading.Event()
-        self.exit_code = 0
-        self.workers: list[Worker] = []
-
-    def request(self, number: int = signal.SIGTERM, _frame: object = None) -> None:
-        force = self.requested.is_set() and number == signal.SIGINT
-        self.requested.set()
-        for worker in self.workers:
-            worker.stop(force)
-
-    def handle_signals(self, stack: contextlib.ExitStack) -> None:
-        if threading.current_thread() is threading.main_thread():
-            for number in (signal.SIGTERM, signal.SIGINT):
-                stack.callback(signal.signal, number, signal.signal(number, self.request))
+async def _serve(
+    service: WorkerService,
+    queues: dict[QueueBase, list[str]],
+    relays: list[AnyRelay],
+    served: threading.Event,
+) -> None:
+    try:
+        await service.run(queues, relays)
+        # A task may have enqueued others, through the outbox or on a finished queue.
+        while service.options.burst and not service.stopping:
+            if not any(worker.counts["begun"] for worker in service.workers):
+                break
+            await service.run(queues, relays)
+    finally:
+        served.set()
 
 
-def _queues(alias: str | None, names: list[str]) -> list[Jobs]:
-    """Return the selected queues. A backend with empty ``QUEUES`` accepts any name."""
+def _service_options(options: dict[str, Any]) -> ServiceOptions:
+    flags = {field.name: options[field.name] for field in dataclasses.fields(ServiceOptions)}
+    if flags["processes"] and not os.environ.get("DJANGO_SETTINGS_MODULE"):
+        raise CommandError("--processes needs DJANGO_SETTINGS_MODULE, which each child imports")
+    try:
+        if flags["max_memory"] is not None:
+            flags["max_memory"] = parse_size(str(flags["max_memory"]))
+        return ServiceOptions(**flags)
+    except FencepostError as error:
+        raise CommandError(str(error)) from error
+
+
+def _handle_signals(stack: contextlib.ExitStack, service: WorkerService) -> None:
+    def stop(number: int, _frame: object) -> None:
+        service.stop(force=service.stopping and number == signal.SIGINT)
+
+    if threading.current_thread() is threading.main_thread():
+        for number in (signal.SIGTERM, signal.SIGINT):
+            stack.callback(signal.signal, number, signal.signal(number, stop))
+
+
+def _queues(alias: str | None, names: list[str]) -> dict[QueueBase, list[str]]:
+    """Return the selected queues and the arguments of their children. Empty ``QUEUES`` allow any."""
     backends = []
     if getattr(settings, "TASKS", None):  # Otherwise no task framework needs to be installed.
         from fencepost.integrations.django.tasks import FencepostBackend, framework
@@ -149,27 +181,8 @@ def _queues(alias: str | None, names: list[str]) -> list[Jobs]:
     ]
     if unknown := set(names) - {name for _, name in selected}:
         raise CommandError(f"unknown queue {min(unknown)!r}; add it to QUEUES in TASKS")
-    return [backend.queue(name) for backend, name in selected]
-
-
-def _run_workers(queues: list[Jobs], options: dict[str, Any], shutdown: _Shutdown) -> int:
-    """Run one worker per queue, and return their number of attempts. One failure stops them all."""
-    workers = shutdown.workers = [
-        queue.worker(concurrency=options["concurrency"], grace=options["grace"]) for queue in queues
-    ]
-    if not workers or shutdown.requested.is_set():
-        return 0
-    with ThreadPoolExecutor(len(workers), "fencepost-worker") as threads:
-        runs = [
-            threads.submit(worker.run, burst=options["burst"], signals=False) for worker in workers
-        ]
-        try:
-            for run in as_completed(runs):
-                run.result()
-        except BaseException:
-            shutdown.request()
-            raise
-    return sum(worker.counts["begun"] for worker in workers)
+    child = ["-m", "fencepost.integrations.django.worker_child", json.dumps(sys.path, default=str)]
+    return {backend.queue(name): [*child, backend.alias, name] for backend, name in selected}
 
 
 # The following functions import SQL support on demand, because the sql extra is optional.
@@ -182,19 +195,9 @@ def _start_flushers(stack: contextlib.ExitStack) -> None:
         stack.enter_context(get_likes(name).flusher())
 
 
-def _start_relay(stack: contextlib.ExitStack) -> None:
-    if project_settings().get("OUTBOX"):
-        from fencepost.integrations.django import outbox
+def _relays() -> list[AnyRelay]:
+    if not project_settings().get("OUTBOX"):
+        return []
+    from fencepost.integrations.django import outbox
 
-        relay = outbox.relay()
-        stack.enter_context(ThreadPoolExecutor(1, "fencepost-relay")).submit(relay.run)
-        stack.callback(relay.stop)
-
-
-def _drain_outbox() -> None:
-    if project_settings().get("OUTBOX"):
-        from fencepost.integrations.django import outbox
-
-        relay = outbox.relay()
-        while relay.once():
-            pass
+    return [outbox.relay()]

@@ -1,0 +1,73 @@
+"""Give one Django task other options than its backend has."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Callable
+from typing import Any, Final, TypedDict, TypeVar, Unpack
+
+from fencepost._core.validate import Duration, Key
+from fencepost.errors import Refused
+from fencepost.integrations.django.tasks.framework import base
+from fencepost.integrations.django.tasks.records import TaskCall
+from fencepost.jobs import Backoff, ConcurrencyLimit, RateLimit, TaskOptions
+from fencepost.jobs.options import ExceptionTypes
+
+T = TypeVar("T")
+declared: Final[dict[str, dict[str, Any]]] = {}
+"""The options of each task that has its own, by the task's path."""
+scheduled: Final[set[str]] = set()
+"""The paths of the tasks that have a schedule."""
+
+
+class OwnOptions(TypedDict, total=False):
+    """The ``TaskOptions`` that one Django task can set."""
+
+    retries: int
+    backoff: Backoff
+    retry_on: ExceptionTypes
+    no_retry_on: ExceptionTypes
+    time_limit: Duration | None
+    wait_on_timeout: bool
+    expires: Duration | None
+    lease: Duration
+    crashes: int
+    result_ttl: Duration
+    concurrency: int | ConcurrencyLimit | None
+    rate_limit: RateLimit | None
+
+
+def task_options(**options: Unpack[OwnOptions]) -> Callable[[T], T]:
+    """Return a decorator that sets a task's own options. Put it directly above ``@task``.
+
+    The task is returned unchanged, and other backends ignore the options. The ``key`` of a limit
+    receives the task's arguments.
+
+    Raises:
+        Refused: An option is invalid, or the decorator is in the wrong place.
+    """
+    if unknown := options.keys() - OwnOptions.__optional_keys__:
+        known = ", ".join(sorted(OwnOptions.__optional_keys__))
+        raise Refused(f"a Django task has no option {min(unknown)!r}; choose from {known}")
+    TaskOptions(**options)
+    own: dict[str, Any] = dict(options)
+    for name, limit in options.items():
+        if isinstance(limit, ConcurrencyLimit | RateLimit) and limit.key:
+            own[name] = dataclasses.replace(limit, key=_key_of_call(limit.key))
+
+    def decorate(task: Any) -> Any:
+        if not isinstance(task, base.Task) or task.module_path in scheduled:
+            raise Refused(f"@task_options must be above @task and below @cron, got {task!r}")
+        declared[task.module_path] = own
+        return task
+
+    return decorate
+
+
+def _key_of_call(key: Callable[..., Key]) -> Callable[[TaskCall], Key]:
+    def key_of_call(call: TaskCall) -> Key:
+        args, kwargs = json.loads(call.arguments)
+        return key(*args, **kwargs)
+
+    return key_of_call

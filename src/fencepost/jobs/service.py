@@ -1,0 +1,172 @@
+"""A worker process, which ``fencepost jobs work`` and Django's ``fencepost_worker`` both run."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from typing import Final, NoReturn, Protocol
+
+from fencepost._core import option
+from fencepost._core.option import Seconds
+from fencepost.errors import Refused
+from fencepost.jobs.base import QueueBase
+from fencepost.jobs.hooks import call_sync_or_async
+from fencepost.jobs.options import MAX_CONCURRENCY
+from fencepost.jobs.pool.supervisor import MetricsSink, ProcessPool
+from fencepost.jobs.worker.api import AsyncWorker
+from fencepost.jobs.worker.execution import Executor, HandlerThreads, LocalExecutor
+from fencepost.jobs.worker.slots import SharedSlots
+
+_FORCED_EXIT_DELAY: Final = 3.0
+_GRACEFUL_EXIT_DELAY: Final = 60.0
+
+
+def parse_size(text: str) -> int:
+    """Convert a size such as ``500M`` to bytes. A number without a unit is in MiB."""
+    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?(?:([KMG])I?B?)?", text.upper())
+    if match is None or not float(match[1]):
+        raise Refused(f"{text!r} is not a size such as 500M or 2G")
+    return int(float(match[1]) * {"K": 2**10, "M": 2**20, "G": 2**30}[match[2] or "M"])
+
+
+@option.group
+class ServiceOptions:
+    """The flags that both commands have. Their help texts describe them."""
+
+    concurrency: int | None = option.integer(None, minimum=1, maximum=MAX_CONCURRENCY)
+    total_concurrency: int | None = option.integer(None, minimum=1, maximum=MAX_CONCURRENCY)
+    processes: int | None = option.integer(None, minimum=1, maximum=MAX_CONCURRENCY)
+    max_jobs: int | None = option.integer(None, minimum=1)
+    max_memory: int | None = None
+    keep_subprocesses: bool = False
+    grace: Seconds = option.seconds(20.0, minimum=0, maximum=86_400)
+    name: str | None = None
+    burst: bool = False
+
+    def __post_init__(self) -> None:
+        if (self.max_jobs or self.max_memory) and not self.processes:
+            raise Refused("--max-jobs and --max-memory require --processes")
+
+
+class AnyRelay(Protocol):
+    """A sync or async outbox relay."""
+
+    def once(self) -> object:
+        """Deliver one batch."""
+
+    def run(self) -> object:
+        """Deliver rows until the relay is stopped."""
+
+    def stop(self) -> None:
+        """Make ``run`` return."""
+
+
+class WorkerService:
+    """Runs the workers of several queues, and outbox relays, on one event loop."""
+
+    def __init__(self, options: ServiceOptions) -> None:
+        self.options = options
+        self.workers: list[AsyncWorker] = []
+        self.stopping = False
+        self._watchdogs: list[threading.Timer] = []
+
+    @property
+    def abandoned(self) -> int:
+        """The number of handlers that are still running without a slot."""
+        return sum(worker.abandoned for worker in self.workers)
+
+    async def run(
+        self,
+        queues: Mapping[QueueBase, Sequence[str]],
+        relays: Sequence[AnyRelay],
+        metrics: MetricsSink | None = None,
+    ) -> None:
+        """Work until ``stop`` is called, or in a burst until nothing is due. One failure stops all.
+
+        Args:
+            queues: Each queue, with the interpreter's arguments for a child process that serves it.
+            relays: The relays to run.
+            metrics: Receives the metrics of child processes.
+        """
+        self.workers = self._create_workers(queues, metrics)
+        if self.options.burst:
+            for relay in relays:
+                while await call_sync_or_async(relay.once):
+                    pass
+            relays = ()
+        try:
+            if not self.stopping:
+                await self._run_until_stopped(relays)
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    def stop(self, force: bool = False) -> None:
+        """Stop the workers from any thread, and end the process if that takes too long."""
+        self.stopping = True
+        for worker in self.workers:
+            worker.stop(force)
+        # A handler or a hook that blocks the event loop must not prevent the exit.
+        delay = _FORCED_EXIT_DELAY if force else self.options.grace + _GRACEFUL_EXIT_DELAY
+        watchdog = threading.Timer(delay, exit_now, (1, "the shutdown timed out"))
+        watchdog.daemon = True
+        watchdog.start()
+        self._watchdogs.append(watchdog)
+
+    def keep_process(self) -> None:
+        """Let the process continue after a completed shutdown."""
+        for watchdog in self._watchdogs:
+            watchdog.cancel()
+
+    def _create_workers(
+        self, queues: Mapping[QueueBase, Sequence[str]], metrics: MetricsSink | None
+    ) -> list[AsyncWorker]:
+        options = self.options
+        slots = options.concurrency or options.total_concurrency or 10
+        shared = SharedSlots(options.total_concurrency) if options.total_concurrency else None
+        threads = HandlerThreads()
+        workers = []
+        for queue, child_arguments in queues.items():
+            executor: Executor
+            if options.processes:
+                executor = ProcessPool(
+                    [sys.executable, *child_arguments],
+                    options.processes,
+                    options.max_jobs,
+                    options.max_memory,
+                    keep_subprocesses=options.keep_subprocesses,
+                    metrics=metrics,
+                )
+            else:
+                executor = LocalExecutor(queue.binding, slots, threads)
+            workers.append(AsyncWorker(queue, slots, options.grace, options.name, executor, shared))
+        return workers
+
+    async def _run_until_stopped(self, relays: Sequence[AnyRelay]) -> None:
+        burst = self.options.burst
+        async with asyncio.TaskGroup() as group:
+            for relay in relays:
+                group.create_task(call_sync_or_async(relay.run))
+            runs = [
+                group.create_task(worker.run(burst=burst, signals=False)) for worker in self.workers
+            ]
+            try:
+                if runs:
+                    await asyncio.wait(runs)
+                while not (runs or burst or self.stopping):  # noqa: ASYNC110 - Any thread may stop it.
+                    await asyncio.sleep(0.1)
+            finally:
+                for relay in relays:
+                    relay.stop()
+
+
+def exit_now(status: int, reason: str) -> NoReturn:
+    """Exit without waiting for the handlers that are still running."""
+    try:
+        sys.stderr.write(f"exiting with running handlers: {reason}\n")
+        sys.stderr.flush()
+    finally:
+        os._exit(status)
