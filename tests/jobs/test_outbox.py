@@ -312,6 +312,8 @@ class Dying:
 
     def __init__(self, client: Client, step: str) -> None:
         self.components = client.components
+        self.defaults = client.defaults
+        self.now = client.port.now
         self.namespace, self._port, self._step = client.namespace, client.port, step
         self.location, self.lock = client.location, client.lock
 
@@ -333,18 +335,25 @@ class Dying:
 
 
 @pytest.mark.parametrize(
-    ("step", "added"),
-    [("time", 0), ("read", 0), ("relay", 0), ("delete", 1), ("expire_rows", 1)],
+    ("step", "added", "window"),
+    [
+        ("time", 0, 30),
+        ("read", 0, 30),
+        ("relay", 0, 30),
+        ("mark", 1, 30),
+        ("delete", 1, 0),
+        ("expire_rows", 1, 0),
+    ],
 )
 @dialect_independent
 def test_relay_that_dies_between_two_steps(
-    step: str, added: int, engine: Engine, client: Client, mail: Mail
+    step: str, added: int, window: int, engine: Engine, client: Client, mail: Mail
 ) -> None:
     """The job finishes before the next relay runs, and must not be added again."""
     with engine.begin() as connection:
         add(connection, mail.welcome, 1)
     with pytest.raises(Death):
-        Relay(Dying(client, step), engine).once()  # type: ignore[arg-type]
+        Relay(Dying(client, step), engine, confirm_after=window).once()  # type: ignore[arg-type]
     assert mail.work() == [1] * added
     Relay(client, engine).once()
     assert mail.work() == [1]
@@ -611,7 +620,7 @@ def charged(engine: Engine) -> int:
 
 
 def interleave(relay: Relay, step: str, action: Callable[[], Any]) -> Relay:
-    """Make the relay run ``action`` after it has read its rows, or before it deletes them."""
+    """Make the relay run ``action`` after it has read its rows, or before it changes them."""
     original = getattr(relay._store, step)
 
     def read(*args):
@@ -619,22 +628,24 @@ def interleave(relay: Relay, step: str, action: Callable[[], Any]) -> Relay:
         action()
         return rows
 
-    def delete(rows):
+    def change(rows):
         action()
-        original(rows)
+        return original(rows)
 
-    setattr(relay._store, step, {"read": read, "delete": delete}[step])
+    setattr(relay._store, step, read if step == "read" else change)
     return relay
 
 
-@pytest.mark.parametrize("step", ["read", "delete"])
+@pytest.mark.parametrize("step", ["read", "mark", "delete"])
 def test_slow_relay_does_not_delete_a_newer_row(engine, client, mail, step) -> None:
     def overtake():
-        Relay(client, engine).once()
+        Relay(client, engine, confirm_after=0).once()
         _commit(engine, mail, 2)
 
     _commit(engine, mail, 1)
-    interleave(Relay(client, engine), step, overtake).once()
+    interleave(
+        Relay(client, engine, confirm_after=0 if step == "delete" else 30), step, overtake
+    ).once()
     assert Relay(client, engine).once() == 1
     assert sorted(mail.work()) == [1, 2]
 
@@ -715,7 +726,7 @@ def test_cancel_of_a_finished_job_whose_row_remains_is_gone(engine, client, mail
     with engine.begin() as connection:
         id = add(connection, mail.welcome, 1)
     with pytest.raises(Death):
-        Relay(Dying(client, "delete"), engine).once()
+        Relay(Dying(client, "mark"), engine).once()
     assert mail.work() == [1]
     assert mail.jobs.handle(id).cancel() == Relay(client, engine).cancel(mail.jobs, id) == "gone"
 
