@@ -27,6 +27,7 @@ from fencepost._core import commands
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.forks import PerProcess
+from fencepost._core.outage import Fallback, fallback_of
 from fencepost._core.script import Call
 from fencepost._core.sync import SyncPort
 from fencepost.errors import Denied, FencepostError, OutcomeUnknown, Unavailable
@@ -35,7 +36,7 @@ from fencepost.wire import failures
 from fencepost.wire.endpoint import Endpoint, endpoint_for_key, one_key_per_primary
 from fencepost.wire.options import WireOptions
 from fencepost.wire.owed import Entries, Owed
-from fencepost.wire.retry import Fallback, blame_server, fallback_of
+from fencepost.wire.retry import blame_server
 from fencepost.wire.sharing import Peers
 from fencepost.wire.transport import Transport
 

@@ -7,12 +7,13 @@ claim that nothing was, so the call ends with that attempt's ``OutcomeUnknown``.
 
 from __future__ import annotations
 
-from contextvars import ContextVar
 from enum import Enum, auto
 from time import monotonic
 from typing import Any, Final
 
 from fencepost._core.backoff import Backoff, jitter
+from fencepost._core.outage import Fallback, fallback_of
+from fencepost._core.outage import with_fallback as with_fallback
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import (
     ClientClosed,
@@ -22,7 +23,6 @@ from fencepost.errors import (
     Overloaded,
     Refused,
     ScriptMissing,
-    ServerError,
     Unavailable,
 )
 from fencepost.wire import resp
@@ -33,64 +33,11 @@ MIN_ATTEMPT_SECONDS: Final = 0.01
 _DEFERRABLE_PAUSE: Final = 0.1  # The longest pause, so that a call notices a restart in time.
 
 
-class Fallback(Enum):
-    """When the sender of a call stops waiting for a server that is down."""
-
-    NEVER = auto()
-    AT_ONCE = auto()
-    AFTER_GRACE = auto()
-
-
-_fallback: Final = ContextVar("fencepost_fallback", default=Fallback.NEVER)
-
-
-class with_fallback:
-    """Make the calls of this block fail at once if their server is down.
-
-    Do not run the user's code in the block, because its calls may have no fallback.
-    """
-
-    __slots__ = ("_token",)
-    _when = Fallback.AT_ONCE
-
-    def __enter__(self) -> None:
-        self._token = _fallback.set(self._when)
-
-    def __exit__(self, *exception: object) -> None:
-        _fallback.reset(self._token)
-
-
-class deferrable(with_fallback):
-    """Make the calls of this block wait only until an outage has lasted for ``Health.grace``.
-
-    This suits a change that is owed if it fails. Its process may end before the server returns, so
-    it waits out a short restart. In a long outage, it fails at once.
-    """
-
-    __slots__ = ()
-    _when = Fallback.AFTER_GRACE
-
-
-def fallback_of(call: Call[Any]) -> Fallback:
-    """Return the fallback of the enclosing block, or else that of the call."""
-    when = _fallback.get()
-    return Fallback.AT_ONCE if when is Fallback.NEVER and call.fallback else when
-
-
 def is_outage(error: FencepostError) -> bool:
     """Return whether the failure of one attempt shows that the server can serve no call."""
     if type(error) is resp.NotReady:
         return error.code != "TRYAGAIN"  # That concerns only the keys of a migrating slot.
     return type(error) in (Unavailable, Denied)
-
-
-def is_temporary(error: BaseException) -> bool:
-    """Return whether a failed change can succeed later, without a change to the configuration."""
-    if isinstance(error, ServerError):  # A hosted server replies with errors while over its quota.
-        return error.code not in ("NOPERM", "NOAUTH", "WRONGTYPE")
-    if isinstance(error, ClientClosed | Denied):
-        return False
-    return isinstance(error, Unavailable | OutcomeUnknown | Overloaded)
 
 
 def blame_server(error: FencepostError) -> FencepostError:

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from fencepost._core import validate
+from fencepost._core.outage import IndependentSteps, deferrable, is_temporary
 from fencepost._core.port import Port
 from fencepost._core.validate import Key
 from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
@@ -36,8 +37,7 @@ from fencepost.errors import (
     Refused,
 )
 from fencepost.wire.owed import Entries
-from fencepost.wire.partial import IndependentSteps
-from fencepost.wire.retry import deferrable, from_server, is_temporary
+from fencepost.wire.retry import from_server
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -16,12 +16,12 @@ from typing import Any, Final
 
 from fencepost._core import commands
 from fencepost._core.keys import CacheKeys, escape, unescape
+from fencepost._core.outage import IndependentSteps
 from fencepost._core.port import Port
 from fencepost.cache.format import MAX_VALUE_OFFSET, Unreadable, decode_metadata
 from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext
 from fencepost.cache.protocol.write import expire_tags, invalidation
 from fencepost.errors import ServerError
-from fencepost.wire.partial import IndependentSteps
 
 SCANS: Final = ("[lw]", "v")
 """The key suffixes of each scan: leases and write intents, then entries."""

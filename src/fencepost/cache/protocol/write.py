@@ -23,6 +23,7 @@ from typing import Any, Final
 from fencepost._core import commands
 from fencepost._core.iterables import batches
 from fencepost._core.keys import CacheKeys
+from fencepost._core.outage import IndependentSteps, deferrable, is_temporary
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.cache.arguments import DEFAULT_READ, ReadOptions, check_header_size
@@ -33,8 +34,6 @@ from fencepost.cache.protocol.lookup import GONE, Result, lookup
 from fencepost.cache.protocol.publish import Candidate, tag_versions
 from fencepost.cache.scripts import Invalidated, Older, Published, Touched
 from fencepost.errors import FencepostError, RefreshRejected, Refused
-from fencepost.wire.partial import IndependentSteps
-from fencepost.wire.retry import deferrable, is_temporary
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from typing import Any
 from fencepost._core import commands
 from fencepost._core.iterables import batches
 from fencepost._core.keys import user_of
+from fencepost._core.outage import deferrable, is_temporary
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError, Refused
 from fencepost.journal.protocol import TRANSIENT_ERRORS, all_dirty
@@ -25,7 +26,6 @@ from fencepost.likes.protocol import layout, lifecycle
 from fencepost.likes.store import MAX_DEAD_LETTERS
 from fencepost.wire.health import Health
 from fencepost.wire.owed import Entries, Owed
-from fencepost.wire.retry import deferrable, is_temporary
 
 log = logging.getLogger("fencepost.likes")
 

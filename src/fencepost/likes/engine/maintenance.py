@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from fencepost._core import validate
+from fencepost._core.outage import deferrable, is_temporary
 from fencepost._core.port import Port
 from fencepost._core.text import brief
 from fencepost.errors import (
@@ -23,7 +24,6 @@ from fencepost.likes.store import DeadLetter, Id
 from fencepost.likes.sweep.record import CacheUsage, read_usage
 from fencepost.wire.health import Health
 from fencepost.wire.owed import Owed
-from fencepost.wire.retry import deferrable, is_temporary
 
 log = logging.getLogger("fencepost.likes")
 

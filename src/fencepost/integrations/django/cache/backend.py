@@ -13,6 +13,7 @@ from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.core.exceptions import SynchronousOnlyOperation
 
+from fencepost._core.outage import deferrable
 from fencepost.cache.protocol.context import Loader
 from fencepost.errors import Refused
 from fencepost.integrations.django import errors, transactions
@@ -21,7 +22,6 @@ from fencepost.integrations.django.cache.base import SERVER_FAILURES, Timeout
 from fencepost.integrations.django.cache.extras import ContainerMethods, ExtraMethods
 from fencepost.integrations.django.cache.protocol import MISSING, Expiry
 from fencepost.port import Cancelled, Port, run_sync
-from fencepost.wire.retry import deferrable
 
 # Any other default may contain a lazy queryset, so storing it counts as a load.
 _CONSTANTS: Final = (str, bytes, int, float, type(None))

@@ -23,13 +23,13 @@ from django.core.cache.backends.base import (
 from django.core.exceptions import SynchronousOnlyOperation
 
 from fencepost._core import forks
+from fencepost._core.outage import deferrable
 from fencepost.errors import OutcomeUnknown, Overloaded, ServerError, Unavailable
 from fencepost.integrations.django.cache import missed, options
 from fencepost.integrations.django.cache.protocol import Expiry
 from fencepost.integrations.django.cache.sessions import create_session
 from fencepost.observe import OnceAMinute
 from fencepost.port import run_sync
-from fencepost.wire.retry import deferrable
 
 T = TypeVar("T")
 F = TypeVar("F")

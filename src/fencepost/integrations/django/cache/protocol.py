@@ -27,6 +27,7 @@ from importlib.resources import files
 from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 from fencepost._core.iterables import batches
+from fencepost._core.outage import IndependentSteps, with_fallback
 from fencepost.cache.protocol.handoff import Handoff
 from fencepost.cache.protocol.lease import SHARED_LOADS
 from fencepost.cache.protocol.view_check import Arrival
@@ -36,8 +37,6 @@ from fencepost.integrations.django.cache import changes, serializer
 from fencepost.integrations.django.cache.changes import REMEMBER_MS
 from fencepost.observe import log
 from fencepost.port import Call, Cancelled, Port, command, script
-from fencepost.wire.partial import IndependentSteps
-from fencepost.wire.retry import with_fallback
 
 T = TypeVar("T")
 Expiry: TypeAlias = int | Literal["never"]

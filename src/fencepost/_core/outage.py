@@ -1,0 +1,119 @@
+"""How a caller wants its calls to behave while a server is down. The transports apply it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator
+from contextvars import ContextVar
+from enum import Enum, auto
+from typing import Any, Final, Self
+
+from fencepost._core.commands import Scan
+from fencepost._core.port import Port
+from fencepost._core.script import Call
+from fencepost.errors import (
+    ClientClosed,
+    Denied,
+    FencepostError,
+    OutcomeUnknown,
+    Overloaded,
+    ServerError,
+    Unavailable,
+)
+
+
+class Fallback(Enum):
+    """When the sender of a call stops waiting for a server that is down."""
+
+    NEVER = auto()
+    AT_ONCE = auto()
+    AFTER_GRACE = auto()
+
+
+_fallback: Final = ContextVar("fencepost_fallback", default=Fallback.NEVER)
+
+
+class with_fallback:
+    """Make the calls of this block fail at once if their server is down.
+
+    Do not run the user's code in the block, because its calls may have no fallback.
+    """
+
+    __slots__ = ("_token",)
+    _when = Fallback.AT_ONCE
+
+    def __enter__(self) -> None:
+        self._token = _fallback.set(self._when)
+
+    def __exit__(self, *exception: object) -> None:
+        _fallback.reset(self._token)
+
+
+class deferrable(with_fallback):
+    """Make the calls of this block wait only until an outage has lasted for ``Health.grace``.
+
+    This suits a change that is owed if it fails. Its process may end before the server returns, so
+    it waits out a short restart. In a long outage, it fails at once.
+    """
+
+    __slots__ = ()
+    _when = Fallback.AFTER_GRACE
+
+
+def fallback_of(call: Call[Any]) -> Fallback:
+    """Return the fallback of the enclosing block, or else that of the call."""
+    when = _fallback.get()
+    return Fallback.AT_ONCE if when is Fallback.NEVER and call.fallback else when
+
+
+def is_temporary(error: BaseException) -> bool:
+    """Return whether a failed change can succeed later, without a change to the configuration."""
+    if isinstance(error, ServerError):  # A hosted server replies with errors while over its quota.
+        return error.code not in ("NOPERM", "NOAUTH", "WRONGTYPE")
+    if isinstance(error, ClientClosed | Denied):
+        return False
+    return isinstance(error, Unavailable | OutcomeUnknown | Overloaded)
+
+
+class IndependentSteps:
+    """A block whose steps all run. It raises their first server failure at its end.
+
+    It lets a removal reach the healthy nodes of a cluster although another node has failed.
+    The order of the steps holds only if none fails, so the caller must repeat a failed block.
+    """
+
+    def __init__(self) -> None:
+        self.failure: FencepostError | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        if error is None and self.failure is not None:
+            raise self.failure
+
+    @contextlib.contextmanager
+    def step(self) -> Iterator[None]:
+        """Run one step. After a failure, it does not wait again for a server that is down."""
+        try:
+            with contextlib.nullcontext() if self.failure is None else with_fallback():
+                yield
+        except FencepostError as error:
+            if not is_temporary(error):
+                raise
+            self.failure = self.failure or error
+
+    async def scan(
+        self, io: Port, pattern: str, count: int, visit: Callable[[list[bytes]], Awaitable[None]]
+    ) -> None:
+        """Pass each page of matching keys to ``visit``, and skip the nodes that fail."""
+        cursor = 0
+        while True:
+            call = Scan(cursor, pattern, count)
+            following = None
+            with self.step():
+                following, page = await io.run(call)
+                await visit(page)
+            cursor = call.next_node if following is None else int(following)
+            if cursor == 0:
+                return
