@@ -509,7 +509,7 @@ async def test_failed_commit_reports_that_the_cache_has_the_change(
 
 async def test_unknown_durability_is_rejected(client: AsyncClient, engine: Engine) -> None:
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=ONE_SHARD)
-    for invalid in ("", "must_commit", None, "Committed"):
+    for invalid in ("", "must_commit", 1, "Committed"):
         with pytest.raises(Refused, match="durability"):
             await likes.set(1, "u", liked=True, durability=invalid)  # type: ignore[arg-type]
     assert not (await likes.status(1, "u")).liked
