@@ -16,6 +16,7 @@ from fencepost._core.port import run_sync
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, Likes, Page, SqlLikes
 from fencepost.likes.protocol.lists import hint
+from support.defaults import original_defaults
 from support.worlds.likes import NEVER, TABLES, activities, likes_table, open_database
 
 ITEMS = range(1, 13)
@@ -99,6 +100,7 @@ def test_liked_by_looks_up_all_hints_in_one_query(likes: Likes, engine: Engine) 
     assert len(selects) == 3, selects
 
 
+@original_defaults
 def test_control_liked_by_without_hints_needs_a_flush(client: Client, likes: Likes) -> None:
     plain = client.likes(
         "lists", store=likes._store, options=LikeOptions(shards=4, flush_delay=NEVER)
@@ -203,6 +205,7 @@ def test_forgotten_user_disappears_from_all_lists(likes: Likes, engine: Engine) 
         assert {row.user_id for row in connection.execute(select(likes_table))} == {"bob"}
 
 
+@original_defaults
 def test_liked_by_finds_pending_likes_without_hints(client: Client, likes: Likes) -> None:
     options = LikeOptions(shards=4, flush_delay=NEVER)
     plain = client.likes("lists", store=likes._store, options=options)
