@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+from itertools import dropwhile
 from typing import Any
 
 from django.apps import apps
@@ -17,9 +18,8 @@ from fencepost.integrations.django.apps import FencepostConfig, tables_are_curre
 
 def _replaced_command() -> Any:
     """Return the command that Django would run without this one. Another app may define it."""
-    configs = list(apps.get_app_configs())
-    position = [config.name for config in configs].index(FencepostConfig.name)
-    for config in configs[position + 1 :]:
+    configs = dropwhile(lambda config: config.name != FencepostConfig.name, apps.get_app_configs())
+    for config in list(configs)[1:]:
         if "migrate" in find_commands(os.path.join(config.path, "management")):
             return type(load_command_class(config.name, "migrate"))
     return type(load_command_class("django.core", "migrate"))
