@@ -2,8 +2,8 @@
 
     @option.group
     class PoolOptions:
-        size: int = option.integer(8, 1, 100)
-        timeout: Seconds = option.seconds(2.0, 0.001, 3600)
+        size: int = option.integer(8, minimum=1, maximum=100)
+        timeout: Seconds = option.seconds(2.0, minimum=0.001, maximum=3600)
         budget: Seconds = option.alias("timeout")
 
 An option that the caller did not pass follows those that they did. A static method

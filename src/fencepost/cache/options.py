@@ -113,30 +113,32 @@ class CacheOptions:
         Refused: An option is invalid.
     """
 
-    ttl: Seconds = option.seconds(60.0, 0.001, MAX_SECONDS)
-    stale: Seconds = option.seconds(0.0, 0, MAX_SECONDS)
-    negative_ttl: OptionalSeconds = option.seconds(5.0, 0.001, MAX_SECONDS, optional=True)
-    jitter: float = option.number(0.0, 0, 1)
-    beta: float = option.number(1.0, 0, 100)
-    lease: Seconds = option.seconds(5.0, 0.001, MAX_SECONDS)
-    load_timeout: Seconds = option.seconds(30.0, 0.001, MAX_SECONDS)
-    soft_limit: Seconds = option.seconds(0.0, 0, MAX_SECONDS)
-    error_ttl: Seconds = option.seconds(0.0, 0, MAX_SECONDS)
-    wait: OptionalSeconds = option.seconds(10.0, 0, MAX_SECONDS, optional=True)
+    ttl: Seconds = option.seconds(60.0, minimum=0.001, maximum=MAX_SECONDS)
+    stale: Seconds = option.seconds(0.0, minimum=0, maximum=MAX_SECONDS)
+    negative_ttl: OptionalSeconds = option.seconds(
+        5.0, minimum=0.001, maximum=MAX_SECONDS, optional=True
+    )
+    jitter: float = option.number(0.0, minimum=0, maximum=1)
+    beta: float = option.number(1.0, minimum=0, maximum=100)
+    lease: Seconds = option.seconds(5.0, minimum=0.001, maximum=MAX_SECONDS)
+    load_timeout: Seconds = option.seconds(30.0, minimum=0.001, maximum=MAX_SECONDS)
+    soft_limit: Seconds = option.seconds(0.0, minimum=0, maximum=MAX_SECONDS)
+    error_ttl: Seconds = option.seconds(0.0, minimum=0, maximum=MAX_SECONDS)
+    wait: OptionalSeconds = option.seconds(10.0, minimum=0, maximum=MAX_SECONDS, optional=True)
     on_timeout: OnTimeout = option.choice("raise", get_args(OnTimeout))
     on_rejected: OnRejected = option.choice("reread", get_args(OnRejected))
     on_down: OnDown = option.choice("load", get_args(OnDown))
     retry_invalidations: bool = option.choice(False)
     writes_on_down: WritesOnDown = option.choice("raise", get_args(WritesOnDown))
     keep_types: bool = option.choice(False)
-    max_loads: int = option.integer(64, 1, 100_000)
-    max_loads_total: int | None = option.integer(None, 1, 100_000)
-    max_queue: int = option.integer(10_000, 1, 100_000)
+    max_loads: int = option.integer(64, minimum=1, maximum=100_000)
+    max_loads_total: int | None = option.integer(None, minimum=1, maximum=100_000)
+    max_queue: int = option.integer(10_000, minimum=1, maximum=100_000)
     coalesce: Coalesce = option.choice("fleet", get_args(Coalesce))
-    remember: Seconds = option.seconds(DEFAULT_REMEMBER, 0.001, MAX_SECONDS)
-    intent: Seconds = option.seconds(10.0, 0.001, MAX_SECONDS)
-    rounds: int = option.integer(3, 1, 100_000)
-    shards: int = option.integer(0, 0, 999)
+    remember: Seconds = option.seconds(DEFAULT_REMEMBER, minimum=0.001, maximum=MAX_SECONDS)
+    intent: Seconds = option.seconds(10.0, minimum=0.001, maximum=MAX_SECONDS)
+    rounds: int = option.integer(3, minimum=1, maximum=100_000)
+    shards: int = option.integer(0, minimum=0, maximum=999)
     near: NearOptions | None = None
     hot: HotOptions | None = None
     load_limit: Seconds = option.alias("load_timeout")
@@ -191,9 +193,9 @@ class NearOptions:
         Refused: An option is invalid.
     """
 
-    maxsize: int = option.integer(10_000, 1)
-    max_bytes: int | None = option.integer(None, 1)
-    ttl: Seconds = option.seconds(5.0, 0.001, 3600)
+    maxsize: int = option.integer(10_000, minimum=1)
+    max_bytes: int | None = option.integer(None, minimum=1)
+    ttl: Seconds = option.seconds(5.0, minimum=0.001, maximum=3600)
     policy: PolicyName = option.choice("s3fifo", POLICIES)
     values: Literal["copied", "shared"] = option.choice("copied", ("copied", "shared"))
 
@@ -221,10 +223,10 @@ class HotOptions:
     """
 
     near: NearOptions | None = field(default_factory=lambda: NearOptions(maxsize=1_000))
-    copies: int = option.integer(0, 0, 64)
-    copies_ttl: Seconds = option.seconds(3.0, 0.1, 3600)
-    replica_lag: OptionalSeconds = option.seconds(None, 0.1, 3600)
-    read_share: float = option.number(0.8, 0, 1)
+    copies: int = option.integer(0, minimum=0, maximum=64)
+    copies_ttl: Seconds = option.seconds(3.0, minimum=0.1, maximum=3600)
+    replica_lag: OptionalSeconds = option.seconds(None, minimum=0.1, maximum=3600)
+    read_share: float = option.number(0.8, minimum=0, maximum=1)
 
     @staticmethod
     def _follow(draft: option.Draft) -> None:
@@ -288,15 +290,15 @@ class BehindOptions:
         Refused: An option is invalid.
     """
 
-    flush_delay: Seconds = option.seconds(0.25, 0, MAX_SECONDS)
-    claim_time: Seconds = option.seconds(10.0, 0.001, MAX_SECONDS)
-    batch_items: int = option.integer(100, 1, 1_000)
-    max_age_dirty: Seconds = option.seconds(300.0, 0.001, MAX_SECONDS)
-    max_dirty: int = option.integer(100_000, 1, 100_000_000)
-    tries: int = option.integer(5, 1, 1_000)
-    max_aside: int = option.integer(1_000, 0, 100_000)
-    rounds: int = option.integer(16, 4, 10_000)
-    max_dead_letters: int | None = option.integer(None, 0, 100_000)
+    flush_delay: Seconds = option.seconds(0.25, minimum=0, maximum=MAX_SECONDS)
+    claim_time: Seconds = option.seconds(10.0, minimum=0.001, maximum=MAX_SECONDS)
+    batch_items: int = option.integer(100, minimum=1, maximum=1_000)
+    max_age_dirty: Seconds = option.seconds(300.0, minimum=0.001, maximum=MAX_SECONDS)
+    max_dirty: int = option.integer(100_000, minimum=1, maximum=100_000_000)
+    tries: int = option.integer(5, minimum=1, maximum=1_000)
+    max_aside: int = option.integer(1_000, minimum=0, maximum=100_000)
+    rounds: int = option.integer(16, minimum=4, maximum=10_000)
+    max_dead_letters: int | None = option.integer(None, minimum=0, maximum=100_000)
     pause_when_idle: bool | None = option.choice(None)
 
     @property

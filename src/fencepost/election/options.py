@@ -51,10 +51,10 @@ class ElectionOptions:
         Refused: An option is invalid.
     """
 
-    ttl: Seconds = option.seconds(DEFAULT_TTL, MIN_TTL, MAX_TTL)
-    renew_deadline: Seconds = option.seconds(10.0, 0, MAX_TTL)
-    retry: Seconds = option.seconds(2.0, 0, MAX_TTL)
-    drain: Seconds = option.seconds(5.0, 0, MAX_TTL)
+    ttl: Seconds = option.seconds(DEFAULT_TTL, minimum=MIN_TTL, maximum=MAX_TTL)
+    renew_deadline: Seconds = option.seconds(10.0, minimum=0, maximum=MAX_TTL)
+    retry: Seconds = option.seconds(2.0, minimum=0, maximum=MAX_TTL)
+    drain: Seconds = option.seconds(5.0, minimum=0, maximum=MAX_TTL)
     identity: str | None = None
     metadata: Converted[Mapping[str, str], Mapping[str, str] | None] = option.checked(
         None, _mapping

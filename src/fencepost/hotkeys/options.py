@@ -40,14 +40,14 @@ class HotKeysOptions:
         Refused: An option is invalid.
     """
 
-    every: int = option.integer(32, 1, 10_000)
-    counters: int = option.integer(512, 16, 65_536)
-    rows: int = option.integer(32, 1, 256)
-    interval: Seconds = option.seconds(1.0, 0.1, 60)
-    enter: float = option.number(1_000.0, 1, _MAX_RATE)
-    leave: float = option.number(500.0, 0, _MAX_RATE)
+    every: int = option.integer(32, minimum=1, maximum=10_000)
+    counters: int = option.integer(512, minimum=16, maximum=65_536)
+    rows: int = option.integer(32, minimum=1, maximum=256)
+    interval: Seconds = option.seconds(1.0, minimum=0.1, maximum=60)
+    enter: float = option.number(1_000.0, minimum=1, maximum=_MAX_RATE)
+    leave: float = option.number(500.0, minimum=0, maximum=_MAX_RATE)
     names: Names = option.choice("plain", get_args(Names))
-    prefix: int = option.integer(8, 0, 64)
+    prefix: int = option.integer(8, minimum=0, maximum=64)
     secret: str = field(default="", repr=False)
 
     @staticmethod

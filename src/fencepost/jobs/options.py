@@ -126,18 +126,18 @@ class TaskOptions:
     """
 
     name: str | None = option.checked(None, check_name)
-    retries: int = option.integer(3, 0, 1_000_000)
+    retries: int = option.integer(3, minimum=0, maximum=1_000_000)
     backoff: Backoff = Backoff()
     retry_on: ExceptionTypes = option.checked(BaseException, _exception_types)
     no_retry_on: ExceptionTypes = option.checked((), _exception_types)
-    lease: Seconds = option.seconds(20.0, MIN_LEASE, MAX_LEASE)
-    time_limit: OptionalSeconds = option.seconds(None, 0.001, MAX_DELAY)
-    expires: OptionalSeconds = option.seconds(None, 0.001, MAX_DELAY)
-    crashes: int = option.integer(3, 1, 1000)
-    priority: int = option.integer(5, 0, 9)
+    lease: Seconds = option.seconds(20.0, minimum=MIN_LEASE, maximum=MAX_LEASE)
+    time_limit: OptionalSeconds = option.seconds(None, minimum=0.001, maximum=MAX_DELAY)
+    expires: OptionalSeconds = option.seconds(None, minimum=0.001, maximum=MAX_DELAY)
+    crashes: int = option.integer(3, minimum=1, maximum=1000)
+    priority: int = option.integer(5, minimum=0, maximum=9)
     unique: str | Duration | None = option.checked(None, _unique)
-    debounce: OptionalSeconds = option.seconds(None, 0.001, MAX_DELAY)
-    result_ttl: Seconds = option.seconds(600.0, 0, MAX_DELAY)
+    debounce: OptionalSeconds = option.seconds(None, minimum=0.001, maximum=MAX_DELAY)
+    result_ttl: Seconds = option.seconds(600.0, minimum=0, maximum=MAX_DELAY)
     concurrency: int | ConcurrencyLimit | None = None
     rate_limit: RateLimit | None = None
     ignore_fields: Collection[str] = option.checked((), _field_names)
@@ -225,13 +225,13 @@ class QueueOptions:
             declares.
     """
 
-    limit: int = option.integer(0, 0, 1_000_000)
-    history: int = option.integer(0, 0, 1_000_000)
-    max_body: int = option.integer(64 * 1024, 16, MAX_PAYLOAD)
-    max_result: int = option.integer(64 * 1024, 16, MAX_PAYLOAD)
-    max_dead: int | None = option.integer(None, 1)
-    dead_ttl: OptionalSeconds = option.seconds(None, 0.001, MAX_DELAY)
-    deploy_wait: OptionalSeconds = option.seconds(None, 0, MAX_DELAY)
+    limit: int = option.integer(0, minimum=0, maximum=1_000_000)
+    history: int = option.integer(0, minimum=0, maximum=1_000_000)
+    max_body: int = option.integer(64 * 1024, minimum=16, maximum=MAX_PAYLOAD)
+    max_result: int = option.integer(64 * 1024, minimum=16, maximum=MAX_PAYLOAD)
+    max_dead: int | None = option.integer(None, minimum=1)
+    dead_ttl: OptionalSeconds = option.seconds(None, minimum=0.001, maximum=MAX_DELAY)
+    deploy_wait: OptionalSeconds = option.seconds(None, minimum=0, maximum=MAX_DELAY)
 
 
 class QueueKwargs(TypedDict, total=False):

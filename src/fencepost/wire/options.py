@@ -23,12 +23,12 @@ class WireOptions:
         Refused: A value is invalid.
     """
 
-    timeout: Seconds = option.seconds(2.0, 0.001, MAX_SECONDS)
-    reconnect_timeout: Seconds = option.seconds(MAX_SECONDS, 0.001, MAX_SECONDS)
-    health: Seconds = option.seconds(15.0, 0.001, MAX_SECONDS)
-    max_requests: int = option.integer(32_768, 1)
-    max_bytes: int = option.integer(64 * 1024 * 1024, 1)
-    max_connections: int = option.integer(64, 1)
+    timeout: Seconds = option.seconds(2.0, minimum=0.001, maximum=MAX_SECONDS)
+    reconnect_timeout: Seconds = option.seconds(MAX_SECONDS, minimum=0.001, maximum=MAX_SECONDS)
+    health: Seconds = option.seconds(15.0, minimum=0.001, maximum=MAX_SECONDS)
+    max_requests: int = option.integer(32_768, minimum=1)
+    max_bytes: int = option.integer(64 * 1024 * 1024, minimum=1)
+    max_connections: int = option.integer(64, minimum=1)
     eviction_check: EvictionCheck = option.choice("warn", get_args(EvictionCheck))
     budget: Seconds = option.alias("timeout")
 
