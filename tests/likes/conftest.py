@@ -79,6 +79,12 @@ def emptied_database(request, reused_engines):
 
 
 @pytest.fixture
+def no_background_loads(monkeypatch):
+    """Start no load thread. It could outlive a database that is closed before its client."""
+    monkeypatch.setattr("fencepost.likes.engine.source.SqlReads._start_loader", lambda _: None)
+
+
+@pytest.fixture
 def make_lab(server_url: str, namespace: str, tmp_path: Path) -> Iterator[LabMaker]:
     """Makes labs with options, scripts or a store of their own."""
     with lab_maker(server_url, namespace, tmp_path) as make:

@@ -17,6 +17,7 @@ from fencepost.likes.store import Change, ItemBatch, ShardId
 from support.servers.databases import async_url
 from support.worlds.likes import NEVER
 
+pytestmark = pytest.mark.usefixtures("no_background_loads")
 SHARD = ShardId("likes:x", 0, 1)
 OLD = datetime.datetime(2020, 1, 1)
 SERVERS = [pytest.param(name, marks=pytest.mark.extended) for name in ("mariadb", "mysql")]

@@ -19,6 +19,7 @@ from fencepost.likes.protocol.lists import hint
 from support.defaults import original_defaults
 from support.worlds.likes import NEVER, TABLES, activities, likes_table, open_database
 
+pytestmark = pytest.mark.usefixtures("no_background_loads")
 ITEMS = range(1, 13)
 # For tests of code that runs before or without a list query.
 only_sqlite = pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
