@@ -18,7 +18,7 @@ from click.testing import CliRunner, Result
 from fencepost import Client
 from fencepost._core.keys import job_keys
 from fencepost.cli import main
-from fencepost.jobs import RateLimit
+from fencepost.jobs import Backoff, RateLimit
 from fencepost.jobs.protocol import WorkerIdentity
 from support.until import until_sync
 from support.worlds.jobs import QueueDriver
@@ -351,3 +351,17 @@ def test_output_has_no_control_characters_and_json_has_real_values(run: Any, mai
         assert "[2J" in output
         assert output.replace("\n", "").isprintable()
     assert json.loads(run("show", "ma:il", done.id, json=True).output)["outcome"] == {"total": 3}
+
+
+def test_retry_all_runs_the_jobs_that_wait_for_a_retry(client, run):
+    queue = client.jobs("q")
+    divisors = [0, 1]
+    job = queue.job(name="divide", backoff=Backoff(3600, cap=3600))(
+        lambda: 1 / divisors.pop(0)
+    ).send()
+    queue.worker().run(burst=True, signals=False)
+    assert run("retry", "q").exit_code == 2
+    assert run("retry", "q", "--task", "other").output == "0 ready\n"
+    assert run("retry", "q", "--all").output == "1 ready\n"
+    queue.worker().run(burst=True, signals=False)
+    assert job.result() == 1

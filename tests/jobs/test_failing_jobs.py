@@ -216,3 +216,18 @@ with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     assert site.queue.retry_now() == 1
     subprocess.run(command, env=release_env(PREVIOUS_RELEASE), check=True)
     assert (failed.result(), site.report().retrying) == (0, 0)
+
+
+@pytest.mark.extended
+def test_sender_of_the_previous_release_loses_no_job_behind_a_retry(client, server_url):
+    site = Site(client, **KEYED, debounce=1)
+    site.advance(5)
+    program = f"""
+from fencepost import Client
+with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
+    job = client.jobs("q").job(name="save", key=lambda version: "document", debounce=1)
+    job(lambda version: None).send(1)
+"""
+    subprocess.run([sys.executable, "-c", program], env=release_env(PREVIOUS_RELEASE), check=True)
+    site.advance(hours=1)
+    assert site.effects == [1]
