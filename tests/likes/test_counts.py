@@ -8,6 +8,7 @@ from sqlalchemy.dialects import mysql
 
 from fencepost import Client, Refused
 from fencepost.likes import SqlLikes
+from support.defaults import original_defaults
 
 OLD = datetime.datetime(2020, 1, 1)
 UNSIGNED = sa.Integer().with_variant(mysql.INTEGER(unsigned=True), "mysql")
@@ -69,6 +70,7 @@ def assert_only_expected_edits(likes, engine, preserve, caplog):
     ("preserve", "onupdate"),
     [(True, sa.func.now()), (False, datetime.datetime.now), (None, sa.func.now())],
 )
+@original_defaults
 def test_onupdate_follows_the_option(client, engine, preserve, onupdate, caplog):
     column = sa.Column("updated_at", sa.DateTime, default=OLD, onupdate=onupdate)
     likes = client.likes("posts", store=create_store(engine, column, preserve_onupdate=preserve))
@@ -80,6 +82,7 @@ def test_onupdate_follows_the_option(client, engine, preserve, onupdate, caplog)
     "engine", ["mariadb", pytest.param("mysql", marks=pytest.mark.extended)], indirect=True
 )
 @pytest.mark.parametrize("preserve", [True, None])
+@original_defaults
 def test_undeclared_mysql_on_update_follows_the_option(client, engine, preserve, caplog):
     store = create_store(engine, preserve_onupdate=preserve)
     run(engine, f"ALTER TABLE posts ADD updated_at DATETIME DEFAULT '{OLD}' ON UPDATE NOW()")

@@ -45,8 +45,7 @@ def patient(monkeypatch):
 
 def start(stack, source):
     stats = stack.enter_context(source.flusher(drain=0))
-    passes = stats.passes
-    until_sync(lambda: stats.passes > passes + 1)
+    until_sync(lambda: stats.passes > 1)  # The second pass follows the subscription.
     return stats
 
 

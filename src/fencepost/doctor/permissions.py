@@ -25,7 +25,7 @@ PACKAGES: Final = {
     "cache": (("cache", "write-behind"), ("journal",), "GET MGET HLEN HSCAN PTTL ZSCAN"),
     "likes": (("likes",), ("journal",), "HKEYS HRANDFIELD MGET PTTL SET ZREMRANGEBYSCORE ZSCAN"),
     "lock": (("locks", "elections"), (), "GET"),
-    "jobs": (("jobs",), (), "BLPOP EXISTS LRANGE ZCOUNT ZMSCORE ZREVRANGE"),
+    "jobs": (("jobs",), (), "BLPOP EXISTS LRANGE PEXPIRE ZCOUNT ZMSCORE ZREVRANGE"),
     "hotkeys": (("hotkeys",), (), "GET"),
 }
 #: Features work without these commands, at the stated cost. INFO has a check of its own.

@@ -870,6 +870,9 @@ MUTANTS = [
 # Conditions that need no mutant, by reason. Each is a script and a part of a line.
 
 NO_GUARD = {
+    "wakes a flusher, which would also find the change by polling": [
+        ("set", "if not commits_itself then wake"),
+    ],
     "formats a reply or supplies a default value": [
         ("ack", "failure = reason.err or reason"),
         ("ack", "return failure and"),
