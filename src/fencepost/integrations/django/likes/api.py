@@ -53,8 +53,17 @@ class ModelLikes(Likes):
         store: ModelStore,
         options: LikeOptions | None = None,
     ) -> None:
-        engine = LikeEngine.for_threads(client, name, store, options, AtomicBlock(store))
+        self.caller = AtomicBlock(store)
+        engine = LikeEngine.for_threads(client, name, store, options, self.caller)
         LikesBase.__init__(self, engine)
+
+    def blocked_likes_of(self, user: Any, saved: Iterable[Any]) -> int | None:
+        """Count a user's likes if removing them could wait for the caller. Otherwise return None.
+
+        ``saved`` are the items of the user's rows.
+        """
+        in_transaction = self._engine.transaction
+        return None if in_transaction is None else in_transaction.blocked_likes_of(user, saved)
 
     @cached_property
     def _ids(self) -> Arguments:
@@ -164,10 +173,9 @@ class ModelLikes(Likes):
         store = self._store
         schema = store.schema
         user = store.user_id(store.user_key(self._ids.user(user)))
-        caller = self._engine.transaction
-        if caller is None or not store.in_transaction():
+        if not store.in_transaction():
             return super().forget_user(user)
-        removed = caller.blocked_likes_of(user, schema.item_ids(schema.likes(users=[user])))
+        removed = self.blocked_likes_of(user, schema.item_ids(schema.likes(users=[user])))
         if removed is None:
             return super().forget_user(user)
         saved = like_deletions.lock_liked_items(schema, [user])
