@@ -588,7 +588,7 @@ async def test_likes_are_shown_as_unknown_while_redis_is_down(
             assert failed.status_code == 503
             assert failed.headers["content-type"].startswith("text/html")
             assert "unavailable" in failed.text
-            pulse = await page.get("/pulse", params={"seen": "12.1.1"}, headers=HTMX)
+            pulse = await page.get("/pulse", params={"seen": "12.9.9"}, headers=HTMX)
             assert pulse.status_code == 200  # SQL answers, perhaps without the pending like.
 
 

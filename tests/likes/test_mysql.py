@@ -42,7 +42,9 @@ def make_store(engine, item=sa.Integer, user=VARCHAR, at=sa.DateTime, ids=(1, 2)
     metadata.create_all(engine)
     with engine.begin() as connection:
         connection.execute(posts.insert(), [{"id": id_} for id_ in ids])
-    store = SqlLikes(engine, item=posts.c.id, count=posts.c.total, likes=rows)
+    store = SqlLikes(
+        engine, item=posts.c.id, count=posts.c.total, likes=rows, preserve_onupdate=True
+    )
     store.create_tables()
     store.raise_epoch(SHARD, 0, 1)
     return store
