@@ -17,7 +17,7 @@ async def test_loader_that_blocks_its_loop_is_cached(server_url, namespace, defa
         cache = client.cache("reports", lease=LEASE, beta=0)
 
         async def load():
-            time.sleep(LEASE + 0.2)
+            time.sleep(LEASE + 0.2)  # The block must outlast the lease.
             return 42
 
         async def quick():

@@ -135,7 +135,7 @@ from fencepost.integrations.django.tasks import task_options
 @task_options(time_limit=1)
 @task
 def hang():
-    time.sleep(600)
+    time.sleep(600)  # The task hangs until its worker ends it.
 """
     (tmp_path / "web.py").write_text(WEB + hang)
     assert start("-c", "import web; web.hang.enqueue()").wait(100) == 0
