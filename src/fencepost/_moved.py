@@ -33,6 +33,8 @@ MOVED_MODULES: Final = {
     "fencepost.likes.flush": "fencepost.likes.protocol.flush",
     "fencepost.likes.lists": "fencepost.likes.protocol.lists",
     "fencepost.likes.protocol.compare": "fencepost.likes.protocol.audit",
+    "fencepost.likes.protocol.likers": "fencepost.likes.protocol.load_buckets",
+    "fencepost.likes.protocol.requests": "fencepost.likes.protocol.remote_replay",
     "fencepost.likes.transactions": "fencepost.likes.engine.transactions",
     "fencepost.lock.api": "fencepost.lock.mutex",
     "fencepost.lock.gates": "fencepost.lock.fenced",

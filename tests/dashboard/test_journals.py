@@ -10,7 +10,7 @@ from fencepost._core.keys import like_shard
 from fencepost._core.port import run_sync
 from fencepost.dashboard import pages
 from fencepost.dashboard.queries.dead_letters import read_likes
-from fencepost.likes.protocol import requests
+from fencepost.likes.protocol import remote_replay
 from support.until import until_sync
 from support.worlds.rejections import Rejections
 
@@ -56,7 +56,7 @@ async def test_invalid_or_forbidden_discard_changes_nothing(visit, rejections, k
 
 
 async def test_request_is_withdrawn_without_a_flusher(visit, client, rejections, monkeypatch):
-    monkeypatch.setattr(requests, "TIMEOUT", 0.1)
+    monkeypatch.setattr(remote_replay, "TIMEOUT", 0.1)
     rejections.reject("likes", "bob")
     path = "/actions/discard-dead-letters?kind=likes&name=posts&all=1"
     response = await visit(actions=True).post(path, headers=ORIGIN)
@@ -74,15 +74,15 @@ def test_only_the_right_flusher_runs_a_request_before_its_deadline(
                 raise SystemExit
             return getattr(client.port, name)
 
-    monkeypatch.setattr(requests, "TIMEOUT", timeout)
+    monkeypatch.setattr(remote_replay, "TIMEOUT", timeout)
     rejections.reject("likes", "bob")
     rejections.write("likes", "cy")
     first = like_shard(client.namespace, "posts", 0)
     with pytest.raises(SystemExit):
-        run_sync(requests.send(DyingPort(), first, "discard", None))
+        run_sync(remote_replay.send(DyingPort(), first, "discard", None))
     with closing(Rejections(client, tmp_path / "other.db")) as other, pytest.raises(ConfigMismatch):
-        run_sync(requests.serve(client.port, other.likes._shards))
-    run_sync(requests.serve(client.port, rejections.likes._shards))
+        run_sync(remote_replay.serve(client.port, other.likes._shards))
+    run_sync(remote_replay.serve(client.port, rejections.likes._shards))
     assert len(rejections.likes.dead_letters()) == left
 
 

@@ -39,7 +39,7 @@ from fencepost.likes.protocol.durable import (
     set_all,
     set_committed,
 )
-from fencepost.likes.protocol.likers import Sizes
+from fencepost.likes.protocol.load_buckets import Sizes
 from fencepost.likes.protocol.state import LikeResult
 from fencepost.likes.store import Committed, ItemBatch, ShardId
 from fencepost.wire.handshake import ServerInfo

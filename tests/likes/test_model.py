@@ -28,7 +28,7 @@ from sqlalchemy import create_engine
 
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.likes import SqlLikes
-from fencepost.likes.protocol.likers import Sizes
+from fencepost.likes.protocol.load_buckets import Sizes
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from likes.races.schedules import BEGIN_DIRTY, FILL_DIRTY, LOGGING, REPLAY

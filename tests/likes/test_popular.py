@@ -12,9 +12,9 @@ import sqlalchemy
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused, Unavailable
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, budget, loader
-from fencepost.likes.protocol import likers as loads
-from fencepost.likes.protocol.likers import Sizes
+from fencepost.likes.protocol import load_buckets as loads
 from fencepost.likes.protocol.load import load_many
+from fencepost.likes.protocol.load_buckets import Sizes
 from fencepost.likes.protocol.shard import LoadRequest
 from fencepost.likes.protocol.state import send_changes
 from fencepost.likes.scripts import SCRIPTS

@@ -20,7 +20,7 @@ from fencepost.dashboard.queries.queues import queue_context
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.jobs import protocol
 from fencepost.jobs.task import stored_id
-from fencepost.likes.protocol.requests import Action, send
+from fencepost.likes.protocol.remote_replay import Action, send
 
 log: Final = logging.getLogger("fencepost.dashboard")
 

@@ -29,8 +29,8 @@ from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.budget import MemoryBudget
 from fencepost.likes.protocol.layout import read_buckets, read_heads
-from fencepost.likes.protocol.likers import load_likers
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
+from fencepost.likes.protocol.load_buckets import load_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows
 from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard, shard_of
 from fencepost.likes.sweep.record import ask_for_room, read_progress

@@ -22,8 +22,8 @@ from fencepost.likes.protocol import audit, committer, durable, lifecycle, misse
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.cached import CacheReader
 from fencepost.likes.protocol.flush import acknowledge
-from fencepost.likes.protocol.likers import Sizes, load_likers
 from fencepost.likes.protocol.load import load_many
+from fencepost.likes.protocol.load_buckets import Sizes, load_likers
 from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.rows import RowQuery
 from fencepost.likes.protocol.shard import LoadRequest, Masks

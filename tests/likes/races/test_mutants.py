@@ -15,7 +15,7 @@ import pytest
 
 from fencepost.likes import SqlLikes
 from fencepost.likes.protocol import lifecycle
-from fencepost.likes.protocol.likers import Sizes
+from fencepost.likes.protocol.load_buckets import Sizes
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from likes.races import schedules
 from likes.races.schedules import (

@@ -10,7 +10,7 @@ import pytest
 
 from fencepost.likes import SqlLikes
 from fencepost.likes.protocol.layout import interpret, parse_head, viewer_of
-from fencepost.likes.protocol.likers import Sizes
+from fencepost.likes.protocol.load_buckets import Sizes
 from fencepost.likes.protocol.state import LikeStatus
 from likes.races.common_design import CommonDesign
 from likes.races.common_variants import CommonVariant

@@ -39,7 +39,7 @@ from fencepost.journal.protocol import read_due
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.layout import Head, parse_head, read_buckets
-from fencepost.likes.protocol.likers import SIZES, Sizes
+from fencepost.likes.protocol.load_buckets import SIZES, Sizes
 from fencepost.likes.protocol.shard import LoadRequest
 from fencepost.likes.protocol.state import FlushReport, LikeStatus, Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Scripts

@@ -16,7 +16,7 @@ from fencepost.dashboard.queries.cache import DEFAULT_REMEMBER, cache_context
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.protocol.marks import Mark, read_marks
-from fencepost.likes.protocol.requests import Action
+from fencepost.likes.protocol.remote_replay import Action
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import Waits
 from fencepost.likes.protocol import committer, marks
 from fencepost.likes.protocol.flush import FlushReport, flush_items
-from fencepost.likes.protocol.requests import requests_key, serve
+from fencepost.likes.protocol.remote_replay import requests_key, serve
 from fencepost.sql.owner import allows_background_work
 from fencepost.wire.retry import with_fallback
 
@@ -32,7 +32,7 @@ class Flushing:
     Attributes:
         shards: The shards for flushes, which leave a locked item out instead of waiting.
         shares_commits: Whether the store can save several shards in one transaction.
-        stats: What this process has flushed.
+        stats: The totals of this process's flushes.
         pressure: This process's view of the backlog.
         throttle: Delays likes while a busy flusher is behind.
         flushers: Starts and stops the flushers.

@@ -31,7 +31,7 @@ from fencepost.journal.protocol import all_dirty, dirty_items, retries_exhausted
 from fencepost.likes import scripts as s
 from fencepost.likes.protocol import layout
 from fencepost.likes.protocol.flush import shard_batches
-from fencepost.likes.protocol.likers import join_ids, scan_likers
+from fencepost.likes.protocol.load_buckets import join_ids, scan_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows_and_likers
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.store import MAX_DEAD_LETTERS, Id, Inspected

@@ -2,7 +2,7 @@
 
 A fill is accepted only while its token is still stored. A flush or an invalidation removes the
 token, so a snapshot taken before either is never cached after it. The count becomes the item's head.
-The user's state stays with the token until the user's next flush. ``likers.py`` loads the buckets.
+The user's state stays with the token until the user's next flush. ``load_buckets.py`` loads the buckets.
 
 A batch runs each step for all its requests before the next step. That is one possible interleaving
 of separate loads, so it needs no safety argument of its own.

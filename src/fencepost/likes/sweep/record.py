@@ -1,4 +1,4 @@
-"""The sweep's record in Redis: who runs it, how far it has got, and what it has cached."""
+"""Stores the sweep's lease and progress in Redis, and reports the cache's memory use."""
 
 from __future__ import annotations
 

@@ -25,8 +25,8 @@ from fencepost.likes.budget import MemoryBudget
 from fencepost.likes.loader import first_batch
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.layout import drop
-from fencepost.likes.protocol.likers import Load, Reserve, load_likers
 from fencepost.likes.protocol.load import load_many
+from fencepost.likes.protocol.load_buckets import Load, Reserve, load_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows
 from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard, shard_of
 from fencepost.likes.scripts import EXPIRING, Filled, Watching

@@ -10,8 +10,8 @@ from fencepost._core.script import OtherServer
 from fencepost.journal.protocol import retries_exhausted
 from fencepost.journal.scripts import Closed
 from fencepost.likes.protocol.layout import LikeStatus, interpret, parse_head, viewer_of
-from fencepost.likes.protocol.likers import SIZES, Sizes, load_likers
 from fencepost.likes.protocol.load import load
+from fencepost.likes.protocol.load_buckets import SIZES, Sizes, load_likers
 from fencepost.likes.protocol.shard import LoadRequest, Shard, unknown_item
 from fencepost.likes.scripts import Dirty, Moved, Watching
 

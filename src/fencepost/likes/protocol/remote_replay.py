@@ -1,8 +1,8 @@
 """Lets a process without access to the database replay or discard dead letters through a flusher.
 
-The sender adds a field to a hash and waits for a reply. Whoever deletes the field owns the request:
-either one flusher runs it, or the sender withdraws it. A request also has a deadline, so a flusher
-that starts later never runs one whose sender died.
+The sender adds a field to a hash and waits for a reply. The process that deletes the field owns the
+request: either one flusher runs it, or the sender withdraws it. A request also has a deadline, so a
+flusher that starts later never runs one whose sender died.
 """
 
 from __future__ import annotations
