@@ -13,7 +13,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
-from asgiref.local import Local
 from asgiref.sync import AsyncToSync
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -24,6 +23,7 @@ from fencepost import AsyncClient, Client, FencepostError, Refused
 from fencepost._core import forks
 from fencepost._core.defaults import Defaults
 from fencepost.client.base import ClientKwargs
+from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.outages import Guard
 from fencepost.port import Call
 from fencepost.wire.transport import AsyncTransport
@@ -144,7 +144,7 @@ def _adopt_patch(**_: object) -> None:
     if threading.local is not _thread_local:
         _thread_local = threading.local
         # Otherwise all greenlets share one database connection, which Django rejects.
-        connections._connections = Local(connections.thread_critical)  # noqa: SLF001
+        undocumented.renew_local_storage(connections)
 
 
 request_started.connect(_adopt_patch)

@@ -12,6 +12,8 @@ from typing import Any, Final
 
 from django.db.models.deletion import Collector
 
+from fencepost.integrations.django import undocumented
+
 # Each collected object's id() leads to its collector and to the model under which it is listed.
 _collected: Final[ContextVar[dict[int, tuple[Any, Any]]]] = ContextVar("fencepost_deletion")
 
@@ -24,7 +26,7 @@ def install() -> None:
     @wraps(delete)
     def recording(collector: Any, *args: Any, **kwargs: Any) -> Any:
         collected: dict[int, tuple[Any, Any]] = {}
-        for model, instances in collector.data.items():
+        for model, instances in undocumented.collected_objects(collector).items():
             collected.update(dict.fromkeys(map(id, instances), (collector, model)))
         token = _collected.set(collected)
         try:
@@ -44,5 +46,5 @@ def batch_ending_with(instance: Any) -> list[Any]:
     if (found := _collected.get({}).get(id(instance))) is None:
         return [instance]
     collector, model = found
-    instances = collector.data[model]
+    instances = undocumented.collected_objects(collector)[model]
     return instances if instances[-1] is instance else []

@@ -8,6 +8,7 @@ from typing import Any
 
 from django.db.models import F
 
+from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.like_models import LikeModels
 
 
@@ -63,9 +64,8 @@ def after_commit(
 
 def schedule(connection: Any, deletions: Deletions) -> None:
     """Register a callback, or merge it into a recent one that the same rollbacks would drop."""
-    for savepoints, recent, _ in connection.run_on_commit[-20:]:
-        same_cache = isinstance(recent, Deletions) and recent.name == deletions.name
-        if same_cache and savepoints == set(connection.savepoint_ids):
+    for recent in undocumented.savepoint_callbacks(connection, limit=20):
+        if isinstance(recent, Deletions) and recent.name == deletions.name:
             recent.items |= deletions.items
             recent.users |= deletions.users
             recent.changed |= deletions.changed

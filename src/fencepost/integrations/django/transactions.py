@@ -24,8 +24,10 @@ from django.db.backends.signals import connection_created
 from fencepost._core.aio import clock
 from fencepost.cache.statements import may_write
 from fencepost.cache.view import SourceView, add_view_provider
+from fencepost.integrations.django import undocumented
 
 _INSERT: Final = re.compile(r"\s*INSERT(?: OR)?(?: IGNORE)? INTO ([^\s(]+)", re.IGNORECASE)
+_TRACKER: Final = "_fencepost_tracker"
 _LOOK_BACK: Final = 30.0
 """The age limit of a transaction that the loader does not query. Changes are remembered for only a
 minute, so without it a long import could cache nothing, not even the replies of other services."""
@@ -83,7 +85,8 @@ class _Tracker:
     def __init__(self, connection: Any) -> None:
         # Nothing is known about a transaction that began before this module was imported.
         self.current = Transaction(-math.inf, True) if _in_transaction(connection) else None
-        connection.execute_wrappers.insert(0, self)  # Django removes wrappers from the end.
+        setattr(connection, _TRACKER, self)
+        undocumented.add_execute_wrapper(connection, self)
         connection.commit = partial(self._end, connection.commit, True)
         connection.rollback = partial(self._end, connection.rollback, False)
 
@@ -114,20 +117,18 @@ def open_transaction(connection: Any) -> Transaction | None:
 def atomic_connections() -> list[Any]:
     """Return this thread's connections that are in an ``atomic()`` block."""
     found = connections.all(initialized_only=True)
-    return [each for each in found if each.in_atomic_block and _in_transaction(each)]
+    return [each for each in found if undocumented.in_atomic_block(each) and _in_transaction(each)]
 
 
 def _in_transaction(connection: Any) -> bool:
-    # Every query comes here, so it must survive the removal of these undocumented attributes.
-    if blocks := getattr(connection, "atomic_blocks", None):
+    if blocks := undocumented.atomic_blocks(connection):
         # A TestCase never commits, and its tests expect the cache to work.
-        return not getattr(blocks[0], "_from_testcase", False)
-    return connection.connection is not None and not connection.autocommit
+        return not undocumented.is_test_case(blocks[0])
+    return undocumented.autocommit_is_off(connection)
 
 
 def _tracker(connection: Any) -> _Tracker:
-    wrappers = connection.execute_wrappers
-    return next((w for w in wrappers if isinstance(w, _Tracker)), None) or _Tracker(connection)
+    return getattr(connection, _TRACKER, None) or _Tracker(connection)
 
 
 def _on_connect(connection: Any, **_: object) -> None:

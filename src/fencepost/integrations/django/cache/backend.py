@@ -16,7 +16,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 from fencepost._core.outage import deferrable
 from fencepost.cache.protocol.context import Loader
 from fencepost.errors import Refused
-from fencepost.integrations.django import errors, transactions
+from fencepost.integrations.django import errors, transactions, undocumented
 from fencepost.integrations.django.cache import missed, protocol, serializer, sessions
 from fencepost.integrations.django.cache.base import SERVER_FAILURES, Timeout
 from fencepost.integrations.django.cache.extras import ContainerMethods, ExtraMethods
@@ -314,7 +314,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
     def _delete(self, names: list[str]) -> int:
         # Until the caller commits, other requests can still load the old rows.
         for connection in transactions.atomic_connections():
-            for _, hook, _ in connection.run_on_commit:  # One call revokes them all at once.
+            for hook in undocumented.commit_callbacks(connection):  # One call revokes them all.
                 if isinstance(hook, _Revocation) and hook.args[0]._io is self._io:  # noqa: SLF001
                     hook.args[1].extend(names)
                     break

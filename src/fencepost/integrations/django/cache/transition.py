@@ -26,6 +26,7 @@ from redis.exceptions import RedisError, ResponseError
 
 from fencepost._core.iterables import batches
 from fencepost.errors import Refused
+from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.cache import protocol, sessions
 from fencepost.integrations.django.cache.backend import FencepostCache
 from fencepost.integrations.django.cache.base import Timeout, escape_glob, seconds
@@ -90,7 +91,7 @@ class TransitionCache(BaseCache):
         """
         # A failure that is taken for a miss would lose entries.
         self.new._options = self.new._options._replace(ignore_exceptions=False)
-        self.old._ignore_exceptions = False
+        undocumented.stop_ignoring_exceptions(self.old)
         source, skipped = self.source, []
         copied: list[tuple[str, Any]] = []
         # Keys that exist only in the new cache were deleted by a process with the old settings.
@@ -307,7 +308,7 @@ class OldCache:
     def __init__(self, cache: Any, namespace: str) -> None:
         self._cache = cache
         self._own_prefixes = (f"{namespace}:", f"{{{namespace}:", f"{{{namespace}}}")
-        client: Any = getattr(cache, "client", None) or getattr(cache, "_cache", None)
+        client = undocumented.redis_client_factory(cache)
         self._redis: Any = client.get_client(write=True) if hasattr(client, "get_client") else None
 
     @property

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.likes import queries
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.likes import LikeStatus
@@ -45,4 +46,4 @@ class AtomicBlock:
         self._schema.connection.on_commit(callback)
 
     def callbacks(self) -> list[Callable[[], None]]:
-        return [callback for _, callback, _ in self._schema.connection.run_on_commit]
+        return undocumented.commit_callbacks(self._schema.connection)

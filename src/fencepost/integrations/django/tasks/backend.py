@@ -25,6 +25,7 @@ from django.utils.module_loading import import_string
 from fencepost import Denied, FencepostError, OutcomeUnknown, Refused, Unavailable
 from fencepost._core import validate
 from fencepost._core.aio import call_function
+from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.clients import (
     get_client,
     get_guard,
@@ -229,7 +230,7 @@ class FencepostBackend(BaseTaskBackend):
                 records.save(get_guard(), id, call, None, ttl)
 
         connection = transaction.get_connection(project_settings()["OUTBOX"])
-        if connection.in_atomic_block:
+        if undocumented.in_atomic_block(connection):
             connection.on_commit(save_record)  # The transaction must not wait for the server.
 
     def _unrecorded(self, id: str) -> Record | None:
@@ -327,9 +328,7 @@ def _in_outbox_transaction() -> bool:
     if not alias:
         return False
     connection = transaction.get_connection(alias)
-    return connection.in_atomic_block or (
-        connection.connection is not None and not connection.autocommit
-    )
+    return undocumented.in_atomic_block(connection) or undocumented.autocommit_is_off(connection)
 
 
 def _add_to_outbox(message: Message) -> bool:

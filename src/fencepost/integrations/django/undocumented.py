@@ -1,0 +1,140 @@
+"""The private attributes of Django for which it has no public interface.
+
+Check this module when Django is updated. Each function says what it does without its attribute. One
+that runs for every query, request or deletion has a fallback. Only a change to likes may raise instead.
+"""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from asgiref.local import Local
+from django.db import NotSupportedError, router
+
+log = logging.getLogger("fencepost.django")
+
+# Connections and transactions
+
+
+def in_atomic_block(connection: Any) -> bool:
+    """Return whether a connection is in ``atomic()``, or else whether it has any transaction."""
+    inside: bool | None = getattr(connection, "in_atomic_block", None)
+    return autocommit_is_off(connection) if inside is None else inside
+
+
+def autocommit_is_off(connection: Any) -> bool:
+    """Return whether an open connection has left autocommit, or else ask ``get_autocommit()``."""
+    if connection.connection is None:
+        return False
+    autocommit = getattr(connection, "autocommit", None)  # The method refuses async callers.
+    return not (connection.get_autocommit() if autocommit is None else autocommit)
+
+
+def atomic_blocks(connection: Any) -> Sequence[Any]:
+    """Return the open ``atomic()`` blocks, outermost first, or else none."""
+    return getattr(connection, "atomic_blocks", ())
+
+
+def is_test_case(block: Any) -> bool:
+    """Return whether a ``TestCase`` is known to have opened an ``atomic()`` block."""
+    return getattr(block, "_from_testcase", False)
+
+
+def commit_callbacks(connection: Any) -> list[Any]:
+    """Return the callbacks that wait for the commit, or else none."""
+    return [entry[1] for entry in getattr(connection, "run_on_commit", ())]
+
+
+def savepoint_callbacks(connection: Any, limit: int) -> list[Any]:
+    """Return those of the last ``limit`` callbacks that are known to share the current savepoint."""
+    savepoints = getattr(connection, "savepoint_ids", None)
+    if savepoints is None:
+        return []
+    recent = getattr(connection, "run_on_commit", ())[-limit:]
+    return [entry[1] for entry in recent if entry[0] == set(savepoints)]
+
+
+def imitate_atomic_block(connection: Any) -> None:
+    """Make a connection act as in a new ``atomic()`` block, or else raise."""
+    _require(connection, "in_atomic_block", "needs_rollback", "run_on_commit")
+    connection.in_atomic_block = True
+    connection.needs_rollback = False
+    connection.run_on_commit = []
+
+
+def add_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> None:
+    """Wrap a connection's queries permanently, or else in a block that never ends."""
+    if hasattr(connection, "execute_wrappers"):
+        connection.execute_wrappers.insert(0, wrapper)  # Django removes wrappers from the end.
+    else:
+        blocks = vars(connection).setdefault("_fencepost_blocks", contextlib.ExitStack())
+        blocks.enter_context(connection.execute_wrapper(wrapper))
+
+
+def renew_local_storage(handler: Any) -> None:
+    """Recreate the per-thread storage of ``django.db.connections``, or else leave it as it is."""
+    if isinstance(getattr(handler, "_connections", None), Local):
+        handler._connections = Local(getattr(handler, "thread_critical", True))
+
+
+# Querysets and deletions
+
+
+def write_alias(rows: Any) -> str:
+    """Return the database that a queryset writes to, or else the one that it reads from."""
+    chosen = rows._db if hasattr(rows, "_db") else rows.db
+    return str(chosen or router.db_for_write(rows.model))
+
+
+def set_queryset_class(model: Any, queryset: type) -> None:
+    """Make a model's managers return querysets of another class, or else log a warning."""
+    for manager in (*getattr(model._meta, "local_managers", ()), *model._meta.managers):
+        manager._queryset_class = queryset
+    if not isinstance(model._default_manager.all(), queryset):
+        message = "with this version of Django, ORM changes to %s do not update the cached likes"
+        log.warning(message, model._meta.label)
+
+
+def delete_without_signals(rows: Any, using: str) -> None:
+    """Delete rows with one statement and without ``on_delete``, or else raise."""
+    _require(rows, "_raw_delete")
+    rows._raw_delete(using)
+
+
+def collected_objects(collector: Any) -> Mapping[Any, Any]:
+    """Return the objects of a deletion by model, or else none."""
+    return getattr(collector, "data", {})
+
+
+def exclude_from_deletion(collector: Any, model: Any, objects: Sequence[Any]) -> None:
+    """Make a collector delete only what depends on ``objects``, or else raise."""
+    _require(collector, "data")
+    if others := collector.data.pop(model, set()).difference(objects):
+        collector.data[model] = others
+
+
+def _require(target: object, *names: str) -> None:
+    for name in names:
+        if not hasattr(target, name):
+            raise NotSupportedError(
+                f"this version of Django has no {type(target).__name__}.{name}, which likes need; "
+                "update fencepost or use the previous version of Django"
+            )
+
+
+# Cache backends
+
+
+def redis_client_factory(cache: Any) -> Any:
+    """Return the object that has ``get_client`` in django-redis or ``RedisCache``, or else None."""
+    return getattr(cache, "client", None) or getattr(cache, "_cache", None)
+
+
+def stop_ignoring_exceptions(cache: Any) -> None:
+    """Turn off ``IGNORE_EXCEPTIONS`` of a django-redis backend. Other backends are unaffected."""
+    cache._ignore_exceptions = False

@@ -1,0 +1,78 @@
+"""A version of Django without one of the private attributes that fencepost uses."""
+
+import contextlib
+import gc
+from types import SimpleNamespace
+
+import pytest
+from django.db import NotSupportedError, transaction
+from django.db.models import QuerySet
+
+from fencepost.integrations.django import transactions, undocumented
+from fencepost.integrations.django.likes import get_likes
+from integrations.django_project.forum.models import Member
+from integrations.django_project.like_site import counts, liked_post, members, on_sqlite
+
+
+class PublicConnection:
+    """A connection in a transaction, with only Django's documented methods."""
+
+    connection = object()
+
+    def __init__(self):
+        self.wrappers = []
+
+    def get_autocommit(self):
+        return False
+
+    def commit(self):
+        pass
+
+    rollback = commit
+
+    @contextlib.contextmanager
+    def execute_wrapper(self, wrapper):
+        self.wrappers.append(wrapper)
+        try:
+            yield
+        finally:
+            self.wrappers.pop()
+
+
+def test_writes_are_tracked_with_only_the_documented_methods():
+    connection = PublicConnection()
+    transactions._on_connect(connection)
+    transactions._on_connect(connection)
+    gc.collect()
+    [wrapper] = connection.wrappers
+    assert wrapper(lambda *_: 1, "DELETE FROM t", (), False, {"connection": connection}) == 1
+    assert transactions.open_transaction(connection).written
+    assert undocumented.in_atomic_block(connection)
+    assert undocumented.commit_callbacks(connection) == []
+    assert undocumented.savepoint_callbacks(connection, 20) == []
+
+
+def test_flush_does_not_imitate_a_block_whose_callbacks_it_would_lose():
+    with pytest.raises(NotSupportedError, match="run_on_commit"):
+        undocumented.imitate_atomic_block(SimpleNamespace(in_atomic_block=0, needs_rollback=0))
+
+
+@on_sqlite
+def test_counts_stay_right_without_the_objects_of_a_deletion(database, monkeypatch):
+    collected = undocumented.collected_objects
+    monkeypatch.setattr(undocumented, "collected_objects", lambda _: collected(object()))
+    ann, bob, eve = members(3)
+    post = liked_post([ann, bob, eve])
+    Member.objects.exclude(pk=eve.pk).delete()
+    assert counts(post) == (1, 1, 1)
+
+
+@on_sqlite
+def test_change_that_has_no_fallback_names_the_cause_and_changes_nothing(database, monkeypatch):
+    [ann] = members(1)
+    post = liked_post([ann])
+    with monkeypatch.context() as patch:
+        patch.delattr(QuerySet, "_raw_delete")
+        with pytest.raises(NotSupportedError, match="update fencepost"), transaction.atomic():
+            get_likes("posts").forget_user(ann.pk)
+    assert counts(post) == (1, 1, 1)
