@@ -144,3 +144,22 @@ def hang():
     assert "time_limit of 1 s" in client.jobs("default").dead.list()[0].reason
     worker.terminate()
     assert worker.wait(100) == 0
+
+
+def test_worker_serves_its_metrics_and_those_of_its_children(start, tmp_path):
+    counting = """
+import prometheus_client
+prometheus_client.Counter("imports", "A metric of the application.").inc()
+"""
+    (tmp_path / "web.py").write_text(WEB + counting)
+    port = free_port()
+    start("-m", "django", "fencepost_worker", "--processes=1", f"--metrics-port={port}")
+    assert start("-c", ENQUEUE).wait(100) == 0
+
+    def has_both():
+        with contextlib.suppress(httpx.ConnectError):
+            text = http.get(f"http://127.0.0.1:{port}").text
+            return 'task="web.mark"' in text and 'pid="' in text and "imports_total" in text
+
+    with httpx.Client(timeout=60, trust_env=False) as http:
+        until_sync(has_both, timeout=60, interval=0.2)

@@ -20,8 +20,9 @@ from django.utils import autoreload
 from django.utils.module_loading import autodiscover_modules
 
 from fencepost.errors import FencepostError
-from fencepost.integrations.django.clients import project_settings
+from fencepost.integrations.django.clients import get_client, project_settings
 from fencepost.jobs.base import QueueBase
+from fencepost.jobs.pool.supervisor import MetricsSink
 from fencepost.jobs.service import AnyRelay, ServiceOptions, WorkerService, exit_now, parse_size
 from fencepost.jobs.worker.signals import run_event_loop
 
@@ -49,6 +50,8 @@ class Command(BaseCommand):
         add(
             "--keep-subprocesses", action="store_true", help="Let a task's subprocesses outlive it."
         )
+        add("--metrics-port", type=int, help="Serve Prometheus metrics on this port.")
+        add("--metrics-host", default="127.0.0.1", help="Its address (default: 127.0.0.1).")
         add("--name", help="Name of the workers (default: host:pid).")
         add("--grace", type=float, default=20, help="Seconds to finish on shutdown (default: 20).")
         add("--burst", action="store_true", help="Exit as soon as no task is due.")
@@ -105,6 +108,7 @@ class Command(BaseCommand):
             raise CommandError("nothing to run; configure TASKS, or OUTBOX or LIKES in FENCEPOST")
         with contextlib.ExitStack() as stack:
             _handle_signals(stack, service)
+            metrics = _start_metrics(stack, options["metrics_host"], options["metrics_port"])
             _start_flushers(stack)
             if options["verbosity"]:
                 self.stdout.write(f"Serving {', '.join(services)}")
@@ -112,7 +116,7 @@ class Command(BaseCommand):
             served = threading.Event()
             # The calling thread may have an event loop or a transaction of its own.
             thread = ThreadPoolExecutor(1, "fencepost-worker")
-            run = thread.submit(run_event_loop, _serve(service, queues, _relays(), served))
+            run = thread.submit(run_event_loop, _serve(service, queues, _relays(), metrics, served))
             thread.shutdown(wait=False)
             served.wait()  # Closing the event loop may take forever, if a coroutine hangs.
         if service.stopping and service.abandoned:
@@ -126,15 +130,16 @@ async def _serve(
     service: WorkerService,
     queues: dict[QueueBase, list[str]],
     relays: list[AnyRelay],
+    metrics: MetricsSink | None,
     served: threading.Event,
 ) -> None:
     try:
-        await service.run(queues, relays)
+        await service.run(queues, relays, metrics)
         # A task may have enqueued others, through the outbox or on a finished queue.
         while service.options.burst and not service.stopping:
             if not any(worker.counts["begun"] for worker in service.workers):
                 break
-            await service.run(queues, relays)
+            await service.run(queues, relays, metrics)
     finally:
         served.set()
 
@@ -158,6 +163,18 @@ def _handle_signals(stack: contextlib.ExitStack, service: WorkerService) -> None
     if threading.current_thread() is threading.main_thread():
         for number in (signal.SIGTERM, signal.SIGINT):
             stack.callback(signal.signal, number, signal.signal(number, stop))
+
+
+def _start_metrics(stack: contextlib.ExitStack, host: str, port: int | None) -> MetricsSink | None:
+    if port is None:
+        return None
+    if not 1 <= port <= 65535:
+        raise CommandError(f"--metrics-port must be between 1 and 65535, got {port}")
+    try:
+        from fencepost.integrations._metrics.workers import serve_metrics
+    except ImportError as error:
+        raise CommandError(f"--metrics-port needs the `prometheus` extra: {error}") from error
+    return stack.enter_context(serve_metrics([get_client()], host, port))
 
 
 def _queues(alias: str | None, names: list[str]) -> dict[QueueBase, list[str]]:
