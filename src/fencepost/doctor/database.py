@@ -31,7 +31,9 @@ _SCHEMA_FEATURES: Final = {
     "bookings": ("campus",),
     "details": ("campus",),
 }
-_UPGRADE: Final = "Run `fencepost db upgrade`, or call create_tables()."
+_UPGRADE: Final = (
+    "Run `fencepost db upgrade`, or call create_tables(). In Django, run `manage.py migrate`."
+)
 
 
 def check_database(url: str, tables: Sequence[str] = ()) -> list[Finding]:

@@ -326,13 +326,15 @@ async def read_record(io: Port, shard: Shard) -> EpochRecord:
     record = await io.run(shard.scripts.look((shard.keys.epoch_record,), (SERVER,)))
     if record.format.startswith("resharding"):  # fencepost.resharding writes these two states.
         raise ConfigMismatch(
-            f"{shard.feature} {shard.name!r} is {record.format} shards; wait for `fencepost reshard`, "
+            f"{shard.feature} {shard.name!r} is {record.format} shards; wait for `fencepost reshard` "
+            "(in Django, `manage.py fencepost_likes reshard`), "
             "or repeat it if it was interrupted. Nothing was changed"
         )
     if record.format == "retired":
         raise ConfigMismatch(
             f"{shard.feature} {shard.name!r} now has fewer than {shard.shard_id.shards} shards; use "
-            "the number that was given to `fencepost reshard`. Nothing was changed"
+            "the number that was given to `fencepost reshard` "
+            "(in Django, `manage.py fencepost_likes reshard`). Nothing was changed"
         )
     if record.format not in shard.formats:
         raise ConfigMismatch(

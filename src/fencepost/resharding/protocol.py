@@ -79,5 +79,6 @@ async def change(io: Port, journal: Journal, owner: Owner, count: int) -> None:
 def _not_drained(journal: Journal) -> Refused:
     return Refused(
         f"{journal.first.name!r} has pending changes; stop its writers and call drain(), or run "
-        "`fencepost likes drain`. The number of shards was not changed"
+        "`fencepost likes drain` (in Django, `manage.py fencepost_likes drain`). "
+        "The number of shards was not changed"
     )

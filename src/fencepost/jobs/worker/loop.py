@@ -418,7 +418,8 @@ class WorkerLoop:
         if count > self._reported_abandoned:
             self.reporter.log.warning(
                 "worker %s has abandoned %d handlers that it cannot stop, and has %d slots left; "
-                "`fencepost jobs work --processes` can kill handlers",
+                "`fencepost jobs work --processes` can kill handlers "
+                "(in Django, `manage.py fencepost_worker --processes`)",
                 *(self._identity.name, count, max(self._usable_slots(), 0)),
             )
         self._reported_abandoned = count

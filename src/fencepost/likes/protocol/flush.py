@@ -32,7 +32,8 @@ log = logging.getLogger("fencepost.likes")
 _RETRY_MS: Final = 250
 _ITEMS_PER_ACK: Final = 128  # This keeps the script within a few milliseconds.
 _ADVICE: Final = {
-    "dead": "They were dead-lettered; `fencepost likes dead-letters` lists them",
+    "dead": "They were dead-lettered; `fencepost likes dead-letters` lists them "
+    "(in Django, `manage.py fencepost_likes dead-letters`)",
     "outage": "It accepts no such changes, so they stay in the journal until it is repaired",
     "full": "There is no room for more dead letters, so they stay in the journal. Fix the cause, "
     "or replay or discard dead letters",

@@ -72,7 +72,8 @@ async def send(io: Port, first: LikeShard, action: Action, pair: tuple[str, str]
     if await io.run(commands.raw("HDEL", key, request_id)):
         raise Unavailable(
             "no flusher with access to the database took the request, so nothing was changed; "
-            f"start a flusher, or run `fencepost likes dead-letters {action}`"
+            f"start a flusher, or run `fencepost likes dead-letters {action}` "
+            f"(in Django, `manage.py fencepost_likes {action}`)"
         )
     raise OutcomeUnknown(f"a flusher has not finished the {action} yet; check the list again")
 

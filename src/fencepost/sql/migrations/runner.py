@@ -149,7 +149,8 @@ def _try_upgrade(connection: Connection, schemas: Sequence[Schema], strict: bool
             raise
         log.warning(
             "This database user may not upgrade fencepost's tables, so they are used as they are. "
-            "Run `fencepost db upgrade` as their owner, and grant SELECT on fencepost_version_*: %s",
+            "Run `fencepost db upgrade` (in Django, `manage.py migrate`) as their owner, "
+            "and grant SELECT on fencepost_version_*: %s",
             error.orig,
         )
     return True
