@@ -321,3 +321,10 @@ def test_invalid_app_gives_a_one_line_error(target: str, message: str) -> None:
     assert result.exit_code != 0
     assert message in result.output
     assert "Traceback" not in result.output
+
+
+def test_discard_journal_needs_confirmation(app, tmp_path):
+    assert run("discard-journal", "--app", app).exit_code == 1
+    assert "of 2 items" in run("discard-journal", "--app", app, "--yes").output
+    assert run("drain", "--app", app).exit_code == 0
+    assert rows(tmp_path) == {1: 0, 2: 0}
