@@ -3,20 +3,23 @@
 import os
 import shutil
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from django.core.management import call_command
 from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
+from django.db.models.signals import post_save
 from django.db.utils import ConnectionHandler
 from django.utils import timezone
 
 from fencepost import Refused
-from fencepost.integrations.django import database as engines
-from fencepost.integrations.django.database import _create_engine, get_engine
-from fencepost.integrations.django.likes import get_likes
+from fencepost.integrations.django import destination
+from fencepost.integrations.django.database import _create_engine, check_destination, get_engine
+from fencepost.integrations.django.likes import get_likes, store_of
+from fencepost.sql import idle
 from integrations.django_project.forum.models import Heart, Member, Photo
-from integrations.django_project.like_site import members, on_every_database, on_sqlite
+from integrations.django_project.like_site import members, on_every_database, on_servers, on_sqlite
 from support.until import until_sync
 
 
@@ -54,9 +57,15 @@ def opened(database):
     connection_created.disconnect(record)
 
 
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(destination, "time", clock)
+    return clock
+
+
 @on_every_database
-def test_backend_opens_connections_which_are_reused_and_have_transactions(opened, monkeypatch):
-    monkeypatch.setattr(engines, "MIN_CONNECTION_AGE", 3600)
+def test_backend_opens_connections_which_are_reused_and_have_transactions(opened, clock):
     engine = _create_engine(connections["default"])
     with engine.connect() as own:
         own.exec_driver_sql("INSERT INTO forum_member VALUES (1)")
@@ -66,16 +75,78 @@ def test_backend_opens_connections_which_are_reused_and_have_transactions(opened
     engine.dispose()
 
 
-@on_sqlite
-def test_old_connection_is_replaced_with_the_current_settings(opened, monkeypatch):
-    monkeypatch.setattr(engines, "MIN_CONNECTION_AGE", 0)
+def start_request():
+    connection.close()
+    connection.connect()
+
+
+def pooled(engine):
+    with engine.connect() as own:
+        return own.connection.dbapi_connection
+
+
+@on_servers
+def test_request_after_a_pause_opens_only_the_connection_of_the_orm(opened, clock):
     engine = _create_engine(connections["default"])
-    count_members(engine)
-    monkeypatch.setitem(connection.settings_dict, "PASSWORD", "rotated")
-    until_sync(
-        lambda: not count_members(engine) and opened[-1].settings_dict["PASSWORD"] == "rotated"
-    )
+    first = pooled(engine)
+    clock.now += 3600
+    start_request()
+    check_destination(engine)
+    assert pooled(engine) is first
+    assert opened[1:] == [connections["default"]]
     engine.dispose()
+
+
+@on_servers
+@pytest.mark.parametrize("event", ["request", "write", "read"])
+def test_other_database_behind_the_same_address_is_noticed(opened, clock, monkeypatch, event):
+    engine = _create_engine(connections["default"])
+    first = pooled(engine)
+    other = {"database": "mysql"} if connection.vendor == "mysql" else {"dbname": "postgres"}
+    backend = type(connections["default"])
+    params = backend.get_connection_params
+    monkeypatch.setattr(backend, "get_connection_params", lambda self: params(self) | other)
+    assert pooled(engine) is first
+    clock.now += 3600
+    if event == "request":
+        start_request()
+    elif event == "write":
+        check_destination(engine)
+    else:
+        assert pooled(engine) is first  # A read does not wait for the check.
+        until_sync(lambda: pooled(engine) is not first, timeout=60)
+    assert pooled(engine) is not first
+    engine.dispose()
+
+
+@on_sqlite
+def test_new_connection_has_the_current_settings(opened, monkeypatch):
+    engine = _create_engine(connections["default"])
+    monkeypatch.setitem(connection.settings_dict, "PASSWORD", "rotated")
+    count_members(engine)
+    assert opened[-1].settings_dict["PASSWORD"] == "rotated"
+    engine.dispose()
+
+
+@on_servers
+@pytest.mark.usefixtures("database")
+def test_save_that_freezes_releases_its_item_and_is_repeated(monkeypatch, request):
+    photo = Photo.objects.create()
+    store = store_of("photos")
+    calls = []
+
+    def freeze_once(created, **_):
+        calls.append(created)
+        monkeypatch.setattr(idle, "LIMIT", 60)
+        if len(calls) == 1:
+            until_sync(lambda: store.can_lock([photo.pk]), timeout=30, interval=0.1)
+
+    post_save.connect(freeze_once, Heart)
+    request.addfinalizer(lambda: post_save.disconnect(freeze_once, Heart))
+    monkeypatch.setattr(idle, "LIMIT", 1)
+    Heart(photo=photo, user="ann").save()
+    assert calls == [True, True]
+    assert Photo.objects.get().hearts == Heart.objects.count() == 1
 
 
 @on_sqlite

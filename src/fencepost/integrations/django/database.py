@@ -10,13 +10,17 @@ import asyncio
 import contextlib
 import os
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from sqlalchemy import URL, Connection, Engine, NullPool, QueuePool, create_engine, event
 from sqlalchemy.exc import DisconnectionError
+
+from fencepost.integrations.django.destination import Destination
 
 _DRIVERS: Final = {
     "sqlite3.dbapi2": "sqlite+pysqlite",
@@ -25,10 +29,10 @@ _DRIVERS: Final = {
     "MySQLdb": "mysql+mysqldb",
     "pymysql": "mysql+pymysql",
 }
-MIN_CONNECTION_AGE = 10
-"""Seconds for which a connection is reused, even if ``CONN_MAX_AGE`` is lower."""
+_KEEPALIVE: Final = 60  # Seconds. Gateways silently drop connections after a few idle minutes.
 _WRAPPER: Final = "fencepost_django_connection"
-_INODE: Final = "fencepost_inode"
+_IDENTITY: Final = "fencepost_database_identity"
+_destinations: Final[WeakKeyDictionary[Engine, Destination]] = WeakKeyDictionary()
 _engines: Final[dict[object, Engine]] = {}
 
 
@@ -47,6 +51,12 @@ def wrapper_of(connection: Connection) -> Any:
     return connection.info[_WRAPPER]
 
 
+def check_destination(engine: Engine) -> None:
+    """Make sure that a write after a pause does not go to a server that was replaced meanwhile."""
+    if destination := _destinations.get(engine):
+        destination.check()
+
+
 def _create_engine(wrapper: Any) -> Engine:
     driver = _DRIVERS.get(wrapper.Database.__name__) if hasattr(wrapper, "Database") else None
     if driver is None:
@@ -63,32 +73,40 @@ def _create_engine(wrapper: Any) -> Engine:
         "host": str(host) if host else None,
         "port": int(port) if port.isdigit() else None,
     }
-    database = config["NAME"]
+    open_wrapper = partial(_connect, wrapper, config["NAME"])
 
     def connect(record: Any) -> Any:
-        opened = record.info[_WRAPPER] = _connect(wrapper, database)
+        opened = record.info[_WRAPPER] = open_wrapper()
         return opened.connection
 
-    def reject_replaced_file(_connection: Any, record: Any, _proxy: Any) -> None:
-        inode = _inode(name)
-        if record.info.setdefault(_INODE, inode) != inode:
-            raise DisconnectionError  # The pool opens another connection.
-
     url = URL.create(driver, database=name, **({} if wrapper.vendor == "sqlite" else address))
-    engine = create_engine(url, creator=connect, **_pool_options(config))
+    if name.startswith(TEST_DATABASE_PREFIX) or name == config["TEST"]["NAME"]:
+        # An idle connection would prevent dropping the database.
+        return create_engine(url, creator=connect, poolclass=NullPool)
+    engine = create_engine(url, creator=connect, poolclass=QueuePool, pool_use_lifo=True)
     if wrapper.vendor == "sqlite":
-        event.listen(engine, "checkout", reject_replaced_file)
+        event.listen(engine, "checkout", partial(_reject_replaced_file, name))
+    else:
+        destination = _destinations[engine] = Destination(wrapper, open_wrapper)
+        event.listen(engine, "checkout", partial(_reject_replaced_server, destination))
     return engine
 
 
-def _pool_options(config: dict[str, Any]) -> dict[str, Any]:
-    name = str(config["NAME"])
-    if name.startswith(TEST_DATABASE_PREFIX) or name == config["TEST"]["NAME"]:
-        return {"poolclass": NullPool}  # An idle connection would prevent dropping the database.
-    # Only a new connection notices that the host's name now leads to another server.
-    max_age = config["CONN_MAX_AGE"]
-    recycle = -1 if max_age is None else max(max_age, MIN_CONNECTION_AGE)
-    return {"poolclass": QueuePool, "pool_recycle": recycle, "pool_use_lifo": True}
+def _reject_replaced_file(path: str, _connection: Any, record: Any, _proxy: Any) -> None:
+    inode = _inode(path)
+    if record.info.setdefault(_IDENTITY, inode) != inode:
+        raise DisconnectionError  # The pool opens another connection.
+
+
+def _reject_replaced_server(
+    destination: Destination, _connection: Any, record: Any, _proxy: Any
+) -> None:
+    if _IDENTITY not in record.info:
+        record.info[_IDENTITY] = destination.ask(record.info[_WRAPPER])
+    elif record.info[_IDENTITY] != destination.identity:
+        raise DisconnectionError
+    else:
+        destination.check_in_background()
 
 
 def _connect(template: Any, database: object) -> Any:
@@ -97,6 +115,8 @@ def _connect(template: Any, database: object) -> Any:
     config["OPTIONS"] = dict(config["OPTIONS"])
     # A request that held the last connection of Django's pool would wait for itself.
     config["OPTIONS"].pop("pool", None)
+    if template.vendor == "postgresql":
+        config["OPTIONS"].setdefault("keepalives_idle", _KEEPALIVE)
     wrapper = type(template)(config, template.alias)
     wrapper.inc_thread_sharing()
 
@@ -112,9 +132,8 @@ def _connect(template: Any, database: object) -> Any:
                 raise error.__cause__ from None
             raise
 
-    if (
-        _is_on_event_loop()
-    ):  # The sync API may be called from an async view, where Django refuses to connect.
+    # The sync API may be called from an async view, where Django refuses to connect.
+    if _is_on_event_loop():
         with ThreadPoolExecutor(1) as thread:
             thread.submit(connect).result()
     else:

@@ -99,7 +99,7 @@ class LikeModels:
         self.converts_rows = bool(self.where) and (
             has_partial_key or any(self.where.keys() - key for key in self.unique_sets)
         )
-        self.is_abstract_like = hasattr(model, "_changing_likes")
+        self.is_abstract_like = hasattr(model, "_is_abstract_like")
         # With an ordinary count field, the project's own code adjusts it.
         self.recounts = self.count is not None and (
             self.is_abstract_like or isinstance(self.count, LikeCountField)

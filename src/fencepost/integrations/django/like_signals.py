@@ -11,9 +11,9 @@ receiver for deletions, so Django still deletes an item's likes with one stateme
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import wraps
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial, wraps
+from typing import Any, Final, TypeVar
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
@@ -26,6 +26,7 @@ from fencepost.integrations.django.clients import project_settings
 from fencepost.integrations.django.like_deletions import Deletions, after_commit, lock_liked_items
 from fencepost.integrations.django.like_models import LikeModels
 
+T = TypeVar("T")
 _CASCADES: Final = (models.CASCADE, getattr(models, "DB_CASCADE", models.CASCADE))
 _receivers: Final = contextlib.ExitStack()
 _schemas: Final[list[LikeModels]] = []
@@ -35,6 +36,12 @@ def _submit(deletions: Deletions) -> None:
     from fencepost.integrations.django.likes import api, get_likes  # It needs the sql extra.
 
     api.submit_deletions(get_likes(deletions.name), deletions)
+
+
+def _atomically(using: str, work: Callable[[], T]) -> T:
+    from fencepost.integrations.django.likes import orm  # It needs the sql extra.
+
+    return orm.atomically(using, work)
 
 
 def connect(setting: str = "FENCEPOST", **_: object) -> None:
@@ -85,8 +92,7 @@ def _watch_like_rows(schema: LikeModels) -> None:
 def _watched(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def watched(like: Any, *args: Any, **kwargs: Any) -> Any:
-        with changing_like(like, kwargs.get("using")):
-            return method(like, *args, **kwargs)
+        return change_like(like, kwargs.get("using"), partial(method, like, *args, **kwargs))
 
     return watched
 
@@ -248,11 +254,18 @@ def _lock(schema: LikeModels, items: set[Any]) -> None:
 
 
 def _changed(schema: LikeModels, items: set[Any], recount: bool = True) -> None:
-    if items:
+    def update() -> None:
+        if recount:  # Otherwise the project's own code adjusts the count.
+            schema.recount(items)
+        after_commit(schema, _submit, changed=items)
+
+    if not items:
+        return
+    if recount and schema.recounts and not schema.connection.in_atomic_block:
+        _atomically(schema.using, update)
+    else:
         with transaction.atomic(schema.using, savepoint=False):
-            if recount:  # Otherwise the project's own code adjusts the count.
-                schema.recount(items)
-            after_commit(schema, _submit, changed=items)
+            update()
 
 
 def _stored(like: Any) -> Any:
@@ -264,8 +277,8 @@ class LikeQuerySet(models.QuerySet):
 
     def delete(self) -> Any:
         """Delete the likes and recount their items."""
-        with _changing_likes(self.model, self._db or router.db_for_write(self.model), rows=self):
-            return super().delete()
+        using = self._db or router.db_for_write(self.model)
+        return _change_likes(self.model, using, super().delete, rows=self)
 
     vars(delete).update(alters_data=True, queryset_only=True)  # Managers must not have delete().
 
@@ -274,30 +287,33 @@ class LikeQuerySet(models.QuerySet):
         objs = list(objs)
         using = self._db or router.db_for_write(self.model)
         overwrites = any(args[2:3]) or kwargs.get("update_conflicts", False)
-        with _changing_likes(self.model, using, objs, overwrites=overwrites):
-            return super().bulk_create(objs, *args, **kwargs)
+        write = partial(super().bulk_create, objs, *args, **kwargs)
+        return _change_likes(self.model, using, write, objs, overwrites=overwrites)
 
 
-def changing_like(like: Any, using: str | None) -> contextlib.AbstractContextManager[None]:
-    """Lock the old and the new item of a like object, and recount them after the block."""
+def change_like(like: Any, using: str | None, write: Callable[[], T]) -> T:
+    """Lock the old and the new item of a like object, call ``write``, and recount them."""
     using = using or router.db_for_write(type(like), instance=like)
-    return _changing_likes(type(like), using, [like], _stored(like))
+    return _change_likes(type(like), using, write, [like], _stored(like))
 
 
-@contextlib.contextmanager
-def _changing_likes(
+def _change_likes(
     model: Any,
     using: str,
+    write: Callable[[], T],
     objects: Sequence[Any] = (),
     rows: Any = None,
     *,
     overwrites: bool = False,
-) -> Iterator[None]:
-    """Lock the items of like objects and of a queryset, and recount them after the block.
+) -> T:
+    """Lock the items of like objects and of a queryset, call ``write``, and recount them.
 
     With ``overwrites``, even an object that is no like may replace one.
     """
     schemas = [each for each in _schemas if issubclass(model, each.model) and using == each.using]
+    if not schemas:
+        with transaction.atomic(using):
+            return write()
 
     def find() -> dict[LikeModels, set[Any]]:
         return {
@@ -307,10 +323,18 @@ def _changing_likes(
 
     # SQLite waits for its write lock only if the transaction has not read anything yet.
     found = find() if connections[using].vendor == "sqlite" else None
-    with transaction.atomic(using):
+    originals = [(each, each.pk, each._state.adding) for each in objects]
+
+    def attempt() -> T:
+        for each, pk, adding in originals:  # An attempt that was rolled back has changed these.
+            each.pk = pk
+            each._state.adding = adding
         affected = found or find()
         for schema, items in affected.items():
             _lock(schema, items)
-        yield
+        result = write()
         for schema, items in affected.items():
             _changed(schema, items or _after_write(schema, objects, rows))
+        return result
+
+    return _atomically(using, attempt)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.db import models
 
-from fencepost.integrations.django.like_signals import LikeQuerySet, changing_like
+from fencepost.integrations.django.like_signals import LikeQuerySet, change_like
 
 __all__ = ["AbstractLike", "LikeQuerySet"]
 
@@ -16,6 +17,8 @@ class AbstractLike(models.Model):
 
     It adds no fields. Unlike signal receivers, it leaves cascading deletes at one statement.
     """
+
+    _is_abstract_like = True
 
     # Type checkers would require a subclass's manager and Meta to extend these two.
     if not TYPE_CHECKING:
@@ -28,13 +31,8 @@ class AbstractLike(models.Model):
 
     def save(self, *args: Any, **kwargs: Any) -> None:
         """Save the like and recount its item."""
-        with self._changing_likes(kwargs.get("using")):
-            super().save(*args, **kwargs)
+        change_like(self, kwargs.get("using"), partial(super().save, *args, **kwargs))
 
     def delete(self, using: str | None = None, keep_parents: bool = False) -> Any:
         """Delete the like and recount its item."""
-        with self._changing_likes(using):
-            return super().delete(using, keep_parents)
-
-    def _changing_likes(self, using: str | None) -> Any:
-        return changing_like(self, using)
+        return change_like(self, using, partial(super().delete, using, keep_parents))

@@ -11,11 +11,11 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
-from django.db import Error, connections, transaction
+from django.db import Error, OperationalError, connections, transaction
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
-from fencepost.integrations.django.database import wrapper_of
+from fencepost.integrations.django.database import check_destination, get_engine, wrapper_of
 from fencepost.likes.sql.rows import AFTER_COMMIT
 from fencepost.sql import idle, transactions
 
@@ -31,6 +31,7 @@ def transact(engine: Engine, work: transactions.Work[T]) -> T:
         callbacks = connection.info[AFTER_COMMIT] = []
         return work(connection), callbacks
 
+    check_destination(engine)
     result, callbacks = transactions.transact(engine, collecting, write=True)
     for callback in callbacks:
         try:
@@ -40,25 +41,46 @@ def transact(engine: Engine, work: transactions.Work[T]) -> T:
     return result
 
 
-def atomically(engine: Engine, using: str, work: Callable[[], T]) -> T:
-    """Run ORM code in the caller's transaction, or else in one with fencepost's idle limit."""
+def atomically(using: str, work: Callable[[], T]) -> T:
+    """Run ORM code in the caller's transaction, or else in one with fencepost's idle limit.
+
+    If ``work`` is so slow that the database rolls it back, it runs again with more time.
+    """
     wrapper = connections[using]
     if wrapper.vendor == "sqlite" or not wrapper.get_autocommit():
         with transaction.atomic(using):
             return work()
     repeats = 0
     while True:
-        run = idle.Run(engine.dialect, work.__qualname__)
+        run = idle.Run(get_engine(using).dialect, work.__qualname__)
+        timed_out = False
         try:
-            return _within_idle_limit(wrapper, run.limit, work)
+            with _idle_limit(wrapper, run.limit):
+                try:
+                    return work()
+                finally:  # A later error may follow the commit, so it must not repeat the work.
+                    timed_out = run.finish() and _is_disconnected(wrapper)
+                    if timed_out:
+                        raise OperationalError(f"a transaction was idle for {run.limit:.0f} s")
         except Error:
             repeats += 1
-            if not run.finish() or repeats > _MAX_REPEATS:
+            if not timed_out or repeats > _MAX_REPEATS:
                 raise
             wrapper.close()
 
 
-def _within_idle_limit(wrapper: Any, seconds: float, work: Callable[[], T]) -> T:
+def _is_disconnected(wrapper: Any) -> bool:
+    try:
+        with wrapper.connection.cursor() as cursor:
+            cursor.execute("SELECT 1")
+    except wrapper.Database.Error:
+        # PostgreSQL also rejects the query in a transaction that has failed.
+        return wrapper.vendor == "mysql" or bool(wrapper.connection.closed)
+    return False
+
+
+@contextlib.contextmanager
+def _idle_limit(wrapper: Any, seconds: float) -> Iterator[None]:
     def execute(statement: str) -> None:
         with wrapper.cursor() as cursor:
             cursor.execute(statement)
@@ -74,7 +96,7 @@ def _within_idle_limit(wrapper: Any, seconds: float, work: Callable[[], T]) -> T
             wrapper.on_commit(cleanup.close)  # The application's callbacks follow this one.
         else:
             execute(f"SELECT {idle.postgres_limit(seconds)}")
-        return work()
+        yield
 
 
 @contextlib.contextmanager

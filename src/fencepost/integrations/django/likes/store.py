@@ -128,7 +128,7 @@ class ModelStore(SqlLikes):
             schema.objects(schema.item_model).filter((schema.target.attname, item)).delete()
             return int(deleted.get(schema.model._meta.label, 0))
 
-        return orm.atomically(self.engine, schema.using, remove)
+        return orm.atomically(schema.using, remove)
 
     def _write(self, work: Callable[[sa.Connection, *Args], T], *args: *Args) -> T:
         return orm.transact(self.engine, lambda connection: work(connection, *args))
