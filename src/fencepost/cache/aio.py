@@ -48,6 +48,8 @@ class AsyncCache(BulkReads[T], Writes[T]):
     write cannot store its result.
     """
 
+    _client: _Client
+
     def __init__(
         self, client: _Client, name: str, *, codec: Codec[T], options: CacheOptions
     ) -> None:
@@ -65,7 +67,6 @@ class AsyncCache(BulkReads[T], Writes[T]):
             make_waiter=lambda channel, token: AsyncWaiter(client.subscriber, channel, token),
             renewal_port=lambda: renewal_port(client.health),
         )
-        self._client = client
         self._runner = AsyncLoadRunner(name, options, limiter)
 
     async def get(self, key: Key, load: Loader, **options: Unpack[ReadKwargs]) -> T | None:

@@ -49,6 +49,8 @@ class Cache(BulkReads[T], Writes[T]):
     write cannot store its result. All methods are thread-safe.
     """
 
+    _client: _Client
+
     def __init__(
         self, client: _Client, name: str, *, codec: Codec[T], options: CacheOptions
     ) -> None:
@@ -65,7 +67,6 @@ class Cache(BulkReads[T], Writes[T]):
             make_flights=partial(SyncFlights, spawn=client.port.spawn),
             make_waiter=lambda channel, token: SyncWaiter(client.subscriber, channel, token),
         )
-        self._client = client
 
     def get(self, key: Key, load: Loader, **options: Unpack[ReadKwargs]) -> T | None:
         """Return the cached value of ``key``, and call ``load`` on a miss.

@@ -110,7 +110,7 @@ class WriteBehindBase(ABC, Generic[T]):
             )
             for number in range(shards)
         ]
-        client = cache._local._client  # noqa: SLF001
+        client = cache._client  # noqa: SLF001
         pauses = client.defaults.value(
             "write_behind", "pause_when_idle", options.pause_when_idle, False
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from fencepost.wire.aio.server import AsyncServer
@@ -10,6 +11,9 @@ from fencepost.wire.push.tracking import InvalidationListener, Tracker
 from fencepost.wire.sync.server import SyncServer
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from fencepost._core.port import Port
     from fencepost.observe import Hook
     from fencepost.wire.cluster.tracking import Trackers
     from fencepost.wire.endpoint import Endpoint
@@ -47,6 +51,17 @@ def open_sync(
 
         return SyncCluster(endpoint, options, hook, health, peers)
     return SyncServer(endpoint, options, hook, health, peers)
+
+
+def hedged(
+    io: Port, endpoint: Endpoint, remove: Callable[[Port], Awaitable[object]]
+) -> AbstractAsyncContextManager[None]:
+    """Run ``remove`` on a cluster's healthy nodes if the block has to wait for a failed one."""
+    if isinstance(endpoint, Slots):
+        from fencepost.wire.cluster.hedge import Hedge
+
+        return Hedge(io, endpoint, remove)
+    return nullcontext()
 
 
 def open_tracker(

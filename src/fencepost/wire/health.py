@@ -17,7 +17,7 @@ import contextlib
 import math
 import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from time import monotonic, sleep
@@ -182,6 +182,18 @@ class Health(PerProcess):
             owed.log.warning("%s: an invalidation failed; retrying: %s", owed.subject, error)
         if new or not self._thread.running:
             self._start()  # If that fails, reads of these keys stay blocked until the next attempt.
+
+    @contextlib.contextmanager
+    def if_interrupted(self, owe: Callable[[FencepostError], None]) -> Iterator[None]:
+        """Call ``owe`` if a cancellation or a time limit ends the block during an outage."""
+        try:
+            yield
+        except (FencepostError, GeneratorExit):
+            raise
+        except BaseException:
+            if self.outages:
+                owe(Unavailable("the call was interrupted while the server was down"))
+            raise
 
     def run_in_thread(self, calls: Sequence[Call[Any]]) -> list[Any]:
         """Pipeline calls from a background thread, even while the client's event loop is blocked."""

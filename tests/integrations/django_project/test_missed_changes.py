@@ -1,5 +1,6 @@
 """Cache changes that fail unnoticed, on a server that returns with its data."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -16,7 +17,7 @@ from fencepost.wire import owed
 from integrations.django_project.like_site import on_sqlite
 from support.servers.hosted import QUOTA, HostedServer
 from support.servers.valkey import ServerProcess
-from support.until import until_sync
+from support.until import until, until_sync
 
 CHANGES = {
     "delete": ("k",),
@@ -217,3 +218,16 @@ async def test_async_calls_borrow_the_sync_connection_at_the_limit(
         cache.set("k", "cached")
         assert await cache.aget("k") == "cached"
         assert hosted.refused == 1
+
+
+async def test_deletion_whose_request_is_cancelled_in_an_outage_is_owed(own_server, lenient):
+    health = get_guard().health
+    health.grace = 600
+    lenient.set("k", "old")
+    own_server.kill()
+    request = asyncio.ensure_future(lenient.adelete("k"))
+    await until(lambda: health.failing)
+    request.cancel()
+    await asyncio.wait([request])
+    recover(own_server)
+    assert lenient.get("k") is None

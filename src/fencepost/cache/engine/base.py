@@ -69,6 +69,7 @@ class CacheBase(ABC, Generic[T]):
         track_sessions()
         self.name = name
         self.options = options
+        self._client = client
         self._io: Port = client.port
         prefix = keys.cache_prefix(client.namespace, name)
         self._local = LocalState(client, prefix, options)

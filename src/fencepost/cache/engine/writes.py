@@ -17,6 +17,7 @@ from collections.abc import (
     Mapping,
 )
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
 from fencepost._core import validate
@@ -36,6 +37,7 @@ from fencepost.errors import (
     RefreshRejected,
     Refused,
 )
+from fencepost.wire.factory import hedged
 from fencepost.wire.owed import Entries
 from fencepost.wire.retry import from_server
 
@@ -57,6 +59,10 @@ class Invalidation:
             revisions = [each for each in (revision, self.keys.get(key)) if each is not None]
             self.keys[key] = max(revisions, default=None)
         self.tags |= other.tags
+
+    def entries(self) -> Entries:
+        """Return the keys and tags in the form in which they are owed."""
+        return {**self.keys, **_tag_entries(self.tags)}
 
 
 class Writes(CacheBase[T]):
@@ -119,8 +125,13 @@ class Writes(CacheBase[T]):
     ) -> R | None:
         """Run a write protocol, or return None if it fails and ``writes_on_down`` allows that."""
         rule = self._outage_rule
+
+        def owe_unchecked(error: FencepostError) -> None:
+            for name in values:
+                rule.owe(name, None, error)  # The revisions may not have been validated yet.
+
         try:
-            with rule.waiting():
+            with rule.waiting(), self._health.if_interrupted(owe_unchecked):
                 return await self._change(values, operation, *args)
         except FencepostError as error:
             if not is_temporary(error):
@@ -164,7 +175,8 @@ class Writes(CacheBase[T]):
         if names := self._function_keys.with_meanings(map(cache_key, keys)):
             entries = dict.fromkeys(names, revision)
             with self._retrying(entries), self._dropping(names):
-                async with self._grouped(self._io, entries if hard else {}):
+                group = entries if hard and len(entries) > 1 else {}
+                async with self._hedged(group), self._grouped(self._io, group):
                     await write.invalidate(
                         self._io, self._context, names, hard=hard, revision=revision
                     )
@@ -173,7 +185,7 @@ class Writes(CacheBase[T]):
     async def _invalidate_tags(self, tags: Iterable[str]) -> None:
         names = tag_names(tags)
         with self._retrying(entries := _tag_entries(names)):
-            async with self._grouped(self._io, entries):
+            async with self._hedged(entries), self._grouped(self._io, entries):
                 await write.invalidate_tags(self._io, self._context, names)
 
     async def _invalidate_read_tags(self, tags: Iterable[str]) -> None:
@@ -191,7 +203,8 @@ class Writes(CacheBase[T]):
         entries: Entries = {("clear", match, prefix): None}
         with self._retrying(entries):
             try:
-                await self._apply(self._io, entries)
+                async with self._hedged(entries):
+                    await self._apply(self._io, entries)
             finally:
                 self._drop_entries(entries)
 
@@ -202,12 +215,26 @@ class Writes(CacheBase[T]):
             yield
             return
         try:
-            with deferrable():
+            with deferrable(), self._health.if_interrupted(partial(self._owe, entries)):
                 yield
         except FencepostError as error:
             if not is_temporary(error):
                 raise
             self._owe(entries, error)
+
+    def _hedged(self, entries: Entries) -> contextlib.AbstractAsyncContextManager[None]:
+        """Remove entries from the healthy cluster nodes if the block waits for a failed one."""
+        if not entries:
+            return contextlib.nullcontext()
+        return hedged(self._io, self._client.endpoint, partial(self._remove, entries=entries))
+
+    @contextlib.asynccontextmanager
+    async def _in_group(self, invalidation: Invalidation) -> AsyncIterator[None]:
+        """Protect an invalidation while it waits for the other steps and caches of its group."""
+        entries = invalidation.entries()
+        with self._health.if_interrupted(partial(self._owe, entries)):
+            async with self._hedged(entries):
+                yield
 
     @contextlib.asynccontextmanager
     async def _grouped(self, io: Port, entries: Entries) -> AsyncIterator[None]:
@@ -243,15 +270,15 @@ class Writes(CacheBase[T]):
 
     async def _send_invalidation(self, invalidation: Invalidation) -> None:
         """Apply an invalidation now or later. A failure is logged instead of raised."""
-        keys = invalidation.keys
-        entries = {**keys, **_tag_entries(invalidation.tags)}
+        entries = invalidation.entries()
+        owe = partial(self._owe, entries)
         try:
-            with deferrable(), self._dropping(keys):
+            with deferrable(), self._health.if_interrupted(owe), self._dropping(invalidation.keys):
                 await self._remove(self._io, entries)
         except (ClientClosed, Refused) as error:
             self._owed.log_loss(error)
         except FencepostError as error:
-            self._owe(entries, error)
+            owe(error)
 
     async def _apply(self, io: Port, entries: Entries) -> None:
         async with self._grouped(io, entries):

@@ -7,8 +7,9 @@ succeeded. The cache retries a failed invalidation in the background.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
@@ -152,23 +153,33 @@ def _deliver(session: Session, invalidations: dict[AnyCache, Invalidation]) -> N
         await_only(send_async(invalidations))
 
 
-def _steps(invalidations: Mapping[AnyCache, Invalidation]) -> tuple[str, ...]:
-    """Return the methods to call in turn. Each must finish in all caches before the next begins.
+@contextlib.asynccontextmanager
+async def _steps(invalidations: Mapping[AnyCache, Invalidation]) -> AsyncIterator[tuple[str, ...]]:
+    """Yield the methods to call in turn. Each must finish in all caches before the next begins.
 
     One entry may be built from another, so all are blocked until all are gone. A single key needs no
     block, but a single tag can cover both entries.
     """
     first, *others = invalidations.values()
     if others or first.tags or len(first.keys) > 1:
-        return "_block", "_send_invalidation", "_unblock"
-    return ("_send_invalidation",)
+        async with contextlib.AsyncExitStack() as group:
+            for cache, invalidation in invalidations.items():
+                await group.enter_async_context(cache._in_group(invalidation))  # noqa: SLF001
+            yield "_block", "_send_invalidation", "_unblock"
+    else:
+        yield ("_send_invalidation",)
 
 
 def send(invalidations: Mapping[AnyCache, Invalidation]) -> None:
     """Apply invalidations to sync caches."""
-    for step in _steps(invalidations):
-        for cache, invalidation in invalidations.items():
-            run_sync(getattr(cache, step)(invalidation))
+    run_sync(_send_in_turn(invalidations))
+
+
+async def _send_in_turn(invalidations: Mapping[AnyCache, Invalidation]) -> None:
+    async with _steps(invalidations) as steps:
+        for step in steps:
+            for cache, invalidation in invalidations.items():
+                await getattr(cache, step)(invalidation)
 
 
 async def send_async(invalidations: Mapping[AnyCache, Invalidation]) -> None:
@@ -184,5 +195,6 @@ async def _send_async(invalidations: Mapping[AnyCache, Invalidation]) -> None:
         work = getattr(cache, step)(invalidation)
         await (asyncio.to_thread(run_sync, work) if isinstance(cache, Cache) else work)
 
-    for step in _steps(invalidations):
-        await asyncio.gather(*(run(step, *item) for item in invalidations.items()))
+    async with _steps(invalidations) as steps:
+        for step in steps:
+            await asyncio.gather(*(run(step, *item) for item in invalidations.items()))

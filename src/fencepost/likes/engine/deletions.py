@@ -10,6 +10,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable
 from collections.abc import Set as AbstractSet
+from functools import partial
 from itertools import compress
 from typing import Any
 
@@ -54,16 +55,17 @@ class DeletionCleanup:
             users: Deleted users.
             changed: Other items whose like rows have changed.
         """
+        entries = [("item", each) for each in items | changed]
+        entries += [("user", each) for each in users]
+        owe = partial(self._health.owe, self._owed, dict.fromkeys(entries))
         try:
-            with deferrable():
+            with deferrable(), self._health.if_interrupted(owe):
                 await self._apply(self._io, items, users, changed)
         except FencepostError as error:
             if not (isinstance(error, TRANSIENT_ERRORS) or is_temporary(error)):
                 self._owed.log_loss(error)
                 return
-            entries = [("item", each) for each in items | changed]
-            entries += [("user", each) for each in users]
-            self._health.owe(self._owed, dict.fromkeys(entries), error)
+            owe(error)
 
     async def forget_all(self) -> None:
         """Drop the cached state, pending changes and dead letters of a database that was emptied."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 from fencepost._core import validate
@@ -55,13 +56,14 @@ class Maintenance:
         if not self._shards.options.retry_invalidations:
             await self._drop(self._io, entries)
             return
+        owe = partial(self._health.owe, self._owed, entries)
         try:
-            with deferrable():
+            with deferrable(), self._health.if_interrupted(owe):
                 await self._drop(self._io, entries)
         except FencepostError as error:
             if not is_temporary(error):
                 raise
-            self._health.owe(self._owed, entries, error)
+            owe(error)
 
     async def forget_item(self, item: Any, remove: Callable[[], Any] | None) -> None:
         key, number = self._shards.find(item)

@@ -13,7 +13,6 @@ from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.core.exceptions import SynchronousOnlyOperation
 
-from fencepost._core.outage import deferrable
 from fencepost.cache.protocol.context import Loader
 from fencepost.errors import Refused
 from fencepost.integrations.django import errors, transactions, undocumented
@@ -324,7 +323,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
     def _revoke_loads(self, names: list[str]) -> None:
         try:
-            with deferrable():
+            with self._deferring(protocol.delete, [names]):
                 self._run(0, protocol.delete, names, True)
         except SERVER_FAILURES as error:  # The transaction has committed, so it must not fail.
             missed.record(self._options.guard, protocol.delete, [names], error)

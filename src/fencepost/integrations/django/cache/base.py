@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 import math
 import re
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 from urllib.parse import quote
@@ -25,11 +26,12 @@ from django.core.exceptions import SynchronousOnlyOperation
 from fencepost._core import forks
 from fencepost._core.outage import deferrable
 from fencepost.errors import OutcomeUnknown, Overloaded, ServerError, Unavailable
-from fencepost.integrations.django.cache import missed, options
+from fencepost.integrations.django.cache import missed, options, protocol
 from fencepost.integrations.django.cache.protocol import Expiry
 from fencepost.integrations.django.cache.sessions import create_session
 from fencepost.observe import OnceAMinute
-from fencepost.port import run_sync
+from fencepost.port import Port, run_sync
+from fencepost.wire.factory import hedged
 
 T = TypeVar("T")
 F = TypeVar("F")
@@ -88,7 +90,7 @@ class CacheBase(BaseCache):
         """Run an operation, and return ``fallback`` after a server failure that is ignored."""
         try:
             with self._outage_rule(operation, args):
-                return run_sync(operation(self._io, *args))
+                return run_sync(self._start(self._io, operation, args))
         except SERVER_FAILURES as error:
             self._record_or_raise(error, operation, args)
             return fallback
@@ -96,18 +98,36 @@ class CacheBase(BaseCache):
     async def _arun(self, fallback: F, operation: _Operation[T], *args: Any) -> T | F:
         try:
             with self._outage_rule(operation, args):
-                return await operation(self._aio, *args)
+                return await self._start(self._aio, operation, args)
         except SynchronousOnlyOperation:  # Pickling met a lazy queryset, so nothing was sent.
             return await sync_to_async(self._run)(fallback, operation, *args)
         except SERVER_FAILURES as error:
             self._record_or_raise(error, operation, args)
             return fallback
 
+    def _start(self, io: Port, operation: _Operation[T], args: Sequence[Any]) -> Awaitable[T]:
+        if operation is protocol.delete_matching or (
+            operation is protocol.delete and len(args[0]) > 1
+        ):
+            return self._delete_on_all_nodes(io, lambda port: operation(port, *args))
+        return operation(io, *args)
+
+    async def _delete_on_all_nodes(self, io: Port, delete: _Operation[T]) -> T:
+        async with hedged(io, self._options.guard.client.endpoint, delete):
+            return await delete(io)
+
     def _outage_rule(self, operation: object, args: Sequence[Any]) -> AbstractContextManager[None]:
         """Let an invalidation whose failure would be ignored wait out a short restart."""
         if self._options.ignore_exceptions and missed.waits_for_restart(operation, args):
-            return deferrable()
+            return self._deferring(operation, args)
         return _PORT_RULE
+
+    @contextmanager
+    def _deferring(self, operation: object, args: Sequence[Any]) -> Iterator[None]:
+        guard = self._options.guard
+        owe = partial(missed.record, guard, operation, args)
+        with deferrable(), guard.health.if_interrupted(owe):
+            yield
 
     def _record_or_raise(self, error: Exception, operation: object, args: Sequence[Any]) -> None:
         if not self._ignores(error) or operation is create_session:

@@ -170,7 +170,11 @@ async def delete(io: Port, keys: Sequence[str], only_loaded: bool = False) -> in
         if isinstance(error, ServerError) and error.code != "CROSSSLOT":
             raise
         calls = [_remove(key, only_loaded=only_loaded) for key in keys]
-        deleted = sum(await _run_all(io, calls))
+        deleted = 0
+        with IndependentSteps() as steps:
+            for batch in batches(calls):
+                with steps.step():
+                    deleted += sum(await io.all(batch))
     except (Unavailable, OutcomeUnknown):
         if len(keys) > 1:  # In a cluster, only the node of the first key has failed.
             with with_fallback():
