@@ -1,6 +1,7 @@
 """Huge, wrongly typed and oversized input gets a short error that names the cause."""
 
 import ssl
+from collections import OrderedDict
 
 import pytest
 
@@ -42,6 +43,17 @@ def test_oversized_value_of_shared_lists_is_refused_before_it_is_encoded():
         codec.encode(value)
     _, pickled = Codec(format="pickle", secret="s" * 16).encode(value)
     assert len(pickled) < 100_000
+
+
+@pytest.mark.parametrize("mapping", [dict, OrderedDict])
+def test_huge_key_of_shared_dicts_is_refused_before_it_is_encoded(mapping):
+    value = dict.fromkeys("abcdefghij", [mapping({"k" * 100_000: 0})] * 3000)
+    codec = Codec()
+    codec._encode = lambda _: pytest.fail("the value was encoded")
+    with pytest.raises(Refused, match="max_bytes"):
+        codec.encode(value)
+    _, pickled = Codec(format="pickle", secret="s" * 16).encode(value)
+    assert len(pickled) < 200_000
 
 
 def test_trace_ignores_lines_of_white_space(tmp_path):

@@ -78,21 +78,28 @@ def measure(value: Any, *, keeps_references: bool = False) -> tuple[int, bool]:
     pickle, which stores a shared container only once.
     """
     size = 0
+    key_size = 0
     parts = 0
     level = [value]
     plain = True
     for _ in range(_MAX_DEPTH):
-        plain = plain and PLAIN_TYPES.issuperset(map(type, level))
-        if not (plain or _BUILTIN.issuperset(map(type, level))):
+        kinds = set(map(type, level))
+        plain = plain and kinds <= PLAIN_TYPES
+        if not kinds <= _BUILTIN:
             level = [part if type(part) in _BUILTIN else _as_builtin(part) for part in level]
+            kinds = set(map(type, level))
         size += (added := sum(map(operator.length_hint, level)))
         # The limits end the walk of a cyclic value, and bound the memory for the next level.
         if (parts := parts + len(level)) + added > _MAX_PARTS and (
             parts + sum([len(part) for part in level if type(part) in CONTAINERS]) > _MAX_PARTS
         ):
             break
+        if dict in kinds and not keeps_references:
+            keys = chain.from_iterable([part for part in level if type(part) is dict])
+            key_size += sum(map(operator.length_hint, keys))
         if not (level := gc.get_referents(*level)):
-            return size, plain
+            # The referents of a dict include its keys only sometimes, so a sum could be too large.
+            return max(size, key_size), plain
     return size if keeps_references else max(size, _expanded_size(value)), False
 
 
@@ -131,7 +138,7 @@ def _as_builtin(part: Any) -> Any:
     if fields := _verbatim_fields(kind):
         return [getattr(part, name, None) for name in fields]
     if issubclass(kind, dict):
-        return [*dict.values(part)]
+        return dict(dict.items(part))
     return [*part] if issubclass(kind, (*CONTAINERS, deque)) else None
 
 
