@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
@@ -101,7 +102,7 @@ class Sharing:
         self.reset()
 
     def reset(self) -> None:
-        """Record that the server has accepted a connection."""
+        """Forget the refusal."""
         self.refusal = ""
         self._retry_at = 0.0
 
@@ -124,9 +125,18 @@ class Sharing:
         """Return a peer's connection, if one is usable. This blocks."""
         for lender in self.lenders():
             if loan := lender.lend(halfway_to(deadline)):
-                self.report(loan.connection.server)
-                return loan
+                return Loan(loan.connection, partial(self._release, loan))
+        if not self.lenders():
+            self.reset()  # Their connections had ended too.
         return None
+
+    def _release(self, loan: Loan, error: object) -> None:
+        worked = not loan.connection.lost
+        loan.release(error)
+        if worked:
+            self.report(loan.connection.server)
+        else:
+            self.reset()  # The server is down, not full.
 
     def borrow_if_preferred(self, deadline: float) -> Loan | None:
         """Return a peer's connection if this pool would rather not connect, without a long wait."""

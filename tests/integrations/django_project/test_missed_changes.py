@@ -231,3 +231,12 @@ async def test_deletion_whose_request_is_cancelled_in_an_outage_is_owed(own_serv
     await asyncio.wait([request])
     recover(own_server)
     assert lenient.get("k") is None
+
+
+async def test_crash_is_not_logged_as_a_connection_limit(own_server, lenient, caplog):
+    lenient.set("k", "old")  # The event loop can borrow this idle connection.
+    own_server.kill()
+    assert await lenient.aget("k") is None
+    recover(own_server)
+    assert lenient.get("k") == await lenient.aget("k") == "old"
+    assert "connection limit" not in caplog.text
