@@ -163,3 +163,46 @@ def test_closure_that_logs_a_request_id_is_cached_with_a_complete_key(cache, cap
     assert handle("a") == handle("b") == 5
     assert logged == (["a"] if complete else ["a", "b"])
     assert ("complete_key=True" in caplog.text) == bool(key and not complete)
+
+
+@pytest.mark.parametrize("key", [None, "price:{product}"])
+@pytest.mark.parametrize(
+    ("called", "given"), [(42, "42"), ("42", 42), (uuid.UUID(int=1), str(uuid.UUID(int=1)))]
+)
+def test_invalidation_also_reaches_the_annotated_type(cache, key, called, given, caplog):
+    @cache.cached(key)
+    def price(product: type(called) | None, currency: str = "EUR") -> int:
+        return 1
+
+    price(called)
+    price.invalidate(product=given)
+    assert cache.peek(price.key(called)) is None
+    assert not caplog.messages
+    assert price.key(given) != price.key(called)
+    assert "may miss" in caplog.text
+
+
+def test_invalidation_keeps_other_arguments_that_the_annotation_allows(cache, caplog):
+    @cache.cached()
+    def price(product: int | str, shop: int) -> int:
+        return 1
+
+    price(42, 7)
+    price.invalidate("42", 7)
+    price.invalidate(42, "007")
+    price.invalidate(42, "seven")
+    assert cache.peek(price.key(42, 7))
+    assert not caplog.messages
+
+
+def test_invalidation_warns_once_if_only_the_calls_show_another_type(cache, caplog):
+    @cache.cached()
+    def price(product):
+        return 1
+
+    price(42)
+    price.invalidate("42")
+    price.invalidate("43")
+    assert cache.peek(price.key(42))
+    [message] = caplog.messages
+    assert "product is str here, but int in its calls" in message

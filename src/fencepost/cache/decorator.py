@@ -210,6 +210,15 @@ class _CachedFunction:
 
     def key(self, /, *args: Any, **kwargs: Any) -> str:
         args, kwargs = self.keys.declared.complete(args, kwargs, self._registry.warn_once)
+        key = self._issue(args, kwargs)
+        self._check_types(args, kwargs)
+        return key
+
+    def _check_types(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if self.keys.typed:
+            self.keys.declared.check_types(args, kwargs, self._registry.warn_once)
+
+    def _issue(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         try:
             return self._registry.issue(self._key(*args, **kwargs))
         except TypeError as error:
@@ -244,9 +253,16 @@ class _CachedFunction:
 
     async def invalidate(self, /, *args: Any, **kwargs: Any) -> None:
         revision = None if self.keys.declared.takes("revision") else kwargs.pop("revision", None)
-        key = self.key(*args, **kwargs)
-        await self._base._invalidate(self.keys.aliases(key), True, revision)  # noqa: SLF001
-        await self._base._invalidate_read_tags(self.keys.private_tags(key))  # noqa: SLF001
+        call = self.keys.declared.complete(args, kwargs, self._registry.warn_once)
+        keys = [self._issue(*call)]
+        if self.keys.typed and (converted := self.keys.declared.as_annotated(*call)):
+            keys.append(self._issue(*converted))
+        else:
+            self._check_types(*call)
+        names = [name for key in keys for name in self.keys.aliases(key)]
+        tags = [tag for key in keys for tag in self.keys.private_tags(key)]
+        await self._base._invalidate(names, True, revision)  # noqa: SLF001
+        await self._base._invalidate_read_tags(tags)  # noqa: SLF001
 
     async def clear(self) -> None:
         await self._base._clear(self.keys.matches, self.keys.prefix)  # noqa: SLF001

@@ -145,6 +145,7 @@ class FunctionKeys:
         prefix: The text that all keys start with.
         must_be_sessions: The parameters that a template without fields leaves out.
         private: Whether only this instance of the function knows its keys.
+        typed: Whether ``1`` and ``"1"`` give different keys. A key function decides that itself.
 
     Raises:
         Refused: The template or the key function does not fit the function.
@@ -175,6 +176,7 @@ class FunctionKeys:
         self.must_be_sessions: list[str] = []
         self._complete = complete
         self.private = False
+        self.typed = not callable(key)
         self.build: Callable[..., str]
         self.prefix = self._suffix = ""
         self._pattern = ".*"

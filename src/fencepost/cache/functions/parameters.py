@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
+import decimal
 import functools
 import inspect
 import types
 import typing
-from collections.abc import Callable, Collection, Mapping
+import uuid
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
 from fencepost._core.call_keys import CallSignature, encode_argument
@@ -18,6 +21,10 @@ from fencepost.errors import Refused
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 _MAX_CLASSES: Final = 16
+PARSERS: Final[dict[type, Callable[[str], Any]]] = {
+    **{cls: cls for cls in (str, int, float, uuid.UUID, decimal.Decimal)},
+    datetime.date: datetime.date.fromisoformat,
+}
 
 
 class Parameters:
@@ -92,6 +99,37 @@ class Parameters:
         bound.arguments.update(dict.fromkeys(unused - bound.arguments.keys()) | given)
         return bound.args, bound.kwargs
 
+    def as_annotated(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+        """Convert a call such as ``f("42")`` to its annotated types, or return None if it has them."""
+        converted = {}
+        for name, value in self._scalars(args, kwargs):
+            if others := _other_forms(value, self._declared.get(name, ())):
+                converted[name] = others[0]
+        if not converted:
+            return None
+        bound = self._signature.bind(args, kwargs)
+        bound.arguments.update(converted)
+        return bound.args, bound.kwargs
+
+    def check_types(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], warn: Callable[[str], None]
+    ) -> None:
+        """Warn about an argument such as ``"42"`` if the function is called with ``42`` instead."""
+        for name, value in self._scalars(args, kwargs):
+            declared = self._declared.get(name, set())
+            seen = self._seen[name].copy()
+            if others := _other_forms(value, declared if seen <= declared else seen):
+                warn(
+                    f"key() or invalidate() of {self._signature.name} may miss its entry, because "
+                    f"{name} is {type(value).__name__} here, but {type(others[0]).__name__} in its "
+                    "calls; pass the same type"
+                )
+
+    def _scalars(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+        for name, value in self._signature.arguments(args, kwargs).items():
+            if name in self._in_key and type(value) in PARSERS:
+                yield name, value
+
     def _bind(
         self, omitted: Collection[str], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> dict[str, Any] | None:
@@ -103,6 +141,23 @@ class Parameters:
             return None
         required = {p.name for p in kept if p.default is p.empty and p.kind not in _VARIADIC}
         return given if required.intersection(self._in_key) <= given.keys() else None
+
+
+def printing_as(text: str, classes: Collection[type]) -> list[Any]:
+    """Return the values of ``classes`` for which ``str()`` gives ``text``."""
+    values = []
+    for cls, parse in PARSERS.items():
+        if cls in classes:
+            with contextlib.suppress(ValueError, ArithmeticError):
+                values.append(parse(text))
+    return [value for value in values if str(value) == text]
+
+
+def _other_forms(value: object, classes: Collection[type]) -> list[Any]:
+    if type(value) not in classes:
+        with contextlib.suppress(ValueError):  # An integer can have too many digits to print.
+            return printing_as(str(value), classes)
+    return []
 
 
 def _is_data(value: object) -> bool:

@@ -8,16 +8,13 @@ An invalidation of such a key therefore also removes the entries that it can sta
 from __future__ import annotations
 
 import contextlib
-import datetime
-import decimal
 import re
-import uuid
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from fencepost._core.call_keys import CallSignature, encode_argument
 from fencepost.cache.arguments import MAX_TAG_CHARS
-from fencepost.cache.functions.parameters import Parameters
+from fencepost.cache.functions.parameters import PARSERS, Parameters, printing_as
 
 _TAG_FIELD: Final = re.compile(r"(?<!\{)\{([^\W\d]\w*)(?:[.\[!:][^{}]*)?\}")
 _INTEGER: Final = re.compile(r"-?[0-9]+")
@@ -25,10 +22,6 @@ _STRING: Final = re.compile(
     r"(?!(?:None|True|False)$|'[A-Za-z_])['A-Za-z_](?:[A-Za-z0-9_.]|%[0-9A-F]+\.)*"
 )
 _OTHER_TYPE: Final = re.compile(r"[!~(\[<@*][^ ]*")
-_PARSERS: Final[dict[type, Callable[[str], Any]]] = {
-    **{cls: cls for cls in (str, int, float, uuid.UUID, decimal.Decimal)},
-    datetime.date: datetime.date.fromisoformat,
-}
 _MAX_MEANINGS: Final = 256
 
 
@@ -107,12 +100,9 @@ class KeyShape(NamedTuple):
 
 def _encodings(text: str, classes: set[type]) -> list[str]:
     """Return the encoded form of each value of ``classes``, or of any class, that prints as ``text``."""
-    if not classes <= {bool, *_PARSERS}:
+    if not classes <= {bool, *PARSERS}:
         return []
-    values: list[Any] = [None, True, False]
-    for cls in classes - {bool} or _PARSERS:
-        with contextlib.suppress(ValueError, ArithmeticError):
-            values.append(_PARSERS[cls](text))
+    values = [None, True, False, *printing_as(text, classes - {bool} or PARSERS)]
     return [encode_argument(value) for value in values if str(value) == text]
 
 
