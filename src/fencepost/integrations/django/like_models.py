@@ -13,7 +13,7 @@ from typing import Any, Final
 from django.apps import apps
 from django.core.exceptions import FieldDoesNotExist, ImproperlyConfigured
 from django.db import connections, models, router
-from django.db.models.deletion import Collector, get_candidate_relations_to_delete
+from django.db.models.deletion import Collector
 from django.db.models.functions import Coalesce, Concat, Greatest, Replace, Substr
 from django.db.models.lookups import Exact
 from django.utils import timezone
@@ -21,6 +21,7 @@ from django.utils.module_loading import import_string
 
 from fencepost._core.defaults import Defaults
 from fencepost._core.iterables import batches
+from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.clients import project_settings, reject_unknown
 from fencepost.integrations.django.fields import LikeCountField
 from fencepost.integrations.django.transactions import open_transaction
@@ -127,7 +128,9 @@ class LikeModels:
     def has_dependents(self) -> bool:
         """Whether Django must handle other rows when a like is deleted."""
         meta = self.model._meta
-        keys = get_candidate_relations_to_delete(meta)
+        fields = meta.get_fields(include_hidden=True)
+        reverse = [field for field in fields if field.auto_created and not field.concrete]
+        keys = [field for field in reverse if field.one_to_one or field.one_to_many]
         return any(key.on_delete is not models.DO_NOTHING for key in keys) or any(
             hasattr(field, "bulk_related_objects") for field in meta.private_fields
         )
@@ -223,7 +226,7 @@ class LikeModels:
             rows.update(**evaluate(self.on_unlike))
         else:
             self.delete_dependents(rows)
-            rows._raw_delete(self.using)
+            undocumented.delete_without_signals(rows, self.using)
         self.call_hook([], removed)
 
     def delete_dependents(self, rows: Any) -> None:
@@ -233,8 +236,7 @@ class LikeModels:
         likes = list(rows)
         collector = Collector(self.using)
         collector.collect(likes, keep_parents=True)
-        if others := collector.data.pop(self.model, set()).difference(likes):
-            collector.data[self.model] = others
+        undocumented.exclude_from_deletion(collector, self.model, likes)
         collector.delete()
 
     def user_is_missing(self, user: Any) -> bool:

@@ -21,7 +21,7 @@ from django.db import connections, models, router, transaction
 from django.db.models.signals import m2m_changed, post_delete, post_save, pre_delete, pre_save
 
 from fencepost._core.iterables import batches
-from fencepost.integrations.django import deletion_batches
+from fencepost.integrations.django import deletion_batches, undocumented
 from fencepost.integrations.django.clients import project_settings
 from fencepost.integrations.django.like_deletions import Deletions, after_commit, lock_liked_items
 from fencepost.integrations.django.like_models import LikeModels
@@ -82,8 +82,7 @@ def _watch_like_rows(schema: LikeModels) -> None:
         return
     # Django sends no signals for a many-to-many field's own model, so it is made to behave like an
     # AbstractLike. The field's add() and remove() use this manager too.
-    for manager in (*model._meta.local_managers, *model._meta.managers):
-        manager._queryset_class = LikeQuerySet
+    undocumented.set_queryset_class(model, LikeQuerySet)
     for name in {"save", "delete"} - vars(model).keys():
         setattr(model, name, _watched(getattr(model, name)))
         _receivers.callback(delattr, model, name)
@@ -131,7 +130,8 @@ def _user(schema: LikeModels, instance: Any) -> Any:
 
 def _noted(schema: LikeModels, what: str) -> set[Any]:
     """Return a set that lasts for one deletion, which Django runs in an atomic block of its own."""
-    blocks = schema.connection.atomic_blocks or [schema.connection]  # Others send signals too.
+    # Other code sends these signals too, possibly outside any block.
+    blocks = undocumented.atomic_blocks(schema.connection) or [schema.connection]
     notes: dict[str, set[Any]] = vars(blocks[-1])
     return notes.setdefault(f"_{what}_{schema.name}", set())
 
@@ -233,7 +233,7 @@ def _before_write(schema: LikeModels, objects: Sequence[Any], rows: Any) -> set[
     if schema.converts_rows:
         # A flush can turn these rows into likes at any time, unless their items are locked.
         items_of_rows = schema.items_of((), rows)
-        if not schema.connection.in_atomic_block:
+        if not undocumented.in_atomic_block(schema.connection):
             return items | items_of_rows
         schema.lock_items(items | items_of_rows)
     return items | schema.items_of((), rows.filter(schema.is_like()))
@@ -249,7 +249,7 @@ def _after_write(schema: LikeModels, objects: Sequence[Any], rows: Any) -> set[A
 
 def _lock(schema: LikeModels, items: set[Any]) -> None:
     """Lock items that will be recounted before their likes are written, as a flush does."""
-    if schema.recounts and schema.connection.in_atomic_block:
+    if schema.recounts and undocumented.in_atomic_block(schema.connection):
         schema.lock_items(items)
 
 
@@ -277,7 +277,7 @@ class LikeQuerySet(models.QuerySet):
 
     def delete(self) -> Any:
         """Delete the likes and recount their items."""
-        using = self._db or router.db_for_write(self.model)
+        using = undocumented.write_alias(self)
         return _change_likes(self.model, using, super().delete, rows=self)
 
     vars(delete).update(alters_data=True, queryset_only=True)  # Managers must not have delete().
@@ -285,7 +285,7 @@ class LikeQuerySet(models.QuerySet):
     def bulk_create(self, objs: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
         """Insert the likes and recount their items."""
         objs = list(objs)
-        using = self._db or router.db_for_write(self.model)
+        using = undocumented.write_alias(self)
         overwrites = any(args[2:3]) or kwargs.get("update_conflicts", False)
         write = partial(super().bulk_create, objs, *args, **kwargs)
         return _change_likes(self.model, using, write, objs, overwrites=overwrites)

@@ -15,6 +15,7 @@ from django.db import Error, OperationalError, connections, transaction
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
+from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.database import check_destination, get_engine, wrapper_of
 from fencepost.likes.sql.rows import AFTER_COMMIT
 from fencepost.sql import idle, transactions
@@ -103,11 +104,9 @@ def _idle_limit(wrapper: Any, seconds: float) -> Iterator[None]:
 def lent(connection: Connection) -> Iterator[None]:
     """Make the ORM use this connection in the current thread."""
     wrapper = wrapper_of(connection)
+    undocumented.imitate_atomic_block(wrapper)
     own = connections[wrapper.alias]
     connections[wrapper.alias] = wrapper
-    wrapper.in_atomic_block = True
-    wrapper.needs_rollback = False
-    wrapper.run_on_commit = []
     try:
         yield
         wrapper.validate_no_broken_transaction()
@@ -118,4 +117,4 @@ def lent(connection: Connection) -> Iterator[None]:
         raise DBAPIError.instance(None, None, cause, wrapper.Database.Error) from error
     finally:
         connections[wrapper.alias] = own
-    connection.info[AFTER_COMMIT] += [callback for _, callback, _ in wrapper.run_on_commit]
+    connection.info[AFTER_COMMIT] += undocumented.commit_callbacks(wrapper)

@@ -14,6 +14,7 @@ from uuid import UUID
 import sqlalchemy as sa
 
 from fencepost._core.iterables import batches
+from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.database import get_engine
 from fencepost.integrations.django.like_models import LikeModels, Pairs
 from fencepost.integrations.django.likes import orm, queries, tables, values
@@ -76,7 +77,7 @@ class ModelStore(SqlLikes):
 
     def in_transaction(self) -> bool:
         """Return whether the caller is in a transaction that this store does not take part in."""
-        return not self.write_through and bool(self.schema.connection.in_atomic_block)
+        return not self.write_through and undocumented.in_atomic_block(self.schema.connection)
 
     def excluded(self) -> bool:
         """Return whether the caller's transaction can block even reads, as it can on SQLite."""
