@@ -1,8 +1,10 @@
 """A new project with only the code and the settings of the guides, used as a developer would."""
 
 import contextlib
+import json
 import os
 import re
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -66,7 +68,8 @@ Post().like_count.upper()
 
 
 class Project:
-    def __init__(self, folder):
+    def __init__(self, folder, fork_server):
+        self.fork_server = fork_server
         self.folder = folder
         self.database = folder / "db.sqlite3"
         self.env = {**os.environ, "FENCEPOST_URL": "", "REDIS_URL": ""}
@@ -80,20 +83,17 @@ class Project:
                 with open(folder / name, "a") as file:
                     file.write(code)
 
-    def python(self, *args, answer="", code=0, **env):
-        done = subprocess.run(
-            [sys.executable, *args],
-            cwd=self.folder,
-            env=self.env | env,
-            input=answer,
-            capture_output=True,
-            text=True,
-        )
-        assert done.returncode == code, done.stdout + done.stderr
-        return done.stderr + done.stdout
+    def fork(self, args, answer="", is_server=False, **env):
+        (self.folder / "input").write_text(answer)
+        command = {"args": args, "env": self.env | env, "is_server": is_server}
+        print(json.dumps(command), file=self.fork_server.stdin, flush=True)
+        return int(self.fork_server.stdout.readline())
 
     def manage(self, *args, **options):
-        return self.python("manage.py", *args, **options)
+        code = self.fork(args, **options)
+        output = (self.folder / "output").read_text()
+        assert code == 0, output
+        return output
 
     def migrate_and_seed(self):
         """Return the session of a new user."""
@@ -109,11 +109,8 @@ class Project:
     @contextlib.contextmanager
     def runserver(self):
         address = f"127.0.0.1:{free_port()}"
-        command = [sys.executable, "manage.py", "runserver", "--noreload", address]
-        with (
-            subprocess.Popen(command, cwd=self.folder, env=self.env) as server,
-            httpx.Client(base_url=f"http://{address}", timeout=60, trust_env=False) as http,
-        ):
+        pid = self.fork(["runserver", "--noreload", address], is_server=True)
+        with httpx.Client(base_url=f"http://{address}", timeout=60, trust_env=False) as http:
 
             def is_up():
                 with contextlib.suppress(httpx.ConnectError):
@@ -124,12 +121,15 @@ class Project:
                 http.headers["X-CSRFToken"] = http.cookies["csrftoken"]
                 yield http
             finally:
-                server.kill()
+                os.kill(pid, signal.SIGKILL)
 
 
 @pytest.fixture
 def project(tmp_path):
-    return Project(tmp_path)
+    command = [sys.executable, Path(__file__).with_name("fork_server.py")]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=tmp_path, text=True, **pipes) as fork_server:
+        yield Project(tmp_path, fork_server)
 
 
 @pytest.fixture
@@ -195,7 +195,10 @@ def test_migrate_like_list_test_reset_and_restore(project):
 def test_mypy_with_django_stubs_reports_only_planted_mistakes(project):
     (project.folder / "mypy.ini").write_text(MYPY)
     (project.folder / "blog/mistakes.py").write_text(MISTAKES)
-    output = project.python("-m", "mypy", "blog", "mysite/urls.py", code=1)
+    command = [sys.executable, "-m", "mypy", "blog", "mysite/urls.py"]
+    output = subprocess.run(
+        command, cwd=project.folder, env=project.env, stdout=subprocess.PIPE, text=True
+    ).stdout
     assert re.findall(r"(\S+): error", output) == [f"blog/mistakes.py:{n}" for n in (4, 5, 6)], (
         output
     )
