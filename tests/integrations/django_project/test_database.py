@@ -12,11 +12,13 @@ from django.db.backends.signals import connection_created
 from django.db.models.signals import post_save
 from django.db.utils import ConnectionHandler
 from django.utils import timezone
+from sqlalchemy.event import listens_for
 
 from fencepost import Refused
 from fencepost.integrations.django import destination
 from fencepost.integrations.django.database import _create_engine, check_destination, get_engine
 from fencepost.integrations.django.likes import get_likes, store_of
+from fencepost.journal.protocol import ShardId
 from fencepost.sql import idle
 from integrations.django_project.forum.models import Heart, Member, Photo
 from integrations.django_project.like_site import members, on_every_database, on_servers, on_sqlite
@@ -198,3 +200,21 @@ def test_migrate_check_reports_missing_tables(capsys):
         assert "manage.py migrate" in capsys.readouterr().err
     with pytest.raises(Refused, match=r"manage\.py migrate"):
         get_likes("posts").dead_letters()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+@pytest.mark.usefixtures("database")
+def test_new_process_verifies_a_shard_with_two_statements_and_no_transaction():
+    store = store_of("posts")
+    shard = ShardId("posts", 0, 1)
+    assert store.raise_epoch(shard, store.epoch(shard), 5)
+    autocommits = []
+
+    @listens_for(store.engine, "before_cursor_execute")
+    def record(own, *_):
+        autocommits.append(own.connection.autocommit)
+
+    assert store.epoch(shard) == 5
+    assert store.committed_fence(shard) == 0
+    assert autocommits == [True, True]

@@ -163,3 +163,11 @@ prometheus_client.Counter("imports", "A metric of the application.").inc()
 
     with httpx.Client(timeout=60, trust_env=False) as http:
         until_sync(has_both, timeout=60, interval=0.2)
+
+
+def test_start_up_imports_sql_support_before_the_first_request(start, tmp_path):
+    code = "import django, sys; django.setup(); sys.exit(7 if 'sqlalchemy' in sys.modules else 0)"
+    assert start("-c", code).wait(100) == 0
+    with open(tmp_path / "conf.py", "a") as settings:
+        settings.write("\nFENCEPOST['OUTBOX'] = 'default'")
+    assert start("-c", code).wait(100) == 7

@@ -5,10 +5,13 @@ The functions import SQL support on demand, because a project may not have the `
 
 from __future__ import annotations
 
+import contextlib
+from importlib import import_module
 from typing import Any
 
 from django.apps import AppConfig
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.db import connections
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
@@ -39,6 +42,17 @@ class FencepostConfig(AppConfig):
         post_migrate.connect(forget_flushed_likes, sender=self)
         like_signals.connect()
         setting_changed.connect(like_signals.connect)
+        _import_features()
+
+
+def _import_features() -> None:
+    """Import SQLAlchemy at start-up. Otherwise the first request of each process waits for it."""
+    with contextlib.suppress(ImportError, ImproperlyConfigured):  # The system check reports these.
+        config = project_settings()
+        if config.get("LIKES"):
+            import_module("fencepost.integrations.django.likes")
+        if config.get("OUTBOX"):
+            import_module("fencepost.integrations.django.outbox")
 
 
 def create_tables(using: str, **_: object) -> None:

@@ -19,9 +19,11 @@ def read(connection: Connection, shard: ShardId) -> int | None:
 
     SQLite has a single write lock, which the calling application may be holding.
     """
-    if fence.shards_of(connection, shard.scope) != shard.shards:
-        return None
-    return fence.epoch_of(connection, scope_of(shard))
+    columns = fence.fences.c
+    shards = select(columns.shards).where(columns.scope == shard.scope).scalar_subquery()
+    epoch = select(columns.epoch).where(columns.scope == scope_of(shard)).scalar_subquery()
+    row = connection.execute(select(shards.label("shards"), epoch.label("epoch"))).one()
+    return row.epoch if row.shards == shard.shards else None
 
 
 def register(connection: Connection, shard: ShardId) -> int:
