@@ -17,6 +17,7 @@ import pytest
 from fencepost import Client, OutcomeUnknown, Overloaded, Unavailable
 from fencepost._core import commands
 from fencepost.observe import Hook
+from fencepost.wire import sharing
 from fencepost.wire.address import Address, parse_url
 from fencepost.wire.options import WireOptions
 from fencepost.wire.sync import pool
@@ -314,3 +315,35 @@ while interrupted < 300:
 """
     ended = subprocess.run([sys.executable, "-c", code], stderr=subprocess.DEVNULL)
     assert ended.returncode == (-signal.SIGSEGV if module == "hiredis" else 0)
+
+
+@pytest.mark.parametrize(("idle", "left"), [(0, 3), (3600, 1)])
+def test_connections_of_a_past_peak_are_closed(proxy, monkeypatch, idle, left):
+    monkeypatch.setattr(pool, "SURPLUS_AFTER", 600)
+    with Client.from_url(proxy.url) as client:
+        connections = client._server._pool
+        for connection in [connections.acquire(monotonic() + 60) for _ in range(3)]:
+            connections.release(connection)
+            connection.used -= idle
+        connections._shrink_at -= idle
+        client.command("PING")
+        assert connections._size == left
+        proxy.wait(lambda: proxy.open == left)
+        assert proxy.connections == 3
+
+
+@pytest.mark.parametrize(("wait", "opened"), [(60, 1), (0.01, 2)])
+def test_background_thread_waits_briefly_before_it_connects(proxy, monkeypatch, wait, opened):
+    def ping():
+        sharing.can_wait.set(True)
+        return client.command("PING")
+
+    monkeypatch.setattr(pool, "BACKGROUND_WAIT", wait)
+    with Client.from_url(proxy.url, timeout=120) as client:
+        busy = client._server._pool.acquire(monotonic() + 60)
+        worker = Worker(ping)
+        worker.join(0.1 if opened == 1 else 60)
+        client._server._pool.release(busy)
+        worker.join()
+        assert worker.outcome == b"PONG"
+        assert proxy.connections == opened

@@ -26,6 +26,7 @@ from fencepost.journal.flusher import Flusher, FlushPlan, log_unflushed
 from fencepost.journal.owner import Owner
 from fencepost.journal.presence import JournalClient
 from fencepost.journal.standby import Rank, Wakeups
+from fencepost.wire.sharing import can_wait
 
 Work = Callable[[Callable[[], bool]], Coroutine[Any, Any, None]]
 """A flush loop. It runs until the function passed to it returns True."""
@@ -61,7 +62,12 @@ async def in_a_task(name: str, work: Work) -> AsyncIterator[None]:
 @contextlib.contextmanager
 def in_a_thread(name: str, work: Work, wake: Callable[[], None] = lambda: None) -> Iterator[None]:
     """Run ``work`` in a thread. When the block exits, its next port call raises ``Cancelled``."""
-    thread = Thread(work(lambda: False), f"fencepost-flusher-{name}")
+
+    async def run() -> None:
+        can_wait.set(True)
+        await work(lambda: False)
+
+    thread = Thread(run(), f"fencepost-flusher-{name}")
     try:
         yield
     finally:
@@ -203,6 +209,7 @@ class _Automatic:
             self._done.wait(LAST_FLUSH_TIME)
 
     async def _run_thread(self) -> None:
+        can_wait.set(True)
         try:
             await self._run_loop()
             await self._flush_last()

@@ -30,6 +30,7 @@ from fencepost.errors import ClientClosed, Denied, ServerError
 from fencepost.journal.leases import RENEWAL_INTERVAL, Lease, Leases
 from fencepost.wire.endpoint import Endpoint, one_key_per_primary
 from fencepost.wire.push.subscriber import BROADCAST, Subscriber
+from fencepost.wire.sharing import can_wait
 
 LOCAL_HOSTS: Final = ("", "localhost", "127.0.0.1", "::1")
 _RELEASE_TIMEOUT: Final = 2.0
@@ -240,6 +241,7 @@ def _renewal_request(reference: weakref.ref[Presence]) -> Callable[[], None]:
 
 
 def _renew_all() -> float | None:
+    can_wait.set(True)
     while _to_release:
         _to_release.popleft().release()
     for presence in list(_in_this_process):

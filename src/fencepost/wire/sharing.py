@@ -8,6 +8,7 @@ the pools that carry the client's requests. A refusal is an outage only if there
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
@@ -24,6 +25,8 @@ from fencepost.wire.resp import ASKING
 RETRY_INTERVAL: Final = 5.0
 """Seconds after a refusal in which a pool opens no connection that it can do without."""
 _PREFERRED_WAIT: Final = 0.1  # A peer that takes longer probably has a blocked event loop.
+can_wait: Final = ContextVar("fencepost_can_wait", default=False)
+"""Set in a background thread that should wait briefly for a busy connection before it opens one."""
 
 
 class BlockingConnection(Protocol):
@@ -78,11 +81,13 @@ class Peers:
     Attributes:
         preferred: Whether a borrower uses them before it tries to connect.
         reported: The servers whose refusal has been logged.
+        siblings: The peers of other clients that may lend to this one.
     """
 
     preferred: bool = False
     pools: WeakValueDictionary[int, Lender] = field(default_factory=WeakValueDictionary)
     reported: set[str] = field(default_factory=set)
+    siblings: list[Peers] = field(default_factory=list, compare=False, repr=False)
 
     def add(self, pool: Lender) -> None:
         """Offer the connections of a pool for as long as it exists."""
@@ -118,7 +123,8 @@ class Sharing:
 
     def lenders(self) -> list[Lender]:
         """Return the peers that are connected to this pool's server."""
-        pools = [reference() for reference in self._peers.pools.valuerefs()]
+        groups = (self._peers, *self._peers.siblings)
+        pools = [reference() for peers in groups for reference in peers.pools.valuerefs()]
         return [pool for pool in pools if pool is not None and pool.can_lend(self._endpoint)]
 
     def borrow(self, deadline: float) -> Loan | None:

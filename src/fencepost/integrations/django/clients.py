@@ -103,8 +103,15 @@ def guard_for(location: str | Path | None, options: Mapping[str, Any]) -> Guard:
     if "socket_timeout=" not in str(location):
         defaults["timeout"] = _STALL_TIMEOUT
     clients = clients_for(location, {**defaults, **options})
-    if clients not in _guards and "reconnect_timeout" not in options:
-        clients.sync.health.grace = min(_GRACE, clients.sync.wire_options.timeout)
+    if clients not in _guards:
+        health = clients.sync.health
+        if "reconnect_timeout" not in options:
+            health.grace = min(_GRACE, clients.sync.wire_options.timeout)
+        # At the server's connection limit, either client works on the connections of the other.
+        native = clients_for(location, options).sync.health
+        if native is not health:
+            native.peers.siblings.append(health.peers)
+            health.peers.siblings.append(native.peers)
     return _guards.get(clients) or _guards.setdefault(clients, Guard(*clients))
 
 

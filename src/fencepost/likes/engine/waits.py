@@ -17,6 +17,7 @@ from fencepost.likes.options import LikeOptions
 from fencepost.likes.store import Id
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 from fencepost.wire.replication import ReplicationRequirement
+from fencepost.wire.sharing import can_wait
 
 R = TypeVar("R")
 GroupWork = Callable[[Sequence[Any]], Awaitable[Sequence[Any]]]
@@ -138,7 +139,11 @@ class ThreadWaits:
         self.io.spawn(work)
 
     def background(self, name: str, step: Step, log: FailureLog) -> BackgroundThread:
-        thread = BackgroundThread(name, lambda: run_sync(step()), failure_log=log)
+        def run() -> float | None:
+            can_wait.set(True)
+            return run_sync(step())
+
+        thread = BackgroundThread(name, run, failure_log=log)
         self._threads.add(thread)
         return thread
 

@@ -4,6 +4,7 @@ The most recently used connection is reused first. Threads that find the pool ex
 order of arrival. Taking and returning an idle connection needs no lock, because ``list.pop`` and
 ``list.append`` are atomic.
 
+Servers limit connections, so the pool closes those that it has not needed for a while.
 The pool is also exhausted while the server refuses further connections. See ``wire.sharing``.
 """
 
@@ -14,7 +15,7 @@ import time
 from collections import deque
 from functools import partial
 from time import monotonic
-from typing import Any
+from typing import Any, Final
 
 from fencepost._core.aio import clock
 from fencepost.errors import ClientClosed, OutcomeUnknown, Overloaded, Unavailable
@@ -24,8 +25,14 @@ from fencepost.wire.endpoint import Endpoint, resolve
 from fencepost.wire.failures import closed, no_connection
 from fencepost.wire.options import WireOptions
 from fencepost.wire.retry import ConnectBackoff
-from fencepost.wire.sharing import BlockingConnection, Loan, Peers, Sharing, halfway_to
+from fencepost.wire.sharing import BlockingConnection, Loan, Peers, Sharing, can_wait, halfway_to
 from fencepost.wire.sync.connection import Connection, open_connection
+
+SURPLUS_AFTER = 10.0
+"""Seconds without use after which a connection is closed, if a more recent one is idle too."""
+BACKGROUND_WAIT = 0.1
+_BACKGROUND_POLL: Final = 0.002
+_UNNEEDED: Final = "it is no longer needed"
 
 
 class _Waiter:
@@ -77,6 +84,7 @@ class Pool:
         self._size = 0  # Connections that are open or being opened.
         self.backoff = ConnectBackoff(min(self._options.timeout, self._options.reconnect_timeout))
         self._lost_one = False
+        self._shrink_at = 0.0
         self._loans: dict[BlockingConnection, Loan] = {}
         self._sharing.reset()
 
@@ -98,6 +106,8 @@ class Pool:
             Overloaded: All connections stayed busy until the deadline.
             Unavailable: No connection could be opened, and none could be shared.
         """
+        if can_wait.get() and (released := self._await_idle(deadline)):
+            return released
         sharing = self._sharing
         if self._all or self._closed or not sharing.lenders():
             return self._acquire_own(deadline)
@@ -136,6 +146,8 @@ class Pool:
             self._idle.append(connection)
             if self._waiters or self._closed:
                 self._serve_waiters()
+            elif connection.used >= self._shrink_at:
+                self._shrink()
             return
         connection.close(resp.DEMOTED if demoted else resp.CLOSED_BY_CLIENT)
         with self._lock:
@@ -152,7 +164,7 @@ class Pool:
 
     def disconnect_if_idle(self) -> bool:
         """Close the idle connections and return whether the pool is now empty."""
-        self._discard_idle("it is no longer needed")
+        self._discard_idle(_UNNEEDED)
         return not self._size
 
     def disconnect_unless(self, primary: str) -> bool:
@@ -170,6 +182,33 @@ class Pool:
             for connection in self._all - set(self._idle):
                 connection.interrupt(resp.CLOSED_BY_CLIENT)
         self._serve_waiters()
+
+    def _await_idle(self, deadline: float) -> Connection | None:
+        """Wait briefly for a connection, without taking a request's place in the queue."""
+        until = min(monotonic() + BACKGROUND_WAIT, halfway_to(deadline))
+        while self._size and not (self._waiters or self._closed) and monotonic() < until:
+            if connection := self.try_acquire():
+                return connection
+            time.sleep(_BACKGROUND_POLL)
+        return None
+
+    def _shrink(self) -> None:
+        """Close surplus connections. Their successors do not count as reconnects."""
+        now = monotonic()
+        self._shrink_at = now + SURPLUS_AFTER / 10
+        for connection in self._idle[:-1]:
+            if now - connection.used < SURPLUS_AFTER:
+                return
+            try:
+                self._idle.remove(connection)
+            except ValueError:  # Another thread has taken it.
+                return
+            connection.close(_UNNEEDED)
+            with self._lock:
+                self._all.discard(connection)
+            self._free_slot()
+            if self._hook.listener is not None:
+                self._hook.listener(Disconnected(connection.server, _UNNEEDED, 0))
 
     def _acquire_own(self, deadline: float) -> Connection:
         while True:
