@@ -78,7 +78,8 @@ async def report_lost(io: Port, shard: Shard, ledger: Ledger) -> None:
     ledger.lost += total
     items = tuple(lost)[:_ITEMS_PER_EVENT]
     log.error(
-        "likes %r: the server lost data; at least %d acknowledged changes to %d items are lost: %s",
+        "likes %r: the server lost data, or the database was restored or reset; "
+        "at least %d acknowledged changes to %d items are lost: %s",
         shard.name,
         total,
         len(lost),
