@@ -6,6 +6,8 @@ import time
 import pytest
 
 from fencepost import AsyncClient
+from fencepost.cache.protocol import refresh
+from fencepost.wire.aio.bridge import BridgedConnection
 from support.until import until_sync
 
 LEASE = 3
@@ -27,6 +29,41 @@ async def test_loader_that_blocks_its_loop_is_cached(server_url, namespace, defa
         for _ in range(2):
             assert await asyncio.gather(cache.get("a", quick), cache.get("k", load)) == [1, 42]
         assert cache.stats()["loads"] == 3
+
+
+@pytest.mark.extended
+async def test_lease_survives_loaders_that_block_the_loop_during_its_claim(
+    server_url, namespace, defaults, monkeypatch
+):
+    claim = refresh.run_all
+    blocks = [LEASE / 2, LEASE]  # After the first, the lease is released and claimed again.
+
+    async def claim_behind_another_loader(io, calls):
+        replies = await claim(io, calls)
+        time.sleep(blocks.pop(0) + 0.1 if blocks else 0)  # The block must outlast the lease.
+        return replies
+
+    monkeypatch.setattr(refresh, "run_all", claim_behind_another_loader)
+    async with AsyncClient.from_url(server_url, namespace=namespace, defaults=defaults) as client:
+        cache = client.cache("reports", lease=LEASE)
+        assert (await cache.entry("k", lambda: 42)).published
+        assert cache.stats()["loads"] == 1
+
+
+@pytest.mark.extended
+async def test_renewal_leaves_a_connection_whose_loop_blocks_after_the_check(
+    server_url, namespace, defaults, monkeypatch
+):
+    answers = iter([True])
+    monkeypatch.setattr(BridgedConnection, "responds", lambda *_: next(answers, False))
+
+    async def load():
+        time.sleep(2 * LEASE + 0.2)  # The block must outlast the lease.
+        return 42
+
+    options = {"namespace": namespace, "defaults": defaults, "timeout": 60}
+    async with AsyncClient.from_url(server_url, **options) as client:
+        assert (await client.cache("reports", lease=2 * LEASE).entry("k", load)).published
 
 
 def test_control_load_on_a_stopped_loop_loses_its_lease(client, server_url, namespace):

@@ -195,13 +195,13 @@ class Health(PerProcess):
                 owe(Unavailable("the call was interrupted while the server was down"))
             raise
 
-    def run_in_thread(self, calls: Sequence[Call[Any]]) -> list[Any]:
+    def run_in_thread(self, calls: Sequence[Call[Any]], within: float) -> list[Any]:
         """Pipeline calls from a background thread, even while the client's event loop is blocked."""
         client = self._client()
         if client is None or client.closed:
             raise failures.closed()
         with contextlib.closing(self._connect(client)) as transport:
-            return transport.all(calls)
+            return transport.all(calls, within=min(within, client.wire_options.timeout))
 
     def close(self) -> None:
         """Retry the owed invalidations for one grace period, and log those that are lost."""

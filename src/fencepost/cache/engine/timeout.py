@@ -35,6 +35,7 @@ from fencepost.errors import Refused, Unavailable, WaitTimeout
 from fencepost.wire.health import Health
 
 _IDLE_CHECK: Final = 0.1
+_MIN_RENEWAL_TIMEOUT: Final = 0.5
 
 
 class AsyncLoadRunner(PerProcess):
@@ -101,14 +102,16 @@ class AsyncLoadRunner(PerProcess):
             threads.shutdown(wait=False, cancel_futures=True)
 
 
-def renewal_port(health: Health) -> Port:
+def renewal_port(health: Health, lease: float) -> Port:
     """Return a port that renews leases in a thread, because a loader may block the running loop."""
     loop = asyncio.get_running_loop()
+    # The loop can block just after it has lent its connection, so leave time for another attempt.
+    timeout = max(lease / 4, _MIN_RENEWAL_TIMEOUT)
 
     def run_all(calls: Sequence[Call[Any]], _: bool = False) -> list[Any]:
         if not loop.is_running():  # Like a paused process, it must not keep others from loading.
             raise Unavailable("the event loop of the load is not running")
-        return health.run_in_thread(calls)
+        return health.run_in_thread(calls, timeout)
 
     return SyncPort(lambda call: run_all([call])[0], run_all, lambda: time.time() * 1000)
 

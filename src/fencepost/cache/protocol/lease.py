@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import types
 from collections.abc import Callable, Container, Coroutine, Generator
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
@@ -303,7 +304,9 @@ async def admit(io: Port, ctx: CacheContext, read: ReadOptions, state: RefreshSt
     limiter = limiter_for(ctx, read)
     if limiter is None or state.limiter is not None:
         return True
-    acquired = bool(await io.call(limiter.acquire, False))
+    # Only a limit for all processes needs a round trip, in which a loader can block the loop.
+    with renewing(io, ctx, state.leases if ctx.options.max_loads_total else ()):
+        acquired = bool(await io.call(limiter.acquire, False))
     if not acquired:
         if not read.optional and skips_queue(ctx, read):
             return True
@@ -346,6 +349,15 @@ async def release_after(io: Port, ctx: CacheContext, state: RefreshState, error:
     await release_leases(io, ctx, state)
 
 
+def renewing(
+    io: Port, ctx: CacheContext, leases: tuple[LoadLease, ...]
+) -> AbstractContextManager[None]:
+    """Renew leases during a block, without aborting anything if they are lost or not yet granted."""
+    if not leases or ctx.call_later is None:
+        return nullcontext()
+    return Renewal(io, ctx, RefreshState(leases), ctx.call_later)
+
+
 class Renewal:
     """Renews the leases of a load until it is cancelled or the load exceeds its limit.
 
@@ -363,6 +375,12 @@ class Renewal:
         self._active = True
         self._task: Task | None = None
         self._timer = call_later(ctx.options.lease / _RENEWALS_PER_LEASE, self._start)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *exception: object) -> None:
+        self.cancel()
 
     def cancel(self) -> None:
         """Stop renewing."""
@@ -397,7 +415,6 @@ class Renewal:
         reasons = [reply.reason for reply in replies if isinstance(reply, Lost)]
         if not reasons:
             self._state.renewed_at = sent
-        elif len(reasons) == len(replies):
+        elif len(reasons) == len(replies) and self._state.load is not None:
             self._active = False
-            if self._state.load is not None:
-                self._state.load.lose(reasons[0])
+            self._state.load.lose(reasons[0])

@@ -15,7 +15,7 @@ from fencepost._core.port import Port
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.protocol.context import CacheContext, Loader
 from fencepost.cache.protocol.handoff import Handoff
-from fencepost.cache.protocol.lease import LoadLease, RefreshState, Renewal
+from fencepost.cache.protocol.lease import LoadLease, RefreshState, renewing
 from fencepost.cache.protocol.lookup import Lookup, Result
 from fencepost.cache.protocol.publish import Candidate, load_without_lease
 from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, Arrival, ViewCheck
@@ -53,17 +53,11 @@ async def load_outdated(
     if received is not None:
         with contextlib.suppress(DecodeError, Undecodable):
             return _decode(ctx, received)
-    renewal = None
     if handoff.offer:
         # The refresh releases its leases after an error or a cancellation.
         state.leases = (LoadLease(key, replace(keys, lease=handoff.lease_key), handoff.offer, ""),)
-        if ctx.call_later is not None:
-            renewal = Renewal(io, ctx, RefreshState(state.leases), ctx.call_later)
-    try:
+    with renewing(io, ctx, state.leases):
         candidates, check = await load_without_lease(io, ctx, pending, load, read)
-    finally:
-        if renewal is not None:
-            renewal.cancel()
     results = {name: candidates[name].private_result(ctx, name, OLD_SNAPSHOT) for name in pending}
     if handoff.offer and check and await _is_shareable(candidates.values(), check, arrival):
         await handoff.send(_encode(results), check.began)

@@ -39,6 +39,7 @@ from fencepost.cache.protocol.lease import (
     RefreshState,
     admit,
     release_after,
+    renewing,
     starves_a_loader,
 )
 from fencepost.cache.protocol.lookup import (
@@ -260,7 +261,9 @@ async def _claim(
     # Record the leases before sending, so that a cancelled claim is released too.
     state.leases = tuple(leases)
     state.claimed_at = state.renewed_at = io.now()
-    replies = await run_all(io, calls)
+    # If the last reply was slow, other loaders may block the event loop during this one too.
+    with renewing(io, ctx, state.leases if state.reclaimed else ()):
+        replies = await run_all(io, calls)
     granted, busy, changed = [], {}, {}
     for lease, reply in zip(leases, replies, strict=True):
         if isinstance(reply, Won):
