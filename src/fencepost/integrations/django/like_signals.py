@@ -261,7 +261,7 @@ def _changed(schema: LikeModels, items: set[Any], recount: bool = True) -> None:
 
     if not items:
         return
-    if recount and schema.recounts and not schema.connection.in_atomic_block:
+    if recount and schema.recounts and not undocumented.in_atomic_block(schema.connection):
         _atomically(schema.using, update)
     else:
         with transaction.atomic(schema.using, savepoint=False):
