@@ -2,6 +2,7 @@
 
 import ssl
 from collections import OrderedDict
+from decimal import Decimal
 
 import pytest
 
@@ -28,6 +29,7 @@ def test_bad_id_gets_a_short_refusal(client, tmp_path, name):
         cache.invalidate_tags,
         client.lock,
         client.jobs,
+        client.jobs("mail").task,
     ):
         with pytest.raises(Refused) as caught:
             call(BAD_IDS[name])
@@ -54,6 +56,14 @@ def test_huge_key_of_shared_dicts_is_refused_before_it_is_encoded(mapping):
         codec.encode(value)
     _, pickled = Codec(format="pickle", secret="s" * 16).encode(value)
     assert len(pickled) < 200_000
+
+
+@pytest.mark.parametrize("copies", [100, 3000])
+def test_shared_huge_decimal_is_refused_before_it_is_encoded(copies):
+    codec = Codec()
+    codec._encode = lambda _: pytest.fail("the value was encoded")
+    with pytest.raises(Refused, match="max_bytes"):
+        codec.encode([[Decimal("1" * 100_000)] * copies] * copies)
 
 
 def test_trace_ignores_lines_of_white_space(tmp_path):

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 
+from fencepost._core.text import brief
 from fencepost.errors import Refused
 
 Version = Literal["0.5", "0.8"]
@@ -70,7 +71,7 @@ class Defaults:
     def __init__(self, version: str | None = None) -> None:
         if version is not None and not (isinstance(version, str) and version in VERSIONS):
             known = " or ".join(repr(name) for name in VERSIONS)
-            raise Refused(f"defaults must be the string {known}, or None, got {version!r}")
+            raise Refused(f"defaults must be the string {known}, or None, got {brief(version)}")
         self.version = version
         self._features = _options_of(version) if version else {}
 

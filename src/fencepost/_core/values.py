@@ -97,6 +97,8 @@ def measure(value: Any, *, keeps_references: bool = False) -> tuple[int, bool]:
         if dict in kinds and not keeps_references:
             keys = chain.from_iterable([part for part in level if type(part) is dict])
             key_size += sum(map(operator.length_hint, keys))
+        if decimal.Decimal in kinds and not keeps_references:
+            size += _decimal_size(level)
         if not (level := gc.get_referents(*level)):
             # The referents of a dict include its keys only sometimes, so a sum could be too large.
             return max(size, key_size), plain
@@ -122,10 +124,19 @@ def _expanded_size(value: Any) -> int:
             leaves = [child for child in children if type(child) in _LEAVES]
             sizes[id(part)] = sum(map(operator.length_hint, [builtin, *leaves]))
             sizes[id(part)] += len("0.0") * operator.countOf(map(type, leaves), float)
+            sizes[id(part)] += _decimal_size(leaves)
             nested = [child for child in children if type(child) not in _LEAVES]
             pending.append((part, nested))
             pending += {id(child): (child, None) for child in nested}.values()
     return min(sizes[id(value)], sys.maxsize)
+
+
+def _decimal_size(parts: list[Any]) -> int:
+    """Return the printed length of the decimals among ``parts``. A shared one is printed once."""
+    numbers = [part for part in parts if type(part) is decimal.Decimal]
+    distinct = {id(number): number for number in numbers}
+    lengths = {identity: len(str(number)) for identity, number in distinct.items()}
+    return sum(lengths[id(number)] for number in numbers)
 
 
 def _as_builtin(part: Any) -> Any:

@@ -8,6 +8,7 @@ from typing import Any, Generic, TypeVar, Unpack, cast
 
 from fencepost._context import ClientContext
 from fencepost._core import validate
+from fencepost._core.text import brief
 from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
 from fencepost.jobs.binding import QueueBinding
@@ -204,7 +205,7 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
         ``key`` and the ``options`` that are stored with each job then come from this call.
         """
         if not isinstance(name, str):
-            raise Refused(f"a task name must be a str, got {name!r}")
+            raise Refused(f"a task name must be a str, got {brief(name)}")
         registered = self.tasks.by_name.get(name)
         if not isinstance(registered, self._task_type):
             return self._task_type(self, remote_function, TaskOptions(name=name, **options), key)

@@ -37,6 +37,7 @@ from fencepost._core.iterables import batches
 from fencepost._core.keys import JobKeys
 from fencepost._core.port import Port, Waiter
 from fencepost._core.script import Call, Script
+from fencepost._core.text import brief
 from fencepost.errors import (
     ClientClosed,
     Denied,
@@ -499,7 +500,7 @@ async def retry_now(io: Port, queue: QueueContext, task: str | None = None) -> i
 
 def _check_task_name(task: object) -> None:
     if task is not None and not (isinstance(task, str) and task):
-        raise Refused(f"task must be the name of a task, or None for all tasks, got {task!r}")
+        raise Refused(f"task must be the name of a task, or None for all tasks, got {brief(task)}")
 
 
 async def pause(io: Port, queue: QueueContext, paused: bool) -> None:
