@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import secrets
 from pathlib import Path
@@ -70,25 +69,10 @@ def pytest_configure(config: pytest.Config) -> None:
     required()  # Fail early if FENCEPOST_REQUIRE contains an unknown name.
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_collection():
-    gc.disable()  # It would take a third of the time to collect the tests.
-    try:
-        return (yield)
-    finally:
-        gc.enable()
-
-
 @pytest.hookimpl(tryfirst=True)  # The marks must be there before -m selects by them.
 def pytest_collection_modifyitems(config, items):
     if not config.option.keyword:
         keep_one_variant(items)
-
-
-def pytest_collection_finish():
-    # A full collection would scan thousands of test items, and the pause can exceed a call timeout.
-    gc.collect()
-    gc.freeze()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -121,12 +105,15 @@ def cluster() -> Iterator[ClusterProcess]:
 
 @pytest.fixture(scope="session")
 def server_url(request: pytest.FixtureRequest) -> str:
-    """The URL of the shared server, or of a cluster with ``--on-cluster``."""
+    """The URL of the shared server, or of a cluster with ``--on-cluster``.
+
+    No test injects faults into it, so its timeout allows for a machine that stalls.
+    """
     on_cluster = request.config.getoption("--on-cluster")
     shared: ServerProcess | ClusterProcess = request.getfixturevalue(
         "cluster" if on_cluster else "server"
     )
-    return shared.url
+    return f"{shared.url}?socket_timeout=20"
 
 
 @pytest.fixture(scope="session")

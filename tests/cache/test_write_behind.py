@@ -530,9 +530,9 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2], budget=30) as client:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("release", ["a28170f", "dcda952"])
-def test_released_flusher_saves_its_replayed_dead_letter(client, server_url, namespace, release):
+def test_released_flusher_saves_its_replayed_dead_letter(client, server, namespace, release):
     def released_flush(mode):
-        command = [sys.executable, "-c", RELEASED_FLUSHER, server_url, namespace, mode]
+        command = [sys.executable, "-c", RELEASED_FLUSHER, server.url, namespace, mode]
         return subprocess.check_output(command, env=release_env(release), text=True)
 
     writer = client.cache("rows", shards=1, on_down="raise").behind(pytest.fail)

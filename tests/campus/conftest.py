@@ -40,7 +40,12 @@ def browser():
 def settings(tmp_path: Path, server_url: str, namespace: str) -> Settings:
     """Settings for a private installation on the shared test server."""
     return Settings(
-        data=tmp_path / "data", url=server_url, namespace=namespace, drain=5.0, duties=False
+        data=tmp_path / "data",
+        url=server_url,
+        namespace=namespace,
+        budget=20.0,
+        drain=5.0,
+        duties=False,
     )
 
 

@@ -573,7 +573,7 @@ async def test_likes_are_shown_as_unknown_while_redis_is_down(
     tmp_path: Path, settings: Settings
 ) -> None:
     with ServerProcess("valkey", aof="always") as server:
-        async with open_app(replace(settings, url=server.url)) as client:
+        async with open_app(replace(settings, url=server.url, budget=2.0)) as client:
             page = as_browser(client)
             await sign_in(page)
             assert like_state((await submit(page, "/activities/12/like")).text, 12) == ("true", 1)
@@ -598,7 +598,7 @@ async def test_request_makes_at_most_one_failing_redis_call(
 ) -> None:
     """Every further call would wait for its own timeout."""
     with ServerProcess("valkey") as server:
-        async with open_app(replace(settings, url=server.url)) as client:
+        async with open_app(replace(settings, url=server.url, budget=2.0)) as client:
             page = as_browser(client)
             await sign_in(page)
             caches = (campus(client).activities.details, campus(client).activities.board)
@@ -629,7 +629,7 @@ async def fail_in(settings: Settings, error: Exception, before: Callable[[], Non
 async def test_shutdown_does_not_hide_the_original_exception(settings: Settings) -> None:
     """Otherwise failed assertions and late start-up errors would be swallowed."""
     with ServerProcess("valkey") as server:
-        private_server = replace(settings, url=server.url)
+        private_server = replace(settings, url=server.url, budget=2.0)
         with pytest.raises(Unavailable, match="mine"):
             await fail_in(private_server, Unavailable("mine"), lambda: None)
         with pytest.raises(ZeroDivisionError):

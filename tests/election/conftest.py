@@ -23,8 +23,6 @@ async def open_adapter(
     adapters: list[ElectionAdapter] = []
 
     def make(kind: str = "async", url: str = server_url, **wire: Any) -> ElectionAdapter:
-        if url == server_url:  # No faults are injected here, so allow for a slow machine.
-            wire = {"timeout": 20.0, **wire}
         adapters.append(ElectionAdapter(kind, url, namespace, **wire))
         return adapters[-1]
 

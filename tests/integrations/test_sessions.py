@@ -318,12 +318,12 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2]) as client:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("commit", RELEASES.values())
-def test_earlier_release_shares_keys_that_have_change_times(cache, server_url, namespace, commit):
+def test_earlier_release_shares_keys_that_have_change_times(cache, server, namespace, commit):
     for key in "abc":
         cache.set(key, "set", tags=[key])
     cache.invalidate("a")
     cache.invalidate_tags("b")
-    command = [sys.executable, "-c", EARLIER_RELEASE, server_url, namespace]
+    command = [sys.executable, "-c", EARLIER_RELEASE, server.url, namespace]
     assert subprocess.check_output(command, env=release_env(commit)) == b"loaded loaded set\n"
     assert [key for key in "abc" if cache.peek(key)] == ["c"]
 
@@ -360,9 +360,9 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2]) as client:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("commit", RELEASES.values())
-def test_earlier_release_respects_the_block_of_a_key(client, server_url, namespace, commit):
+def test_earlier_release_respects_the_block_of_a_key(client, server, namespace, commit):
     cache, group = client.cache("users", intent=600), Invalidation({"k": None})
-    command = [sys.executable, "-c", BLOCKED_READER, server_url, namespace]
+    command = [sys.executable, "-c", BLOCKED_READER, server.url, namespace]
     for step, published in ((cache._block, b"False\n"), (cache._unblock, b"True\n")):
         run_sync(step(group))
         assert subprocess.check_output(command, env=release_env(commit)) == published

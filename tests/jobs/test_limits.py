@@ -268,7 +268,7 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2], budget=60) as client:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("release", EARLY_RELEASES.values())
-def test_older_release_leaves_limited_jobs_to_new_workers(client, server_url, release):
+def test_older_release_leaves_limited_jobs_to_new_workers(client, server, release):
     queue, driver = client.jobs("q"), QueueDriver(client, name="q")
     limited = queue.job(name="limited", concurrency=1, rate_limit=RateLimit(1, HOUR))(lambda: "new")
     debounced = queue.job(name="debounced", key=lambda: 1, debounce=0.001)(lambda: "new")
@@ -277,7 +277,7 @@ def test_older_release_leaves_limited_jobs_to_new_workers(client, server_url, re
     for id in ("cancelled", "moved", "waits"):
         limited.named(id).send()
     debounced.named("debounced").send()
-    command = [sys.executable, "-c", OLD_RELEASE, server_url, client.namespace]
+    command = [sys.executable, "-c", OLD_RELEASE, server.url, client.namespace]
     subprocess.run(command, env=release_env(release), check=True, timeout=120)
     assert [queue.handle(id).result() for id in ("crashed", "debounced")] == ["old", "old"]
     for left in (2, 1, 0):

@@ -32,8 +32,6 @@ async def open_adapter(
     made: list[LockAdapter] = []
 
     def make(kind: str = "async", url: str = server_url, **wire: Any) -> LockAdapter:
-        if url == server_url:  # No faults are injected here, so allow for a slow machine.
-            wire = {"timeout": 20.0, **wire}
         made.append(LockAdapter(kind, url, namespace, **{"defaults": defaults, **wire}))
         return made[-1]
 

@@ -248,7 +248,7 @@ def test_environment_without_a_url_is_refused(
     with pytest.raises(Refused, match="redis://"):
         client.from_env()
     monkeypatch.setenv("FENCEPOST_URL", server_url)
-    assert server_url in repr(client.from_env())
+    assert server_url.partition("?")[0] in repr(client.from_env())
     with pytest.raises(Refused):  # It must not fall back to an embedded server.
         client.from_url(os.environ.get("NO_SUCH_VARIABLE"))
 
