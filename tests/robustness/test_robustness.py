@@ -118,8 +118,7 @@ def test_delayed_truncated_and_dropped_traffic(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(600)
+@pytest.mark.robustness
 def test_clocks_jump(tmp_path: Path) -> None:
     require_clocks()
     jumps = [(entry,) for entry in plan(SEED, 2 * len(CLOCKS), CLOCKS)]
