@@ -6,6 +6,7 @@ from time import monotonic
 import pytest
 
 from fencepost import OutcomeUnknown, Unavailable
+from fencepost.jobs import this_job
 from fencepost.wire import sharing
 from fencepost.wire.resp import BULK_BYTES
 from support.adapters.lock import renewed
@@ -156,3 +157,27 @@ async def test_errors_are_not_mistaken_for_a_server_that_forbids_info(hosted, co
     with pytest.raises(Unavailable, match=QUOTA):
         await connect(hosted.url, timeout=30, reconnect_timeout=0.01).command("PING")
     assert "forbids INFO" not in caplog.text
+
+
+@both_apis
+@pytest.mark.parametrize("connected", [True, False], ids=["web process", "worker process"])
+async def test_worker_polls_and_renews_on_one_connection(hosted, connect, namespace, connected):
+    hosted.limit = 1
+    producer = connect(hosted.url, namespace=namespace, timeout=30)
+    await producer.call(producer.client.jobs("mail").task("send").send)
+    api = producer
+    if not connected:
+        hosted.limit = 2
+        api = connect(hosted.url, namespace=namespace, timeout=30)
+    queue = api.client.jobs("mail")
+
+    @queue.job(name="send", retries=0)
+    async def send():
+        job = this_job()
+        job.due = 0  # Renew at the next check.
+        await until(lambda: job.renewed_at > job.claimed_at)
+
+    worker = queue.worker()
+    await api.call(worker.run, burst=True, signals=False)
+    assert worker.counts["done"] == 1
+    assert hosted.refused

@@ -24,14 +24,22 @@ if TYPE_CHECKING:
 
 
 def open_async(
-    endpoint: Endpoint, options: WireOptions, hook: Hook, health: Health | None = None
+    endpoint: Endpoint,
+    options: WireOptions,
+    hook: Hook,
+    health: Health | None = None,
+    peers: Peers | None = None,
 ) -> AsyncTransport:
-    """Create a transport for one event loop. It connects on first use."""
+    """Create a transport for one event loop. It connects on first use.
+
+    A background service passes ``health.peers`` instead of ``health``. It then lends and borrows
+    connections if the server refuses further ones, so it must send no blocking command.
+    """
     if isinstance(endpoint, Slots):
         from fencepost.wire.cluster.aio import AsyncCluster
 
-        return AsyncCluster(endpoint, options, hook, health)
-    return AsyncServer(endpoint, options, hook, health)
+        return AsyncCluster(endpoint, options, hook, health, peers)
+    return AsyncServer(endpoint, options, hook, health, peers)
 
 
 def open_sync(

@@ -94,15 +94,18 @@ class TokenListener:
 class Connections:
     """One connection for polls, one for wake-up tokens, and a pool for lease renewals.
 
-    In a cluster, each queue needs its own connection for tokens.
+    In a cluster, each queue needs its own connection for tokens. At the server's connection limit,
+    polls, renewals and the client's own calls share the connections that are open.
     """
 
     def __init__(self, client: ClientContext) -> None:
         self._client = client
-        self._transport = transport = open_async(client.endpoint, client.wire_options, client.hook)
+        peers = client.health.peers
+        transport = open_async(client.endpoint, client.wire_options, client.hook, peers=peers)
+        self._transport = transport
         self.port = AsyncPort(transport.run, transport.all, transport.server_ms)
         options = replace(client.wire_options, max_connections=_RENEWAL_CONNECTIONS)
-        self.renewals = open_sync(client.endpoint, options, client.hook)
+        self.renewals = open_sync(client.endpoint, options, client.hook, peers=peers)
         self.workers = 0
         self._renewal_users: set[object] = {self}
         self._listeners: dict[str, TokenListener] = {}

@@ -28,7 +28,7 @@ from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
 from fencepost.wire.resp import ASKING, BULK_BYTES
 from fencepost.wire.retry import ConnectBackoff
-from fencepost.wire.sharing import Sharing, halfway_to, request
+from fencepost.wire.sharing import Peers, Sharing, halfway_to, request
 from fencepost.wire.transport import AsyncTransport
 
 T = TypeVar("T")
@@ -44,19 +44,27 @@ class AsyncServer(BaseServer, AsyncTransport):
         options: Timeouts and limits.
         hook: Receives connection events.
         health: The client's record of outages. A transport without one always tries.
+        peers: The pools with which a transport without ``health`` shares connections.
     """
 
     def __init__(
-        self, endpoint: Endpoint, options: WireOptions, hook: Hook, health: Health | None = None
+        self,
+        endpoint: Endpoint,
+        options: WireOptions,
+        hook: Hook,
+        health: Health | None = None,
+        peers: Peers | None = None,
     ) -> None:
         super().__init__(endpoint, options, health)
         self._pool = AsyncPool(endpoint, options, hook)
         self._bulk_pool = AsyncPool(endpoint, options, hook)
         self._pools = (self._pool, self._bulk_pool)
-        self._sharing = Sharing(endpoint, None if health is None else health.peers)
         if health is not None:
+            peers = health.peers
+        self._sharing = Sharing(endpoint, peers)
+        if peers is not None:
             for pool in self._pools:
-                health.peers.add(pool)
+                peers.add(pool)
         self._large_keys: dict[Any, None] = {}  # Keys whose last value was large, oldest first.
         self._starting: asyncio.Task[Address] | None = None
         self._offset_ms = (time() - clock()) * 1000

@@ -15,6 +15,7 @@ from fencepost.wire.cluster.nodes import Nodes, Special, migration_safe, routabl
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
+from fencepost.wire.sharing import Peers
 from fencepost.wire.transport import AsyncTransport
 
 T = TypeVar("T")
@@ -28,13 +29,19 @@ class AsyncCluster(AsyncTransport):
         options: Timeouts and limits, which apply to each node.
         hook: Receives connection events.
         health: The client's record of outages. A transport without one always tries.
+        peers: The pools with which a transport without ``health`` shares connections.
     """
 
     def __init__(
-        self, endpoint: Slots, options: WireOptions, hook: Hook, health: Health | None = None
+        self,
+        endpoint: Slots,
+        options: WireOptions,
+        hook: Hook,
+        health: Health | None = None,
+        peers: Peers | None = None,
     ) -> None:
         self.endpoint = endpoint
-        self.nodes = Nodes(endpoint, lambda node: AsyncServer(node, options, hook, health))
+        self.nodes = Nodes(endpoint, lambda node: AsyncServer(node, options, hook, health, peers))
 
     def run(self, call: Call[T]) -> Coroutine[Any, Any, T]:
         key = routing_key(call)
