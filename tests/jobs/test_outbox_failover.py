@@ -71,3 +71,75 @@ with fencepost.Client.from_url({server_url!r}, namespace={client.namespace!r}) a
 """
     subprocess.run([sys.executable, "-c", program], env=release_env(PREVIOUS_RELEASE), check=True)
     assert (shop.rows(), shop.work()) == (0, [0, 1, 2])
+
+
+class Editor:
+    """Saves versions of one document through a debounced task."""
+
+    def __init__(self, client, engine):
+        self.client = client
+        self.engine = engine
+        self.queue = client.jobs("documents")
+        self.saved = []
+        register = self.queue.job(name="save", key=lambda text: "document", debounce=0.001)
+        self.save = register(lambda text: self.saved.append(text))
+
+    def commit(self, text, minutes_ago):
+        with self.engine.begin() as connection:
+            id = outbox.add(connection, self.save, text)
+            earlier = outbox.outbox.c.at_ms - minutes_ago * 60_000
+            connection.execute(outbox.outbox.update().filter_by(id=id).values(at_ms=earlier))
+
+    def relay(self):
+        outbox.Relay(self.client, self.engine, confirm_after=3600).once()
+
+    def work(self):
+        until_sync(lambda: self.queue.worker().run(burst=True) or not self.is_waiting())
+        return self.saved
+
+    def is_waiting(self):
+        counts = self.queue.count()
+        return counts.due + counts.ready > 0
+
+
+@pytest.fixture
+def editor(client, sqlite_url):
+    engine = create_engine(sqlite_url)
+    outbox.create_tables(engine)
+    yield Editor(client, engine)
+    engine.dispose()
+
+
+@pytest.mark.parametrize("finished", [False, True], ids=["waiting", "finished"])
+@pytest.mark.parametrize("source", ["send", "outbox"])
+def test_restored_debounced_job_yields_to_a_newer_one(
+    client, editor, source, finished, monkeypatch
+):
+    monkeypatch.setattr("fencepost.jobs.outbox.relay._CONFIRM_INTERVAL", 3600)
+    relay = outbox.Relay(client, editor.engine, confirm_after=3600)
+    editor.commit("old", minutes_ago=2)
+    relay.once()
+    client.command("DEL", *keys_of(client))
+    if source == "send":
+        editor.save.send("new")
+    else:
+        editor.commit("new", minutes_ago=0)
+        relay.once()  # Its next confirmation is not due yet.
+    if finished:
+        editor.work()
+    editor.relay()
+    assert editor.work() == ["new"]
+
+
+def test_restored_debounced_job_replaces_an_older_one(client, editor):
+    editor.commit("old", minutes_ago=4)
+    editor.relay()
+    replica = {key: client.command("DUMP", key) for key in keys_of(client)}
+    editor.commit("new", minutes_ago=2)
+    editor.relay()
+    client.command("DEL", *keys_of(client))
+    for key, value in replica.items():
+        if value is not None:
+            client.command("RESTORE", key, 0, value, "REPLACE")
+    editor.relay()
+    assert editor.work() == ["new"]

@@ -62,7 +62,7 @@ class Outbox:
         self.rows.state = tuple(n for n in self.rows.state if n not in numbers)
 
     def record_reply(self, actor: str, call: Any, codes: str | None) -> None:
-        ids = [call.args[n] for n in range(4, len(call.args), 6)]
+        ids = [call.args[n] for n in range(4, len(call.args), 8)]
         created = [id for id, code in zip(ids, codes or "", strict=False) if code == "C"]
         self.added.state = (*self.added.state, *created)
 

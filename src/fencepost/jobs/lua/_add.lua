@@ -21,8 +21,20 @@ local function key_conflict(q, id, key, now_ms)
   if is_remembered(q, 'k' .. key, now_ms) then return 'L', '' end
 end
 
+-- The time of a debounced key's latest send is kept, so that a restored outbox job cannot undo that send.
+local SEND_KEPT_MS = 600000
+
+local function send_entry(key) return 'd' .. key end
+
+local function remember_send(q, key, sent_ms)
+  redis.call('ZADD', q.remembered, 'GT', digits(sent_ms + SEND_KEPT_MS), send_entry(key))
+end
+
+local function was_sent_after(q, key, time_ms) return is_remembered(q, send_entry(key), time_ms + SEND_KEPT_MS) end
+
 -- Adds one job. Returns a result code (see add.lua), the id of the job in the queue, and its due time.
-local function add_one(q, id, when, mode, remember_ms, record, result, now_ms)
+-- Only a job from an outbox has `sent_ms`, the time of its insert.
+local function add_one(q, id, when, mode, remember_ms, record, result, now_ms, sent_ms)
   local due_ms = due_time(when, now_ms)
   -- Fast path: most headers have no unique key.
   local priority, window = record:match('^1 %d+ (%d) %d+ (%-) ')
@@ -50,6 +62,7 @@ local function add_one(q, id, when, mode, remember_ms, record, result, now_ms)
       put_last(q, holder, record, priority, due_ms, now_ms)
       redis.call('HSET', q.bodies, holder, record)
       log_event(q, 'A', holder, now_ms, digits(due_ms))
+      remember_send(q, key, sent_ms or now_ms)
       return 'M', holder, due_ms
     end
     if code then return code, holder end
@@ -59,6 +72,7 @@ local function add_one(q, id, when, mode, remember_ms, record, result, now_ms)
   put_last(q, id, record, priority, due_ms, now_ms)
   redis.call('HSET', q.bodies, id, record)
   if window ~= '-' then redis.call('HSET', q.unique, key, id) end
+  if window ~= '-' and mode == 'm' then remember_send(q, key, sent_ms or now_ms) end
   if remember_ms ~= '0' then
     local until_text = digits(now_ms + tonumber(remember_ms))
     redis.call('ZADD', q.remembered, until_text, 'i' .. id)

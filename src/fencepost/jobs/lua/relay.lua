@@ -3,9 +3,10 @@
 -- ARGV   poll_ms, until_ms, keep_ms, jobs…
 -- needs: keys, clock, record, position, history, add
 -- resend: harmless, relayed rows are remembered
--- ->     code id…    One pair per job (row, id, when, mode, remember_ms, record). See add.lua for the codes.
+-- ->     code id…    One pair per job (row, id, when, mode, remember_ms, record, age_ms, lost). See add.lua.
 -- ->     LATE        The rows were read too long ago. Nothing was added.
 local poll_ms, until_ms, keep_ms = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3])
+local read_ms = until_ms - 600000 -- This is MAX_READ_AGE in outbox/protocol.py.
 
 local q = enqueue_keys(KEYS)
 q.history_size = redis.call('EXISTS', q.history)
@@ -13,12 +14,19 @@ local _, now_ms = clock()
 -- Another relay may have delivered these rows, and their deduplication entries may have expired.
 if now_ms > until_ms then return {'LATE'} end
 local codes, first_ms = {}, nil
-for i = 4, #ARGV, 6 do
+for i = 4, #ARGV, 8 do
   -- Deduplicate by row, because a later row may reuse the job id.
   local row = 'r' .. ARGV[i]
   local code, id, due_ms = 'K', ARGV[i + 1], nil
   if not is_remembered(q, row, now_ms) then
-    code, id, due_ms = add_one(q, id, ARGV[i + 2], ARGV[i + 3], ARGV[i + 4], ARGV[i + 5], nil, now_ms)
+    local when, mode, remember_ms, record, age_ms, lost = unpack(ARGV, i + 2, i + 7)
+    local _, _, _, _, key = parse_header(record)
+    -- The age was measured between read_ms and now_ms. A row is compared by its latest possible insert time and
+    -- recorded with its earliest, so that a slow relay cannot make an older row look newer.
+    local superseded = lost == '1' and mode == 'm' and was_sent_after(q, key, now_ms - age_ms)
+    if not superseded then
+      code, id, due_ms = add_one(q, id, when, mode, remember_ms, record, nil, now_ms, read_ms - age_ms)
+    end
     redis.call('ZADD', q.remembered, digits(now_ms + keep_ms), row)
   end
   codes[#codes + 1], codes[#codes + 2] = code, id

@@ -24,7 +24,7 @@ A job can be enqueued twice if its relay dies before it changes the row, and non
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Protocol
 
 from fencepost._core import commands
@@ -35,7 +35,7 @@ from fencepost.jobs.protocol import POLL_INTERVAL, batch_length, ms, server_time
 from fencepost.jobs.record import unpack_for_display
 
 MAX_READ_AGE: Final = 600.0
-"""Seconds after which the server rejects rows that a relay has read."""
+"""Seconds after which the server rejects rows that a relay has read. ``relay.lua`` repeats it."""
 ROW_TTL: Final = 30 * 86_400.0
 """Seconds for which the server remembers a delivered row that has not been deleted."""
 
@@ -64,6 +64,8 @@ class Row:
         at_ms: Time of the insert, by the database's clock.
         age_ms: Time since the insert, by the database's clock.
         destination: Digest of the producer's server address. It is empty in rows of release 0.1.0.
+        lost: Whether the server has lost an earlier delivery. A debounced job is then left out if
+            its key has been sent again since the insert.
     """
 
     number: int
@@ -76,6 +78,7 @@ class Row:
     at_ms: int
     age_ms: int
     destination: str = ""
+    lost: bool = False
 
     @property
     def route(self) -> Route:
@@ -88,7 +91,7 @@ class Row:
         return f"{self.number}:{self.at_ms}:{self.id}"
 
     @property
-    def script_args(self) -> tuple[str, str, str, str, str, bytes]:
+    def script_args(self) -> tuple[str, str, str, str, str, bytes, int, int]:
         """The row's arguments for the relay script."""
         when, _, remember = self.due.partition(" ")
         if when.startswith("+"):
@@ -96,7 +99,8 @@ class Row:
             # Time in the outbox counts towards an expiry. Other jobs join the end of the queue.
             metadata = unpack_for_display(self.record).metadata
             when = f"{delay_ms if metadata and metadata.expires else max(delay_ms, 0):+d}"
-        return self.name, self.id, when, "m" if self.moves else "k", remember or "0", self.record
+        job = (self.id, when, "m" if self.moves else "k", remember or "0", self.record)
+        return self.name, *job, int(self.age_ms), int(self.lost)
 
 
 class Store(Protocol):
@@ -156,7 +160,8 @@ async def deliver(
     ``locked`` tracks the names of delivered rows that could not be deleted. They count only once.
     With ``keep``, the rows are marked for ``confirm`` instead of being deleted.
     """
-    delivered, locked = 0, set() if locked is None else locked
+    delivered = 0
+    locked = set() if locked is None else locked
     while count := batch_length([len(row.record) for row in rows]):
         batch, rows = rows[:count], rows[count:]
         keys = job_keys(batch[0].namespace, batch[0].queue)
@@ -197,7 +202,7 @@ async def confirm(
     lost = []
     for row, expiry_ms in zip(rows, expiries, strict=True):
         if expiry_ms is None and row.age_ms < ms(ROW_TTL - MAX_READ_AGE):
-            lost.append(row)
+            lost.append(replace(row, lost=True))
         elif expiry_ms is None or float(expiry_ms) - ms(ROW_TTL) + ms(window) <= read_ms:
             confirmed.append(row)  # The record of a very old row may have expired.
     if confirmed:
