@@ -44,7 +44,8 @@ def add(
         raise Refused(f"outbox.add() takes a task, got {task!r}")
     message = task.message(*args, **kwargs)
     connection = guards.connection_of(where, outbox)
-    message.task.binding.destination.register(wait=True)
+    # With an async driver, waiting would block every request on the event loop.
+    message.task.binding.destination.register(wait=not connection.dialect.is_async)
     guards.execute(connection, insert_statement(message, connection.dialect))
     return unescape(message.new.id)
 

@@ -37,7 +37,8 @@ if TYPE_CHECKING:
 # The lock only avoids duplicate work. A relay on standby still empties the outbox after each wait,
 # because the holder may have stalled, or serve another machine's database that has the same URL.
 _LOCK_TTL: Final = 5.0
-_LOCK_WAIT: Final = 2.0
+# A relay on standby does not queue for the lock, which would take two more connections.
+_STANDBY_INTERVAL: Final = 2.0
 _STRANDED_AFTER_MS: Final = 60_000
 _CONFIRM_INTERVAL: Final = 10.0
 
@@ -148,7 +149,7 @@ class _Relay:
         )
         for route in dict.fromkeys(row.route for row in rows):
             await self._confirm([row for row in rows if row.route == route], deadline_ms)
-        # A round ends at the rows that are younger than itself, so that steady traffic cannot prolong it.
+        # Stop at rows that were inserted after the round began, or steady traffic would never let it end.
         if len(rows) == self._batch and rows[-1].age_ms >= elapsed_ms:
             self._confirm_cursor = rows[-1].number
             return True
@@ -245,7 +246,7 @@ class AsyncRelay(_Relay):
         super().__init__(client, every, batch, adopt, confirm_after)
         self._store = AsyncStore(engine)
         self._woken = asyncio.Event()
-        self._lock = partial(client.lock, _lock_name(engine), ttl=_LOCK_TTL, wait=_LOCK_WAIT)
+        self._lock = partial(client.lock, _lock_name(engine), ttl=_LOCK_TTL, wait=0)
 
     async def once(self) -> int:
         """Deliver one batch of the oldest rows, and return their number.
@@ -275,12 +276,13 @@ class AsyncRelay(_Relay):
                 async with self._lock() as lease:
                     while not (self._stopping or lease.lost):
                         if not await self._step():
-                            await self._pause()
+                            await self._pause(self._every)
             except (LockTimeout, LeaseLost):
+                await self._pause(_STANDBY_INTERVAL)
                 await self._catch_up()
             except Exception as error:
                 self._failed(error)
-                await self._pause()
+                await self._pause(self._every)
 
     @contextlib.asynccontextmanager
     async def running(self, *, drain: Duration = 5.0) -> AsyncIterator[None]:
@@ -304,9 +306,9 @@ class AsyncRelay(_Relay):
                         while await self._step():
                             pass
 
-    async def _pause(self) -> None:
+    async def _pause(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._every):
+            async with asyncio.timeout(seconds):
                 await self._woken.wait()
         self._woken.clear()
 
@@ -339,7 +341,7 @@ class Relay(_Relay):
         super().__init__(client, every, batch, adopt, confirm_after)
         self._store = SyncStore(engine)
         self._woken = threading.Event()
-        self._lock = partial(client.lock, _lock_name(engine), ttl=_LOCK_TTL, wait=_LOCK_WAIT)
+        self._lock = partial(client.lock, _lock_name(engine), ttl=_LOCK_TTL, wait=0)
 
     def once(self) -> int:
         """Deliver one batch of the oldest rows, and return their number.
@@ -369,12 +371,13 @@ class Relay(_Relay):
                 with self._lock() as lease:
                     while not (self._stopping or lease.lost):
                         if not run_sync(self._step()):
-                            self._pause()
+                            self._pause(self._every)
             except (LockTimeout, LeaseLost):
+                self._pause(_STANDBY_INTERVAL)
                 run_sync(self._catch_up())
             except Exception as error:
                 self._failed(error)
-                self._pause()
+                self._pause(self._every)
 
     @contextlib.contextmanager
     def running(self, *, drain: Duration = 5.0) -> Iterator[None]:
@@ -397,6 +400,6 @@ class Relay(_Relay):
             while now() < deadline and run_sync(self._step()):
                 pass
 
-    def _pause(self) -> None:
-        self._woken.wait(self._every)
+    def _pause(self, seconds: float) -> None:
+        self._woken.wait(seconds)
         self._woken.clear()

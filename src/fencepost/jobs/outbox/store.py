@@ -34,7 +34,7 @@ from fencepost.jobs.outbox.tables import DELIVERED, IS_DELIVERED, NowMs, outbox
 from fencepost.sql import engines
 from fencepost.sql.dialects import is_mysql
 from fencepost.sql.failures import is_locked
-from fencepost.sql.transactions import transact, transact_async
+from fencepost.sql.transactions import autocommit, autocommit_async, transact, transact_async
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -189,6 +189,19 @@ def _deletes_in_transaction(engine: Engine | AsyncEngine) -> bool:
     return engine.dialect.name != "sqlite"
 
 
+def _reads_without_transaction(engine: Engine | AsyncEngine) -> bool:
+    """Return whether a poll can be one statement. On MySQL, switching to autocommit costs two more."""
+    sync = engine if isinstance(engine, Engine) else engine.sync_engine
+    # A listener may choose the role or the schema with SET LOCAL, which needs a transaction.
+    return sync.dialect.name == "postgresql" and not sync.dispatch.begin.listeners
+
+
+def _run(engine: Engine, work: Callable[[Connection], T], *, write: bool) -> T:
+    if not write and _reads_without_transaction(engine):
+        return autocommit(engine, work)
+    return transact(_without_begin_listeners(engine), work, write=write)
+
+
 def _without_begin_listeners(engine: E) -> E:
     """Bypass the listeners of a SQLite engine, whose usual ``BEGIN IMMEDIATE`` waits for writers."""
     sync = engine if isinstance(engine, Engine) else engine.sync_engine
@@ -242,7 +255,7 @@ class SyncStore:
         return rows
 
     def _transact(self, work: Callable[[Connection], T], *, write: bool) -> T:
-        return transact(_without_begin_listeners(self._engine), work, write=write)
+        return _run(self._engine, work, write=write)
 
 
 class AsyncStore:
@@ -280,9 +293,9 @@ class AsyncStore:
     async def _transact(self, work: Callable[[Connection], T], *, write: bool) -> T:
         engine = self._engine
         if not isinstance(engine, Engine):
+            if not write and _reads_without_transaction(engine):
+                return await autocommit_async(engine, work)
             return await transact_async(_without_begin_listeners(engine), work, write=write)
         # A cancelled caller waits for the thread, so that no transaction outlives the relay.
-        result: T = await run_to_completion(
-            lambda: transact(_without_begin_listeners(engine), work, write=write)
-        )
+        result: T = await run_to_completion(lambda: _run(engine, work, write=write))
         return result
