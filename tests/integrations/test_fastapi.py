@@ -4,11 +4,11 @@ import asyncio
 import inspect
 import runpy
 import threading
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import pytest
-from fastapi import FastAPI
+from fastapi import FastAPI, Request
 from fastapi.testclient import TestClient
 from sqlalchemy import create_engine
 
@@ -128,3 +128,22 @@ def test_example(tmp_path, monkeypatch, capsys):
         for line in ('jobs_done_total{queue="shop"} 1.0', "outbox_delivered_total 1.0"):
             until_sync(lambda line=line: line in http.get("/metrics").text, interval=0.1)
     assert capsys.readouterr().out == "'Kettle' now costs 2500 cents\n"
+
+
+def test_existing_lifespan_gets_the_application_and_keeps_its_state(client):
+    closed = []
+
+    @asynccontextmanager
+    async def existing(app):
+        yield {"title": app.title}
+        closed.append(client.closed)
+
+    app = FastAPI(title="Shop", lifespan=lifespan(existing, client))
+
+    @app.get("/")
+    def title(request: Request):
+        return request.state.title
+
+    with TestClient(app) as http:
+        assert http.get("/").json() == "Shop"
+    assert closed == [False]

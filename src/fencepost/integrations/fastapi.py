@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -19,6 +19,7 @@ from fencepost.jobs import AsyncJobs, AsyncWorker, Jobs, Worker
 __all__ = ["lifespan"]
 
 _Manager: TypeAlias = AbstractAsyncContextManager[Any] | AbstractContextManager[Any]
+_Factory: TypeAlias = Callable[[], _Manager] | Callable[[Any], _Manager]
 _Client: TypeAlias = Client | AsyncClient | Quorum | AsyncQuorum
 
 
@@ -33,8 +34,8 @@ class _Relay(Protocol):
 
 
 def lifespan(
-    *services: _Client | Jobs | AsyncJobs | _Flushable | _Relay | Callable[[], _Manager],
-) -> Callable[[object], AbstractAsyncContextManager[None]]:
+    *services: _Client | Jobs | AsyncJobs | _Flushable | _Relay | _Factory,
+) -> Callable[[object], AbstractAsyncContextManager[Any]]:
     """Return a lifespan that starts services with the application and drains them at shutdown.
 
     Clients open first, workers start last, and other services start in the order given. Shutdown
@@ -50,6 +51,8 @@ def lifespan(
             - A queue, for which a worker runs.
             - A function without arguments that returns a context manager, such as
               ``lambda: queue.worker(concurrency=50)``. It is called at each start-up.
+            - Your own lifespan function, which takes the application. A mapping that it yields
+              becomes ``request.state``.
 
     Raises:
         Refused: A service is none of these.
@@ -57,16 +60,20 @@ def lifespan(
     factories = [_factory(service) for service in services]
 
     @asynccontextmanager
-    async def run(app: object) -> AsyncIterator[None]:
+    async def run(app: object) -> AsyncIterator[dict[str, Any] | None]:
+        managers = [factory(app) if _needs_app(factory) else factory() for factory in factories]
+        state: dict[str, Any] = {}
         async with AsyncExitStack() as stack:
-            for manager in sorted((factory() for factory in factories), key=_start_order):
-                await _enter(stack, manager)
-            yield
+            for manager in sorted(managers, key=_start_order):
+                value = await _enter(stack, manager)
+                if isinstance(value, Mapping):
+                    state.update(value)
+            yield state or None  # Not every server supports state.
 
     return run
 
 
-def _factory(service: object) -> Callable[[], object]:
+def _factory(service: object) -> Callable[..., object]:
     if isinstance(service, _Client):
         return lambda: service
     if isinstance(service, Jobs | AsyncJobs):
@@ -88,15 +95,25 @@ def _factory(service: object) -> Callable[[], object]:
     return service
 
 
+def _needs_app(factory: Callable[..., object]) -> bool:
+    try:
+        inspect.signature(factory).bind()
+    except TypeError:
+        return True
+    except ValueError:  # Some built-in functions have no signature.
+        pass
+    return False
+
+
 def _start_order(manager: object) -> tuple[bool, bool]:
     return not isinstance(manager, _Client), isinstance(manager, Worker | AsyncWorker)
 
 
-async def _enter(stack: AsyncExitStack, manager: object) -> None:
+async def _enter(stack: AsyncExitStack, manager: object) -> object:
     if isinstance(manager, AbstractAsyncContextManager):
-        await stack.enter_async_context(manager)
-    elif isinstance(manager, AbstractContextManager):
-        await asyncio.to_thread(manager.__enter__)
+        return await stack.enter_async_context(manager)
+    if isinstance(manager, AbstractContextManager):
+        value = await asyncio.to_thread(manager.__enter__)
         stack.push_async_exit(lambda *error: asyncio.to_thread(manager.__exit__, *error))
-    else:
-        raise Refused(f"a service function must return a context manager, got {manager!r}")
+        return value
+    raise Refused(f"a service function must return a context manager, got {manager!r}")
