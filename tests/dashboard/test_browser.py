@@ -8,7 +8,9 @@ import sys
 import pytest
 from playwright.sync_api import expect
 
+from fencepost.jobs import Backoff
 from support.browser import open_browser
+from support.until import until_sync
 
 pytestmark = pytest.mark.browser
 expect.set_options(timeout=30_000)
@@ -140,3 +142,25 @@ def test_operator_can_replay_and_discard_dead_letters_on_a_phone(rejections, pag
         press(letters.filter(has_text="cyril"), "Discard", "discarded", 1)
         press(page, "Replay all", "save", 0)
     assert rejections.saved(kind) == {"ann", MARKUP, "d" * 60}
+
+
+@pytest.mark.extended
+def test_operator_reads_the_latest_error_and_runs_the_retries(client, page):
+    queue = client.jobs("mail")
+
+    @queue.job(backoff=Backoff(3600, cap=3600))
+    def send():
+        raise KeyError("address")
+
+    send.send()
+    with queue.worker():
+        until_sync(lambda: queue.count().retrying)
+    page.clock.install(time=0)
+    page.clock.pause_at(3600)
+    page.goto("/queue?name=mail")
+    card = page.get_by_role("region", name="Latest error")
+    expect(card.locator("summary")).to_have_text("KeyError: 'address'")
+    assert card.locator("summary").bounding_box()["x"] > card.bounding_box()["x"] + 8
+    card.get_by_role("button", name="Run retries now").click()
+    expect(page.get_by_role("status")).to_contain_text("now due")
+    assert queue.count().ready == 1

@@ -33,7 +33,7 @@ async def perform(request: Request) -> Response:
     peer = request.client.host if request.client else None
     # An action that fails may still have been applied, so it is logged first.
     log.info("%s %r requested by %r", printable(action), dict(request.query_params), peer)
-    if action in ("pause", "resume"):
+    if action in ("pause", "resume", "retry-now"):
         target = await _change_queue(request, monitor, action)
     elif action in ("retry", "discard"):
         target = await _change_dead_job(request, monitor, action)
@@ -47,8 +47,13 @@ async def perform(request: Request) -> Response:
 
 
 async def _change_queue(request: Request, monitor: Monitor, action: str) -> str:
-    client, name = monitor.client, (await requested_queue(request)).queue
-    await monitor.run(protocol.pause, client.port, queue_context(client, name), action == "pause")
+    client = monitor.client
+    name = (await requested_queue(request)).queue
+    queue = queue_context(client, name)
+    if action == "retry-now":
+        await monitor.run(protocol.retry_now, client.port, queue)
+    else:
+        await monitor.run(protocol.pause, client.port, queue, action == "pause")
     return url(request, "/queue", name=name, done=action)
 
 

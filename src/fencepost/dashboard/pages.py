@@ -29,6 +29,7 @@ PAGE_SIZE: Final = 20
 # A redirect carries only the code of its notice, so a link cannot supply a message of its own.
 _NOTICES: Final = {
     "pause": "The queue was paused. Running jobs continue.",
+    "retry-now": "The jobs that were waiting for a retry are now due.",
     "resume": "The queue was resumed.",
     "retry": "The job was requeued.",
     "discard": "The job was discarded.",

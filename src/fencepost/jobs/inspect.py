@@ -232,8 +232,8 @@ async def exists(io: Port, queue: QueueContext) -> bool:
 
 
 async def workers(io: Port, queue: QueueContext) -> dict[str, float]:
-    """Return the seconds since the last poll of each recent worker."""
-    last_polls = await _scores(io, queue.keys.alive)
+    """Return the seconds since the last poll of each recent worker, latest poll first."""
+    last_polls = await _scores(io, queue.keys.alive, reverse=True)
     now_ms = await server_time_ms(io)
     return {name: max(now_ms - at_ms, 0) / 1000 for name, at_ms in last_polls.items()}
 
