@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 from sqlalchemy import delete, update
 
-from campus.running import campus, eventually, open_app
+from campus.running import campus, eventually, in_sql, open_app
 from campus.test_seats import RULE, SPRING, make, reminders_of, rows
 from fencepost.campus.domain.catalogue import Catalogue
 from fencepost.campus.domain.tables import activities, notices, seats
@@ -108,3 +108,19 @@ async def test_restart_discards_likes_after_a_restore_that_left_no_evidence(sett
         assert (await api.put(f"{created}/likes/ada")).status_code == 404
         first = (await api.get("/api/activities/1?user=ada")).json()
         assert (first["liked"], first["like_count"]) == (False, 1)
+
+
+async def test_process_without_a_flusher_starts_none_and_keeps_its_lease(settings):
+    async with open_app(replace(settings, flusher=False, desk=False)) as api:
+        await api.put("/api/activities/1/likes/ada")
+        assert not campus(api).likes.options.pause_when_idle
+    assert in_sql(settings.data) == {}
+
+
+async def test_relay_keeps_no_delivered_rows(settings):
+    async with open_app(replace(settings, desk=False)) as api:
+        reservations = campus(api).reservations
+        await reservations.hold(1, "ada")
+        assert await reservations.relay.once() == 1
+        with campus(api).engine.connect() as connection:
+            assert connection.execute(outbox.outbox.select()).all() == []

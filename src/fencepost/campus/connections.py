@@ -28,7 +28,7 @@ _FSYNC_TIMEOUT: Final = 4.0
 
 def open_client(settings: Settings) -> AsyncClient:
     """Return a Redis client, which connects on first use."""
-    options: Any = {"namespace": settings.namespace, "timeout": settings.budget, "defaults": "0.5"}
+    options: Any = {"namespace": settings.namespace, "timeout": settings.budget, "defaults": "0.8"}
     if settings.url is None:
         return AsyncClient.embedded(settings.server_dir, **options)
     return AsyncClient.from_url(settings.url, **options)
@@ -51,8 +51,9 @@ def open_likes(
     client: AsyncClient, store: SqlLikes, *, embedded: bool = False, shards: int | None = None
 ) -> AsyncLikes:
     """Return the like cache of activities. All processes must use the same options."""
-    # The setting `flusher` decides which processes flush.
-    options = LikeOptions(keep_warm=True, auto_flush=False)
+    # The setting `flusher` decides which processes flush. Campus polls SQL anyway, so a pause would
+    # only let a process with the wrong Redis URL take over the database at night.
+    options = LikeOptions(keep_warm=True, auto_flush=False, pause_when_idle=False)
     if shards:
         options = replace(options, shards=shards)
     if embedded:  # This server has no replicas, so "replicated" means synced to its disk.

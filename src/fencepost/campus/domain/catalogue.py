@@ -53,8 +53,9 @@ class Catalogue:
 
     def __init__(self, table: Activities, client: AsyncClient) -> None:
         self.table = table
+        # An edit must be visible in every process when it returns, so it fails while Redis is down.
         self.details: AsyncCache[Activity] = client.cache(
-            "activities", type=Activity, ttl=TTL, **CACHE_LIMITS
+            "activities", type=Activity, ttl=TTL, writes_on_down="raise", **CACHE_LIMITS
         )
         self.board: AsyncCache[PageIds] = client.cache(
             "board", type=PageIds, ttl=BOARD_TTL, **CACHE_LIMITS

@@ -61,7 +61,8 @@ class Reservations:
         self.bookings = Bookings(client, engine)
         self._unchecked: list[int] | None = None
         self.queue = client.jobs("desk", history=10_000)
-        self.relay = outbox.AsyncRelay(client, engine, every=_WAIT)
+        # The sweep recovers lost jobs, so the relay need not keep delivered rows.
+        self.relay = outbox.AsyncRelay(client, engine, every=_WAIT, confirm_after=0)
         self.worker: AsyncWorker = self.queue.worker(concurrency=8, grace=1.0)
         options: dict[str, Any] = {
             "lease": 5.0,
