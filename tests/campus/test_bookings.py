@@ -71,6 +71,7 @@ async def test_seat_holders_are_told_of_a_new_time_or_place(each_database):
         await api.patch(url, json={"starts_at": "2199-01-01T12:00:00Z"})
         await api.post(dismiss, data=Forms(page).forms[dismiss])  # That page lacks the new time.
         assert await notices() == {1}
+        assert "<bdi>Hall</bdi>" in (await api.get("/seats")).text  # Both changes are visible.
         await submit(api, dismiss)
         assert await notices() == {0}
 

@@ -1,4 +1,4 @@
-"""What pages show about bookings: seat counts, who has booked, and notices to seat holders.
+"""Queries for seat counts, attendee lists and notices to seat holders.
 
 The board reads counts and notices through caches, and leaves them out while SQL is down. Booking a
 seat never relies on these caches.

@@ -17,7 +17,7 @@ from fencepost.campus.domain.tables import activities, seats
 
 @dataclass(frozen=True)
 class ChangeNotice:
-    """An activity's current time and place, and those before its latest change."""
+    """An activity's current time and place, and those that the seat holder last knew."""
 
     activity_id: int
     change_id: str
@@ -31,7 +31,19 @@ class ChangeNotice:
 def record(
     connection: Connection, activity_id: int, old_place: str, old_starts_at: datetime
 ) -> None:
-    """Notify the seat holders of a locked activity. This replaces its earlier notices."""
+    """Notify the seat holders of a locked activity.
+
+    A notice that was not dismissed is replaced, but keeps its old values. Otherwise a change of the
+    place would hide an earlier change of the time.
+    """
+    moved = or_(
+        changes.c.old_place != activities.c.place, changes.c.old_starts_at != activities.c.starts_at
+    )
+    query = select(changes).join(activities).where(activities.c.id == activity_id, moved)
+    unseen = {
+        (row.user_id, row.hold): {"old_place": row.old_place, "old_starts_at": row.old_starts_at}
+        for row in connection.execute(query)
+    }
     connection.execute(delete(changes).filter_by(activity_id=activity_id))
     notice = {
         "activity_id": activity_id,
@@ -40,7 +52,10 @@ def record(
         "old_starts_at": old_starts_at,
     }
     holders = select(seats.c.user_id, seats.c.hold).filter_by(activity_id=activity_id)
-    rows = [{**notice, **holder} for holder in connection.execute(holders).mappings()]
+    rows = [
+        {**notice, "user_id": user, "hold": hold, **unseen.get((user, hold), {})}
+        for user, hold in connection.execute(holders)
+    ]
     if rows:
         connection.execute(insert(changes), rows)
 
