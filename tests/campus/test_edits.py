@@ -464,7 +464,14 @@ async def test_redis_outage_allows_reading_but_not_editing(tmp_path: Path) -> No
         settings = Settings(data=tmp_path / "data", url=server.url, drain=5.0)
         async with open_app(settings) as api:
             before = await shown(api, 5)
+            api.follow_redirects = True
+            await sign_in(api)
+            path = "/activities/5/delete"
+            form = Forms((await api.get(path)).text).forms[path]
             server.kill()
+            refused = await api.post(path, data=form, headers={"Accept": "text/html"})
+            assert "send the form again" in refused.text
+            assert "Likes" not in refused.text
             response = await api.patch("/api/activities/5", json={"title": "Not now"})
             assert response.status_code == 503
             assert response.json()["type"] == "/problems/unavailable"

@@ -256,3 +256,10 @@ def test_every_subject_gets_its_own_valid_user_id():
 def test_incomplete_or_insecure_settings_are_rejected(settings, change):
     with pytest.raises(Refused):
         replace(settings, **change)
+
+
+async def test_cancelled_sign_in_says_how_to_try_again(api):
+    page = await api.get("/auth/callback?error=access_denied", headers={"Accept": "text/html"})
+    assert page.status_code == 403
+    assert "sign in again" in page.text
+    assert "Reload" not in page.text

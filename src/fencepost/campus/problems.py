@@ -86,12 +86,14 @@ class Problem(Exception):
         detail: A human-readable description of this occurrence.
         headers: Additional response headers.
         extra: Additional JSON members, such as ``errors``.
+        advice: Replaces the remedy of the problem type.
     """
 
     slug: str
     detail: str
     headers: Mapping[str, str] = field(default_factory=dict)
     extra: Mapping[str, Any] = field(default_factory=dict)
+    advice: str = ""
 
     @property
     def kind(self) -> Kind:
@@ -101,13 +103,17 @@ class Problem(Exception):
     def status(self) -> int:
         return self.kind.status
 
+    @property
+    def remedy(self) -> str:
+        return self.advice or self.kind.remedy
+
     def response(self) -> JSONResponse:
         body = {
             "type": f"/problems/{self.slug}",
             "title": self.kind.title,
             "status": self.status,
             "detail": self.detail,
-            "remedy": self.kind.remedy,
+            "remedy": self.remedy,
             **self.extra,
         }
         return JSONResponse(body, self.status, self.headers, "application/problem+json")
@@ -179,7 +185,7 @@ def to_problem(error: BaseException) -> Problem:
         case FencepostError():
             # The error may name addresses, so only the log gets it.
             log.warning("Redis failed: %s", error)
-            return retry_later("unavailable", "Likes can't be read or changed right now.")
+            return retry_later("unavailable", "The request could not be completed.")
         case _:
             error_id = secrets.token_hex(4)
             log.error("unexpected error %s", error_id, exc_info=error)

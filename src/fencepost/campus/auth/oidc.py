@@ -116,7 +116,9 @@ class Provider:
             log.warning("OpenID Connect sign-in was rejected: %r", str(error)[:200])
             self._throttle.record_failure(request)
             raise Problem(
-                "forbidden", "Sign-in was cancelled, has expired or was invalid."
+                "forbidden",
+                "Sign-in was cancelled, has expired or was invalid.",
+                advice="Go back to the board and sign in again.",
             ) from error
 
     async def _claims(self, token: Mapping[str, Any]) -> dict[str, Any]:

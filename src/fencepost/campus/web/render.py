@@ -105,7 +105,15 @@ def problem_response(request: Request, problem: Problem) -> Response:
         return problem.response()
     name, extra = ("_notice.html", AS_NOTICE) if is_htmx(request) else ("problem.html", {})
     headers = {**problem.headers, **extra}
-    return page(request, name, status=problem.status, headers=headers, problem=problem)
+    can_resend = request.method == "POST" and problem.status == 503
+    return page(
+        request,
+        name,
+        status=problem.status,
+        headers=headers,
+        problem=problem,
+        can_resend=can_resend,
+    )
 
 
 def seen(activity_id: int, status: LikeStatus | None) -> str:
