@@ -49,7 +49,7 @@ def test_unknown_required_capability_is_rejected() -> None:
 
 
 def test_server_url_answers(server: ServerProcess, server_url: str) -> None:
-    assert server_url == f"unix://{server.socket}"
+    assert server_url == f"unix://{server.socket}?socket_timeout=20"
     assert send_command(server, "PING") == b"+PONG\r\n"
 
 
