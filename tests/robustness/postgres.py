@@ -82,11 +82,15 @@ class Serializable(_AdminFault):
 
 
 class Deadlock(Fault):
-    """Take a flush's locks in reverse order until PostgreSQL detects a deadlock."""
+    """Take a flush's locks in reverse order until PostgreSQL detects a deadlock.
+
+    A flush usually gives way before the detector runs, so its lock timeouts also show the conflict.
+    """
 
     seconds = (0.1, 0.5)
 
     def inject(self, fleet: Fleet) -> None:
+        timeouts = self._lock_timeouts(fleet)
         with _session(fleet) as session:
             before = self._deadlocks(session)
             for _ in range(100):
@@ -96,7 +100,10 @@ class Deadlock(Fault):
                     session.execute("SELECT 1 FROM fencepost_fence FOR UPDATE")
                 if self._deadlocks(session) > before:
                     return
-        raise AssertionError("no deadlock occurred")
+        assert self._lock_timeouts(fleet) > timeouts, "no flush has met the locks"
+
+    def _lock_timeouts(self, fleet: Fleet) -> int:
+        return fleet.postgres.log.read_text(errors="replace").count("due to lock timeout")
 
     def _deadlocks(self, session: psycopg.Connection[Any]) -> int:
         session.execute("SELECT pg_stat_force_next_flush()")
