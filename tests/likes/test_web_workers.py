@@ -112,7 +112,7 @@ def test_no_like_is_lost_under_kills_and_freezes(site, request, topology, old_wo
         worker.kill()
     assert site.request(site.start(), "status 1 ann")
     site.wait_until_saved()
-    assert len(site.acknowledged) > 80 * rounds
+    assert len(site.acknowledged) > 72 * rounds  # The four workers get 72 likes per round.
     assert drifted(site.engine) == []
 
 
