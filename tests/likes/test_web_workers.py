@@ -112,7 +112,8 @@ def test_no_like_is_lost_under_kills_and_freezes(site, request, topology, old_wo
         worker.kill()
     assert site.request(site.start(), "status 1 ann")
     site.wait_until_saved()
-    assert len(site.acknowledged) > 72 * rounds  # The four workers get 72 likes per round.
+    sent = (72 + 16 * len(old)) * rounds + 32
+    assert len(site.acknowledged) >= min(sent, 80 * rounds + 1)
     assert drifted(site.engine) == []
 
 
