@@ -2,9 +2,10 @@
 
 import pytest
 from django.conf import settings
-from django.db import connections
+from django.db import OperationalError, connections
 
 from fencepost import OutcomeUnknown, Unavailable
+from fencepost.integrations.django.tasks import runner
 from fencepost.integrations.django.tasks.framework import task_backends
 from fencepost.integrations.django.tasks.records import Attempt
 from fencepost.integrations.django.tasks.runner import is_outage, outage_delay
@@ -76,6 +77,23 @@ def test_tasks_wait_for_the_database(own_postgres, database, configure, options,
         finally:
             own_postgres.start()
         assert [outcome(result) for result in results] == [expected] * 4
+
+
+def test_failure_to_connect_is_an_outage_after_the_database_has_returned(
+    own_postgres, database, monkeypatch
+):
+    connections["default"].close()
+    own_postgres.kill()
+    try:
+        with pytest.raises(OperationalError) as refused:
+            tasks.query.call()
+    finally:
+        own_postgres.start()
+    assert is_outage(refused.value)
+
+    # Negative control: a probe alone finds a healthy database.
+    monkeypatch.setattr(runner, "raised_while_connecting", lambda _: False)
+    assert not is_outage(refused.value)
 
 
 def test_task_survives_a_persistent_connection_from_before_a_restart(

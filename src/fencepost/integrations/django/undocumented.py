@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import traceback
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -74,6 +75,12 @@ def add_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> None:
     else:
         blocks = vars(connection).setdefault("_fencepost_blocks", contextlib.ExitStack())
         blocks.enter_context(connection.execute_wrapper(wrapper))
+
+
+def raised_while_connecting(error: BaseException) -> bool:
+    """Return whether an error is known to come from a backend's attempt to open a connection."""
+    frames = traceback.walk_tb(error.__traceback__)
+    return any(frame.f_code.co_name == "get_new_connection" for frame, _ in frames)
 
 
 def renew_local_storage(handler: Any) -> None:

@@ -27,6 +27,7 @@ from fencepost.integrations.django.outages import Guard
 from fencepost.integrations.django.tasks import records
 from fencepost.integrations.django.tasks.framework import base, normalize_json, signals
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Attempt, Record, TaskCall
+from fencepost.integrations.django.undocumented import raised_while_connecting
 from fencepost.jobs import Cancel, Job, Snooze, this_job
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.record import UnknownTask
@@ -38,6 +39,7 @@ log = logging.getLogger("fencepost.django")
 _outage_warning: Final = OnceAMinute()
 _MIN_DELAY: Final = 1.0
 _MAX_DELAY: Final = 30.0
+_CONNECTION_ERRORS: Final = (db.OperationalError, db.InterfaceError)
 
 
 class UnstorableResult(TypeError):
@@ -159,10 +161,14 @@ def _describe(error: BaseException) -> tuple[str, str]:
 def is_outage(error: BaseException) -> bool:
     """Return whether an error comes from a server that is down. Call this in the task's thread.
 
-    A task can break its own connection, for example by leaving it idle or by a slow request. A lost
-    connection is therefore an outage only if a new one fails too.
+    A failure to connect is an outage, even if the server has returned since. But a task can break its
+    own connection, for example by leaving it idle or by a slow request. A lost connection is
+    therefore an outage only if a new one fails too.
     """
-    if any(isinstance(cause, db.OperationalError | db.InterfaceError) for cause in causes(error)):
+    database_errors = [cause for cause in causes(error) if isinstance(cause, _CONNECTION_ERRORS)]
+    if any(map(raised_while_connecting, database_errors)):
+        return True
+    if database_errors:
         used = db.connections.all(initialized_only=True)
         aliases = [connection.alias for connection in used if connection.errors_occurred]
         return not all(map(_database_is_up, aliases or db.connections))
