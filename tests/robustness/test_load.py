@@ -60,8 +60,7 @@ def assert_exact(result: Validation) -> None:
     assert result.exact >= result.pairs - result.requests["unknown"]
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(300)
+@pytest.mark.robustness
 def test_some_seconds_of_load(tmp_path: Path) -> None:
     assert_exact(load(tmp_path, seconds=3.0, clients=16, items=60, kills=1))
 

@@ -110,8 +110,7 @@ def test_every_fault_once(tmp_path: Path) -> None:
     assert_consistent(run(tmp_path, SEED, fault_pairs(SEED, len(APP_FAULTS))))
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(600)
+@pytest.mark.robustness
 def test_delayed_truncated_and_dropped_traffic(tmp_path: Path) -> None:
     assert_consistent(
         run(tmp_path, SEED, [(entry,) for entry in plan(SEED, len(NETWORK), NETWORK)])
@@ -125,8 +124,7 @@ def test_clocks_jump(tmp_path: Path) -> None:
     assert_consistent(run(tmp_path, SEED, jumps, clocks=True))
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(600)
+@pytest.mark.robustness
 def test_postgres_faults_with_network_faults_over_tls(tmp_path: Path) -> None:
     require("postgres", has_postgres())
     groups = fault_pairs(SEED, len(POSTGRES), (CutConnections, LoseReply, HoldReplies), POSTGRES)
@@ -144,8 +142,7 @@ class FillDiskUntilLogged(FillDisk):
         return any("database or disk is full" in worker.output() for worker in fleet.flushers)
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(600)
+@pytest.mark.robustness
 def test_the_disk_of_the_database_is_full(tmp_path: Path) -> None:
     full = [(entry,) for entry in (*plan(SEED, 1, [FillDiskUntilLogged]), *plan(SEED, 1, DISKS))]
     assert_consistent(run(tmp_path, SEED, full, disk=True))

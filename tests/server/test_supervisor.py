@@ -67,7 +67,7 @@ def test_sigkill_of_all_ends_the_server_and_keeps_what_was_written(data: Path) -
         assert connection.get("last") == "acknowledged only"
 
 
-@pytest.mark.extended
+@pytest.mark.robustness
 def test_hundred_sigkilled_starters_leave_no_orphan(data: Path) -> None:
     rng = random.Random(1)
     for _ in range(10):
