@@ -212,7 +212,7 @@ def test_usage_errors_are_one_line() -> None:
 # -- work, as a process
 
 APP = """
-import asyncio, os, threading
+import asyncio, os, signal, threading
 from fencepost import AsyncClient, Client
 
 client = AsyncClient.from_url(os.environ["FENCEPOST_URL"], namespace=os.environ["NAMESPACE"])
@@ -229,6 +229,10 @@ def bill(order: int) -> int:
     if order < 0:
         threading.Event().wait()
     return 100 // order
+
+@bills.job(name="signal")
+def receive_signal() -> None:
+    signal.raise_signal(signal.SIGTERM)
 """
 
 
@@ -267,7 +271,7 @@ def test_work_runs_the_queues_of_an_application(
         mail.add_many([welcome.message(n) for n in range(5)])
         handle, fails = bill.send(7), bill.send(0)
         output, _ = start("shopapp:mail", "shopapp:bills", "--burst").communicate(timeout=120)
-        assert "working on mail: welcome\nworking on bills: bill\n" in output
+        assert "working on mail: welcome\nworking on bills: bill, signal\n" in output
         assert "mail: 5 done, 0 failed" in output
         assert handle.result(wait=0) == 14
         # Each failed attempt is logged with its traceback.
@@ -289,6 +293,15 @@ def test_sigterm_drains_and_requeues(start: Any, server_url: str, namespace: str
         # The job is ready at once, and the shutdown is not counted against it.
         status = endless.status()
         assert (status.state, status.counts.tries, status.counts.crashes) == ("ready", 0, 0)
+
+
+@pytest.mark.extended
+def test_sigterm_stops_the_worker_if_another_thread_receives_it(start, server_url, namespace):
+    with Client.from_url(server_url, namespace=namespace) as client:
+        client.jobs("bills").job(name="signal")(lambda: None).send()
+    process = start("shopapp:bills")
+    output, _ = process.communicate(timeout=120)
+    assert (process.returncode, "bills: 1 done" in output) == (0, True), output
 
 
 @pytest.mark.extended

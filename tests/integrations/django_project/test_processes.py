@@ -146,6 +146,19 @@ def hang():
     assert worker.wait(100) == 0
 
 
+def test_worker_stops_when_another_thread_receives_the_signal(start, tmp_path):
+    """The kernel may give a process's signal to any thread, such as one that starts a child."""
+    receive = """
+import signal
+@task
+def receive():
+    signal.raise_signal(signal.SIGTERM)
+"""
+    (tmp_path / "web.py").write_text(WEB + receive)
+    assert start("-c", "import web; web.receive.enqueue()").wait(100) == 0
+    assert start("-m", "django", "fencepost_worker").wait(100) == 0
+
+
 def test_worker_serves_its_metrics_and_those_of_its_children(start, tmp_path):
     counting = """
 import prometheus_client

@@ -11,7 +11,7 @@ import sys
 import threading
 from argparse import ArgumentParser
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, Final
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -25,6 +25,8 @@ from fencepost.jobs.base import QueueBase
 from fencepost.jobs.pool.supervisor import MetricsSink
 from fencepost.jobs.service import AnyRelay, ServiceOptions, WorkerService, exit_now, parse_size
 from fencepost.jobs.worker.signals import run_event_loop
+
+_SIGNAL_CHECK_INTERVAL: Final = 0.5
 
 
 class Command(BaseCommand):
@@ -118,7 +120,7 @@ class Command(BaseCommand):
             thread = ThreadPoolExecutor(1, "fencepost-worker")
             run = thread.submit(run_event_loop, _serve(service, queues, _relays(), metrics, served))
             thread.shutdown(wait=False)
-            served.wait()  # Closing the event loop may take forever, if a coroutine hangs.
+            _wait_for(served)  # Closing the event loop may take forever, if a coroutine hangs.
         if service.stopping and service.abandoned:
             self.stdout.flush()
             exit_now(self._exit_code, "another worker will run their tasks again")
@@ -163,6 +165,16 @@ def _handle_signals(stack: contextlib.ExitStack, service: WorkerService) -> None
     if threading.current_thread() is threading.main_thread():
         for number in (signal.SIGTERM, signal.SIGINT):
             stack.callback(signal.signal, number, signal.signal(number, stop))
+
+
+def _wait_for(event: threading.Event) -> None:
+    """Wait for an event, and let signal handlers run meanwhile.
+
+    The kernel may give a signal to any thread, but Python runs its handler only in the main thread.
+    A main thread that waits without a timeout would never notice such a signal.
+    """
+    while not event.wait(_SIGNAL_CHECK_INTERVAL):
+        pass
 
 
 def _start_metrics(stack: contextlib.ExitStack, host: str, port: int | None) -> MetricsSink | None:
