@@ -30,7 +30,8 @@ async def main(data: str, url: str, namespace: str, database: str, broken_ack: s
     async with open_client(settings) as client:
         likes = open_likes(client, open_store(engine))
         if broken_ack:
-            for shard in likes._engine.flushing.shards:
+            flushing = likes._engine.flushing
+            for shard in (*flushing.shards, *flushing._waiting_shards):
                 object.__setattr__(shard, "scripts", BROKEN_ACK)
         else:  # Sweep without end, so that every fault meets loads in progress.
             walk.PERIOD = 0

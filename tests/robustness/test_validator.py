@@ -21,14 +21,13 @@ from robustness.faults import (
     FAULTS,
     EmptyServer,
     LockDatabase,
-    Planned,
     fault_pairs,
     plan,
 )
 from robustness.fleet import Fleet
 from robustness.machine import Clock
 from robustness.model import Mark, Op
-from robustness.test_robustness import run, traffic, validate_fleet
+from robustness.test_robustness import traffic, validate_fleet
 from robustness.validate import FinalState, Validation, validate_run
 from support.require import require
 from support.servers.valkey import find_binary
@@ -136,13 +135,27 @@ def test_run_detects_dropped_journal_and_foreign_row(tmp_path: Path) -> None:
     assert "audit: rows" in report
 
 
+def click_behind_a_commit(home: Path, *, broken_ack: bool) -> list[str]:
+    """End the traffic while a commit waits, so that no later click can repair a lost one."""
+    lock = LockDatabase(random.Random(0))
+    with Fleet(home, broken_ack=broken_ack) as fleet:
+        with traffic(fleet, seed=1) as clients:
+            clients.wait_for_progress(30)
+            lock.inject(fleet)
+            clients.wait_for_progress(60)
+            clients.stop(read_all=False)
+            lock.heal(fleet)
+        fleet.drain()
+        fleet.stop()
+        return validate_fleet(fleet, clients, "").violations
+
+
 @pytest.mark.robustness
 def test_run_detects_broken_ack_script(tmp_path: Path) -> None:
     """The mutant loses clicks that arrive while a commit waits for the database."""
-    locked = [(Planned(LockDatabase(random.Random(n)), 1.5),) for n in range(5)]
-    report = "\n".join(run(tmp_path, 1, locked, broken_ack=True).violations)
+    report = "\n".join(click_behind_a_commit(tmp_path, broken_ack=True))
     assert re.search("an acknowledged like is not in SQL|an unliked like is in SQL", report), report
-    assert run(tmp_path / "careful", 1, locked).violations == []
+    assert click_behind_a_commit(tmp_path / "careful", broken_ack=False) == []
 
 
 def test_sleep_works_under_faketime(tmp_path: Path) -> None:
