@@ -1,4 +1,4 @@
-"""What the web workers of a site cost while nobody visits. Each has served a page and a like."""
+"""What the web workers and job workers of a site cost while nobody visits."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import multiprocessing
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
 
 import redis
@@ -16,29 +16,61 @@ import sqlalchemy as sa
 from benches.database import like_store, postgres
 from benches.rounds import Row, Settings
 from fencepost import Client
+from fencepost.jobs import outbox
+from fencepost.likes import SqlLikes
 from support.servers.valkey import ServerProcess
 
 SETTLE = 35.0  # Seconds until the leases of a quiet site have ended.
 WINDOW = 30.0
-SITES = {
-    '1 process, `"0.8"`': (1, "0.8"),
-    '8 processes, `"0.8"`': (8, "0.8"),
-    '8 processes with `flusher()`, `"0.5"`': (8, "0.5"),
+Role = Callable[[Client, SqlLikes], contextlib.AbstractContextManager[None]]
+
+
+@contextlib.contextmanager
+def _web_worker(client: Client, store: SqlLikes) -> Iterator[None]:
+    likes = client.likes("posts", store=store)
+    with contextlib.nullcontext() if likes.options.auto_flush else likes.flusher():
+        likes.status_many(range(1, 21), 7)
+        likes.like(1, 7)
+        yield
+
+
+@contextlib.contextmanager
+def _job_worker(client: Client, _store: SqlLikes) -> Iterator[None]:
+    queue = client.jobs("mail")
+    task = queue.job(name="send")(lambda: None)
+    with queue.worker():
+        task.send().result(wait=30)
+        yield
+
+
+@contextlib.contextmanager
+def _job_worker_with_relay(client: Client, store: SqlLikes) -> Iterator[None]:
+    outbox.create_tables(store.engine)
+    with _job_worker(client, store), outbox.Relay(client, store.engine).running():
+        yield
+
+
+SITES: dict[str, tuple[int, str, Role]] = {
+    '1 web process, `"0.8"`': (1, "0.8", _web_worker),
+    '8 web processes, `"0.8"`': (8, "0.8", _web_worker),
+    '8 web processes with `flusher()`, `"0.5"`': (8, "0.5", _web_worker),
+    '1 job worker, `"0.8"`': (1, "0.8", _job_worker),
+    '1 job worker with an outbox relay, `"0.8"`': (1, "0.8", _job_worker_with_relay),
 }
 
 
 def run(_settings: Settings) -> Iterator[Row]:
     """Count the commands that clients send, including heartbeats, and the SQL statements."""
     with postgres() as database:
-        for number, (work, (processes, defaults)) in enumerate(SITES.items()):
+        for number, (work, (processes, defaults, role)) in enumerate(SITES.items()):
             print(f"  {work}", file=sys.stderr)
             with ServerProcess(port=0) as server, contextlib.ExitStack() as stack:
-                arguments = (server.url, f"site{number}", database.url(), defaults)
+                arguments = (server.url, f"site{number}", database.url(), defaults, role)
                 workers = [_start(stack, arguments) for _ in range(processes)]
                 yield {"work": work, **_measure(server.url, workers)}
 
 
-def _start(stack: contextlib.ExitStack, arguments: tuple[str, ...]) -> Connection:
+def _start(stack: contextlib.ExitStack, arguments: tuple[object, ...]) -> Connection:
     spawn = multiprocessing.get_context("spawn")
     parent, child = spawn.Pipe()
     process = spawn.Process(target=_worker, args=(child, *arguments))
@@ -81,14 +113,14 @@ def _totals(workers: list[Connection]) -> list[int]:
     return [sum(column) for column in zip(*(worker.recv() for worker in workers), strict=True)]
 
 
-def _worker(pipe: Connection, url: str, namespace: str, database: str, defaults: str) -> None:
+def _worker(
+    pipe: Connection, url: str, namespace: str, database: str, defaults: str, role: Role
+) -> None:
     store = like_store(database)
     statements: list[None] = []
     sa.event.listen(store.engine, "before_cursor_execute", lambda *_: statements.append(None))
-    likes = Client.from_url(url, namespace=namespace, defaults=defaults).likes("posts", store=store)
-    with contextlib.nullcontext() if likes.options.auto_flush else likes.flusher():
-        likes.status_many(range(1, 21), 7)
-        likes.like(1, 7)
+    client = Client.from_url(url, namespace=namespace, defaults=defaults)
+    with role(client, store):
         while True:
             pipe.recv()
             pipe.send((len(statements), threading.active_count() - 1))
