@@ -145,6 +145,7 @@ def click_behind_a_commit(home: Path, *, broken_ack: bool) -> list[str]:
             clients.wait_for_progress(60)
             clients.stop(read_all=False)
             lock.heal(fleet)
+            clients.stop()  # Read every like once.
         fleet.drain()
         fleet.stop()
         return validate_fleet(fleet, clients, "").violations
