@@ -8,9 +8,8 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Generic, Self, TypeVar, Unpack, cast
 
-from fencepost._core import validate
+from fencepost._core import forks, validate
 from fencepost._core.defaults import Defaults, Version
-from fencepost._core.forks import after_fork
 from fencepost._core.option import AUTO, Auto
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration, Key
@@ -84,7 +83,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         self._lock = threading.Lock()
         self._closed = False
         self._services: Services | None = None
-        after_fork(self._after_fork)
+        forks.after_fork(self._after_fork)
 
     @classmethod
     def from_urls(
@@ -183,6 +182,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
 
     def lock_services(self) -> Services:
         """Return the services that all locks of this quorum share. It is for internal use."""
+        forks.notice()
         if (services := self._services) is not None:
             return services
         with self._lock:
@@ -230,6 +230,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         return self._lock_class(self, name, options, self._target(name))
 
     def _close_services(self) -> None:
+        forks.notice()
         with self._lock:
             self._closed = True
             services, self._services = self._services, None

@@ -21,9 +21,9 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, Self, TypeVar
 
+from fencepost._core import forks
 from fencepost._core.aio import clock, new_task
 from fencepost._core.backoff import Backoff, jitter
-from fencepost._core.forks import PerProcess
 from fencepost._core.text import printable
 from fencepost.errors import FencepostError
 from fencepost.observe import LogLimit, log
@@ -94,7 +94,7 @@ class FailureLog:
         self.failures = 0
 
 
-class _Background(PerProcess, Generic[R]):
+class _Background(forks.PerProcess, Generic[R]):
     """Configuration and retry policy shared by threads and tasks."""
 
     def __init__(
@@ -142,6 +142,7 @@ class BackgroundThread(_Background[float | None]):
     @property
     def running(self) -> bool:
         """Whether the thread is running in this process."""
+        forks.notice()
         return self._thread is not None
 
     def start(self, delay: float = 0.0) -> None:
@@ -153,6 +154,7 @@ class BackgroundThread(_Background[float | None]):
         Raises:
             RuntimeError: The system cannot create a thread. It is safe to call again.
         """
+        forks.notice()
         with self._lock:
             if self._closed:
                 return
@@ -173,6 +175,7 @@ class BackgroundThread(_Background[float | None]):
 
     def stop(self, timeout: float | None = None) -> None:
         """Stop after the current step, and wait up to ``timeout`` seconds for that."""
+        forks.notice()
         with self._lock:
             self.stopping = True
             self.wake()
@@ -185,6 +188,7 @@ class BackgroundThread(_Background[float | None]):
 
     def join(self, timeout: float | None = None) -> None:
         """Wait up to ``timeout`` seconds for the thread to exit, unless called from it."""
+        forks.notice()
         thread = self._thread
         if thread is not None and thread is not threading.current_thread():
             thread.join(timeout)

@@ -2,6 +2,9 @@
 
 A child inherits its parent's memory and sockets but none of its other threads. It must therefore
 replace locks, which may be held forever, and must not use the parent's connections.
+
+``os.fork()`` runs the reset at once. A server such as uWSGI forks from C, without Python's hooks. Code
+therefore calls ``notice()`` at the start of an operation, and again before it takes a connection.
 """
 
 from __future__ import annotations
@@ -21,13 +24,25 @@ _Callback = Callable[[], object]
 _callbacks: Final[dict[int, _Callback]] = {}
 _ids: Final = itertools.count()
 _pid = os.getpid()
+_resetting_pid = _pid
+_reset_locks: Final[dict[int, threading.RLock]] = {}  # By pid, so that a child never inherits one.
 _thread_local = threading.local
 T = TypeVar("T")
 
 
 def pid() -> int:
-    """Return the id of the current process without a system call."""
-    return _pid
+    """Return the id of the current process."""
+    return os.getpid()
+
+
+def notice() -> None:
+    """Reset the inherited state if this process was forked without Python's hooks."""
+    if (pid := os.getpid()) == _pid:
+        return
+    # Other threads wait here until the reset is complete. A callback's own call returns at once.
+    with _reset_locks.setdefault(pid, threading.RLock()):
+        if pid != _resetting_pid:
+            _run_callbacks()
 
 
 def after_fork(callback: _Callback) -> None:
@@ -35,6 +50,7 @@ def after_fork(callback: _Callback) -> None:
 
     A bound method is referenced weakly, so registering it does not keep its object alive.
     """
+    notice()  # A later reset would take what this process creates for its parent's.
     key = next(_ids)
     if not inspect.ismethod(callback):
         _callbacks[key] = callback
@@ -65,13 +81,19 @@ class PerProcess(ABC):
 
 
 def _run_callbacks() -> None:
-    global _pid
-    _pid = os.getpid()
-    for callback in _callbacks.copy().values():
-        try:
-            callback()
-        except Exception:  # The remaining objects must still be reset.
-            log.exception("could not reset state after a fork")
+    global _pid, _resetting_pid
+    _resetting_pid = os.getpid()
+    try:
+        for callback in _callbacks.copy().values():
+            try:
+                callback()
+            except Exception:  # The remaining objects must still be reset.
+                log.exception("could not reset state after a fork")
+    except BaseException:
+        _resetting_pid = _pid  # A signal has interrupted the reset, so the next call repeats it.
+        raise
+    _pid = _resetting_pid
+    _reset_locks.clear()
 
 
 def patched_late() -> bool:

@@ -16,6 +16,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from fencepost._core import forks
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
@@ -118,6 +120,7 @@ def run_sync(protocol: Coroutine[Any, Any, T] | Awaitable[T]) -> T:
     Raises:
         RuntimeError: The protocol suspended, so it awaited something other than its port.
     """
+    forks.notice()
     step = protocol.__await__()
     try:
         next(step)

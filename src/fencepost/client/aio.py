@@ -11,6 +11,7 @@ from pathlib import Path
 from sys import get_asyncgen_hooks
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack, overload
 
+from fencepost._core import forks
 from fencepost._core.aio import AsyncPort
 from fencepost._core.script import Call
 from fencepost.client.base import BaseClient, ClientKwargs, raw_call
@@ -61,6 +62,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         hook, server = self._last
         if get_asyncgen_hooks()[0] is hook:
             return server  # type: ignore[no-any-return]
+        forks.notice()  # Each run of a loop installs a new hook, so a forked child gets here.
         loop = asyncio.get_running_loop()
         server = self._servers.get(loop) or self._open(loop)
         hook = get_asyncgen_hooks()[0]
@@ -230,6 +232,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
 
         Later calls raise ``ClientClosed`` until ``async with`` opens the client again.
         """
+        forks.notice()
         if "hotkeys" in self.__dict__:
             await self.hotkeys.stop()
         if flushers := sys.modules.get("fencepost.journal.background"):  # Features load on use.

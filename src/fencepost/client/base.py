@@ -13,9 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack
 
-from fencepost._core import commands
+from fencepost._core import commands, forks
 from fencepost._core.defaults import Defaults, Version
-from fencepost._core.forks import after_fork
 from fencepost._core.keys import escape
 from fencepost._core.sampling import Samplers
 from fencepost._core.script import Argument, Call
@@ -109,7 +108,7 @@ class BaseClient(ABC):
         self._trackers: list[Tracker | Trackers] = []
         self._caches_by_settings = weakref.WeakValueDictionary[tuple[Any, ...], Any]()
         self._recent_caches: deque[Any] = deque(maxlen=_MAX_UNREFERENCED_CACHES)
-        after_fork(self._after_fork)
+        forks.after_fork(self._after_fork)
 
     @classmethod
     def from_url(cls, url: ServerUrl, **options: Unpack[ClientKwargs]) -> Self:
@@ -205,6 +204,7 @@ class BaseClient(ABC):
     @property
     def subscriber(self) -> Subscriber:
         """The pub/sub subscriber that all waiters of this client share. It is for internal use."""
+        forks.notice()
         if (subscriber := self._subscriber) is not None:
             return subscriber
         with self._lock:
@@ -215,6 +215,7 @@ class BaseClient(ABC):
 
     def lock_services(self) -> LockServices:
         """Return the services that all locks of this client share. It is for internal use."""
+        forks.notice()
         if (services := self._lock_services) is not None:
             return services
         with self._lock:

@@ -9,6 +9,7 @@ import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
+from fencepost._core import forks
 from fencepost._core.sync import SyncPort
 from fencepost.client.base import BaseClient, ClientKwargs, raw_call
 from fencepost.client.locks import LockMethods
@@ -54,6 +55,7 @@ class Client(BaseClient, LockMethods):
 
     def _other(self, identity: object, create: Callable[..., T], *args: Any) -> T:
         """Return a barrier or a replica's transport, and create it once."""
+        forks.notice()
         current: dict[object, T] = self._others
         if (found := current.get(identity)) is not None:
             return found
@@ -176,6 +178,7 @@ class Client(BaseClient, LockMethods):
 
         Later calls raise ``ClientClosed`` until ``with`` opens the client again.
         """
+        forks.notice()
         if "hotkeys" in self.__dict__:
             self.hotkeys.stop()
         if flushers := sys.modules.get("fencepost.journal.background"):  # Features load on use.

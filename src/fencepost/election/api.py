@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Final, Generic
 from weakref import WeakSet
 
-from fencepost._core import validate
+from fencepost._core import forks, validate
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread
 from fencepost._core.port import run_sync
@@ -322,6 +322,7 @@ _elections: Final[WeakSet[Election]] = WeakSet()
 
 @atexit.register
 def _drain_at_exit() -> None:
+    forks.notice()
     draining = []
     for election in list(_elections):
         term = election._current_term()

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, Final
 
 from fencepost._context import ClientContext
-from fencepost._core import validate
+from fencepost._core import forks, validate
 from fencepost._core.background import BackgroundTask, BackgroundThread, FailureLog
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration
@@ -60,6 +60,7 @@ class HotKeysBase:
 
     def _start_sampling(self, options: HotKeysOptions | None) -> float:
         """Return the seconds until the first merge."""
+        forks.notice()
         if self._meter is not None:
             raise Refused("hot key detection is already running; call stop() first")
         if self._client.closed:

@@ -25,6 +25,7 @@ from time import monotonic
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
 from typing import Any, Protocol
 
+from fencepost._core import forks
 from fencepost.errors import Refused
 from fencepost.local.entry import Entry
 from fencepost.observe import log
@@ -130,6 +131,7 @@ class Flights:
 
     def load(self, key: Hashable, loader: Callable[[], Any], lifetime: float | None) -> Any:
         """Run the loader in this thread, or wait for the thread that is running it."""
+        forks.notice()
         while True:
             found = self._store.get_or_join(key, None)
             if found is None:

@@ -2,39 +2,57 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from sqlalchemy import Engine
-from sqlalchemy.pool import Pool, SingletonThreadPool, StaticPool
+from sqlalchemy.pool import Pool, PoolProxiedConnection, SingletonThreadPool, StaticPool
 
-from fencepost._core.forks import PerProcess
+from fencepost._core import forks
 from fencepost.errors import Refused, Unavailable
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 
-class _EngineRegistry(PerProcess):
+class _EngineRegistry(forks.PerProcess):
     """Gives each engine that fencepost has used a new pool after a fork.
 
     A parent and child that shared a connection would read each other's rows.
     """
 
-    __slots__ = ("_inherited_pools", "engines")
+    __slots__ = ("_engines", "_successors")
 
     def __init__(self) -> None:
-        self.engines: WeakSet[Engine] = WeakSet()
-        # These references stop the garbage collector from closing the parent's connections.
-        self._inherited_pools: list[Pool] = []
+        self._engines: WeakSet[Engine] = WeakSet()
+        # The keys also stop the garbage collector from closing the parent's connections.
+        self._successors: dict[Pool, Pool] = {}
         super().__init__()
 
     def _init_process_state(self) -> None:
-        for engine in list(self.engines):
+        for engine in list(self._engines):
             # These two pools may hold an in-memory database, which a new pool would lose.
             if not isinstance(engine.pool, StaticPool | SingletonThreadPool):
-                self._inherited_pools.append(engine.pool)
+                inherited = engine.pool
                 engine.dispose(close=False)
+                self._successors[inherited] = engine.pool
+                self.add(engine)  # The child may fork too.
+
+    def add(self, engine: Engine) -> None:
+        """Give an engine a new pool in each child, also after a fork without Python's hooks.
+
+        That child's first query may be the application's, on a connection that fencepost has left in
+        the pool. The pool's ``checkout`` event would be too late, because ``pool_pre_ping`` precedes it.
+        """
+        self._engines.add(engine)
+        vars(engine.pool).setdefault("connect", partial(self._check_out, engine.pool))
+
+    def _check_out(self, pool: Pool) -> PoolProxiedConnection:
+        forks.notice()
+        while pool in self._successors:
+            pool = self._successors[pool]
+        return type(pool).connect(pool)
 
 
 _registry: Final = _EngineRegistry()
@@ -50,7 +68,8 @@ def prepare(engine: Engine | AsyncEngine) -> None:
         Refused: Async tasks would share the only connection.
         Unavailable: The only connection is in another transaction.
     """
-    _registry.engines.add(engine if isinstance(engine, Engine) else engine.sync_engine)
+    forks.notice()
+    _registry.add(engine if isinstance(engine, Engine) else engine.sync_engine)
     if engine.dialect.name != "sqlite" or not isinstance(engine.pool, StaticPool):
         return
     problem = "this SQLite engine has a single shared connection (StaticPool)"

@@ -23,10 +23,9 @@ from functools import cached_property
 from time import monotonic, sleep
 from typing import Any, Final, Protocol
 
-from fencepost._core import commands
+from fencepost._core import commands, forks
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.backoff import Backoff, jitter
-from fencepost._core.forks import PerProcess
 from fencepost._core.outage import Fallback, fallback_of
 from fencepost._core.script import Call
 from fencepost._core.sync import SyncPort
@@ -86,7 +85,7 @@ class Outage:
         return blame_server(kind(f"the server is down, so nothing was sent: {self.error}"))
 
 
-class Health(PerProcess):
+class Health(forks.PerProcess):
     """The outages and owed invalidations of one client. All methods are thread-safe.
 
     Args:
@@ -313,5 +312,6 @@ _owing: Final[weakref.WeakSet[Health]] = weakref.WeakSet()
 
 @atexit.register
 def _apply_at_exit() -> None:
+    forks.notice()
     for health in list(_owing):
         health.close()

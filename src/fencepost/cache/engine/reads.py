@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from fencepost._core import commands, validate
+from fencepost._core import commands, forks, validate
 from fencepost._core.codec import Undecodable
 from fencepost._core.script import Call
 from fencepost._core.validate import Key
@@ -74,7 +74,11 @@ class Reads(CacheBase[T]):
         if self._original._sampler is not None:  # noqa: SLF001
             self._sample(key)
         near = self._local.near
-        return near.get(key) if near is not None and read.allow_copies and not read.tags else None
+        if near is None or not read.allow_copies or read.tags:
+            return None
+        forks.notice()  # A child receives no invalidations for its parent's entries.
+        entry: NearEntry | None = near.get(key)
+        return entry
 
     def _near_result(self, key: str, read: ReadOptions) -> Result | None:
         entry = self._near_entry(key, read)

@@ -145,8 +145,9 @@ def _create(location: str | Path, options: Mapping[str, Any]) -> Clients:
 
 
 def _adopt_patch(**_: object) -> None:
-    """Prepare the objects that a preloaded project created before gevent patched its worker."""
+    """Prepare the objects that a preloaded project created before a fork or gevent's patch."""
     global _thread_local
+    forks.notice()
     forks.adopt_patch()
     if threading.local is not _thread_local:
         _thread_local = threading.local

@@ -17,6 +17,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final
 
+from fencepost._core import forks
 from fencepost._core.aio import clock
 from fencepost.errors import ClientClosed, OutcomeUnknown, Overloaded, Unavailable
 from fencepost.observe import Connected, Disconnected, Hook
@@ -95,6 +96,7 @@ class Pool:
 
     def try_acquire(self) -> Connection | None:
         """Return an idle connection, unless there is none or other threads are waiting."""
+        forks.notice()
         if self._waiters or self._closed or (connection := self._pop_idle()) is None:
             return None
         return self._verify(connection)
@@ -106,6 +108,7 @@ class Pool:
             Overloaded: All connections stayed busy until the deadline.
             Unavailable: No connection could be opened, and none could be shared.
         """
+        forks.notice()
         if can_wait.get() and (released := self._await_idle(deadline)):
             return released
         sharing = self._sharing

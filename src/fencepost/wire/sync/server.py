@@ -18,7 +18,7 @@ from os import close, pipe, read, write
 from time import monotonic
 from typing import Any, Final, NamedTuple, TypeVar
 
-from fencepost._core import commands
+from fencepost._core import commands, forks
 from fencepost._core.aio import clock
 from fencepost._core.port import run_sync
 from fencepost._core.script import Call
@@ -107,6 +107,7 @@ class SyncServer(BaseServer, Transport):
         # Signal handlers raise in the main thread, so other threads must never depend on it.
         if not self._started or self._outages or threading.get_ident() == self._main_thread:
             return self.run(call)
+        forks.notice()
         start = monotonic()
         batch = self._combiner.begin(call)
         try:
