@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from fencepost import ServerError
+from fencepost import FencepostError, ServerError
 from fencepost._core.keys import cache_shards
 from fencepost.cache.protocol.context import TAG_EPOCH
 from fencepost.wire.cluster.slots import slot_of
@@ -26,7 +26,7 @@ CHANGES = {
     "clear": lambda api, save: api.clear(),
     "set": lambda api, save: api.set("k", "new", tags=["t"]),
     "set_many": lambda api, save: api.set_many({"k": "new"}),
-    "touch": lambda api, save: api.touch("k", ttl=60),
+    "touch that expires": lambda api, save: api.touch("k", ttl=0.001),
     "refresh": lambda api, save: api.refresh("k", lambda: "new"),
     "write_through": lambda api, save: api.write_through("k", "new", save, tags=["t"]),
     "write_around": lambda api, save: api.write_around("k", lambda: save("new")),
@@ -82,6 +82,30 @@ async def test_changes_proceed_while_the_server_is_down(kind, hosted):
             await change(api, saved.append)
             assert saved == ["new"] * method.startswith("write")
             assert await value_after_recovery(api, hosted) is None, method
+
+
+async def fail_to_touch(api, hosted, *ttls):
+    """Return the seconds that an entry of an hour has left after some failed touches."""
+    await api.set("k", "old")
+    hosted.error = DOWN
+    for ttl in ttls:
+        with contextlib.suppress(FencepostError):
+            await api.touch("k", ttl=ttl)
+    assert await value_after_recovery(api, hosted) == "old"
+    return await api.command("TTL", api.cache._context.entry("k"))
+
+
+@pytest.mark.parametrize("defaults", ["0.5", NEWEST])
+async def test_failed_touch_keeps_the_entry_and_only_shortens_its_life(kind, hosted, defaults):
+    async with connect(kind, hosted.url, defaults) as api:
+        assert 1000 < await fail_to_touch(api, hosted, None) <= 3600
+        assert 1000 < await fail_to_touch(api, hosted, 7200) <= 3600
+        assert await fail_to_touch(api, hosted, 7200, 600, 7200) <= 600
+
+
+async def test_control_failed_touch_shortens_nothing_without_retries(kind, hosted):
+    async with connect(kind, hosted.url, retry_invalidations=False) as api:
+        assert await fail_to_touch(api, hosted, 600) > 1000
 
 
 @pytest.mark.parametrize("options", [{"defaults": "0.5"}, {"writes_on_down": "raise"}])

@@ -47,7 +47,8 @@ SERVER_FAILURES: Final = (*UNREACHABLE, Overloaded, ServerError)
 SHARD_CHECK_INTERVAL: Final = 10.0
 """Seconds between checks of the shard count, which the server may have lost."""
 CLEAR_ALL: Final = ("clear", None, "")
-"""An owed invalidation is a key, ``("tag", name)`` or ``("clear", match, prefix)``."""
+"""An owed invalidation is a key, ``("tag", name)``, ``("clear", match, prefix)`` or
+``("touch", key, ttl)``. The last has its deadline on the local clock in place of a revision."""
 _NO_CONTEXT: Final = nullcontext()
 
 
@@ -189,6 +190,8 @@ class CacheBase(ABC, Generic[T]):
         """Apply owed invalidations on the server. This may run in another thread."""
 
     def _redis_key_of(self, entry: object) -> str | None:
+        if isinstance(entry, tuple) and entry[0] == "touch":
+            entry = entry[1]
         return self._context.entry(entry) if isinstance(entry, str) else None
 
     def _server_down(self) -> bool:

@@ -2,11 +2,13 @@
 
 With ``retry_invalidations``, every change that does not reach the server owes an invalidation of its
 entries. The change itself is never repeated, because its value may be outdated by then.
+A ``touch`` outdates no value, so it owes only its deadline, in case that is earlier than the entry's.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -21,6 +23,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from fencepost._core import validate
+from fencepost._core.aio import clock
 from fencepost._core.outage import IndependentSteps, deferrable, is_temporary
 from fencepost._core.port import Port
 from fencepost._core.validate import Key
@@ -118,7 +121,25 @@ class Writes(CacheBase[T]):
 
     async def _touch(self, key: Key, read: ReadOptions) -> bool:
         name = cache_key(key)
-        return bool(await self._store({name: None}, write.touch, name, read.ttl))
+        rule = self._outage_rule
+        ttl = read.ttl or self.options.ttl
+        deadline_ms = math.ceil((clock() + ttl) * 1000)
+
+        def owe(error: FencepostError) -> None:
+            if self.options.retry_invalidations:
+                # Merging keeps the latest deadline, which must not replace that of a shorter TTL.
+                self._health.owe(self._owed, {("touch", name, ttl): deadline_ms}, error)
+
+        try:
+            with rule.waiting(), self._health.if_interrupted(owe):
+                return await self._change((name,), write.touch, name, read.ttl)
+        except FencepostError as error:
+            if not is_temporary(error):
+                raise
+            owe(error)
+            if not rule.proceeds:
+                raise
+            return False
 
     async def _store(
         self, values: Mapping[str, Any], operation: Callable[..., Awaitable[R]], *args: Any
@@ -294,6 +315,9 @@ class Writes(CacheBase[T]):
                     by_revision.setdefault(revision, []).append(entry)
                 elif entry[0] == "tag":
                     tags.append(entry[1])
+                elif entry[0] == "touch" and revision is not None:
+                    with steps.step():
+                        await write.limit_life(io, ctx, entry[1], revision / 1000 - clock())
                 else:
                     with steps.step():
                         await clear(io, ctx, match=entry[1], prefix=entry[2])

@@ -28,7 +28,13 @@ from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.cache.arguments import DEFAULT_READ, ReadOptions, check_header_size
 from fencepost.cache.entry import Loaded
-from fencepost.cache.format import NO_REVISION, UNSAVED, revision_text
+from fencepost.cache.format import (
+    NO_REVISION,
+    UNSAVED,
+    Unreadable,
+    decode_metadata,
+    revision_text,
+)
 from fencepost.cache.protocol.context import TAG_EPOCH, UNREACHABLE, CacheContext, new_token
 from fencepost.cache.protocol.lookup import GONE, Result, lookup
 from fencepost.cache.protocol.publish import Candidate, tag_versions
@@ -138,6 +144,23 @@ async def touch(io: Port, ctx: CacheContext, key: str, ttl: float | None) -> boo
     arguments = (stored.token, f"{expiry.fresh_until:013d}", expiry.ttl_ms)
     reply = await io.run(ctx.scripts.touch((keys.entry, keys.intents), arguments))
     return isinstance(reply, Touched)
+
+
+async def limit_life(io: Port, ctx: CacheContext, key: str, seconds: float) -> None:
+    """Let an entry stay fresh for at most ``seconds``. One that ends sooner is left alone."""
+    [raw] = await io.run(commands.read("MGET", ctx.entry(key)))  # Another type reads as missing.
+    try:
+        stored = decode_metadata(raw or b"")
+    except Unreadable:
+        return
+    now = io.server_ms()
+    fresh_until = int(now + seconds * 1000)
+    if stored.fresh_until <= fresh_until or stored.fresh_until == UNSAVED:
+        return
+    keys = ctx.keys(key)
+    ttl_ms = max(int(fresh_until + stored.header.stale_ms - now), 1)
+    arguments = (stored.token, f"{fresh_until:013d}", ttl_ms)
+    await io.run(ctx.scripts.touch((keys.entry, keys.intents), arguments))
 
 
 async def invalidate(
