@@ -21,7 +21,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, Self, TypeVar
 
-from fencepost._core import forks
+from fencepost._core import forks, uwsgi
 from fencepost._core.aio import clock, new_task
 from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.text import printable
@@ -104,8 +104,10 @@ class _Background(forks.PerProcess, Generic[R]):
         *,
         failure_log: FailureLog | None = None,
         backoff: Backoff = _BACKOFF,
+        optional: bool = False,
     ) -> None:
         self.name = name
+        self._optional = optional
         self.failure_log = failure_log or FailureLog(name)
         self._step = step
         self._backoff = backoff
@@ -128,6 +130,8 @@ class BackgroundThread(_Background[float | None]):
         step: Does one round of work. Returns the seconds until the next round, or None to exit.
         failure_log: Reports the step's exceptions. The default uses ``name`` as the activity.
         backoff: Delays between failed steps.
+        optional: Whether calls are correct without the thread. It then does not start while uWSGI
+            loads the application. See ``_core/uwsgi.py``.
     """
 
     _closed = False
@@ -145,11 +149,12 @@ class BackgroundThread(_Background[float | None]):
         forks.notice()
         return self._thread is not None
 
-    def start(self, delay: float = 0.0) -> None:
+    def start(self, delay: float = 0.0, *, needed: bool = False) -> None:
         """Start the thread, or wake it if it is running. Does nothing after ``close()``.
 
         Args:
             delay: Seconds that a new thread waits before its first step.
+            needed: Whether an optional thread has work that cannot be postponed.
 
         Raises:
             RuntimeError: The system cannot create a thread. It is safe to call again.
@@ -161,6 +166,9 @@ class BackgroundThread(_Background[float | None]):
             self.stopping = False
             if self._thread is not None:
                 self.wake()
+                return
+            if self._optional and not needed and uwsgi.is_loading():
+                forks.postpone(self.start)
                 return
             self._woken = False
             thread = threading.Thread(target=self._run, args=(delay,), name=self.name, daemon=True)

@@ -9,6 +9,7 @@ therefore calls ``notice()`` at the start of an operation, and again before it t
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import itertools
 import os
@@ -18,6 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+from fencepost._core import uwsgi
 from fencepost.observe import log
 
 _Callback = Callable[[], object]
@@ -25,6 +27,7 @@ _callbacks: Final[dict[int, _Callback]] = {}
 _ids: Final = itertools.count()
 _pid = os.getpid()
 _resetting_pid = _pid
+_postponed: Final[dict[_Callback, None]] = {}
 _reset_locks: Final[dict[int, threading.RLock]] = {}  # By pid, so that a child never inherits one.
 _thread_local = threading.local
 T = TypeVar("T")
@@ -38,6 +41,8 @@ def pid() -> int:
 def notice() -> None:
     """Reset the inherited state if this process was forked without Python's hooks."""
     if (pid := os.getpid()) == _pid:
+        if _postponed and not uwsgi.is_loader():
+            _run_postponed()
         return
     # Other threads wait here until the reset is complete. A callback's own call returns at once.
     with _reset_locks.setdefault(pid, threading.RLock()):
@@ -64,6 +69,19 @@ def after_fork(callback: _Callback) -> None:
             function(instance)
 
     _callbacks[key] = call_if_alive
+
+
+def postpone(start: _Callback) -> None:
+    """Call ``start`` if this process, uWSGI's loader, later serves requests itself."""
+    _postponed[start] = None
+
+
+def _run_postponed() -> None:
+    with contextlib.suppress(KeyError):  # Another thread may take the last one.
+        while True:
+            start, _ = _postponed.popitem()
+            with contextlib.suppress(RuntimeError):  # No thread is available.
+                start()
 
 
 class PerProcess(ABC):
@@ -121,4 +139,5 @@ def repatched(local: T) -> T:
     return replacement  # type: ignore[no-any-return]
 
 
+after_fork(_postponed.clear)
 os.register_at_fork(after_in_child=_run_callbacks)

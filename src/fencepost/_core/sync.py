@@ -7,9 +7,9 @@ import inspect
 import random
 import threading
 import time
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from fencepost._core import forks
+from fencepost._core import forks, uwsgi
 from fencepost._core.aio import clock, close_connections, token
 from fencepost._core.port import Cancelled, run_sync
 from fencepost.errors import Refused
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     _All = Callable[[Sequence[Call[Any]], bool], list[Any]]
 
 T = TypeVar("T")
+_END_BEFORE_FORK: Final = 2.0  # Seconds to wait for a cancelled thread while uWSGI loads.
 
 
 class Thread:
@@ -52,6 +53,8 @@ class Thread:
     def cancel(self) -> None:
         """Raise ``Cancelled`` in the protocol at its next request or in its current sleep."""
         self.stopped.set()
+        if uwsgi.is_loading():
+            self._thread.join(_END_BEFORE_FORK)
 
     def join(self) -> Any:
         self._thread.join()

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack
 
-from fencepost._core import commands, forks
+from fencepost._core import commands, forks, uwsgi
 from fencepost._core.defaults import Defaults, Version
 from fencepost._core.keys import escape
 from fencepost._core.sampling import Samplers
@@ -31,6 +31,7 @@ from fencepost.wire.config import ServerUrl, WireKwargs, configure, url_text
 from fencepost.wire.endpoint import Endpoint, replica_of
 from fencepost.wire.factory import open_sync, open_tracker
 from fencepost.wire.health import Health
+from fencepost.wire.notices import warn_once
 from fencepost.wire.push.subscriber import Subscriber
 from fencepost.wire.resp import SHARED, why_not_shared
 
@@ -83,6 +84,11 @@ class BaseClient(ABC):
         **options: Unpack[WireKwargs],
     ) -> None:
         escape(namespace)  # Reject an invalid namespace now rather than on the first call.
+        if uwsgi.lacks_threads():
+            warn_once(
+                "uWSGI suspends background threads between requests, which delays saving, "
+                "invalidations and lease renewals; add enable-threads = true to its configuration"
+            )
         self.namespace = namespace
         self.defaults = Defaults(defaults)
         self.hook = Hook(observe)

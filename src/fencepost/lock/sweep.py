@@ -103,6 +103,10 @@ class Sweeper:
             with suppress(RuntimeError):  # No thread can be started now.
                 self._thread.start()
 
+    def stop(self) -> None:
+        """End the current turn."""
+        self._thread.stop(_CLOSE_TIMEOUT)
+
     def close(self) -> None:
         """Stop sweeping."""
         self._thread.close(_CLOSE_TIMEOUT)

@@ -33,7 +33,8 @@ class _EngineRegistry(forks.PerProcess):
     def _init_process_state(self) -> None:
         for engine in list(self._engines):
             # These two pools may hold an in-memory database, which a new pool would lose.
-            if not isinstance(engine.pool, StaticPool | SingletonThreadPool):
+            is_fixed = isinstance(engine.pool, StaticPool | SingletonThreadPool)
+            if not (is_fixed and engine.dialect.name == "sqlite"):
                 inherited = engine.pool
                 engine.dispose(close=False)
                 self._successors[inherited] = engine.pool

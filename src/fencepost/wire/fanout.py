@@ -17,6 +17,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
+from fencepost._core import uwsgi
 from fencepost._core.aio import AsyncPort, new_task
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.script import Call
@@ -280,6 +281,7 @@ class SyncFanout(SyncPort):
             else:
                 self._submit(round_, index, send)
         round_.wait()
+        self._end_before_fork()
         return round_.answers
 
     async def columns(self, calls: Sequence[Sequence[Call[Any]]]) -> list[list[Any]]:
@@ -307,6 +309,12 @@ class SyncFanout(SyncPort):
             if isinstance(answer, Exception):
                 columns[index] = [answer] * len(calls[index])
         return columns
+
+    def _end_before_fork(self) -> None:
+        """Leave no thread in a process that uWSGI is about to fork."""
+        if uwsgi.is_loading():
+            for workers in self._workers:
+                workers.join(self._call_timeout)
 
     def _submit(self, round_: _SyncRound, index: int, send: Callable[[], Any]) -> None:
         if self._closed:
@@ -373,9 +381,15 @@ class Workers:
         self._closed = True
         self._pass_on_close()
 
+    def join(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for each thread to exit."""
+        for thread in self._threads:
+            thread.join(timeout)
+
     def _run_next(self) -> float | None:
+        lingers = not (self._closed or uwsgi.is_loader())
         try:
-            function = self._queue.get(block=not self._closed, timeout=_IDLE_TIMEOUT)
+            function = self._queue.get(block=lingers, timeout=_IDLE_TIMEOUT)
         except Empty:
             self._pass_on_close()
             return None

@@ -23,7 +23,7 @@ from functools import cached_property
 from time import monotonic, sleep
 from typing import Any, Final, Protocol
 
-from fencepost._core import commands, forks
+from fencepost._core import commands, forks, uwsgi
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.outage import Fallback, fallback_of
@@ -103,7 +103,7 @@ class Health(forks.PerProcess):
         self._open_transport = open_transport
         self.peers = Peers()
         self.outages: dict[Endpoint, Outage] = {}
-        self._thread = BackgroundThread("fencepost-health", self._step)
+        self._thread = BackgroundThread("fencepost-health", self._step, optional=True)
         self._log = FailureLog("the probe of the server")
         super().__init__()
 
@@ -177,7 +177,9 @@ class Health(forks.PerProcess):
             self.failing = True
             self._owed.add(owed)
             _owing.add(self)
-        if new:
+        if new and uwsgi.is_loading():
+            owed.log_loss(f"uWSGI's workers do not retry it unless lazy-apps is set: {error}")
+        elif new:
             owed.log.warning("%s: an invalidation failed; retrying: %s", owed.subject, error)
         if new or not self._thread.running:
             self._start()  # If that fails, reads of these keys stay blocked until the next attempt.

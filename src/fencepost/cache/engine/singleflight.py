@@ -22,6 +22,7 @@ from typing import Any, Final, cast
 
 from msgspec import Struct, field
 
+from fencepost._core import uwsgi
 from fencepost._core.aio import clock, new_task
 from fencepost._core.forks import PerProcess
 from fencepost._core.port import run_sync
@@ -364,6 +365,8 @@ class SyncFlights(PerProcess):
 
     def start_background(self, name: Hashable, work: Work) -> None:
         """Run a flight in a thread with the caller's context variables, unless it already exists."""
+        if uwsgi.is_loading():
+            return  # A worker's first read starts it.
         with self._lock:
             if self.find(name) is not None or self._background_threads >= MAX_BACKGROUND_THREADS:
                 return

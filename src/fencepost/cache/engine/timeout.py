@@ -21,6 +21,7 @@ from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
+from fencepost._core import uwsgi
 from fencepost._core.aio import call_function, clock, is_async, run_to_completion
 from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import PerProcess
@@ -84,6 +85,9 @@ class AsyncLoadRunner(PerProcess):
             self._threads = ThreadPoolExecutor(self._options.max_loads, f"fencepost-{self._name}")
         loop = asyncio.get_running_loop()
         future = self._threads.submit(contextvars.copy_context().run, call_function, load, *args)
+        if uwsgi.is_loading():  # A worker would wait at its exit for the idle threads of this pool.
+            self._threads.shutdown(wait=False)
+            self._threads = None
         try:
             return await asyncio.wrap_future(future)
         except asyncio.CancelledError:
@@ -153,9 +157,12 @@ class _Timer(Struct, eq=False):
 
     due: float
     pending: dict[_Timer, Callable[[], None]]
+    on_cancel: Callable[[], None] | None = None
 
     def cancel(self) -> None:
         self.pending.pop(self, None)
+        if self.on_cancel is not None:
+            self.on_cancel()
 
 
 class _LoopQueue:
@@ -211,12 +218,24 @@ class ThreadTimers(PerProcess):
     def call_later(self, delay: float, callback: Callable[[], None]) -> _Timer:
         """Run ``callback`` after ``delay`` seconds. It may still run during ``cancel()``."""
         timer = _Timer(clock() + delay, self._pending)
+        if uwsgi.is_loading():
+            timer.on_cancel = self._end_if_idle
         with self._lock:
             if self._next_check is None or timer.due < self._next_check:
                 self._thread.start(min(delay, _IDLE_CHECK))
                 self._next_check = timer.due
             self._pending[timer] = callback
         return timer
+
+    def _end_if_idle(self) -> None:
+        """Leave no idle thread in a process that uWSGI is about to fork."""
+        if self._pending or not uwsgi.is_loading():
+            return
+        self._thread.stop()
+        with self._lock:
+            self._next_check = None
+            if self._pending:  # A thread of the application has added a timer meanwhile.
+                self._thread.start()
 
     def _fire_due(self) -> float | None:
         for timer, callback in self._pending.copy().items():

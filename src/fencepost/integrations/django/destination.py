@@ -16,6 +16,8 @@ from typing import Any, Final
 
 from django.db.backends.signals import connection_created
 
+from fencepost._core import uwsgi
+
 CHECK_INTERVAL = 10.0
 """Seconds for which an answer stays valid, in addition to ``CONN_MAX_AGE``."""
 # The user is included, because rotated credentials can leave the old role without privileges.
@@ -77,7 +79,7 @@ class Destination:
 
     def check_in_background(self) -> None:
         """Run ``check`` without waiting for it."""
-        if self._has_expired(max(self._answered_at, self._started_at)):
+        if self._has_expired(max(self._answered_at, self._started_at)) and not uwsgi.is_loading():
             self._started_at = time.monotonic()
             with contextlib.suppress(RuntimeError):  # The interpreter is exiting.
                 threading.Thread(target=self.check, name="fencepost-database", daemon=True).start()

@@ -24,6 +24,7 @@ from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
+from fencepost._core import uwsgi
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost.errors import OutcomeUnknown, ServerError, Unavailable
@@ -143,6 +144,19 @@ class LeaseRenewer:
     def drop(self, lease: LeaseState) -> None:
         """Stop renewing a lease."""
         self._held.pop(lease.attempt, None)
+        self._end_before_fork()
+
+    def _end_before_fork(self) -> None:
+        """Leave no idle thread in a process that uWSGI is about to fork."""
+        if self._held or not uwsgi.is_loading():
+            return
+        self.settle(self._timeout)
+        self._thread.stop(self._timeout)
+        if self._sweeper is not None:
+            self._sweeper.stop()
+        self._next_step = math.inf
+        if self._held:  # A thread of the application has acquired a lease meanwhile.
+            self._thread.start()
 
     def leases(self) -> list[LeaseState]:
         """Return the leases that are being renewed."""
@@ -162,6 +176,7 @@ class LeaseRenewer:
             self._cleanups[cleanup.attempt] = pending
         self._used = True
         self._thread.start()
+        self._end_before_fork()
 
     def settle(self, timeout: float) -> bool:
         """Wait for the pending cleanups. Return False if ``timeout`` seconds pass first."""

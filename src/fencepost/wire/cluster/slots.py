@@ -76,7 +76,7 @@ class Slots:
     def __init__(self, seeds: tuple[Address, ...]) -> None:
         self.seeds = seeds
         self.ranges: tuple[Range, ...] = ()
-        self._refresher = BackgroundThread("fencepost-slots", self.try_refresh)
+        self._refresher = BackgroundThread("fencepost-slots", self.try_refresh, optional=True)
         self._refresh_started = 0.0
 
     @classmethod

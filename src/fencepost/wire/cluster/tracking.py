@@ -44,7 +44,7 @@ class Trackers:
         self._connected: set[Address] = set()
         self._complete = False
         self._refreshed_at = monotonic()
-        self._thread = BackgroundThread("fencepost-trackers", self._follow_slot_map)
+        self._thread = BackgroundThread("fencepost-trackers", self._follow_slot_map, optional=True)
 
     def start(self) -> None:
         """Start tracking in the background."""

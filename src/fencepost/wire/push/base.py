@@ -55,7 +55,11 @@ class PushConnection(ABC):
         self._options = options
         self._heartbeat = heartbeat
         self._thread = BackgroundThread(
-            name, self._run_session, failure_log=FailureLog(activity, log), backoff=RECONNECT
+            name,
+            self._run_session,
+            failure_log=FailureLog(activity, log),
+            backoff=RECONNECT,
+            optional=True,
         )
         self._lock = threading.RLock()
         self._sockets = contextlib.ExitStack()

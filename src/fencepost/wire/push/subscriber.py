@@ -47,8 +47,8 @@ class Subscriber(PushConnection):
 
     @property
     def failing(self) -> bool:
-        """Whether the last attempt to connect has failed, so that no confirmation is due."""
-        return self._thread.failure_log.failures > 0
+        """Whether no confirmation is due, because connecting has failed or was postponed."""
+        return self._thread.failure_log.failures > 0 or not self._thread.running
 
     def add(
         self, channel: str, message: str, notify: Callable[[], None], ready: Callable[[], None]

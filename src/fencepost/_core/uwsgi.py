@@ -1,0 +1,31 @@
+"""What fencepost must know about uWSGI, which loads an application and then forks it from C.
+
+Such a fork copies the interpreter's lock as it is. If another thread holds that lock or waits for it,
+the new worker hangs for good. The master also forks whenever it replaces a worker, and offers no hook
+before it does. fencepost therefore leaves no thread running in the process that loads the application.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+
+
+def is_loader() -> bool:
+    """Return whether uWSGI forks its workers from this process."""
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or not hasattr(uwsgi, "masterpid"):  # A project may have a uwsgi.py.
+        return False
+    # Mules and spoolers have no worker id either. Without a master, the loader becomes worker 1.
+    return uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid())
+
+
+def is_loading() -> bool:
+    """Return whether this is the loader's main thread, and not one that the application started."""
+    return is_loader() and threading.current_thread() is threading.main_thread()
+
+
+def lacks_threads() -> bool:
+    """Return whether uWSGI suspends this process's threads between requests."""
+    return not getattr(sys.modules.get("uwsgi"), "has_threads", True)
