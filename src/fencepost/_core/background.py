@@ -189,6 +189,12 @@ class BackgroundThread(_Background[float | None]):
             self.wake()
         self.join(timeout)
 
+    def end_before_fork(self, timeout: float) -> None:
+        """Postpone an optional thread again, after work that could not wait for uWSGI's workers."""
+        if uwsgi.is_loading():
+            self.stop(timeout)
+            forks.postpone(self.start)
+
     def close(self, timeout: float | None = None) -> None:
         """Stop permanently, and wait up to ``timeout`` seconds for the current step."""
         self._closed = True
