@@ -34,19 +34,19 @@ T = TypeVar("T")
 
 
 def pid() -> int:
-    """Return the id of the current process."""
+    """Return the id of the current process, also if a fork has not been noticed yet."""
     return os.getpid()
 
 
 def notice() -> None:
     """Reset the inherited state if this process was forked without Python's hooks."""
-    if (pid := os.getpid()) == _pid:
+    if (current := os.getpid()) == _pid:
         if _postponed and not uwsgi.is_loader():
             _run_postponed()
         return
     # Other threads wait here until the reset is complete. A callback's own call returns at once.
-    with _reset_locks.setdefault(pid, threading.RLock()):
-        if pid != _resetting_pid:
+    with _reset_locks.setdefault(current, threading.RLock()):
+        if current != _resetting_pid:
             _run_callbacks()
 
 

@@ -18,19 +18,21 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable
+from time import monotonic
 from typing import Any, Final
 
+from fencepost._core import forks
 from fencepost._core.aio import clock
-from fencepost._core.forks import PerProcess
 from fencepost.cache.options import NearOptions
 from fencepost.local import LocalCache
 
 __all__ = ["NearCache", "NearOptions"]
 
 _MAX_RESERVATIONS: Final = 65_536
+FORK_CHECK_INTERVAL: Final = 0.001
 
 
-class NearCache(PerProcess):
+class NearCache(forks.PerProcess):
     """The near cache of one cache in one process. It is thread-safe.
 
     Args:
@@ -50,6 +52,7 @@ class NearCache(PerProcess):
         self.options = options
         self._redis_key, self._start_tracking, self._now = redis_key, start_tracking, now
         self.drops = self.losses = 0
+        self.fork_check_due = 0.0
         super().__init__()
 
     def _init_process_state(self) -> None:
@@ -70,6 +73,15 @@ class NearCache(PerProcess):
         self._reservations: dict[str, object] = {}
         self._cache_keys: dict[str, str] = {}  # By Redis key, for entries and reservations.
         self.listening = self._started = False
+
+    def check_for_fork(self) -> None:
+        """Drop a parent's entries, for which this process receives no invalidations.
+
+        The system call would add a quarter to each hit, so hits skip it until ``fork_check_due``.
+        An invalidation takes about that long to arrive anyway.
+        """
+        forks.notice()
+        self.fork_check_due = monotonic() + FORK_CHECK_INTERVAL
 
     def reserve(self, key: str) -> object | None:
         """Reserve a key before reading it. Returns None if the reply cannot be stored."""

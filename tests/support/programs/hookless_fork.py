@@ -13,6 +13,7 @@ import json
 import os
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -27,6 +28,7 @@ if is_control:
     uwsgi.is_loader = lambda: True  # No thread may use a shared connection while a child does.
 
 from fencepost import AsyncClient
+from fencepost.cache.near import FORK_CHECK_INTERVAL
 from support.forks import in_child
 from support.programs import preloaded_site as site
 from support.programs.preloaded_site import client, engine, likes, near, welcome
@@ -85,6 +87,7 @@ def near_entry():
 
     until_sync(fill)
     stored = near._local.near.entries
+    time.sleep(FORK_CHECK_INTERVAL)  # Hits check for a fork once per interval.
     return ask_child(lambda: near.get("banner", str) and near._local.near.entries is stored)
 
 

@@ -6,11 +6,12 @@ import contextlib
 from abc import abstractmethod
 from collections.abc import Awaitable, Hashable, Mapping
 from functools import partial
+from time import monotonic
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from fencepost._core import commands, forks, validate
+from fencepost._core import commands, validate
 from fencepost._core.codec import Undecodable
 from fencepost._core.script import Call
 from fencepost._core.validate import Key
@@ -76,7 +77,8 @@ class Reads(CacheBase[T]):
         near = self._local.near
         if near is None or not read.allow_copies or read.tags:
             return None
-        forks.notice()  # A child receives no invalidations for its parent's entries.
+        if monotonic() >= near.fork_check_due:
+            near.check_for_fork()
         entry: NearEntry | None = near.get(key)
         return entry
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import atexit
 import math
-import os
 import threading
 import weakref
 from collections import Counter
@@ -24,7 +23,7 @@ from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
-from fencepost._core import uwsgi
+from fencepost._core import forks, uwsgi
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost.errors import OutcomeUnknown, ServerError, Unavailable
@@ -124,7 +123,7 @@ class LeaseRenewer:
         self._used = False
         self._exit_at = 0.0
         self._closed = False
-        self._pid = os.getpid()
+        self._pid = forks.pid()
         _renewers.add(self)
 
     def add(self, lease: LeaseState) -> None:
@@ -198,7 +197,7 @@ class LeaseRenewer:
 
     def at_exit(self) -> None:
         """Wait briefly for pending cleanups when the process exits without closing its client."""
-        if self._pid == os.getpid() and self._cleanups:
+        if self._pid == forks.pid() and self._cleanups:
             self.settle(self._timeout)
 
     def forget(self) -> None:

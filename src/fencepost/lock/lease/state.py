@@ -6,11 +6,11 @@ it is final, and a late renewal reply cannot undo it.
 
 from __future__ import annotations
 
-import os
 import threading
 from operator import attrgetter
 from typing import Any, Final, Protocol
 
+from fencepost._core import forks
 from fencepost._core.aio import clock
 from fencepost._core.port import Port
 from fencepost._core.validate import Duration
@@ -90,7 +90,7 @@ class LeaseState(Expiring):
         self._hold_reason = "max_hold was reached"
         self._scopes = [] if scope is None else [scope]
         self._progress = progress
-        self._pid = os.getpid()
+        self._pid = forks.pid()
         self._lock = threading.RLock()
         self._ended = ""  # Empty while held. Later _RELEASED, or the reason for the loss.
         self._loss_reported = False
@@ -122,7 +122,7 @@ class LeaseState(Expiring):
         """The reason why the lease was lost, or an empty string if it was not."""
         if self._ended == _RELEASED:
             return ""
-        if self._pid != os.getpid():
+        if self._pid != forks.pid():
             return f"it belongs to process {self._pid}, from which this process was forked"
         with self._lock:
             if not self._ended and clock() >= self.until:
@@ -131,7 +131,7 @@ class LeaseState(Expiring):
 
     def remaining(self) -> float:
         """Return the seconds of validity left, or 0 after a loss or release. Does no I/O."""
-        if self._ended or self._pid != os.getpid():
+        if self._ended or self._pid != forks.pid():
             return 0.0
         return max(self.until - clock(), 0.0)
 
@@ -215,7 +215,7 @@ class LeaseState(Expiring):
 
     def _end_locally(self) -> bool:
         """Stop renewing and mark the lease as ended. Return whether the server must be updated."""
-        if self._pid != os.getpid():
+        if self._pid != forks.pid():
             return False  # A forked child must not release its parent's lease.
         self._renewer.drop(self)  # Do this first, because a signal can interrupt any later line.
         with self._lock:
@@ -230,7 +230,7 @@ class LeaseState(Expiring):
     async def _release(self) -> bool:
         """Release the lease. Return False if it had been lost."""
         if not self._end_locally():
-            return self._pid == os.getpid()
+            return self._pid == forks.pid()
         if self._ended != _RELEASED:
             self._clean_up()  # The lease may still exist on the server and block waiters.
             return False
