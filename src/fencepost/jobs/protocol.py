@@ -72,8 +72,10 @@ WORKER_TTL: Final = 86_400.0
 """Seconds for which the server keeps a worker's last poll. This exceeds the longest lease."""
 PROMOTE_BATCH: Final = 200
 """Number of jobs that one poll promotes or reclaims, unless the worker has more free slots."""
+MAX_ARGUMENTS: Final = 3999
+"""Maximum number of arguments in one request, which is all that some managed servers accept."""
 MAX_BATCH: Final = 500
-"""Maximum number of jobs in one request. Some managed servers accept only 3,999 arguments."""
+"""Maximum number of jobs in one request. If a job has over seven arguments, use ``room_in`` too."""
 MAX_BATCH_BYTES: Final = 256 * 1024
 """Maximum size of the records or results in one message. A larger job travels alone."""
 RESULT_POLL_INTERVAL: Final = 1.0
@@ -185,6 +187,12 @@ def batch_length(sizes: Sequence[int]) -> int:
         if count == MAX_BATCH or (count and total > MAX_BATCH_BYTES):
             return count
     return len(sizes)
+
+
+def room_in(call: Call[Any], arguments_each: int) -> int:
+    """Return how many items can be appended to a script call within ``MAX_ARGUMENTS``."""
+    used = 3 + len(call.keys) + len(call.args)  # EVALSHA, the digest and the number of keys.
+    return (MAX_ARGUMENTS - used) // arguments_each
 
 
 # -- Producers
@@ -417,8 +425,9 @@ async def renew(
 
 async def mark_stopping(io: Port, queue: QueueContext, claims: Sequence[tuple[str, int]]) -> None:
     """Record that the worker of these ``(id, epoch)`` claims is shutting down, and may be killed."""
-    args = [part for claim in claims for part in claim]
-    await io.run(queue.scripts.stopping((queue.keys.claims,), args))
+    for batch in batches(claims, MAX_BATCH):
+        args = [part for claim in batch for part in claim]
+        await io.run(queue.scripts.stopping((queue.keys.claims,), args))
 
 
 async def mark_overrun(io: Port, queue: QueueContext, job: str, epoch: int) -> None:

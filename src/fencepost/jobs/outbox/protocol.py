@@ -31,7 +31,7 @@ from fencepost._core import commands
 from fencepost._core.keys import job_keys
 from fencepost._core.port import Port
 from fencepost._core.script import Script, load_script
-from fencepost.jobs.protocol import POLL_INTERVAL, batch_length, ms, server_time_ms
+from fencepost.jobs.protocol import POLL_INTERVAL, batch_length, ms, room_in, server_time_ms
 from fencepost.jobs.record import unpack_for_display
 
 MAX_READ_AGE: Final = 600.0
@@ -162,10 +162,13 @@ async def deliver(
     """
     delivered = 0
     locked = set() if locked is None else locked
-    while count := batch_length([len(row.record) for row in rows]):
-        batch, rows = rows[:count], rows[count:]
-        keys = job_keys(batch[0].namespace, batch[0].queue)
+    while rows:
+        keys = job_keys(rows[0].namespace, rows[0].queue)
         args: list[Any] = [ms(POLL_INTERVAL), deadline_ms, ms(ROW_TTL)]
+        first = rows[0].script_args
+        room = 1 + room_in(scripts.relay(keys.enqueue, (*args, *first)), len(first))
+        count = batch_length([len(row.record) for row in rows[:room]])
+        batch, rows = rows[:count], rows[count:]
         for row in batch:
             args += row.script_args
         if await io.run(scripts.relay(keys.enqueue, args)) is None:
