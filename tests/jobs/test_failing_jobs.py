@@ -197,7 +197,7 @@ def test_retry_now_leaves_delayed_and_snoozed_jobs(client):
 def test_previous_release_cancels_a_replaced_job_and_retries_another(client, server_url):
     site = Site(client, **KEYED, expires=9000)
     site.advance(0)
-    retried = site.task.send(0)
+    retried = site.task.send(0.0)  # The same arguments would be a duplicate.
     site.advance(0)
     newest = site.task.send(1)
     failed = client.jobs("q").task("save").send(0)

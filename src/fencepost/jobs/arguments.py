@@ -51,13 +51,13 @@ class ArgumentConverter:
         self.returns = hints.get("return", Any)
         self._declared = {name: hints.get(name, Any) for name in signature.parameters}
         self._types = {name: _convertible(hint) for name, hint in self._declared.items()}
-        self._positional: list[str] = []
+        self.positional: list[str] = []
         self._keywords: set[str] = set()
         self._var_positional = self._var_keyword = ""
         for name, parameter in signature.parameters.items():
             kind = parameter.kind
             if kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD):
-                self._positional.append(name)
+                self.positional.append(name)
             if kind in (parameter.KEYWORD_ONLY, parameter.POSITIONAL_OR_KEYWORD):
                 self._keywords.add(name)
             if kind is parameter.VAR_POSITIONAL:
@@ -198,7 +198,7 @@ class ArgumentConverter:
         self, args: Sequence[Any], kwargs: dict[str, Any]
     ) -> list[tuple[str, Any]]:
         """Pair each argument of a valid call with the name of its parameter."""
-        names = self._positional[: len(args)]
+        names = self.positional[: len(args)]
         names += [self._var_positional] * (len(args) - len(names))
         names += [name if name in self._keywords else self._var_keyword for name in kwargs]
         return list(zip(names, (*args, *kwargs.values()), strict=True))

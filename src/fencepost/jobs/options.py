@@ -107,7 +107,8 @@ class TaskOptions:
         wait_on_timeout: Whether a handler that cannot be stopped at ``time_limit`` keeps its claim,
             so that its own outcome counts. It is True with ``defaults="0.8"``.
         replace_retries: Whether a job that waits for a retry is cancelled in favour of a newer job
-            of its key or schedule. It is True with ``defaults="0.8"``.
+            of its key or schedule. A send with the same arguments is a duplicate instead, and only
+            extends the deadline. It is True with ``defaults="0.8"``.
         crashes: Number of crashes after which a job that kills its process is dead-lettered.
         priority: From 0 (runs first) to 9 (runs last).
         unique: How long a job's ``key`` blocks duplicates: ``"pending"`` (until it starts),

@@ -76,6 +76,9 @@ class Metadata(msgspec.Struct, omit_defaults=True):
         deadline: The number of failed attempts, and the Unix time in milliseconds at which the next
             attempt expires. It is set when a worker postpones a job, which changes its due time.
         fixed: Whether ``expires`` was a duration, which a worker has converted to a time.
+        parameters: Names of the task's positional parameters. A worker adds them to a job that may be
+            replaced, so that scripts recognize a duplicate that passes its arguments by name.
+        skipped_ms: The time that ``DueJobs`` had skipped in a test when the job was sent.
     """
 
     headers: dict[str, str] = {}
@@ -87,6 +90,8 @@ class Metadata(msgspec.Struct, omit_defaults=True):
     declared: bool = False
     deadline: tuple[int, int] | None = None
     fixed: bool = False
+    parameters: list[str] = []
+    skipped_ms: int = 0
 
 
 class Body(msgspec.Struct, array_like=True):

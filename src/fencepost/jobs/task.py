@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
 import inspect
@@ -24,7 +25,16 @@ from fencepost.jobs.job import Job
 from fencepost.jobs.limits import DEBOUNCED, TaskLimit, ordering_key, stamp_of, task_limits
 from fencepost.jobs.options import MAX_DELAY, TaskOptions, as_seconds, total_delay, unix_ms
 from fencepost.jobs.protocol import NewJob, ms
-from fencepost.jobs.record import Body, Metadata, Unreadable, head, pack, parse_header, with_limits
+from fencepost.jobs.record import (
+    Body,
+    Metadata,
+    Unreadable,
+    head,
+    pack,
+    parse_header,
+    with_limits,
+    with_metadata,
+)
 
 if TYPE_CHECKING:
     from fencepost.jobs.cron.schedule import Schedule
@@ -148,12 +158,16 @@ class Task(Generic[P, R]):
         has_metadata = headers or expires or declared
         metadata = Metadata(headers, expires, declared=declared) if has_metadata else None
         max_body = self.binding.options.max_body
-        record = header + pack(self.name, args, kwargs, max_body, metadata)
+        stored_args, stored_kwargs = args, kwargs
+        if self._key is not None and not plain:
+            stored_args = tuple(map(_in_stable_order, args))
+            stored_kwargs = {name: _in_stable_order(value) for name, value in kwargs.items()}
+        record = header + pack(self.name, stored_args, stored_kwargs, max_body, metadata)
         if not plain and self.function is not remote_function:
             exact, ignored = self.converter.verify(record, (*args, *kwargs.values()))
             if exact or ignored:
                 metadata = Metadata(headers, expires, [], exact, ignored, declared=declared)
-                record = header + pack(self.name, args, kwargs, max_body, metadata)
+                record = header + pack(self.name, stored_args, stored_kwargs, max_body, metadata)
         return self.add_limits(record, "", args, kwargs) if self.has_limits else record
 
     def digest(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -285,6 +299,8 @@ class Task(Generic[P, R]):
         hooks, options = self.binding.hooks, self.options
         headers = hooks.headers_for(self.name) if hooks.before_send else {}
         record = self.encode(args, kwargs, headers, expires)
+        if self.binding.skipped_ms and self._key is not None:
+            record = with_metadata(record, skipped_ms=self.binding.skipped_ms)
         # A result that is stored under a caller's id may belong to an earlier job.
         kept = not id and options.result_ttl != 0
         moves = options.debounce is not None
@@ -350,6 +366,14 @@ class Timing(Generic[P, R]):
         clone = type(self)(self.task)
         vars(clone).update(vars(self), **attributes)
         return clone
+
+
+def _in_stable_order(value: Any) -> Any:
+    """Sort a set, whose order differs between processes and would hide a duplicate."""
+    if type(value) in (set, frozenset):
+        with contextlib.suppress(TypeError):  # Its members have no order.
+            return sorted(value)
+    return value
 
 
 def relative_time(seconds: Duration, minutes: float = 0, hours: float = 0, days: float = 0) -> str:

@@ -1,0 +1,212 @@
+"""An identical send is a duplicate of a retrying job, and any other send replaces that job."""
+
+import subprocess
+import sys
+import uuid
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
+
+import pytest
+from msgspec.msgpack import Ext
+from sqlalchemy import create_engine
+
+from fencepost.jobs import Backoff, outbox, this_job
+from fencepost.jobs.scripts import SCRIPTS
+from fencepost.testing import AsyncDueJobs, DueJobs
+from support.explore import mutate
+from support.releases import PREVIOUS_RELEASE, release_env
+
+EVERY_1000_S = Backoff(1000, factor=1, jitter=0)
+NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+EVERY_KIND = [
+    *(None, True, -1, 1.5, "", [], {}, NOON, Ext(1, b"x" * 300)),
+    *(sign * 2**bits for sign in (1, -1) for bits in (6, 7, 8, 16, 32)),
+    *(unit * size for unit in ("\n", b"\n", [0]) for size in (20, 40, 300)),
+    *("x" * 70_000, b"x" * 70_000, dict.fromkeys(range(20))),
+]
+
+
+@dataclass
+class Card:
+    number: int
+
+
+@dataclass
+class Voucher:
+    number: int
+
+
+class Shop:
+    """A keyed task that always fails."""
+
+    def __init__(self, client, **options):
+        self.queue = client.jobs("q", max_body=2**20)
+        self.advance = DueJobs(self.queue).advance
+        self.attempts = []
+        self.during_attempt = lambda: None
+
+        def credit(order, note=None, payment: Card | Voucher | None = None):
+            self.attempts.append((this_job().id, this_job().tries))
+            self.during_attempt()
+            raise OSError("the mail server is busy")
+
+        options = {"backoff": EVERY_1000_S, "key": lambda *_, **__: "credit", **options}
+        self.credit = self.queue.job(**options)(credit)
+
+    def retrying(self, *args, **kwargs):
+        job = self.credit.send(*args, **kwargs)
+        self.advance(0)
+        return job
+
+
+@pytest.mark.parametrize("options", [{}, {"unique": 60}, {"concurrency": 1, "expires": 9000}])
+def test_duplicate_keeps_the_id_attempts_and_due_time(client, options):
+    shop = Shop(client, retries=2, **options)
+    shop.queue.before_send(lambda task, headers: headers.update(trace=uuid.uuid4().hex))
+    dead = []
+    shop.queue.on_dead(lambda job: dead.append(job.id))
+    job = shop.retrying(42)
+    for _ in range(2):
+        before = job.status()
+        duplicates = [shop.credit.send(42), shop.credit.named("other").after(5).send(42)]
+        duplicates += shop.queue.add_many([shop.credit.message(42)] * 2)
+        assert {(each.id, each.verdict) for each in duplicates} == {(job.id, "kept")}
+        assert job.status() == before
+        shop.advance(1001)
+    assert (shop.attempts, dead) == ([(job.id, tries) for tries in range(3)], [job.id])
+
+
+def test_control_without_the_comparison_replaces_the_job(client):
+    shop = Shop(client)
+    scripts = mutate(SCRIPTS, "add", "and not asks_for_new_work and", "and false and")
+    shop.queue.binding.context = replace(shop.queue.binding.context, scripts=scripts)
+    assert shop.retrying(42).id != shop.credit.send(42).id
+
+
+async def test_async_duplicate(aclient):
+    queue = aclient.jobs("q")
+    task = queue.job(name="fail", key=lambda n: "k", backoff=EVERY_1000_S)(lambda n: 1 / n)
+    job = await task.send(0)
+    await AsyncDueJobs(queue).run_due()
+    assert (await task.send(0)).id == job.id
+
+
+@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+def test_duplicate_from_the_outbox(client, database_url):
+    shop = Shop(client, expires=1500)
+    job = shop.retrying(42)
+    shop.advance(900)
+    engine = create_engine(database_url)
+    outbox.create_tables(engine)
+    with engine.begin() as connection:
+        outbox.add(connection, shop.credit, 42)
+    assert outbox.Relay(client, engine).once() == 1
+    engine.dispose()
+    shop.advance(hours=2)
+    assert shop.attempts == [(job.id, tries) for tries in range(3)]
+
+
+def call(*args, **kwargs):
+    return args, kwargs
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_duplicate"),
+    [
+        (call(1, 2), call(note=2, order=1), True),
+        (call(order=1), call(1), True),
+        (call({"a": 1, "b": [{"c": 2, "d": 3}]}), call({"b": [{"d": 3, "c": 2}], "a": 1}), True),
+        (call({0, 8}), call({8, 0}), True),
+        (call(EVERY_KIND, 1), call(EVERY_KIND, note=1), True),
+        (call(1, payment=Voucher(1)), call(payment=Voucher(1), order=1), True),
+        (call(EVERY_KIND, 1), call(EVERY_KIND, 2), False),
+        (call(1, 2), call(note=1, order=2), False),
+        (call(1, 2), call(1), False),
+        (call(1), call(1, 2), False),
+        (call([1, 2]), call([2, 1]), False),
+        (call(1, payment=Voucher(1)), call(1, payment=Card(1)), False),
+        (call(NOON), call(NOON.astimezone(ZoneInfo("Asia/Tokyo"))), False),
+    ],
+)
+def test_only_the_same_arguments_are_a_duplicate(client, first, second, is_duplicate):
+    shop = Shop(client)
+    job = shop.retrying(*first[0], **first[1])
+    assert len(shop.attempts) == 1
+    assert (shop.credit.send(*second[0], **second[1]).id == job.id) is is_duplicate
+
+
+def test_another_task_with_the_same_key_and_arguments_replaces_the_job(client):
+    shop = Shop(client)
+    shop.retrying(42)
+    assert shop.queue.task("refund", key=lambda order: "credit").send(42).created
+
+
+@pytest.mark.parametrize("options", [{"unique": "pending"}, {"debounce": 1, "unique": "running"}])
+def test_send_that_asks_for_new_work_replaces_the_job(client, options):
+    shop = Shop(client, **options)
+    shop.credit.send(42)
+    shop.advance(5)
+    assert shop.credit.send(42).created
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "attempts"),
+    [(1500, 1500, 3), (2500, 200, 3), (1500, 200, 2), (None, 200, 5), (1500, None, 5)],
+)
+def test_job_gets_the_later_deadline(client, first, second, attempts):
+    shop = Shop(client, retries=4)
+    (shop.credit.expires(first) if first else shop.credit).send(42)
+    shop.advance(900)
+    (shop.credit.expires(second) if second else shop.credit).send(42)
+    shop.advance(hours=2)
+    assert [tries for _, tries in shop.attempts] == list(range(attempts))
+
+
+def test_job_gets_the_later_of_two_datetimes(client):
+    shop = Shop(client)
+    job = shop.credit.expires(NOON + timedelta(days=9000)).send(42)
+    shop.advance(0)
+    for days in (9002, 9001):
+        shop.credit.expires(NOON + timedelta(days=days)).send(42)
+    record = client.command("HGET", shop.queue.binding.context.keys.bodies, job.id)
+    assert b"%d000" % (NOON + timedelta(days=9002)).timestamp() in record
+
+
+@pytest.mark.parametrize("duplicate", [True, False], ids=["duplicate", "control"])
+def test_duplicate_extends_the_next_attempt_without_a_fixed_deadline(client, duplicate):
+    shop = Shop(client, expires=60, fixed_deadline=False)
+    job = shop.retrying(42)
+    job.move(at=datetime.now(UTC) - timedelta(minutes=5))
+    if duplicate:
+        shop.credit.send(42)
+    shop.advance(0)
+    assert len(shop.attempts) == 1 + duplicate
+
+
+def test_duplicate_during_a_retry_extends_the_deadline(client):
+    shop = Shop(client, expires=1500)
+    job = shop.retrying(42)
+    verdicts = []
+    shop.during_attempt = lambda: verdicts.append(shop.credit.send(42).verdict)
+    shop.advance(1001)
+    shop.during_attempt = lambda: None
+    shop.advance(hours=2)
+    assert (verdicts, shop.attempts) == (["running"], [(job.id, tries) for tries in range(3)])
+
+
+@pytest.mark.extended
+def test_previous_release_runs_a_job_whose_deadline_was_extended(client, server_url):
+    shop = Shop(client, expires=1500)
+    job = shop.retrying(42)
+    assert shop.credit.expires(9000).send(42).id == job.id
+    shop.queue.retry_now()
+    program = f"""
+from fencepost import Client
+with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
+    queue = client.jobs("q")
+    queue.job(name="credit")(lambda order: order)
+    queue.worker().run(burst=True)
+"""
+    subprocess.run([sys.executable, "-c", program], env=release_env(PREVIOUS_RELEASE), check=True)
+    assert job.result() == 42
