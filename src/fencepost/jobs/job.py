@@ -67,6 +67,7 @@ class Job:
         "queue",
         "record",
         "renewed_at",
+        "settled",
         "started_at",
         "stored",
         "task",
@@ -98,6 +99,8 @@ class Job:
         self.thread_id = 0
         self.overran = False  # Whether the handler is past its time limit, and keeps its claim.
         self.expires_ms = 0  # The deadline for all later attempts, if there is one.
+        # The value and the exception of a handler that only reports them from now on.
+        self.settled: tuple[Any, BaseException | None] | None = None
         self.ended = False
         self.loss_reason = ""
 

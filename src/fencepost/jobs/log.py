@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from typing import Final
 
@@ -43,7 +44,8 @@ class ThrottledLog:
         if traceback and error is None:
             message += "\n%s"
             args += ("\n".join(map(printable, traceback.split("\n"))),)
-        log.log(level, message, *args, exc_info=error)
+        with contextlib.suppress(Exception):  # An application's record factory may raise.
+            log.log(level, message, *args, exc_info=error)
 
     def warning(self, message: str, *args: object) -> None:
         """Log a warning without a traceback."""

@@ -22,6 +22,7 @@ from fencepost.errors import ClientClosed, LeaseLost, LockTimeout, Refused, Serv
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.destination import serves
 from fencepost.jobs.log import ThrottledLog, log
+from fencepost.jobs.log_thread import deferred, log_thread
 from fencepost.jobs.outbox import protocol
 from fencepost.jobs.outbox.protocol import Route, Row
 from fencepost.jobs.outbox.store import AsyncStore, SyncStore
@@ -171,9 +172,10 @@ class _Relay:
             self._log.warning("the server lost %d outbox jobs, which were delivered again", lost)
 
     async def _once(self) -> int:
-        while await self._confirm_batch():
-            pass
-        return await self._deliver_batch()
+        with deferred():
+            while await self._confirm_batch():
+                pass
+            return await self._deliver_batch()
 
     async def _accepts(self, row: Row) -> bool:
         if row.destination in self._adopted or await serves(self._client, *row.route):
@@ -199,19 +201,21 @@ class _Relay:
 
     async def _step(self) -> bool:
         """Deliver one batch and log any failure. Return whether more rows may be waiting."""
-        try:
-            confirming = await self._confirm_batch()
-            delivered = await self._deliver_batch()
-        except Exception as error:
-            self._failed(error)
-            return False
-        self._failures.succeeded()
+        with deferred():
+            try:
+                confirming = await self._confirm_batch()
+                delivered = await self._deliver_batch()
+            except Exception as error:
+                self._failed(error)
+                return False
+            self._failures.succeeded()
         return confirming or delivered == self._batch
 
     async def _catch_up(self) -> None:
         while await self._step() and not self._stopping:
             pass
 
+    @deferred()
     def _failed(self, error: Exception) -> None:
         self._failures.failed(error)
         if isinstance(error, ClientClosed):  # Retrying would only keep the process from exiting.
@@ -255,7 +259,10 @@ class AsyncRelay(_Relay):
             Unavailable: The database or the server is unreachable. It is safe to call again.
             OutcomeUnknown: A reply was lost. It is safe to call again.
         """
-        return await self._once()
+        try:
+            return await self._once()
+        finally:
+            await log_thread.flush_async()
 
     async def cancel(self, queue: QueueBase, id: Key, *, running: bool = False) -> CancelResult:
         """Cancel a committed job, whether it is still in the outbox or already in its queue.
@@ -271,6 +278,10 @@ class AsyncRelay(_Relay):
 
     async def run(self) -> None:
         """Deliver rows until ``stop()`` or the client's close. Failures are logged and retried."""
+        await self._run()
+        await log_thread.flush_async()
+
+    async def _run(self) -> None:
         while not self._stopping:
             try:
                 async with self._lock() as lease:
@@ -295,7 +306,7 @@ class AsyncRelay(_Relay):
         limit = validate.seconds("drain", drain, 0, 86_400)
         self._stopping = False
         self._woken = asyncio.Event()  # The previous one may belong to another event loop.
-        async with BackgroundTask("fencepost-outbox-relay", self.run) as task:
+        async with BackgroundTask("fencepost-outbox-relay", self._run) as task:
             try:
                 yield
             finally:
@@ -305,6 +316,7 @@ class AsyncRelay(_Relay):
                         await task.stop(grace=limit)
                         while await self._step():
                             pass
+                await log_thread.flush_async()
 
     async def _pause(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
@@ -350,7 +362,10 @@ class Relay(_Relay):
             Unavailable: The database or the server is unreachable. It is safe to call again.
             OutcomeUnknown: A reply was lost. It is safe to call again.
         """
-        return run_sync(self._once())
+        try:
+            return run_sync(self._once())
+        finally:
+            log_thread.flush()
 
     def cancel(self, queue: QueueBase, id: Key, *, running: bool = False) -> CancelResult:
         """Cancel a committed job, whether it is still in the outbox or already in its queue.
@@ -366,6 +381,10 @@ class Relay(_Relay):
 
     def run(self) -> None:
         """Deliver rows until ``stop()`` or the client's close. Failures are logged and retried."""
+        self._run()
+        log_thread.flush()
+
+    def _run(self) -> None:
         while not self._stopping:
             try:
                 with self._lock() as lease:
@@ -389,7 +408,7 @@ class Relay(_Relay):
         """
         limit, now = validate.seconds("drain", drain, 0, 86_400), self._client.port.now
         self._stopping = False
-        thread = BackgroundThread("fencepost-outbox-relay", self.run)
+        thread = BackgroundThread("fencepost-outbox-relay", self._run)
         thread.start()
         try:
             yield
@@ -399,6 +418,7 @@ class Relay(_Relay):
             thread.stop(limit)
             while now() < deadline and run_sync(self._step()):
                 pass
+            log_thread.flush()
 
     def _pause(self, seconds: float) -> None:
         self._woken.wait(seconds)

@@ -31,6 +31,7 @@ from fencepost._core.background import BackgroundThread
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.job import Job
 from fencepost.jobs.log import log
+from fencepost.jobs.log_thread import deferred
 from fencepost.jobs.pool import messages, reaper
 from fencepost.jobs.pool.messages import LENGTH, LeaseRenewed, Metrics, Report, RunJob, Setup
 from fencepost.jobs.pool.reaper import TIME_LIMIT_SIGNAL
@@ -58,7 +59,7 @@ def serve(queue: QueueBase, descriptor: int, metrics: MetricsSource | None = Non
     reaper.signal_on_parent_death(signal.SIGKILL)
     tasks = queue.tasks.by_name.values()
     main = MainThread(any(task.options.time_limit and not task.is_async for task in tasks))
-    with socket.socket(fileno=descriptor) as connection:
+    with deferred(), socket.socket(fileno=descriptor) as connection:
         main.run(_Child(queue, connection, main).run(metrics))
 
 
@@ -270,6 +271,7 @@ class MainThread(HandlerThreads):
         thread.join()
         future.set_result(result)
 
+    @deferred()
     def _run_loop(self) -> None:
         try:
             self._loop.run_forever()

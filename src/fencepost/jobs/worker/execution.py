@@ -218,12 +218,20 @@ class LocalExecutor:
             job.lose("its attempt timed out or was interrupted")
             self.abandoned.add(job)
             future.add_done_callback(lambda _: self.abandoned.discard(job))
+            settled = job.settled
             await self._threads.interrupt(future)
+            if settled is not None:  # The time ran out while the handler reported its outcome.
+                value, error = future.result() if future.done() else settled
+                if error is not None:
+                    raise error  # noqa: B904 - The exception keeps its own cause.
+                return value
             if task.options.wait_on_timeout and future.done() and future.result()[1] is None:
                 return future.result()[0]  # The handler finished before the interruption.
             if future.done() and isinstance(error := future.result()[1], TimeoutError):
                 where = error.__traceback__
             raise cancelled.with_traceback(where) from None
+        finally:
+            job.settled = None  # An exception would form a reference cycle with the job.
         job.task = awaiting
         if error is not None:
             try:

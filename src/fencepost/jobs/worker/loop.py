@@ -20,6 +20,7 @@ from fencepost.errors import ClientClosed, FencepostError, Refused
 from fencepost.jobs import protocol
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.log import log
+from fencepost.jobs.log_thread import deferred, log_thread
 from fencepost.jobs.protocol import POLL_INTERVAL, PollOptions, WorkerIdentity
 from fencepost.jobs.scripts import PollResult
 from fencepost.jobs.worker.attempts import Attempts
@@ -95,6 +96,14 @@ class WorkerLoop:
 
     async def run(self) -> None:
         """Work until the worker is stopped."""
+        try:
+            with deferred():
+                await self._run()
+        finally:
+            if not self.attempts.forced:
+                await log_thread.flush_async()
+
+    async def _run(self) -> None:
         try:
             async with contextlib.AsyncExitStack() as stack:
                 if not await self._run_hooks(lambda: self._executor.start(self.wake)):

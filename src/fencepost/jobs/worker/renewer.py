@@ -22,6 +22,7 @@ from fencepost.errors import FencepostError
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job
 from fencepost.jobs.log import ThrottledLog, log
+from fencepost.jobs.log_thread import deferred
 from fencepost.jobs.protocol import (
     MAX_BATCH,
     Ack,
@@ -96,6 +97,7 @@ class Renewer:
         self._thread.close(timeout=5.0)
         self._connections.release_renewals(self)
 
+    @deferred()
     def _step(self) -> float | None:
         attempts = self._attempts
         if attempts.forced:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 from collections import Counter
@@ -19,6 +20,7 @@ from fencepost.jobs.verdicts import (
     Verdict,
 )
 from fencepost.jobs.worker.outcome import Outcome, format_traceback
+from fencepost.observe import Event
 from fencepost.observe.jobs import JobFinished, JobsReclaimed, JobStarted
 
 _COUNTERS: Final = {
@@ -67,13 +69,13 @@ class Reporter:
             for id in dead:
                 self.log.write(logging.ERROR, "job %s is dead: it reached its crash limit", id)
             if self._hook.listener is not None:
-                self._hook.listener(JobsReclaimed(self._queue, reply.reclaimed, dead))
+                self._emit(JobsReclaimed(self._queue, reply.reclaimed, dead))
 
     def started(self, job: Job) -> None:
         """Report that a handler is about to run."""
         job.started_at = clock()
         if self._hook.listener is not None:
-            self._hook.listener(JobStarted(job.queue, job.name, job.id, job.tries, job.late))
+            self._emit(JobStarted(job.queue, job.name, job.id, job.tries, job.late))
 
     def overran(self, job: Job, error: TimeoutError) -> None:
         """Report a handler that is still running at its time limit."""
@@ -90,11 +92,19 @@ class Reporter:
             self._log_outcome(job, outcome)
         if self._hook.listener is not None:
             seconds = clock() - job.started_at if job.started_at else 0.0
-            self._hook.listener(
+            self._emit(
                 JobFinished(
                     job.queue, job.name, job.id, outcome.name, job.late, seconds, outcome.reason
                 )
             )
+
+    def _emit(self, event: Event) -> None:
+        try:
+            if self._hook.listener is not None:
+                self._hook.listener(event)
+        except (SystemExit, asyncio.CancelledError) as error:  # The hook contains other exceptions.
+            message = "a listener failed on %s"
+            self._outcome_log.write(logging.ERROR, message, type(event).__name__, error=error)
 
     def _log_outcome(self, job: Job, outcome: Outcome) -> None:
         if (entry := _log_entry(job, outcome)) is None:

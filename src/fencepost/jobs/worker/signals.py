@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 
 from fencepost.jobs.job import current_job
 from fencepost.jobs.log import log
+from fencepost.jobs.log_thread import deferred
 
 T = TypeVar("T")
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
@@ -44,7 +45,7 @@ def stop_on_signals(stop: Callable[[bool], None]) -> Iterator[None]:
         message = (
             "returning running jobs" if force else "press Ctrl-C to return running jobs at once"
         )
-        loop.call_soon_threadsafe(log.info, "stopping; %s", message)
+        loop.call_soon_threadsafe(deferred()(log.info), "stopping; %s", message)
         for callback in _callbacks:
             callback(force)
 
@@ -69,7 +70,7 @@ def run_event_loop(main: Coroutine[Any, Any, T]) -> T:
     async def wait_for_main() -> None:
         await task
 
-    with asyncio.Runner() as runner:
+    with deferred(), asyncio.Runner() as runner:
         task = runner.get_loop().create_task(main)
         while not task.done():
             try:

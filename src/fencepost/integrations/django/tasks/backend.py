@@ -106,7 +106,8 @@ class FencepostBackend(BaseTaskBackend):
         id = f"{time.time_ns():016x}{secrets.token_hex(16)}"
         result = Record(id, call, []).result("READY")
         self._send(id, call)
-        signals.task_enqueued.send(type(self), task_result=result)
+        # The task is sent. An exception would make the caller roll it back or send it again.
+        signals.task_enqueued.send_robust(type(self), task_result=result)
         return result
 
     @translating()

@@ -18,6 +18,8 @@ try:
 except ModuleNotFoundError as error:
     raise ImproperlyConfigured("tasks need Django 6 or fencepost's django-tasks extra") from error
 
+LOGGER = _PACKAGE
+"""The name of the logger to which the framework writes."""
 base = import_module(f"{_PACKAGE}.base")
 exceptions = import_module(f"{_PACKAGE}.exceptions")
 signals = import_module(f"{_PACKAGE}.signals")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import json
 import logging
@@ -25,17 +26,21 @@ from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Unavailable
 from fencepost.integrations.django.clients import get_client
 from fencepost.integrations.django.outages import Guard
 from fencepost.integrations.django.tasks import records
-from fencepost.integrations.django.tasks.framework import base, normalize_json, signals
+from fencepost.integrations.django.tasks.framework import LOGGER, base, normalize_json, signals
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Attempt, Record, TaskCall
 from fencepost.integrations.django.undocumented import raised_while_connecting
 from fencepost.jobs import Cancel, Job, Snooze, this_job
+from fencepost.jobs.log_thread import log_thread
 from fencepost.jobs.options import TaskOptions
-from fencepost.jobs.record import UnknownTask
+from fencepost.jobs.protocol import is_transient
+from fencepost.jobs.record import UnknownTask, error_message
 from fencepost.jobs.worker.outcome import format_traceback, will_retry
 from fencepost.jobs.worker.time_limits import Interrupted, time_limit_error
 from fencepost.observe import OnceAMinute
 
 log = logging.getLogger("fencepost.django")
+# The framework logs a failed task, and Django a failed receiver. Both go to mail_admins by default.
+log_thread.watch(log.name, LOGGER, "django.dispatch")
 _outage_warning: Final = OnceAMinute()
 _MIN_DELAY: Final = 1.0
 _MAX_DELAY: Final = 30.0
@@ -68,17 +73,12 @@ class Runner:
         call.enqueued_at = call.enqueued_at or time.time()  # A schedule stores no time.
         _require_known(call)
         attempt = Attempt(job.fence, f"{socket.gethostname()}:{os.getpid()}", time.time())
-        try:
-            record = records.save(self.guard, job.id, call, attempt, UNFINISHED_TTL)
-        except FencepostError as error:
-            log.warning(
-                "task %s is postponed, because its start was not recorded: %s", job.id, error
-            )
-            raise Snooze(1) from error
+        record = self._start(job, call, attempt)
         if self.outage_wait:
             close_broken_connections()
         result = record.result("RUNNING")
-        signals.task_started.send_robust(self.sender, task_result=result)
+        with _reporting(job.id):
+            signals.task_started.send_robust(self.sender, task_result=result)
         try:
             value = _call(result, self.options)
         except Snooze:
@@ -88,15 +88,46 @@ class Runner:
             if self.outage_wait and not isinstance(error, Cancel) and is_outage(error):
                 self._postpone(record, attempt, error)
             attempt.error = _describe(error)
-            final = not will_retry(job, self.options, error) or isinstance(error, Cancel)
-            self._save(record, attempt, self.options.result_ttl if final else UNFINISHED_TTL)
-            if final:
-                self._announce(job, record.result("FAILED", time.time()))
+            if will_retry(job, self.options, error) and not isinstance(error, Cancel):
+                self._save(record, attempt, UNFINISHED_TTL)
+                raise
+            job.settled = None, error
+            self._finish(job, record, attempt, "FAILED", time.time())
             raise
         finished_at = time.time()
-        self._save(record, attempt, self.options.result_ttl)
-        self._announce(job, record.result("SUCCESSFUL", finished_at, value))
+        job.settled = (finished_at, value), None
+        self._finish(job, record, attempt, "SUCCESSFUL", finished_at, value)
         return finished_at, value
+
+    def _start(self, job: Job, call: TaskCall, attempt: Attempt) -> Record:
+        """Record the start of an attempt, and return the record with the earlier ones."""
+        try:
+            return records.save(self.guard, job.id, call, attempt, UNFINISHED_TTL)
+        except Exception as error:
+            if isinstance(error, FencepostError) and is_transient(error):
+                log.warning(
+                    "task %s is postponed, because its start was not recorded: %s", job.id, error
+                )
+                raise Snooze(1) from error
+            log.warning("the details of task %s were not recorded: %s", job.id, error)
+        attempt.number = job.tries + 1
+        return Record(job.id, call, [attempt])
+
+    def _finish(
+        self,
+        job: Job,
+        record: Record,
+        attempt: Attempt,
+        status: str,
+        finished_at: float,
+        value: str = "null",
+    ) -> None:
+        """Record and announce the final outcome. The time limit may cut that short."""
+        with contextlib.suppress(Interrupted), _reporting(job.id):
+            self._save(record, attempt, self.options.result_ttl)
+            if job.overran or not job.lost:
+                result = record.result(status, finished_at, value)
+                signals.task_finished.send_robust(self.sender, task_result=result)
 
     def _postpone(self, record: Record, attempt: Attempt, error: BaseException) -> None:
         """Raise ``Snooze``, unless the task has already waited for ``outage_wait``."""
@@ -107,7 +138,7 @@ class Runner:
             log.warning(
                 "tasks such as %s are postponed until their server is back: %s",
                 record.call.path,
-                printable(error),
+                printable(error_message(error)),
             )
         attempt.postponed = True
         self._save(record, attempt, UNFINISHED_TTL)
@@ -121,12 +152,19 @@ class Runner:
         earlier = [old for old in record.attempts if old.fence < attempt.fence]
         try:
             records.save(self.guard, record.id, record.call, attempt, ttl, earlier)
-        except FencepostError as error:
+        except Exception as error:
             log.warning("the details of task %s were not recorded: %s", record.id, error)
 
-    def _announce(self, job: Job, result: Any) -> None:
-        if job.overran or not job.lost:
-            signals.task_finished.send_robust(self.sender, task_result=result)
+
+@contextlib.contextmanager
+def _reporting(id: str) -> Iterator[None]:
+    """Log what ``send_robust`` lets through, such as an exit or the error of a nameless receiver."""
+    try:
+        yield
+    except Interrupted:
+        raise
+    except BaseException:
+        log.exception("a signal receiver of task %s failed", id)
 
 
 def _require_known(call: TaskCall) -> None:

@@ -16,5 +16,7 @@ if attempt ~= '' then redis.call('HSET', record, fence, attempt) end
 for i = 5, #ARGV, 2 do
   if ARGV[i + 1] == '' then redis.call('HDEL', record, ARGV[i]) else redis.call('HSET', record, ARGV[i], ARGV[i + 1]) end
 end
+-- Read the fields first, because a TTL of 0 deletes the record.
+local fields = redis.call('HGETALL', record)
 redis.call('PEXPIRE', record, ttl_ms)
-return redis.call('HGETALL', record)
+return fields

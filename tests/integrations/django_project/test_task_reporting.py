@@ -1,0 +1,139 @@
+"""Stored results, signal receivers and log handlers never change what happens to a task."""
+
+import asyncio
+import functools
+import logging
+import threading
+
+import pytest
+from django.conf import settings
+
+from fencepost.integrations.django.tasks.framework import LOGGER, exceptions, signals, task_backends
+from fencepost.jobs import Backoff, log_thread
+from fencepost.jobs.details import details_key
+from integrations.django_project.forum import tasks
+from integrations.django_project.forum.models import Member
+from support.until import until_sync
+
+
+@pytest.fixture
+def open_queue(configure):
+    def open_queue(**options):
+        options = {"retries": 2, "backoff": Backoff(0), **options}
+        configure(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}})
+        return task_backends["default"].queue()
+
+    tasks.calls.clear()
+    return open_queue
+
+
+@pytest.fixture
+def proceed():
+    event = threading.Event()
+    yield event
+    event.set()
+    until_sync(lambda: not log_thread.log_thread._backlog)
+
+
+@pytest.fixture
+def connect():
+    connected = []
+
+    def connect(signal, receiver):
+        signal.connect(receiver)
+        connected.append((signal, receiver))
+
+    yield connect
+    for signal, receiver in connected:
+        signal.disconnect(receiver)
+
+
+def add_handler(monkeypatch, name, emit):
+    handler = logging.Handler(logging.ERROR)
+    handler.emit = emit
+    monkeypatch.setattr(logging.getLogger(name), "handlers", [handler])
+
+
+def test_task_without_a_stored_result_keeps_its_outcome(open_queue, connect):
+    queue, finished = open_queue(result_ttl=0), []
+    connect(signals.task_finished, lambda task_result, **_: finished.append(task_result.status))
+    result = tasks.echo.enqueue(1)
+    tasks.unserializable.enqueue()
+    queue.worker(concurrency=1).run(burst=True)
+    assert (tasks.calls, finished) == ([1], ["SUCCESSFUL", "FAILED"])
+    assert [job.tries for job in queue.dead.list()] == [1]
+    with pytest.raises(exceptions.TaskResultDoesNotExist):
+        result.refresh()
+
+
+@pytest.mark.parametrize("damage", [("SET", "text"), ("HSET", "1", "not JSON")])
+def test_task_runs_once_although_its_record_is_damaged(open_queue, damage):
+    queue = open_queue()
+    client, id = queue.binding.client, tasks.echo.enqueue(1).id
+    client.command(damage[0], details_key(client.namespace, id), *damage[1:])
+    queue.worker().run(burst=True)
+    assert (tasks.calls, queue.handle(id).status().state) == ([1], "done")
+
+
+@pytest.mark.parametrize("error", [OSError, SystemExit])
+@pytest.mark.parametrize("signal", ["task_started", "task_finished"])
+def test_receiver_that_raises(open_queue, connect, signal, error):
+    def fail(error, **_):
+        raise error
+
+    queue = open_queue()
+    connect(getattr(signals, signal), functools.partial(fail, error))
+    id = tasks.echo.enqueue(1).id
+    queue.worker().run(burst=True)
+    assert (tasks.calls, queue.handle(id).status().state) == ([1], "done")
+
+
+def test_enqueue_succeeds_although_a_receiver_raises(open_queue, connect):
+    queue = open_queue()
+    connect(signals.task_enqueued, lambda **_: 1 / 0)
+    assert queue.handle(tasks.echo.enqueue(1).id).status().state == "ready"
+
+
+def test_time_limit_during_task_finished_keeps_the_outcome(open_queue, connect, proceed):
+    queue = open_queue(time_limit=3600, wait_on_timeout=False)
+    timeouts = []
+
+    def hang(**_):
+        timeout, loop = timeouts[0]
+        loop.call_soon_threadsafe(timeout.reschedule, 0)
+        proceed.wait(120)
+
+    connect(signals.task_finished, hang)
+    with pytest.MonkeyPatch.context() as patch:
+        real = asyncio.timeout
+
+        def record(seconds):
+            timeout = real(seconds)
+            if seconds == 3600:
+                timeouts.append((timeout, asyncio.get_running_loop()))
+            return timeout
+
+        patch.setattr(asyncio, "timeout", record)
+        id = tasks.echo.enqueue(1).id
+        queue.worker().run(burst=True)
+    assert (tasks.calls, queue.handle(id).status().state) == ([1], "done")
+
+
+def test_handler_of_the_framework_that_hangs(open_queue, monkeypatch, proceed):
+    monkeypatch.setattr(log_thread, "STALL_TIME", 0.01)
+    records = []
+    add_handler(monkeypatch, LOGGER, lambda record: (records.append(record), proceed.wait(120)))
+    queue = open_queue()
+    tasks.unserializable.enqueue()
+    tasks.echo.enqueue(1)
+    with queue.worker(concurrency=1):
+        until_sync(lambda: records and tasks.calls and queue.count().dead)
+
+
+def test_handler_can_use_the_orm(database, open_queue, monkeypatch):
+    monkeypatch.setattr(log_thread, "STALL_TIME", 60)
+    add_handler(monkeypatch, "fencepost.jobs", lambda record: Member.objects.create())
+    queue, before = open_queue(), Member.objects.count()
+    tasks.unserializable.enqueue()
+    queue.worker().run(burst=True)
+    assert Member.objects.count() == before + 1
