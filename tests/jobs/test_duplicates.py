@@ -16,6 +16,7 @@ from fencepost.jobs.scripts import SCRIPTS
 from fencepost.testing import AsyncDueJobs, DueJobs
 from support.explore import mutate
 from support.releases import PREVIOUS_RELEASE, release_env
+from support.until import until_sync
 
 EVERY_1000_S = Backoff(1000, factor=1, jitter=0)
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
@@ -210,3 +211,11 @@ with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
 """
     subprocess.run([sys.executable, "-c", program], env=release_env(PREVIOUS_RELEASE), check=True)
     assert job.result() == 42
+
+
+def test_scheduled_run_replaces_an_identical_job(client):
+    queue = client.jobs("q")
+    report = queue.every(1, name="report", backoff=EVERY_1000_S)(lambda: 1 / 0)
+    job = report.send()
+    with queue.worker():
+        until_sync(lambda: job.status().state == "cancelled")

@@ -33,7 +33,6 @@ end
 local function was_sent_after(q, key, time_ms) return is_remembered(q, send_entry(key), time_ms + SEND_KEPT_MS) end
 
 -- Adds one job. Returns a result code (see add.lua), the id of the job in the queue, and its due time.
--- The mode is k for a send, m for a debounced send and s for a scheduled run.
 -- Only a job from an outbox has `sent_ms`, the time of its insert.
 local function add_one(q, id, when, mode, remember_ms, record, result, now_ms, sent_ms)
   local due_ms = due_time(when, now_ms)
@@ -53,7 +52,7 @@ local function add_one(q, id, when, mode, remember_ms, record, result, now_ms, s
     local code, holder = key_conflict(q, id, key, now_ms)
     local is_retrying = (code == 'K' or code == 'R') and is_replaceable(q, holder)
     -- A debounced send, a scheduled run and a key that is held only while pending ask for new work.
-    local asks_for_new_work = mode ~= 'k' or window == 'p'
+    local asks_for_new_work = mode == 'm' or q.adds_scheduled_runs or window == 'p'
     if is_retrying and not asks_for_new_work and absorb_duplicate(q, holder, record, due_ms) then
       return code, holder
     elseif is_retrying and code == 'K' and redis.call('HEXISTS', q.bodies, id) == 0 then

@@ -11,6 +11,7 @@ local poll_ms, remember_ms, keep_ms, history_size = tonumber(ARGV[4]), ARGV[5], 
 
 local q, schedules = enqueue_keys(KEYS), KEYS[#KEYS]
 q.history_size = history_size
+q.adds_scheduled_runs = true
 local _, now_ms = clock()
 -- No run starts early, even if the clock was set back after the scheduler read it.
 if upto_ms > now_ms then return {'EARLY', now_ms} end
@@ -30,7 +31,7 @@ for i = 8, #ARGV, 3 do
   local code, due_ms = 'H', nil
   -- Ids are remembered for a limited time. The watermark also stops a scheduler that paused for longer.
   if tonumber(at_ms) > seen_ms then
-    code, _, due_ms = add_one(q, id, at_ms, 's', remember_ms, record, nil, now_ms)
+    code, _, due_ms = add_one(q, id, at_ms, 'k', remember_ms, record, nil, now_ms)
   end
   codes[#codes + 1] = code
   if due_ms then first_ms = math.min(first_ms or due_ms, due_ms) end
