@@ -31,7 +31,11 @@ def brief(value: object) -> str:
 
 def printable(value: object) -> str:
     """Return ``str(value)`` as one line, with control characters written as escapes."""
-    return _UNSAFE.sub(lambda match: ascii(match[0])[1:-1], str(value))
+    try:
+        text = str(value)
+    except Exception:  # A broken __str__ must not stop the code that reports a failure.
+        text = f"<{type(value).__name__}: str() failed>"
+    return _UNSAFE.sub(lambda match: ascii(match[0])[1:-1], text)
 
 
 def progress_bar(done: int, total: int, width: int = 30) -> str:

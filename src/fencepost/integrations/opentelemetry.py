@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import time
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from functools import partial
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -15,7 +17,15 @@ from opentelemetry.metrics import (
     Observation,
     get_meter_provider,
 )
-from opentelemetry.trace import SpanKind, StatusCode, Tracer, TracerProvider, get_tracer
+from opentelemetry.trace import (
+    INVALID_SPAN,
+    Span,
+    SpanKind,
+    StatusCode,
+    Tracer,
+    TracerProvider,
+    get_tracer,
+)
 
 from fencepost import AsyncClient, Client, Refused
 from fencepost.integrations._metrics import backlog, events, process
@@ -29,6 +39,7 @@ from fencepost.integrations._metrics.model import (
 )
 from fencepost.integrations._metrics.process import LocalCaches
 from fencepost.jobs import AsyncJobs, Cancel, Job, Jobs, Snooze
+from fencepost.jobs.log import ThrottledLog
 from fencepost.observe import Event, Refresh
 
 __all__ = ["instrument"]
@@ -36,6 +47,7 @@ __all__ = ["instrument"]
 # The SDK ignores the callbacks of a second instrument with the same name, so clients share them.
 _instruments = WeakKeyDictionary[MeterProvider, "Instruments"]()
 _traced = WeakSet[AnyClient]()
+_log = ThrottledLog(per_minute=1)
 
 
 def instrument(
@@ -146,12 +158,37 @@ class Tracing:
 
     def _inject(self, queue: str, task: str, headers: dict[str, str]) -> None:
         # The operation is "create" because a batch or an outbox relay may send the job later.
-        with self._tracer.start_as_current_span(
-            f"create {task}", kind=SpanKind.PRODUCER, attributes=_messaging("create", queue, task)
+        attributes = _messaging("create", queue, task)
+        with (
+            _logging_errors(),
+            self._tracer.start_as_current_span(
+                f"create {task}", kind=SpanKind.PRODUCER, attributes=attributes
+            ),
         ):
             propagate.inject(headers)
 
     async def _trace_attempt(self, job: Job) -> AsyncIterator[None]:
+        stack = contextlib.ExitStack()
+        span: Span = INVALID_SPAN
+        with _logging_errors():
+            span = stack.enter_context(self._attempt_span(job))
+        try:
+            yield
+        except (Snooze, Cancel):
+            raise
+        except Exception as error:
+            with _logging_errors():
+                span.set_status(StatusCode.ERROR)
+                span.set_attribute("error.type", type(error).__qualname__)
+                if self._keys:
+                    span.record_exception(error)
+            raise
+        finally:
+            with _logging_errors():
+                stack.close()
+
+    @contextlib.contextmanager
+    def _attempt_span(self, job: Job) -> Iterator[Span]:
         # Start from an empty context, or a job without headers would join the worker's own trace.
         token = context.attach(propagate.extract(job.headers, context.Context()))
         try:
@@ -159,23 +196,12 @@ class Tracing:
                 f"process {job.name}",
                 kind=SpanKind.CONSUMER,
                 attributes=_messaging("process", job.queue, job.name),
-                record_exception=False,
-                set_status_on_exception=False,
             ) as span:
                 span.set_attribute("fencepost.job.tries", job.tries)
                 span.set_attribute("fencepost.job.late", job.late)
                 if self._keys:
                     span.set_attribute("messaging.message.id", job.id)
-                try:
-                    yield
-                except (Snooze, Cancel):
-                    raise
-                except Exception as error:
-                    span.set_status(StatusCode.ERROR)
-                    span.set_attribute("error.type", type(error).__qualname__)
-                    if self._keys:
-                        span.record_exception(error)
-                    raise
+                yield span
         finally:
             context.detach(token)
 
@@ -200,6 +226,15 @@ class Tracing:
             span.set_status(StatusCode.ERROR)
             span.set_attribute("error.type", event.reason)
         span.end(end)
+
+
+@contextlib.contextmanager
+def _logging_errors() -> Iterator[None]:
+    """Keep a span processor, sampler or propagator that raises from affecting a job."""
+    try:
+        yield
+    except Exception as error:
+        _log.write(logging.WARNING, "tracing a job failed", error=error)
 
 
 def _messaging(operation: str, queue: str, task: str) -> dict[str, str]:
