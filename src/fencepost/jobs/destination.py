@@ -17,7 +17,7 @@ import math
 from typing import Final
 
 from fencepost._context import ClientContext
-from fencepost._core import commands
+from fencepost._core import commands, uwsgi
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.keys import JobKeys, job_keys
@@ -70,7 +70,7 @@ class Destination:
                 )
             with contextlib.suppress(RuntimeError):  # No thread can start at interpreter shutdown.
                 self._thread.start()
-            if first and wait:
+            if (first and wait) or uwsgi.is_loading():
                 self._thread.join(_FIRST_WAIT)
             elif first:
                 atexit.register(self._thread.join, _FIRST_WAIT)

@@ -13,8 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Self, TypeVar
 
-from fencepost._core import validate
-from fencepost._core.forks import PerProcess
+from fencepost._core import forks, validate
 from fencepost._core.hints import lazy_signature
 from fencepost._core.keys import bounded, unescape
 from fencepost._core.validate import Duration, Key
@@ -44,7 +43,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class IdGenerator(PerProcess):
+class IdGenerator(forks.PerProcess):
     """Combines a random prefix for each process with a counter."""
 
     def _init_process_state(self) -> None:
@@ -54,6 +53,7 @@ class IdGenerator(PerProcess):
 
     def new_id(self) -> str:
         """Return a unique id. The ids of one process sort in creation order."""
+        forks.notice()
         return f"{self._prefix}{next(self._counter):08x}"
 
 
