@@ -99,6 +99,7 @@ class LogThread(forks.PerProcess):
             logger = logger.parent
 
     def _pauses(self) -> Iterator[float]:
+        forks.notice()
         deadline = clock() + FLUSH_TIME
         for entry in self._backlog.copy():
             while self._is_first(entry):
