@@ -3,13 +3,14 @@
 import os
 import shutil
 from datetime import timedelta
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 from django.core.management import call_command
 from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
-from django.db.models.signals import post_save
+from django.db.models.signals import post_delete, post_save
 from django.db.utils import ConnectionHandler
 from django.utils import timezone
 from sqlalchemy.event import listens_for
@@ -19,7 +20,6 @@ from fencepost.integrations.django import destination
 from fencepost.integrations.django.database import _create_engine, check_destination, get_engine
 from fencepost.integrations.django.likes import get_likes, store_of
 from fencepost.journal.protocol import ShardId
-from fencepost.sql import idle
 from integrations.django_project.forum.models import Heart, Member, Photo
 from integrations.django_project.like_site import members, on_every_database, on_servers, on_sqlite
 from support.until import until_sync
@@ -130,25 +130,32 @@ def test_new_connection_has_the_current_settings(opened, monkeypatch):
     engine.dispose()
 
 
+def idle_limit():
+    with connection.cursor() as cursor:
+        is_mysql = connection.vendor == "mysql"
+        cursor.execute(
+            "SELECT @@wait_timeout" if is_mysql else "SHOW idle_in_transaction_session_timeout"
+        )
+        return cursor.fetchone()
+
+
 @on_servers
 @pytest.mark.usefixtures("database")
-def test_save_that_freezes_releases_its_item_and_is_repeated(monkeypatch, request):
+def test_saves_and_deletions_of_the_orm_get_no_idle_limit(request):
     photo = Photo.objects.create()
-    store = store_of("photos")
-    calls = []
+    usual = idle_limit()
+    limits = []
 
-    def freeze_once(created, **_):
-        calls.append(created)
-        monkeypatch.setattr(idle, "LIMIT", 60)
-        if len(calls) == 1:
-            until_sync(lambda: store.can_lock([photo.pk]), timeout=30, interval=0.1)
+    def record(**_):
+        limits.append(idle_limit())
 
-    post_save.connect(freeze_once, Heart)
-    request.addfinalizer(lambda: post_save.disconnect(freeze_once, Heart))
-    monkeypatch.setattr(idle, "LIMIT", 1)
-    Heart(photo=photo, user="ann").save()
-    assert calls == [True, True]
-    assert Photo.objects.get().hearts == Heart.objects.count() == 1
+    for signal in (post_save, post_delete):
+        signal.connect(record, Heart)
+        request.addfinalizer(partial(signal.disconnect, record, Heart))
+    Heart.objects.create(photo=photo, user="ann").delete()
+    Heart.objects.create(photo=photo, user="bob")
+    get_likes("photos").forget_item(photo.pk)
+    assert limits == [usual] * 4
 
 
 @on_sqlite

@@ -38,12 +38,6 @@ def _submit(deletions: Deletions) -> None:
     api.submit_deletions(get_likes(deletions.name), deletions)
 
 
-def _atomically(using: str, work: Callable[[], T]) -> T:
-    from fencepost.integrations.django.likes import orm  # It needs the sql extra.
-
-    return orm.atomically(using, work)
-
-
 def connect(setting: str = "FENCEPOST", **_: object) -> None:
     """Connect receivers for the configured models, in place of any earlier ones."""
     if setting != "FENCEPOST":
@@ -254,18 +248,12 @@ def _lock(schema: LikeModels, items: set[Any]) -> None:
 
 
 def _changed(schema: LikeModels, items: set[Any], recount: bool = True) -> None:
-    def update() -> None:
+    if not items:
+        return
+    with transaction.atomic(schema.using, savepoint=False):
         if recount:  # Otherwise the project's own code adjusts the count.
             schema.recount(items)
         after_commit(schema, _submit, changed=items)
-
-    if not items:
-        return
-    if recount and schema.recounts and not undocumented.in_atomic_block(schema.connection):
-        _atomically(schema.using, update)
-    else:
-        with transaction.atomic(schema.using, savepoint=False):
-            update()
 
 
 def _stored(like: Any) -> Any:
@@ -311,9 +299,6 @@ def _change_likes(
     With ``overwrites``, even an object that is no like may replace one.
     """
     schemas = [each for each in _schemas if issubclass(model, each.model) and using == each.using]
-    if not schemas:
-        with transaction.atomic(using):
-            return write()
 
     def find() -> dict[LikeModels, set[Any]]:
         return {
@@ -323,18 +308,11 @@ def _change_likes(
 
     # SQLite waits for its write lock only if the transaction has not read anything yet.
     found = find() if connections[using].vendor == "sqlite" else None
-    originals = [(each, each.pk, each._state.adding) for each in objects]
-
-    def attempt() -> T:
-        for each, pk, adding in originals:  # An attempt that was rolled back has changed these.
-            each.pk = pk
-            each._state.adding = adding
+    with transaction.atomic(using):
         affected = found or find()
         for schema, items in affected.items():
             _lock(schema, items)
         result = write()
         for schema, items in affected.items():
             _changed(schema, items or _after_write(schema, objects, rows))
-        return result
-
-    return _atomically(using, attempt)
+    return result

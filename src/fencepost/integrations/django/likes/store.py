@@ -12,6 +12,7 @@ from typing import Any, TypeVar, TypeVarTuple
 from uuid import UUID
 
 import sqlalchemy as sa
+from django.db import transaction
 
 from fencepost._core.iterables import batches
 from fencepost.integrations.django import undocumented
@@ -118,8 +119,7 @@ class ModelStore(SqlLikes):
     def remove_item(self, place: ShardId, item: Id) -> int:
         """Delete an item's likes and then the item, with ``on_delete``. Return the likes deleted."""
         schema = self.schema
-
-        def remove() -> int:
+        with transaction.atomic(schema.using):
             schema.lock_items([item])
             removed = schema.pairs(schema.likes([item]))
             _, deleted = schema.likes([item]).delete()
@@ -127,9 +127,7 @@ class ModelStore(SqlLikes):
                 schema.objects(schema.model).filter((schema.item.attname, item)).delete()
             schema.call_hook([], removed)
             schema.objects(schema.item_model).filter((schema.target.attname, item)).delete()
-            return int(deleted.get(schema.model._meta.label, 0))
-
-        return orm.atomically(schema.using, remove)
+        return int(deleted.get(schema.model._meta.label, 0))
 
     def _write(self, work: Callable[[sa.Connection, *Args], T], *args: *Args) -> T:
         return orm.transact(self.engine, lambda connection: work(connection, *args))
