@@ -23,6 +23,22 @@ def invalidate_pool(connection: Any, error: Exception) -> None:
     connection.invalidate(error)
 
 
+def has_application_listeners(connection: Any, *events: str) -> bool:
+    """Return whether an engine or its class has listeners other than fencepost's, or else true."""
+    try:
+        listeners = [each for name in events for each in getattr(connection.engine.dispatch, name)]
+    except (AttributeError, TypeError):
+        return True
+    return not all(_module_of(listener).startswith("fencepost.") for listener in listeners)
+
+
+def _module_of(listener: Any) -> str:
+    """Return the module of a listener, which SQLAlchemy may have wrapped in a function."""
+    if getattr(listener, "__name__", "") == "wrap_before_cursor_execute" and listener.__closure__:
+        listener = listener.__closure__[0].cell_contents
+    return getattr(listener, "__module__", None) or ""
+
+
 def column_names(row: Any) -> tuple[str, ...]:
     """Return the column names of a result row, or else SQLAlchemy's list without unnamed columns."""
     if (names := getattr(getattr(row, "_parent", None), "keys", None)) is not None:

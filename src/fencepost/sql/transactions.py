@@ -173,15 +173,29 @@ def discarding_if_read_only(connection: Connection) -> Iterator[None]:
 
 
 def _run_autocommit(connection: Connection, work: Work[T]) -> T:
-    # An application that keeps prepared statements has no pooler that loses them.
-    is_asyncpg = connection.dialect.driver == "asyncpg"
-    if not is_asyncpg or undocumented.keeps_prepared_statements(connection.connection):
+    if not _needs_transaction(connection):
         return work(connection.execution_options(isolation_level="AUTOCOMMIT"))
-    # asyncpg sends a statement and its parameters separately. Outside a transaction, PgBouncer in
-    # transaction mode could route them to different server connections.
     result = work(connection.execution_options(isolation_level="READ COMMITTED"))
     connection.commit()
     return result
+
+
+def _needs_transaction(connection: Connection) -> bool:
+    """Return whether even a single statement must be sent between BEGIN and COMMIT."""
+    if connection.dialect.name != "postgresql":
+        return False
+    # A listener may choose the tenant, the role or the schema with SET LOCAL.
+    if undocumented.has_application_listeners(connection, "begin"):
+        return True
+    if connection.dialect.driver != "asyncpg":
+        return False
+    # asyncpg sends a statement and its parameters separately. Outside a transaction, PgBouncer in
+    # transaction mode could route them to different server connections. An application that keeps
+    # prepared statements has no such pooler.
+    keeps_statements = undocumented.keeps_prepared_statements(connection.connection)
+    return not keeps_statements or undocumented.has_application_listeners(
+        connection, "before_execute", "before_cursor_execute"
+    )
 
 
 class _Attempts:
