@@ -114,12 +114,3 @@ def test_stalled_save_many_loses_its_locks_and_then_gets_more_time(engine, clien
     assert limits[0] == 1
     assert limits[1] >= 2
     assert all(restored)
-
-
-def test_allowance_is_bounded_after_a_long_freeze_and_falls_again():
-    allowance = idle.Allowance()
-    allowance.record(3600)
-    assert allowance.seconds == 8 * idle.LIMIT
-    for _ in range(20):
-        allowance.record(0.01)
-    assert allowance.seconds == idle.LIMIT

@@ -67,11 +67,11 @@ def admit(connection: Connection, batch: Any) -> list[Any]:
     Raises:
         Superseded: A newer flusher has written, or Redis has lost its data. Roll back.
     """
-    watch.limit_idle_time(connection, batch.scope.rpartition("/")[0])
     # Advance the fence first. Its row lock serializes all transactions that save this shard.
-    outdated = fence.advance(connection, batch.scope, batch.epoch, batch.fence)
-    if outdated:
-        raise Superseded(f"{batch.scope} was saved at a newer {outdated}; roll back", by=outdated)
+    with watch.locking_shard(connection):
+        if outdated := fence.advance(connection, batch.scope, batch.epoch, batch.fence):
+            message = f"{batch.scope} was saved at a newer {outdated}; roll back"
+            raise Superseded(message, by=outdated)
     entries = {shorten(entry.key): entry for entry in batch.entries}
     versions = dict(_saved_versions(connection, batch.scope, list(entries)))
     if dialects.is_autocommit(connection):

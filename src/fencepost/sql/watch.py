@@ -19,18 +19,22 @@ import contextlib
 import functools
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
-from fencepost.errors import FencepostError, Unavailable
+from fencepost.errors import FencepostError
 from fencepost.sql import controls, dialects, failures, idle
-from fencepost.sql.transactions import transact, transact_async
+from fencepost.sql.allowance import Allowance, IdleTimeout
+from fencepost.sql.transactions import Work, transact, transact_async
+
+if TYPE_CHECKING:
+    from fencepost._core.port import Port
 
 _current: Final[ContextVar[SaveWatch | None]] = ContextVar("fencepost_save", default=None)
 _NAME: Final = r'(?:"[^"%]+"|\w+)'
@@ -69,7 +73,6 @@ class SaveWatch:
 
     Attributes:
         probe: Tests the engine that last raised an error, as ``SqlGate.probe`` does.
-        run: Measures the call from its ``admit`` on.
         disconnected: Whether a statement has found its connection closed.
     """
 
@@ -78,21 +81,44 @@ class SaveWatch:
         self.active = False
         self._values, self._is_async = values, is_async
         self._checks: dict[object, RowCheck] = {}
-        self.run: idle.Run | None = None
+        self._allowance: Allowance | None = None
+        self._is_timed = False
         self.disconnected = False
 
     def __enter__(self) -> None:
         self._token, self.active = _current.set(self), True
+        self._is_timed = False
+        self.disconnected = False
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.active = False  # A task that save_many has started keeps a copy of the context.
         _current.reset(self._token)
-        overran = self.run is not None and self.run.finish()
-        if overran and self.disconnected and isinstance(error, Exception):
-            raise Unavailable(
-                "the database ended the transaction of save_many, which was idle for too long; "
-                "the next attempt gets more time"
-            ) from error
+        overran = self._allowance is not None and self._is_timed and self._allowance.stop()
+        # A save_many that has caught the error has not saved anything either.
+        if overran and self.disconnected and isinstance(error, Exception | None):
+            raise IdleTimeout from error
+
+    async def run(
+        self, io: Port, save: Callable[[], Awaitable[object]], journal: str, gate: object
+    ) -> None:
+        """Call ``save`` in this context, and again if the idle limit has ended its transaction."""
+
+        async def attempt() -> None:
+            with self:
+                await save()
+
+        async def on_gate(work: Work[Any]) -> None:
+            if (engine := getattr(gate, "engine", None)) is not None:
+                await io.call(self._transact, getattr(engine, "sync_engine", engine), work)
+
+        self._allowance = Allowance(journal, on_gate)
+        await self._allowance.run(attempt)
+
+    def start_allowance(self, connection: Connection) -> None:
+        """Give the rest of ``save_many`` the time that it needs."""
+        if self._allowance is not None:
+            self._allowance.start(connection)
+            self._is_timed = True
 
     def row_check(self, connection: Connection) -> RowCheck:
         """Return the check of the connection's current transaction."""
@@ -109,7 +135,9 @@ class SaveWatch:
             self.probe = functools.partial(self._probe, engine)
 
     def _probe(self, engine: Engine, shard: object, error: Exception) -> Any:
-        work = functools.partial(controls.examine, error)
+        return self._transact(engine, functools.partial(controls.examine, error))
+
+    def _transact(self, engine: Engine, work: Work[Any]) -> Any:
         if not self._is_async:
             return transact(engine, work, write=True)
         if not engine.dialect.is_async:
@@ -124,11 +152,16 @@ def _active() -> SaveWatch | None:
     return watch if watch is not None and watch.active else None
 
 
-def limit_idle_time(connection: Connection, journal: str) -> None:
-    """Bound the transaction of ``save_many``, which is about to lock its shard for all flushers."""
-    if (watch := _active()) and not dialects.is_autocommit(connection):
-        watch.run = watch.run or idle.Run(connection.dialect, journal)
-        idle.limit_transaction(connection, watch.run.limit)
+@contextlib.contextmanager
+def locking_shard(connection: Connection) -> Iterator[None]:
+    """Bound the transaction of ``save_many``, in which the block locks a shard for all flushers."""
+    watch = _active()
+    if watch is None or connection.dialect.name == "sqlite" or dialects.is_autocommit(connection):
+        yield
+        return
+    idle.limit_transaction(connection)
+    yield
+    watch.start_allowance(connection)
 
 
 def _checked_write(connection: Connection, statement: str, context: Any) -> Write | None:

@@ -10,7 +10,7 @@ from django.apps import apps
 from django.conf import settings
 from django.core import checks
 from django.core.management import call_command
-from django.db import connections, transaction
+from django.db import DatabaseError, connections, transaction
 from django.db.models import F
 from django.forms import inlineformset_factory
 from django.test.utils import CaptureQueriesContext
@@ -18,8 +18,9 @@ from django.utils import timezone
 
 from fencepost import Refused
 from fencepost.integrations.django.like_models import LikeModels
-from fencepost.integrations.django.likes import get_async_likes, get_likes
+from fencepost.integrations.django.likes import get_async_likes, get_likes, store_of
 from fencepost.likes import LikeStatus
+from fencepost.likes.store import Change, ItemBatch, ShardId
 from fencepost.testing.django import FencepostTestMixin
 from integrations.django_project.forum.models import Post
 from integrations.django_project.like_site import (
@@ -27,6 +28,7 @@ from integrations.django_project.like_site import (
     liked_post,
     members,
     on_every_database,
+    on_servers,
     on_sqlite,
 )
 from support.defaults import original_defaults
@@ -201,6 +203,34 @@ def test_hook_reads_and_writes_fields_as_the_orm_does_elsewhere(site, configure)
     likes.unlike(story, ann, durability="committed")  # The notice refers to the vote.
     assert not site.Notice.objects.exists()
     assert not site.Vote.objects.exists()
+
+
+@on_servers
+def test_like_waits_although_its_hook_caught_a_lock_timeout(site, configure):
+    (ann,) = site.people(1)
+    story = site.Story.objects.create().pk
+    author = site.Story.objects.filter(pk=site.Story.objects.create().pk)
+    caught = []
+
+    def add_karma(_connection, _added, _removed):
+        try:
+            with transaction.atomic():
+                author.update(upvotes=7)
+        except DatabaseError as error:
+            caught.append(error)
+
+    votes = {**settings.FENCEPOST["LIKES"]["votes"], "ON_FLUSH": add_karma}
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": {"votes": votes}})
+    store = store_of("votes")
+    shard = ShardId("likes:test", 0, 1)
+    store.raise_epoch(shard, store.epoch(shard), 1)
+    claim = shard, 1, 1, [ItemBatch(story, True, (Change(ann, True, (1, 1)),))]
+    with transaction.atomic():
+        author.select_for_update().get()
+        assert store.commit_unlocked(*claim).locked == (story,)
+    assert caught
+    assert store.commit_unlocked(*claim).changed == 1
+    assert author.get().upvotes == 7
 
 
 @on_every_database

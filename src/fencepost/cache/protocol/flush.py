@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Hashable, Sequence
 from dataclasses import astuple, dataclass, field
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from fencepost._core.backoff import Backoff
@@ -309,10 +310,14 @@ class BatchSave:
     async def _save(self, entries: Sequence[Unsaved[Any]]) -> Exception | None:
         shard = self.shard
         batch = _WatchedBatch(shard.scope, self.epoch, self.fence, tuple(entries))
+        save = partial(self.io.call, shard.save, batch)
         watch = shard.watch(len(entries))
         try:
-            with watch:
-                await self.io.call(shard.save, batch)
+            if hasattr(watch, "run"):
+                await watch.run(self.io, save, shard.shard_id.scope, shard.store)
+            else:
+                with watch:
+                    await save()
         except (FenceRefused, Unavailable, OutcomeUnknown):
             raise
         except Exception as error:

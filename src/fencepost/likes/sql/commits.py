@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from sqlalchemy import Connection, and_, column, exists, inspect, or_, select, table
 from sqlalchemy.exc import DBAPIError, IntegrityError
@@ -32,16 +32,17 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import dead_letters
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.flush import BatchWriter, GroupWriter
-from fencepost.likes.sql.row_locks import BRIEF_WAIT, LockedItems, lock_conflict
+from fencepost.likes.sql.row_locks import BRIEF_WAIT, LockedItems, lock_conflict, waited_for_fence
 from fencepost.likes.sql.rows import AFTER_COMMIT, Changes, HookFailed
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, Id, Ids, ItemBatch
 from fencepost.sql import dialects, failures
 from fencepost.sql import fence as fencing
+from fencepost.sql.allowance import Allowance, IdleTimeout
 from fencepost.sql.controls import TransactionLost, attempt, fails_without_values
-from fencepost.sql.idle import IdleTimeout
 from fencepost.sql.transactions import Work, not_applied
 
+T = TypeVar("T")
 Run = Callable[[Work[Any]], Awaitable[Any]]
 _MAX_RESTARTS: Final = 256
 ItemChange = tuple[Id, Change]
@@ -75,19 +76,32 @@ class Commits:
         write = partial(self._writer.commit, lock_wait=lock_wait)
         try:
             done = await self._try_single_statement(claim, lock_wait)
-            result: Committed = done or await self._transact(lambda db: write(db, *claim))
+            result = done if done else await self.transact(shard, lambda db: write(db, *claim))
         except Exception as error:
             if not _may_concern_a_change(error):
                 raise
             isolate = partial(self._isolate, shard, batches, {})
             try:
-                return await self._restarting(lambda db: write(db, *claim, isolate))
+                return await self._restarting(shard, lambda db: write(db, *claim, isolate))
             except FencepostError:
                 if isinstance(error, OutcomeUnknown):  # The first attempt may have committed.
                     raise error from error.__cause__
                 raise
         self.record_success(batches, result.changed)
         return result
+
+    async def transact(self, shard: ShardId, work: Work[T]) -> T:
+        """Run a transaction that may call the application's code, however slow that is."""
+        allowance = Allowance(shard.scope, self._transact)
+        while True:
+            try:
+                result: T = await allowance.run(partial(self._transact, work))
+            except Unavailable as error:
+                # If a drain gave up here, its script would exit and end the slow flush as well.
+                if not (waited_for_fence(error) and allowance.others_are_slow()):
+                    raise
+            else:
+                return result
 
     async def _try_single_statement(
         self, claim: tuple[ShardId, int, int, Sequence[ItemBatch]], lock_wait: float | None
@@ -117,9 +131,12 @@ class Commits:
     async def commit_many(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
         """Implement ``LikeStoreExtensions.commit_many``."""
         free = {n: r for n, r in enumerate(requests) if not self._locked.recent(r.batches)}
+        if not free:
+            return [None] * len(requests)
+        work = partial(self._transact, partial(self._groups.commit, [*free.values()]))
         try:
             with dialects.brief_lock_waits():
-                applied = await self._transact(partial(self._groups.commit, [*free.values()]))
+                applied = await Allowance(requests[0].place.scope, self._transact).run(work)
         except Unavailable as error:
             if self._tables.dialect.name == "sqlite" or not lock_conflict(error):
                 raise
@@ -138,14 +155,15 @@ class Commits:
         self, shard: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         """Implement ``LikeStoreExtensions.replay_dead_letters``."""
-        return await self._restarting(partial(self._replay, shard, epoch, fence, batches, {}))
+        work = partial(self._replay, shard, epoch, fence, batches, {})
+        return await self._restarting(shard, work)
 
-    async def _restarting(self, work: Work[Committed]) -> Committed:
+    async def _restarting(self, shard: ShardId, work: Work[Committed]) -> Committed:
         """Run an isolating transaction, and start it again whenever a change ends it."""
         restarts = 0
         while True:
             try:
-                done: Committed = await self._transact(work)
+                done = await self.transact(shard, work)
             except TransactionLost as lost:
                 restarts += 1
                 if restarts > _MAX_RESTARTS:

@@ -43,7 +43,7 @@ from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.sqlite import NotEncodable
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, Id, Ids, ItemBatch
-from fencepost.sql import dialects
+from fencepost.sql import allowance, conflicts, dialects
 from fencepost.sql import fence as fencing
 from fencepost.sql.fence import fences
 
@@ -212,6 +212,13 @@ class BatchWriter:
         """Write likes, counts and versions. Return the number of like rows changed."""
         if not any(fresh.values()):
             return 0
+        # Column defaults, types and listeners are the application's code too.
+        with allowance.application_code(connection), conflicts.raising(connection):
+            return self._apply(connection, fresh, new_versions)
+
+    def _apply(
+        self, connection: Connection, fresh: Changes, new_versions: Sequence[Mapping[str, Any]]
+    ) -> int:
         times = self._timestamps(connection, fresh.values())
         tables, unseen = self._tables, self._unlikes_of_unseen_rows(connection, fresh)
         if self._postgres is not None and tables.keys.read(connection).on_pair:

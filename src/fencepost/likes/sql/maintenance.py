@@ -13,6 +13,7 @@ from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.rows import call_hook
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Id, Inspected
+from fencepost.sql import allowance
 from fencepost.sql import fence as fencing
 
 
@@ -73,7 +74,8 @@ class Maintenance:
         deleted = connection.execute(delete(tables.likes).where(of_item, tables.is_like)).rowcount
         if tables.where and tables.like_item.foreign_keys:  # Its downvotes cannot outlive it.
             connection.execute(delete(tables.likes).where(of_item))
-        call_hook(connection, tables, [], [(item, user) for user in sorted(users)])
+        with allowance.application_code(connection):
+            call_hook(connection, tables, [], [(item, user) for user in sorted(users)])
         connection.execute(delete(tables.items).where(this_item))
         return deleted
 

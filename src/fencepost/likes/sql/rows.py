@@ -14,9 +14,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from sqlalchemy import Column, Connection, and_, bindparam, delete, insert, update
-from sqlalchemy.exc import DBAPIError, OperationalError
+from sqlalchemy.exc import DBAPIError
 
-from fencepost._core.iterables import causes
 from fencepost.errors import Refused
 from fencepost.journal.policy import describe
 from fencepost.likes.sql.reads import Reads
@@ -24,7 +23,7 @@ from fencepost.likes.sql.sqlite import NotEncodable
 from fencepost.likes.sql.tables import LikeTables, Pairs
 from fencepost.likes.sql.values import PerLike
 from fencepost.likes.store import Change, Id
-from fencepost.sql import failures, idle
+from fencepost.sql import conflicts, failures
 
 Changes = dict[Id, list[Change]]
 Times = Mapping[tuple[int, int], datetime.datetime]
@@ -84,7 +83,7 @@ class RowWriter:
         rows = [dict(zip(self._keys, like, strict=False)) | _computed(values) for like in likes]
         for column, value in values.items():
             if isinstance(value, PerLike):
-                with _application_code(connection, self._tables, f"the value for {column.key}"):
+                with _application_code(connection, f"the value for {column.key}"):
                     results = value.compute(connection, [like[:2] for like in likes])
                 for row, result in zip(rows, results, strict=True):
                     row[column.key] = result
@@ -93,7 +92,7 @@ class RowWriter:
     def _remove(self, connection: Connection, pairs: Pairs) -> int:
         marks = self._tables.on_unlike
         if self._before_delete is not None and not marks:
-            with idle.application_code(connection, f"on_delete of {self._tables.likes.name}"):
+            with conflicts.raising(connection):
                 self._before_delete(connection, pairs)
         if self._reads.sqlite is not None and not marks:
             with contextlib.suppress(NotEncodable):
@@ -152,39 +151,25 @@ def call_hook(connection: Connection, tables: LikeTables, added: Pairs, removed:
     """
     if tables.on_flush is None or not (added or removed):
         return
-    with _application_code(connection, tables, "on_flush"):
+    with _application_code(connection, "on_flush"):
         tables.on_flush(connection, [*added], [*removed])
 
 
 @contextlib.contextmanager
-def _application_code(connection: Connection, tables: LikeTables, name: str) -> Iterator[None]:
+def _application_code(connection: Connection, name: str) -> Iterator[None]:
     """Run the application's code in a flush, with the errors of ``call_hook``."""
     vars(connection).update(commit=_refuse_to_end, rollback=_refuse_to_end)
     try:
-        with idle.application_code(connection, f"{name} of {tables.likes.name}"):
+        with conflicts.raising(connection):
             yield
     except Exception as error:
-        if isinstance(error, DBAPIError) and error.connection_invalidated:
+        if not isinstance(error, DBAPIError):
+            raise HookFailed(f"{name} raised {describe(error)}") from error
+        if error.connection_invalidated or failures.is_lock_conflict(error):
             raise
-        if conflict := _lock_conflict_behind(error, connection):
-            raise conflict from conflict.orig
-        if isinstance(error, DBAPIError):
-            raise HookFailed(f"{name} failed: {failures.message(error)}") from error
-        raise HookFailed(f"{name} raised {describe(error)}") from error
+        raise HookFailed(f"{name} failed: {failures.message(error)}") from error
     finally:
         del vars(connection)["commit"], vars(connection)["rollback"]
-
-
-def _lock_conflict_behind(error: Exception, connection: Connection) -> DBAPIError | None:
-    """Find a lock timeout or a deadlock, even if the hook has wrapped it or used the driver."""
-    for cause in causes(error):
-        if isinstance(cause, connection.dialect.loaded_dbapi.Error):
-            wrapped = OperationalError(None, None, cause)
-            if failures.is_lock_conflict(wrapped):
-                return wrapped
-        elif isinstance(cause, DBAPIError) and failures.is_lock_conflict(cause):
-            return cause
-    return None
 
 
 def _refuse_to_end() -> None:

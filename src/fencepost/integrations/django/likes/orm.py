@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, TypeVar
 
 from django.db import Error, connections
@@ -18,7 +19,7 @@ from sqlalchemy.exc import DBAPIError
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.database import check_destination, wrapper_of
 from fencepost.likes.sql.rows import AFTER_COMMIT
-from fencepost.sql import transactions
+from fencepost.sql import conflicts, transactions
 
 T = TypeVar("T")
 log = logging.getLogger("fencepost.likes")
@@ -49,7 +50,8 @@ def lent(connection: Connection) -> Iterator[None]:
     own = connections[wrapper.alias]
     connections[wrapper.alias] = wrapper
     try:
-        yield
+        with wrapper.execute_wrapper(partial(_record_conflict, connection)):
+            yield
         wrapper.validate_no_broken_transaction()
     except Error as error:
         if not isinstance(cause := error.__cause__, wrapper.Database.Error):
@@ -59,3 +61,13 @@ def lent(connection: Connection) -> Iterator[None]:
     finally:
         connections[wrapper.alias] = own
     connection.info[AFTER_COMMIT] += undocumented.commit_callbacks(wrapper)
+
+
+def _record_conflict(
+    connection: Connection, execute: Callable[..., Any], statement: Any, *details: Any
+) -> Any:
+    try:
+        return execute(statement, *details)
+    except Error as error:
+        conflicts.record(connection, error, str(statement))
+        raise

@@ -1,0 +1,287 @@
+"""Slow application code is saved by the call that first meets it, and all processes learn from it."""
+
+import asyncio
+import contextlib
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from fencepost import AsyncClient, Unavailable
+from fencepost.journal import deadlines
+from fencepost.likes import AsyncSqlLikes, SqlLikes
+from fencepost.likes.sql import commits
+from fencepost.likes.store import Change, ItemBatch, ShardId
+from fencepost.sql import allowance, dialects
+from fencepost.sql.gate import AsyncSqlGate, SqlGate
+from sql.test_idle import limit_of
+from support.until import until_sync
+from support.worlds.likes import TABLES, add_item, likes_table, metadata, rows_of
+
+SHARD = ShardId("likes:test", 0, 1)
+DRIVERS = [
+    ("postgres", "postgresql+psycopg"),
+    *(
+        pytest.param(each, marks=pytest.mark.extended)
+        for each in [
+            ("postgres", "postgresql+psycopg2"),
+            ("postgres", "postgresql+pg8000"),
+            ("mariadb", "mysql+pymysql"),
+        ]
+    ),
+]
+on_every_driver = pytest.mark.parametrize("site", DRIVERS, indirect=True, ids="-".join)
+
+
+class Site:
+    """A database with one item, on a clock that only slow code advances."""
+
+    def __init__(self, url, stack):
+        self.url = url
+        self.now = 1000.0
+        self.seconds = 0
+        self.limits = []
+        self._stack = stack
+        self._fence = 0
+        self.admin = self.engine()
+        metadata.create_all(self.admin)
+        add_item(self.admin, 1)
+        store = SqlLikes(self.admin, **TABLES)
+        store.create_tables()
+        store.raise_epoch(SHARD, store.epoch(SHARD), 1)
+
+    def engine(self):
+        """Return an engine that has learnt nothing, like that of a new process."""
+        engine = sa.create_engine(self.url)
+        self._stack.callback(engine.dispose)
+        return engine
+
+    def work(self, connection, *_):
+        """Take ``seconds``, and end the connection if the database would have."""
+        self.limits.append(limit_of(connection))
+        self.now += self.seconds
+        if self.seconds > self.limits[-1]:
+            self.disconnect(connection)
+
+    def disconnect(self, connection):
+        is_postgres = connection.dialect.name == "postgresql"
+        session = connection.scalar(
+            sa.select(sa.func.pg_backend_pid() if is_postgres else sa.func.connection_id())
+        )
+        with self.admin.connect() as admin:
+            if is_postgres:
+                admin.execute(sa.select(sa.func.pg_terminate_backend(session, 60_000)))
+            else:
+                admin.exec_driver_sql(f"KILL {session}")
+
+    def claim(self):
+        self._fence += 1
+        change = Change(f"user{self._fence}", True, (1, self._fence))
+        return SHARD, 1, self._fence, [ItemBatch(1, True, (change,))]
+
+    def flush(self, seconds, **options):
+        """Save a like from a new process, and return the limit of each attempt."""
+        self.seconds = seconds
+        self.limits = []
+        store = SqlLikes(self.engine(), **TABLES | (options or {"on_flush": self.work}))
+        done = store.commit(*self.claim())
+        assert (done.changed, done.poison) == (1, ())
+        return self.limits
+
+
+@pytest.fixture
+def site(request, monkeypatch):
+    kind, driver = getattr(request, "param", DRIVERS[0])
+    url = sa.make_url(request.getfixturevalue(f"{kind}_url")).set(drivername=driver)
+    if driver.endswith("pg8000"):
+        url = url.set(query={"unix_sock": f"{url.query['host']}/.s.PGSQL.5432"})
+    with contextlib.ExitStack() as stack:
+        site = Site(url, stack)
+        clock = SimpleNamespace(monotonic=lambda: site.now, time=lambda: site.now)
+        monkeypatch.setattr(allowance, "time", clock)
+        yield site
+
+
+@on_every_driver
+def test_other_processes_do_not_have_to_learn_that_a_hook_is_slow(site):
+    assert site.flush(11) == [10, 22]
+    site.now += 86_400
+    assert site.flush(20) == [22]
+    assert site.flush(100) == [40, 200]
+
+
+def test_control_every_process_repeats_a_hook_without_the_shared_row(site, monkeypatch):
+    monkeypatch.setattr(allowance, "_write", lambda *_: None)
+    assert site.flush(11) == site.flush(11) == [10, 22]
+
+
+def test_limit_falls_again_but_not_between_slow_batches(site):
+    site.flush(20)
+    assert site.flush(0) == site.flush(0) == [40]
+    for limit in (40, 20, 10):
+        site.now += allowance.MEASUREMENT_HOLD
+        assert site.flush(0) == [limit]
+
+
+@pytest.mark.parametrize("resumes_in_time", [False, True])
+def test_freeze_does_not_leave_a_long_limit(site, resumes_in_time):
+    def freeze_once(connection, *_):
+        site.work(connection)
+        site.seconds = 0
+
+    assert site.flush(9 if resumes_in_time else 3600, on_flush=freeze_once) == (
+        [10] if resumes_in_time else [10, 80]
+    )
+    assert site.flush(0) == [10]
+
+
+def test_code_that_outruns_every_limit_waits_and_is_no_dead_letter(site):
+    with pytest.raises(Unavailable, match="lost its transaction 4 times"):
+        site.flush(10**6)
+    assert SqlLikes(site.admin, **TABLES).poison(SHARD, 10) == []
+    site.now += allowance.ESTIMATE_HOLD
+    assert site.flush(0) == [10 * 8**4]
+    assert site.flush(0) == [10]
+
+
+@pytest.mark.parametrize("source", ["values", "plain values", "default", "listener"])
+def test_other_slow_code_of_a_flush_gets_more_time(site, source):
+    engine = site.engine()
+    connections = []
+    sa.event.listen(engine, "begin", connections.append)
+
+    def slow():
+        site.work(connections[-1])
+
+    def before_insert(_connection, _cursor, statement, *_):
+        if f"INSERT INTO {likes_table.name}" in statement:
+            slow()
+
+    likes = likes_table.to_metadata(sa.MetaData())
+    default = slow if source == "default" else None
+    likes.append_column(sa.Column("note", sa.Integer, default=default))
+    with engine.begin() as connection:
+        connection.exec_driver_sql(f"ALTER TABLE {likes.name} ADD note int")
+    values = {"values": lambda item, user: slow(), "plain values": slow}.get(source, 1)
+    if source == "listener":
+        sa.event.listen(engine, "before_cursor_execute", before_insert)
+    options = {} if source == "default" else {"values": {"note": values}}
+    site.seconds = 11
+    done = SqlLikes(engine, **TABLES | {"likes": likes}, **options).commit(*site.claim())
+    assert (done.changed, done.poison, site.limits) == (1, (), [10, 22])
+
+
+def test_slow_hook_of_a_removed_item_gets_more_time(site):
+    site.flush(0)
+    site.seconds = 11
+    assert SqlLikes(site.engine(), **TABLES, on_flush=site.work).remove_item(SHARD, 1) == 1
+    assert site.limits == [10, 10, 22]
+
+
+def test_flush_waits_for_a_slow_one_of_its_process_and_does_not_lose_as_well(site, monkeypatch):
+    monkeypatch.setattr(dialects, "LOCK_WAIT", "10ms")
+    timeouts = []
+    waited_for_fence = commits.waited_for_fence
+    monkeypatch.setattr(
+        commits, "waited_for_fence", lambda error: timeouts.append(error) or waited_for_fence(error)
+    )
+    in_hook = threading.Event()
+
+    def first_hook(connection, *_):
+        site.now += 11
+        in_hook.set()
+        until_sync(lambda: len(timeouts) > 1, timeout=60)
+        site.disconnect(connection)
+        until_sync(lambda: rows_of(site.admin, 1), timeout=60)
+
+    claim = site.claim()
+    site.seconds = 11
+    with ThreadPoolExecutor(1) as thread:
+        first = thread.submit(SqlLikes(site.engine(), **TABLES, on_flush=first_hook).commit, *claim)
+        assert in_hook.wait(60)
+        assert SqlLikes(site.engine(), **TABLES, on_flush=site.work).commit(*claim).changed == 1
+        assert first.result().skipped == 1
+    assert site.limits == [80]
+
+
+@on_every_driver
+@pytest.mark.parametrize("catches", [False, True])
+def test_one_flush_saves_a_slow_save_many_and_the_next_process_knows(site, client, catches):
+    site.seconds = 11
+    saved = []
+    for key in ("tea", "milk"):
+        engine = site.engine()
+        gate = SqlGate(engine)
+
+        def save_many(batch, engine=engine, gate=gate):
+            with contextlib.suppress(*[Exception] * catches):
+                with engine.begin() as connection:
+                    entries = gate.admit(connection, batch)
+                    site.work(connection)
+                saved.extend(entry.key for entry in entries)
+
+        cache = client.cache("prices", ttl=60, shards=1, on_down="raise")
+        writes = cache.behind(save_many, gate=gate, tries=1, flush_delay=60, max_age_dirty=600)
+        writes.set(key, 3)
+        assert writes.drain(60) == 0
+        assert writes.stats()["failures"] == 0
+    assert (saved, site.limits) == (["tea", "milk"], [10, 22, 22])
+
+
+async def test_async_save_many_and_hook_get_more_time(site, server_url, namespace):
+    engine = create_async_engine(site.url.set(drivername="postgresql+asyncpg"))
+    gate = AsyncSqlGate(engine)
+    site.seconds = 11
+
+    async def save_many(batch):
+        async with engine.begin() as connection:
+            await connection.run_sync(gate.admit, batch)
+            await connection.run_sync(site.work)
+
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
+        cache = client.cache("prices", ttl=60, shards=1, on_down="raise")
+        writes = cache.behind(save_many, gate=gate, tries=1, flush_delay=60, max_age_dirty=600)
+        for key in ("tea", "milk"):
+            await writes.set(key, 3)
+            assert await writes.drain(60) == 0
+        assert writes.stats()["failures"] == 0
+    store = AsyncSqlLikes(engine, **TABLES, on_flush=site.work)
+    assert (await store.commit(*site.claim())).changed == 1
+    await engine.dispose()
+    assert site.limits == [10, 22, 22, 10, 22]
+
+
+async def test_cancelled_slow_hook_is_not_repeated(site):
+    def hook(connection, *_):
+        site.work(connection)
+        raise asyncio.CancelledError
+
+    site.seconds = 11
+    engine = create_async_engine(site.url.set(drivername="postgresql+asyncpg"))
+    with pytest.raises(asyncio.CancelledError):
+        await AsyncSqlLikes(engine, **TABLES, on_flush=hook).commit(*site.claim())
+    await engine.dispose()
+    assert site.limits == [10]
+
+
+@pytest.mark.parametrize("cause", ["blocked loop", "lost attempt", "hung database"])
+async def test_deadline_of_an_async_drain_interrupts_only_a_hung_database(monkeypatch, cause):
+    monkeypatch.setattr(deadlines, "TICK", 0.001)
+
+    async def flush():
+        if cause == "blocked loop":
+            time.sleep(0.2)
+            for _ in range(5):
+                await asyncio.sleep(0)
+        elif cause == "lost attempt":
+            deadlines.postpone(600)
+            await asyncio.sleep(0.2)
+        else:
+            await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError) if cause == "hung database" else contextlib.nullcontext():
+        await deadlines.within(0.1, flush())

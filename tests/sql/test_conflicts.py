@@ -1,0 +1,78 @@
+"""A flush does not commit without the write of a hook that has caught a lock timeout."""
+
+import contextlib
+
+import pytest
+import sqlalchemy as sa
+
+from fencepost.likes import SqlLikes
+from fencepost.likes.sql import row_locks
+from fencepost.likes.store import Change, ItemBatch, ShardId
+from fencepost.sql import conflicts
+from support.worlds.likes import TABLES, activities, add_item, count_of, metadata, rows_of
+
+SLOW = [pytest.param(kind, marks=pytest.mark.extended) for kind in ("mariadb", "mysql")]
+SHARD = ShardId("likes:test", 0, 1)
+CLAIM = SHARD, 1, 1, [ItemBatch(1, True, (Change("ann", True, (1, 1)),))]
+AUTHOR = activities.c.id == 2
+LOCK_AUTHOR = activities.select().where(AUTHOR).with_for_update()
+
+
+@pytest.fixture(params=["postgres", *SLOW])
+def engine(request, monkeypatch):
+    monkeypatch.setattr(row_locks, "_SEARCH_TIME", 0.0)  # A blocked item gets no turn.
+    engine = sa.create_engine(request.getfixturevalue(f"{request.param}_url"))
+    metadata.create_all(engine)
+    add_item(engine, 1)
+    add_item(engine, 2)
+    store = SqlLikes(engine, **TABLES)
+    store.create_tables()
+    store.raise_epoch(SHARD, store.epoch(SHARD), 1)
+    yield engine
+    engine.dispose()
+
+
+def add_karma(connection, *_):
+    with contextlib.suppress(sa.exc.DBAPIError), connection.begin_nested():
+        connection.execute(activities.update().where(AUTHOR).values(like_count=7))
+
+
+def flush_while_the_author_is_locked(engine, hook):
+    with engine.begin() as other:
+        other.execute(LOCK_AUTHOR)
+        return SqlLikes(engine, **TABLES, on_flush=hook).commit_unlocked(*CLAIM)
+
+
+def test_batch_is_blocked_although_its_hook_caught_the_timeout(engine):
+    done = flush_while_the_author_is_locked(engine, add_karma)
+    assert (done.locked, done.poison, rows_of(engine, 1)) == ((1,), (), set())
+    assert SqlLikes(engine, **TABLES, on_flush=add_karma).commit_unlocked(*CLAIM).changed == 1
+    assert count_of(engine, 2) == 7
+
+
+@pytest.mark.parametrize("engine", ["postgres"], indirect=True)
+def test_control_hook_loses_its_write_if_its_errors_go_unseen(engine, monkeypatch):
+    monkeypatch.setattr(conflicts, "record", lambda *_: None)
+    assert flush_while_the_author_is_locked(engine, add_karma).changed == 1
+    assert count_of(engine, 2) == 0
+
+
+def test_hook_may_skip_a_locked_row_with_nowait(engine):
+    def try_lock(connection, *_):
+        with contextlib.suppress(sa.exc.DBAPIError), connection.begin_nested():
+            connection.execute(LOCK_AUTHOR.with_for_update(nowait=True))
+
+    assert flush_while_the_author_is_locked(engine, try_lock).changed == 1
+
+
+@pytest.mark.parametrize("engine", ["postgres"], indirect=True)
+def test_transaction_is_repeated_although_its_hook_caught_a_lost_connection(engine):
+    statements = ["SELECT 1", "SELECT pg_terminate_backend(pg_backend_pid())"]
+
+    def hook(connection, *_):
+        with contextlib.suppress(sa.exc.DBAPIError):
+            connection.exec_driver_sql(statements.pop())
+
+    SqlLikes(engine, **TABLES).commit(*CLAIM)
+    assert SqlLikes(engine, **TABLES, on_flush=hook).remove_item(SHARD, 1) == 1
+    assert statements == []
