@@ -139,6 +139,36 @@ def test_freeze_does_not_leave_a_long_limit(site, resumes_in_time):
     assert site.flush(0) == [10]
 
 
+def test_quick_run_keeps_what_another_process_has_just_measured(site):
+    site.flush(11)
+    site.now += allowance.MEASUREMENT_HOLD
+
+    def quick_hook(*_):
+        with site.admin.begin() as other:
+            allowance._write("slow:likes:test", allowance._Shared(50, site.now, True), other)
+
+    site.flush(0, on_flush=quick_hook)
+    assert site.flush(0) == [50]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("site", [("mariadb", "mysql+pymysql")], indirect=True, ids="-".join)
+def test_admit_does_not_start_the_snapshot_of_save_many(site, client):
+    gate = SqlGate(site.engine())
+    seen = []
+
+    def save_many(batch):
+        with gate.engine.begin() as connection:
+            gate.admit(connection, batch)
+            add_item(site.admin, 2 + len(seen))
+            seen.append(len(connection.execute(TABLES["item"].table.select()).all()))
+
+    cache = client.cache("prices", ttl=60, shards=1, on_down="raise")
+    writes = cache.behind(save_many, gate=gate, flush_delay=60, max_age_dirty=600)
+    writes.set("tea", 3)
+    assert (writes.drain(60), seen) == (0, [2])
+
+
 def test_code_that_outruns_every_limit_waits_and_is_no_dead_letter(site):
     with pytest.raises(Unavailable, match="lost its transaction 4 times"):
         site.flush(10**6)

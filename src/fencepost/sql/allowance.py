@@ -24,7 +24,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Dialect, bindparam, select
+from sqlalchemy import Connection, Dialect, bindparam, select, update
 from sqlalchemy.exc import SQLAlchemyError
 
 from fencepost._core import forks
@@ -61,6 +61,13 @@ class _Shared(NamedTuple):
     written_at: float = 0.0
     is_measured: bool = False
 
+    def columns(self) -> dict[str, int]:
+        return {
+            "fence": round(self.seconds * 1000),
+            "epoch": int(self.written_at),
+            "shards": int(self.is_measured),
+        }
+
     @property
     def may_fall(self) -> bool:
         hold = MEASUREMENT_HOLD if self.is_measured else ESTIMATE_HOLD
@@ -86,11 +93,19 @@ class Allowance:
         self._row = f"slow:{journal}"[:255]
         self._transact = transact
         self._shared = _Shared()
+        self._is_prefetched = False
         self._limit = idle.LIMIT
         self._estimate = 0.0
         self._overran_at = -math.inf
         self._started: float | None = None
         self._longest: float | None = None
+
+    async def prefetch(self, dialect: Dialect) -> None:
+        """Read the journal's row now, so that ``start`` does not read in the application's transaction."""
+        self._is_prefetched = True
+        with contextlib.suppress(Exception):  # The save itself reports an outage.
+            cached = _cached(dialect, self._row)
+            self._shared = cached or await self._transact(partial(_read, self._row))
 
     async def run(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call ``attempt``, and again with more time whenever it raises ``IdleTimeout``.
@@ -123,7 +138,8 @@ class Allowance:
 
     def start(self, connection: Connection) -> None:
         """Raise the transaction's limit as needed. Call it after the wait for other flushers."""
-        self._shared = _read(connection, self._row)
+        if not self._is_prefetched:
+            self._shared = _cached(connection.dialect, self._row) or _read(self._row, connection)
         expected = [other._expected() for other in self._others()]  # noqa: SLF001
         self._limit = max(idle.LIMIT, self._estimate, self._shared.seconds, *expected)
         if self._limit > idle.LIMIT:
@@ -175,23 +191,23 @@ class Allowance:
             "was frozen or the application's code is slow, so it runs again with %.0f s",
             *(self.journal, self._limit, self._estimate),
         )
-        await self._share(self._estimate, is_measured=False)
+        await self._store(_write, _Shared(self._estimate, time.time()))
 
     async def _record_success(self) -> None:
         # Only a loss raises the usual limit. A slow database must not.
         if self._longest is None or self._limit <= idle.LIMIT:
             return
         shared = self._shared
-        if shared.is_measured:
-            if self._needed > shared.seconds or shared.may_fall:
-                await self._share(max(self._needed, shared.seconds / 2), is_measured=True)
-        elif self._estimate or self._needed > idle.LIMIT or shared.may_fall:
-            await self._share(self._needed, is_measured=True)
+        kept = shared.seconds / 2 if shared.is_measured else 0.0
+        measured = _Shared(max(self._needed, kept), time.time(), is_measured=True)
+        if self._needed > (shared.seconds if shared.is_measured else idle.LIMIT):
+            await self._store(_write, measured)
+        elif shared.may_fall or (self._estimate and not shared.is_measured):
+            await self._store(partial(_replace, shared), measured)
 
-    async def _share(self, seconds: float, *, is_measured: bool) -> None:
-        shared = _Shared(seconds, time.time(), is_measured)
+    async def _store(self, write: Callable[[str, _Shared, Connection], None], new: _Shared) -> None:
         with contextlib.suppress(Exception), dialects.brief_lock_waits():
-            await self._transact(partial(_write, self._row, shared))
+            await self._transact(partial(write, self._row, new))
 
 
 @contextlib.contextmanager
@@ -223,23 +239,25 @@ def _is_disconnected(connection: Connection) -> bool:
     return connection.invalidated
 
 
-def _read(connection: Connection, row: str) -> _Shared:
-    cache = _cache.setdefault(connection.dialect, {})
-    read_at, shared = cache.get(row, (-math.inf, _Shared()))
-    now = time.monotonic()
-    if now - read_at >= CACHE_TTL:
-        found = connection.execute(_READ, {"name": row}).first()
-        shared = _Shared(found[0] / 1000, found[1], bool(found[2])) if found else _Shared()
-        cache[row] = now, shared
+def _cached(dialect: Dialect, row: str) -> _Shared | None:
+    read_at, shared = _cache.get(dialect, {}).get(row, (-math.inf, None))
+    return shared if time.monotonic() - read_at < CACHE_TTL else None
+
+
+def _read(row: str, connection: Connection) -> _Shared:
+    found = connection.execute(_READ, {"name": row}).first()
+    shared = _Shared(found[0] / 1000, found[1], bool(found[2])) if found else _Shared()
+    _cache.setdefault(connection.dialect, {})[row] = time.monotonic(), shared
     return shared
 
 
-def _write(row: str, shared: _Shared, connection: Connection) -> None:
-    values = {
-        "fence": math.ceil(shared.seconds * 1000),
-        "epoch": int(shared.written_at),
-        "shards": int(shared.is_measured),
-    }
-    upsert = dialects.upsert(connection, fences, ["scope"], [*values])
-    connection.execute(upsert, {"scope": row, **values})
-    _cache.setdefault(connection.dialect, {})[row] = time.monotonic(), shared
+def _write(row: str, new: _Shared, connection: Connection) -> None:
+    upsert = dialects.upsert(connection, fences, ["scope"], [*new.columns()])
+    connection.execute(upsert, {"scope": row, **new.columns()})
+    _cache.get(connection.dialect, {}).pop(row, None)
+
+
+def _replace(old: _Shared, row: str, new: _Shared, connection: Connection) -> None:
+    """Lower the limit, unless another process has met slow code since ``old`` was read."""
+    connection.execute(update(fences).filter_by(scope=row, **old.columns()).values(new.columns()))
+    _cache.get(connection.dialect, {}).pop(row, None)

@@ -102,16 +102,20 @@ class SaveWatch:
         self, io: Port, save: Callable[[], Awaitable[object]], journal: str, gate: object
     ) -> None:
         """Call ``save`` in this context, and again if the idle limit has ended its transaction."""
+        engine: Any = getattr(gate, "engine", None)  # Without one, nothing is shared.
 
         async def attempt() -> None:
             with self:
                 await save()
 
-        async def on_gate(work: Work[Any]) -> None:
-            if (engine := getattr(gate, "engine", None)) is not None:
-                await io.call(self._transact, getattr(engine, "sync_engine", engine), work)
+        async def on_gate(work: Work[Any]) -> Any:
+            plain = getattr(engine, "sync_engine", engine)
+            return None if plain is None else await io.call(self._transact, plain, work)
 
         self._allowance = Allowance(journal, on_gate)
+        # Under REPEATABLE READ, a plain read would start the application's snapshot early.
+        if hasattr(engine, "dialect") and dialects.is_mysql(engine.dialect):
+            await self._allowance.prefetch(engine.dialect)
         await self._allowance.run(attempt)
 
     def start_allowance(self, connection: Connection) -> None:
