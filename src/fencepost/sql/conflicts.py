@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Dialect, event
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError, OperationalError
 
@@ -24,10 +24,10 @@ _NOWAIT: Final = re.compile(r"(?i)\bnowait\b")
 _met: Final[dict[Connection, list[DBAPIError]]] = {}
 
 
-def watch(engine: Engine) -> None:
-    """Let ``raising`` see the errors of an engine's statements."""
-    if not event.contains(engine, "handle_error", _on_error):
-        event.listen(engine, "handle_error", _on_error)
+def watch(dialect: Dialect) -> None:
+    """Let ``raising`` see the errors of the engines that have this dialect object."""
+    if not event.contains(dialect, "handle_error", _on_error):
+        event.listen(dialect, "handle_error", _on_error)
 
 
 @contextlib.contextmanager
