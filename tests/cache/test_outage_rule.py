@@ -9,6 +9,7 @@ import pytest
 from fencepost import FencepostError, ServerError
 from fencepost._core.keys import cache_shards
 from fencepost.cache.protocol.context import TAG_EPOCH
+from fencepost.wire import owed
 from fencepost.wire.cluster.slots import slot_of
 from support.adapters.cache import CacheAdapter
 from support.defaults import NEWEST
@@ -101,6 +102,16 @@ async def test_failed_touch_keeps_the_entry_and_only_shortens_its_life(kind, hos
         assert 1000 < await fail_to_touch(api, hosted, None) <= 3600
         assert 1000 < await fail_to_touch(api, hosted, 7200) <= 3600
         assert await fail_to_touch(api, hosted, 7200, 600, 7200) <= 600
+
+
+async def test_many_failed_touches_do_not_clear_the_cache(kind, hosted, monkeypatch):
+    monkeypatch.setattr(owed, "MAX_OWED", 4)
+    async with connect(kind, hosted.url) as api:
+        await api.set("k", "old")
+        hosted.error = DOWN
+        for number in range(10):
+            await api.touch(number, ttl=100 + number)
+        assert await value_after_recovery(api, hosted) == "old"
 
 
 async def test_control_failed_touch_shortens_nothing_without_retries(kind, hosted):

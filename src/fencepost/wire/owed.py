@@ -67,7 +67,10 @@ class Owed(PerProcess):
     def add(
         self, entries: Entries, server_of: Callable[[str], object], now: float, share: float
     ) -> None:
-        """Merge entries into the queue, of whose capacity they may use the fraction ``share``."""
+        """Merge entries into the queue, of whose capacity they may use the fraction ``share``.
+
+        Entries with a smaller share matter less, so they never turn the queue into ``everything``.
+        """
         with self._lock:
             room = int(MAX_OWED * share) - sum(map(len, self.by_server.values()))
             overflowed = False
@@ -81,7 +84,7 @@ class Owed(PerProcess):
                 known = [each for each in (revision, earlier and earlier[0]) if each is not None]
                 merged = max(known, default=None), next(self._serials)
                 self.by_server.setdefault(server, {})[entry] = merged
-            if overflowed and self._everything is not None:
+            if overflowed and self._everything is not None and share == 1:
                 self.by_server = {None: {self._everything: (None, next(self._serials))}}
             elif overflowed and self._overflow_warning.due(now):
                 message = "%s: too many changes have failed, so some keys may keep an old value"

@@ -48,7 +48,8 @@ SHARD_CHECK_INTERVAL: Final = 10.0
 """Seconds between checks of the shard count, which the server may have lost."""
 CLEAR_ALL: Final = ("clear", None, "")
 """An owed invalidation is a key, ``("tag", name)``, ``("clear", match, prefix)`` or
-``("touch", key, ttl)``. The last has its deadline on the local clock in place of a revision."""
+``("touch", key)``. In place of a revision, the last has minus its deadline in milliseconds on the
+local clock, so that merging keeps the earliest deadline."""
 _NO_CONTEXT: Final = nullcontext()
 
 
@@ -201,13 +202,17 @@ class CacheBase(ABC, Generic[T]):
         """Keep a read that can load instead from waiting for a server that is down."""
         return with_fallback() if self.options.on_down == "load" else _NO_CONTEXT
 
+    def _owes(self, key: str) -> bool:
+        """Return whether a failed change of ``key`` has yet to take effect."""
+        return self._owed.covers(key) or self._owed.covers(("touch", key))
+
     def _blocked(self, key: str) -> Exception | None:
         """Return the error for a key that must not be read now. Test ``_health.failing`` first."""
         outage = self._health.outage(self._context.entry(key))
         if outage is not None and (outage.confirmed or self.options.on_down == "load"):
             self._report_bypass(outage.error)
             return outage.rejection()
-        if self._owed.covers(key):
+        if self._owes(key):
             return Unavailable(
                 f"{key!r} is not read until its failed invalidation has been applied"
             )

@@ -486,7 +486,7 @@ class Reads(CacheBase[T]):
         name = cache_key(key)
         result = self._near_result(name, read)
         if result is None:
-            reservation, owed = self._local.reserve(name, read), self._owed.covers(name)
+            reservation, owed = self._local.reserve(name, read), self._owes(name)
             found = await lookup(self._io, self._context, name, read)
             if not owed:
                 self._remember(found, reservation)

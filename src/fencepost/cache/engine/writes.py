@@ -122,13 +122,11 @@ class Writes(CacheBase[T]):
     async def _touch(self, key: Key, read: ReadOptions) -> bool:
         name = cache_key(key)
         rule = self._outage_rule
-        ttl = read.ttl or self.options.ttl
-        deadline_ms = math.ceil((clock() + ttl) * 1000)
+        deadline_ms = math.ceil((clock() + (read.ttl or self.options.ttl)) * 1000)
 
         def owe(error: FencepostError) -> None:
             if self.options.retry_invalidations:
-                # Merging keeps the latest deadline, which must not replace that of a shorter TTL.
-                self._health.owe(self._owed, {("touch", name, ttl): deadline_ms}, error)
+                self._health.owe(self._owed, {("touch", name): -deadline_ms}, error, share=0.5)
 
         try:
             with rule.waiting(), self._health.if_interrupted(owe):
@@ -309,6 +307,7 @@ class Writes(CacheBase[T]):
         ctx = self._context
         by_revision: dict[int | None, list[str]] = {}
         tags = []
+        lifetimes: dict[str, float] = {}
         with IndependentSteps() as steps:
             for entry, revision in entries.items():
                 if isinstance(entry, str):
@@ -316,14 +315,16 @@ class Writes(CacheBase[T]):
                 elif entry[0] == "tag":
                     tags.append(entry[1])
                 elif entry[0] == "touch" and revision is not None:
-                    with steps.step():
-                        await write.limit_life(io, ctx, entry[1], revision / 1000 - clock())
+                    lifetimes[entry[1]] = -revision / 1000 - clock()
                 else:
                     with steps.step():
                         await clear(io, ctx, match=entry[1], prefix=entry[2])
             for revision, keys in by_revision.items():
                 with steps.step():  # A retried soft invalidation is a hard one.
                     await write.invalidate(io, ctx, keys, hard=True, revision=revision)
+            if lifetimes:
+                with steps.step():
+                    await write.limit_lifetimes(io, ctx, lifetimes)
             if tags:
                 with steps.step():
                     await write.invalidate_tags(io, ctx, tuple(tags))

@@ -146,21 +146,29 @@ async def touch(io: Port, ctx: CacheContext, key: str, ttl: float | None) -> boo
     return isinstance(reply, Touched)
 
 
-async def limit_life(io: Port, ctx: CacheContext, key: str, seconds: float) -> None:
-    """Let an entry stay fresh for at most ``seconds``. One that ends sooner is left alone."""
-    [raw] = await io.run(commands.read("MGET", ctx.entry(key)))  # Another type reads as missing.
-    try:
-        stored = decode_metadata(raw or b"")
-    except Unreadable:
-        return
+async def limit_lifetimes(io: Port, ctx: CacheContext, lifetimes: Mapping[str, float]) -> None:
+    """Let each entry stay fresh for at most its seconds. One that ends sooner is left alone."""
     now = io.server_ms()
-    fresh_until = int(now + seconds * 1000)
-    if stored.fresh_until <= fresh_until or stored.fresh_until == UNSAVED:
-        return
-    keys = ctx.keys(key)
-    ttl_ms = max(int(fresh_until + stored.header.stale_ms - now), 1)
-    arguments = (stored.token, f"{fresh_until:013d}", ttl_ms)
-    await io.run(ctx.scripts.touch((keys.entry, keys.intents), arguments))
+    # Unlike GET, MGET reads a key of another type as missing.
+    replies = await io.all([commands.read("MGET", ctx.entry(key)) for key in lifetimes])
+    calls: list[Call[Any]] = []
+    for (key, seconds), [raw] in zip(lifetimes.items(), replies, strict=True):
+        try:
+            stored = decode_metadata(raw or b"")
+        except Unreadable:
+            continue
+        fresh_until = int(now + seconds * 1000)
+        if stored.fresh_until <= fresh_until or stored.fresh_until == UNSAVED:
+            continue
+        keys = ctx.keys(key)
+        ttl_ms = int(seconds * 1000) + stored.header.stale_ms
+        if ttl_ms > 0:
+            arguments = (stored.token, f"{fresh_until:013d}", ttl_ms)
+            calls.append(ctx.scripts.touch((keys.entry, keys.intents), arguments))
+        else:
+            calls.append(invalidation(io, ctx, keys))
+    if calls:
+        await io.all(calls)
 
 
 async def invalidate(
