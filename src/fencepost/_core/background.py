@@ -149,6 +149,11 @@ class BackgroundThread(_Background[float | None]):
         forks.notice()
         return self._thread is not None
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller runs in this thread."""
+        return self._thread is threading.current_thread()
+
     def start(self, delay: float = 0.0, *, needed: bool = False) -> None:
         """Start the thread, or wake it if it is running. Does nothing after ``close()``.
 

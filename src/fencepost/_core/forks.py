@@ -41,7 +41,7 @@ def pid() -> int:
 def notice() -> None:
     """Reset the inherited state if this process was forked without Python's hooks."""
     if (current := os.getpid()) == _pid:
-        if _postponed and not uwsgi.is_loader():
+        if _postponed and not uwsgi.is_loading():
             _run_postponed()
         return
     # Other threads wait here until the reset is complete. A callback's own call returns at once.
@@ -72,7 +72,7 @@ def after_fork(callback: _Callback) -> None:
 
 
 def postpone(start: _Callback) -> None:
-    """Call ``start`` if this process, uWSGI's loader, later serves requests itself."""
+    """Call ``start`` if this process, uWSGI's loader, uses fencepost again after the import."""
     _postponed[start] = None
 
 

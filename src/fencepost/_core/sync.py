@@ -53,7 +53,7 @@ class Thread:
     def cancel(self) -> None:
         """Raise ``Cancelled`` in the protocol at its next request or in its current sleep."""
         self.stopped.set()
-        if uwsgi.is_loading():
+        if uwsgi.is_loading() and self._thread is not threading.current_thread():
             self._thread.join(_END_BEFORE_FORK)
 
     def join(self) -> Any:

@@ -22,8 +22,15 @@ def is_loader() -> bool:
 
 
 def is_loading() -> bool:
-    """Return whether this is the loader's main thread, and not one that the application started."""
-    return is_loader() and threading.current_thread() is threading.main_thread()
+    """Return whether the loader is still importing. Its main thread runs no Python code afterwards."""
+    return is_loader() and threading.main_thread().ident in sys._current_frames()  # noqa: SLF001
+
+
+def python() -> str:
+    """Return the path of the interpreter. Under uWSGI, ``sys.executable`` may name the server."""
+    if "uwsgi" in sys.modules and "python" not in os.path.basename(sys.executable):
+        return os.path.join(sys.prefix, "bin", f"python3.{sys.version_info.minor}")
+    return sys.executable
 
 
 def lacks_threads() -> bool:

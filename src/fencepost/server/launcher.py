@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
+from fencepost._core import uwsgi
 from fencepost.errors import Refused, Unavailable
 from fencepost.server import installation
 from fencepost.server.binary import find_binary, require_supported_platform
@@ -222,7 +223,7 @@ def _launch(binary: Path, data: Path, start_lock: int) -> None:
     os.close(status_writer)
     try:
         try:
-            command = [sys.executable, "-I", "-S", supervisor.__file__, str(binary), str(path)]
+            command = [uwsgi.python(), "-I", "-S", supervisor.__file__, str(binary), str(path)]
             # This returns immediately, because the supervisor forks into the background.
             subprocess.run(  # noqa: S603 - our interpreter, our file
                 [*command, *map(str, inherited), fsync],

@@ -387,7 +387,7 @@ class Workers:
             thread.join(timeout)
 
     def _run_next(self) -> float | None:
-        lingers = not (self._closed or uwsgi.is_loader())
+        lingers = not (self._closed or uwsgi.is_loading())
         try:
             function = self._queue.get(block=lingers, timeout=_IDLE_TIMEOUT)
         except Empty:

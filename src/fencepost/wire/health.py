@@ -44,6 +44,7 @@ _PROBES: Final = Backoff(0.05, 0.25)
 _QUIET_ROUNDS: Final = 10  # About two seconds, in which a server can start without a warning.
 _CLOSE_WAIT: Final = 0.2  # A probe of an unresponsive server ends later, by its own timeout.
 _CLOSE_PAUSE: Final = 0.05
+_INLINE_REST: Final = 4  # Probes of a silent server may take a fifth of a caller's time.
 _MAX_GRACE: Final = 10.0
 _OpenTransport = Callable[[Endpoint, WireOptions, Hook, None, Peers], Transport]
 
@@ -111,6 +112,7 @@ class Health(forks.PerProcess):
         self._lock = threading.RLock()
         self.failing = False
         self._rounds = 0
+        self._inline_step_due = 0.0
         self.outages.clear()  # The transports hold this dict.
         self._owed: set[Owed] = set()
         self._watchers: set[Callable[[bool, str], None]] = set()
@@ -124,7 +126,22 @@ class Health(forks.PerProcess):
 
     def outage(self, key: str) -> Outage | None:
         """Return the outage of the server that stores ``key``, if it is down."""
+        if self.failing:
+            self.catch_up()
         return self.outages.get(self._server_of(key)) if self.outages else None
+
+    def catch_up(self) -> None:
+        """Update the record where no thread does: after a fork, and while uWSGI is importing."""
+        forks.notice()
+        started = monotonic()
+        if not uwsgi.is_loading() or self._thread.running or started < self._inline_step_due:
+            return
+        self._inline_step_due = math.inf
+        try:
+            self._step()
+        finally:
+            now = monotonic()
+            self._inline_step_due = now + max(_CLOSE_PAUSE, _INLINE_REST * (now - started))
 
     def watch(self, watcher: Callable[[bool, str], None]) -> None:
         """If a server is down, call ``watcher(True, reason)`` now, and with False when none is.
@@ -177,9 +194,7 @@ class Health(forks.PerProcess):
             self.failing = True
             self._owed.add(owed)
             _owing.add(self)
-        if new and uwsgi.is_loading():
-            owed.log_loss(f"uWSGI's workers do not retry it unless lazy-apps is set: {error}")
-        elif new:
+        if new:
             owed.log.warning("%s: an invalidation failed; retrying: %s", owed.subject, error)
         if new or not self._thread.running:
             self._start()  # If that fails, reads of these keys stay blocked until the next attempt.
@@ -229,7 +244,8 @@ class Health(forks.PerProcess):
 
     def _start(self) -> bool:
         try:
-            self._thread.start()
+            # uWSGI's master keeps what it owes, unless its thread could only block new workers.
+            self._thread.start(needed=bool(self._owed) and not uwsgi.lacks_threads())
         except RuntimeError as error:  # The process cannot start another thread.
             self._log.failed(error)
             return False

@@ -9,6 +9,7 @@ import json
 import os
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import sqlalchemy as sa
 
@@ -42,7 +43,8 @@ async def read_async():
 
 
 asyncio.run(read_async())
-likes.check()
+with ThreadPoolExecutor(1) as thread:
+    thread.submit(likes.check).result()
 likes.status(1)
 welcome.send()
 near.get("banner", lambda: "old")

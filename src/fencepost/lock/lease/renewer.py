@@ -147,7 +147,7 @@ class LeaseRenewer:
 
     def _end_before_fork(self) -> None:
         """Leave no idle thread in a process that uWSGI is about to fork."""
-        if self._held or not uwsgi.is_loading():
+        if self._held or not uwsgi.is_loading() or self._thread.is_current:
             return
         self.settle(self._timeout)
         self._thread.stop(self._timeout)
