@@ -38,6 +38,7 @@ from fencepost.journal.flusher import FlushPlan, FlushStats, drain_all, log_unfl
 from fencepost.journal.loss import LossLog
 from fencepost.journal.policy import FailurePolicy
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_now
+from fencepost.journal.rescue import Role
 from fencepost.journal.stalls import read_failure, score_of
 from fencepost.sql.owner import owner_of
 from fencepost.wire.retry import with_fallback
@@ -120,7 +121,7 @@ class WriteBehindBase(ABC, Generic[T]):
         self._flush_stats = FlushStats(SaveReport())
         self._backpressure = Backpressure(options, shards, "the source")
         plan = FlushPlan(self._shards, self._flush, self._flush_stats, self._backpressure)
-        self._flushers = Flushers(client, plan, self._owner)
+        self._flushers = Flushers(client, plan, self._owner, Role())
         self._loss_log = LossLog()
         self._writes = 0
         self.name = cache.name

@@ -3,6 +3,8 @@
 A *dedicated* flusher runs during the application's ``with`` block. An *automatic* one starts when the
 process uses the journal. It ends with a last flush when its client closes, its event loop ends or its
 process exits. Both run the same loop, and ``standby.py`` decides which of them works.
+
+Until its process writes, an automatic flusher only rescues abandoned changes, and makes no last flush.
 """
 
 from __future__ import annotations
@@ -25,7 +27,8 @@ from fencepost._core.sync import Thread
 from fencepost.journal.flusher import Flusher, FlushPlan, log_unflushed
 from fencepost.journal.owner import Owner
 from fencepost.journal.presence import JournalClient
-from fencepost.journal.standby import Rank, Wakeups
+from fencepost.journal.rescue import Role
+from fencepost.journal.standby import Rank, Wakeups, Writers
 from fencepost.wire.sharing import can_wait
 
 Work = Callable[[Callable[[], bool]], Coroutine[Any, Any, None]]
@@ -82,16 +85,24 @@ class Flushers(PerProcess):
 
     Attributes:
         automatic: Whether ``ensure`` starts a flusher.
-        changed: Whether there is a reason for a last flush: a write, or a new process.
+        role: Whether this process is a writer.
+        changed: Whether it has written since its last flusher ended.
         companions: Other work that follows the flushers.
         is_abandoned: Returns whether the application has dropped the journal object.
     """
 
     def __init__(
-        self, client: JournalClient, plan: FlushPlan, owner: Owner, *, automatic: bool = False
+        self,
+        client: JournalClient,
+        plan: FlushPlan,
+        owner: Owner,
+        role: Role,
+        *,
+        automatic: bool = False,
     ) -> None:
         self.client = client
         self.plan = plan
+        self.role = role
         self.automatic = automatic
         self.companions: list[Companion] = []
         self.is_abandoned: Callable[[], bool] = lambda: False
@@ -100,7 +111,7 @@ class Flushers(PerProcess):
         super().__init__()
 
     def _init_process_state(self) -> None:
-        self.changed = True
+        self.changed = False
         self._lock = threading.Lock()
         self._running: dict[Flusher, Rank] = {}
         self._current: _Automatic | None = None
@@ -114,6 +125,8 @@ class Flushers(PerProcess):
         """Start an automatic flusher, unless this object has one. A writer passes ``changed``."""
         if changed:
             self.changed = True
+            if not self.role.is_writer:
+                self._become_writer()
         current = self._current
         if not self.automatic or (current is not None and current.is_running()):
             return
@@ -128,9 +141,16 @@ class Flushers(PerProcess):
                 # The flusher outlives this request, so it must not inherit its context variables.
                 self._current = contextvars.Context().run(_Automatic, self)
 
+    def _become_writer(self) -> None:
+        with self._lock:  # Another thread may be starting a reader's flusher.
+            self.role.is_writer = True
+            if self._current is not None:
+                self._current.flusher.promote()
+
     @contextlib.contextmanager
     def dedicated_thread(self) -> Iterator[None]:
         """Run a flusher in a thread during the block."""
+        self._become_writer()
         flusher = self.create(Rank.DEDICATED)
         try:
             with (
@@ -140,11 +160,13 @@ class Flushers(PerProcess):
                 self.started(flusher, Rank.DEDICATED)
                 yield
         finally:
+            flusher.writers.leave()
             run_sync(self.finish(flusher))
 
     @contextlib.asynccontextmanager
     async def dedicated_task(self) -> AsyncIterator[None]:
         """Run a flusher in a task during the block."""
+        self._become_writer()
         flusher = self.create(Rank.DEDICATED)
         try:
             with self._owner.presence.flushing():
@@ -152,6 +174,7 @@ class Flushers(PerProcess):
                     self.started(flusher, Rank.DEDICATED)
                     yield
         finally:
+            flusher.writers.leave()
             await self.finish(flusher)
 
     def create(self, rank: Rank) -> Flusher:
@@ -159,7 +182,7 @@ class Flushers(PerProcess):
         io = self.client.port
         loop = asyncio.get_running_loop() if isinstance(io, AsyncPort) else None
         wakeups = Wakeups(self.client, self.plan.shards[0].keys.due, loop)
-        return Flusher(io, self.plan, rank, wakeups)
+        return Flusher(io, self.plan, rank, wakeups, Writers(self.client, self.plan.shards))
 
     def started(self, flusher: Flusher, rank: Rank) -> None:
         """Count a flusher as running, and start the companions."""
@@ -183,7 +206,7 @@ class _Automatic:
 
     def __init__(self, flushers: Flushers) -> None:
         self.flushers = flushers
-        self.flusher = flushers.create(Rank.AUTOMATIC)
+        self.flusher = flushers.create(Rank.AUTOMATIC if flushers.role.is_writer else Rank.READER)
         self.task: asyncio.Task[None] | None = None
         self._done = threading.Event()
         for other in list(_automatic):
@@ -240,6 +263,7 @@ class _Automatic:
 
     def _end(self, _task: object = None) -> None:
         self.flusher.wakeups.stop()
+        self.flusher.writers.leave()
         _automatic.discard(self)
         self._done.set()
 

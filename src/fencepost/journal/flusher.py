@@ -34,8 +34,9 @@ from fencepost.journal.protocol import (
     read_dirty,
     read_due,
 )
+from fencepost.journal.rescue import Rescue
 from fencepost.journal.stalls import record_stall
-from fencepost.journal.standby import Rank, Standby, State, Wakeups
+from fencepost.journal.standby import Leader, Rank, Standby, State, Wakeups, Writers
 
 R = TypeVar("R")
 FlushTogether = Callable[[Mapping[int, Sequence[str]]], Awaitable[Mapping[int, Any]]]
@@ -43,6 +44,7 @@ FlushTogether = Callable[[Mapping[int, Sequence[str]]], Awaitable[Mapping[int, A
 _BACKOFF: Final = Backoff(0.1, 5.0)
 _PROGRESS_INTERVAL: Final = 5.0
 _PASS_INTERVAL: Final = 0.25  # The longest time between passes while changes are pending.
+_READER_INTERVAL: Final = 0.5  # It is shorter than the silence after which a leader is replaced.
 MAX_LAG = 1.0
 """The seconds for which a change may be overdue before the other flushers join the leader."""
 _PERIODIC_LINGER: Final = 7.0  # The idle seconds after which periodic tasks pause.
@@ -118,13 +120,17 @@ class FlushPlan:
 class Flusher:
     """One flush loop. Failures are logged and retried."""
 
-    def __init__(self, io: Port, plan: FlushPlan, rank: Rank, wakeups: Wakeups) -> None:
+    def __init__(
+        self, io: Port, plan: FlushPlan, rank: Rank, wakeups: Wakeups, writers: Writers
+    ) -> None:
         first = plan.shards[0]
         pending = PendingCheck(plan.shards, plan.request_keys)
         self.wakeups = wakeups
+        self.writers = writers
         self._io = io
         self._plan = plan
         self._standby = Standby(io, plan.shards, rank, wakeups, pending)
+        self._rescue = Rescue(io, plan.shards, writers.exist)
         self._timers = [_Timer(io, first, task) for task in plan.periodic]
         self._log = FailureLog(f"{first.feature} {first.name!r}: flush", logger_of(first))
         self._failed_passes = 0
@@ -135,7 +141,17 @@ class Flusher:
     @property
     def leads(self) -> bool:
         """Whether this is the flusher that does the work."""
-        return self._standby.leads
+        return self._standby.leads and not self._is_reader
+
+    @property
+    def _is_reader(self) -> bool:
+        return self._standby.rank is Rank.READER
+
+    def promote(self) -> None:
+        """Turn a reader's flusher into a writer's. Any thread may call this."""
+        if self._is_reader:
+            self._standby.rank = Rank.AUTOMATIC
+            self.wakeups.interrupt()
 
     async def run(self, cancelled: Callable[[], bool]) -> None:
         """Flush, stand by or sleep, until ``cancelled()`` or ``wakeups.stop()``."""
@@ -146,24 +162,32 @@ class Flusher:
         state = await self._current_state()
         stood_by = False
         while not stopped():
+            self.wakeups.interrupted = False
+            if not self._is_reader:
+                self.writers.join()
             leader = await self._standby.report(state)
             if leader is not None and leader.state != State.BEHIND:
+                self._rescue.stand_by()
                 self._plan.stats.passes += 1
                 if leader.state == state == State.IDLE:
                     self._plan.pressure.note_empty(self._io.now())
                 state = await self._standby.watch(leader)
                 stood_by = True
                 continue
-            if state is not State.IDLE:
+            if state is State.IDLE:
+                self._rescue.stand_by()
+                if not stood_by:  # A flusher that takes over has yet to check for changes.
+                    await self._rest()
+            elif self._is_reader:
+                await self._work_as_reader(leader, stopped)
+            else:
                 await self._work(stopped)
-            elif not stood_by:  # A flusher that takes over has yet to check for changes.
-                await self._rest()
             stood_by = False
             state = await self._current_state()
 
     async def resign(self) -> None:
         """Let another flusher take the lead at once."""
-        if self.leads:
+        if self._standby.leads:
             await self._standby.report(State.RESIGNED)
 
     async def flush_last(self, within: float) -> int:
@@ -206,7 +230,7 @@ class Flusher:
 
     async def _rest(self) -> None:
         idle_for = self._io.now() - self._worked_at
-        if idle_for < _PERIODIC_LINGER:
+        if idle_for < _PERIODIC_LINGER and not self._is_reader:
             await self._run_timers()
         self._plan.stats.passes += 1
         await self._standby.wait_for_work(idle_for)
@@ -241,6 +265,48 @@ class Flusher:
                 self._log.succeeded()
                 self._log_progress()
         await self.wakeups.sleep(max(wait, 0.002))
+
+    async def _work_as_reader(self, leader: Leader | None, stopped: Callable[[], bool]) -> None:
+        """Do the work that no writer's flusher does, and sleep until the next look at it."""
+        rescue = self._rescue
+        writer_leads = leader is not None and leader.rank != Rank.READER
+        try:
+            if not writer_leads and await rescue.is_unattended():
+                await self._run_timers()
+            until = await rescue.abandoned_until(writer_leads)
+            if until is not None:
+                await self._save_abandoned(until, stopped)
+        except Exception as error:
+            self._on_error(error)
+            rescue.failed()
+        self._plan.stats.passes += 1
+        self._worked_at = self._io.now()
+        await self.wakeups.sleep(_READER_INTERVAL)
+
+    async def _save_abandoned(self, until: float, stopped: Callable[[], bool]) -> None:
+        """Save the changes up to a server time, unless a writer's flusher starts meanwhile."""
+        had_writers = await self.writers.exist()
+        shards = [*self._plan.shards]
+        while shards and not stopped() and self._is_reader:
+            shard = shards.pop(0)
+            try:
+                items = await self._rescue.items(shard, until)
+                if not items:
+                    continue
+                if not had_writers and await self.writers.exist():
+                    return
+                report = await self._plan.flush(shard.shard_id.shard, items)
+            except Exception as error:  # A failing shard must not stop the others.
+                self._on_error(error)
+                self._rescue.failed()
+                await _share_failure(self._io, shard, error)
+                continue
+            if report.stuck:
+                self._rescue.failed()
+            else:
+                self._log.succeeded()
+            if report.entries > report.stuck:
+                shards.append(shard)
 
     def _on_error(self, error: Exception) -> None:
         _count_failure(self._plan.stats, error)

@@ -203,15 +203,7 @@ class Presence:
 
     async def notify(self, io: Port, channel: str, message: str = BROADCAST) -> bool:
         """Ask the subscribers of ``channel`` to renew their leases. Return whether there are any."""
-        calls = [
-            Call("publish", ("PUBLISH", channel, message), int, (key,), resend=True)
-            for key in one_key_per_primary(self._client.endpoint)
-        ]
-        try:
-            subscribers = await io.all(calls)
-        except (Denied, ServerError):  # Without pub/sub, only pending changes are protected.
-            return False
-        return any(subscribers)
+        return await publish(io, self._client.endpoint, channel, message)
 
     async def in_use(self, io: Port, channel: str) -> bool:
         """Return whether another process, or a flusher in this one, has joined ``channel``."""
@@ -228,6 +220,19 @@ class Presence:
             for presence in idle:
                 presence._subscribe(channel)  # noqa: SLF001
         return True
+
+
+async def publish(io: Port, endpoint: Endpoint, channel: str, message: str) -> bool:
+    """Return whether a message has reached a subscriber. Without pub/sub, there seem to be none."""
+    calls = [
+        Call("publish", ("PUBLISH", channel, message), int, (key,), resend=True)
+        for key in one_key_per_primary(endpoint)
+    ]
+    try:
+        subscribers = await io.all(calls)
+    except (Denied, ServerError):
+        return False
+    return any(subscribers)
 
 
 def _renewal_request(reference: weakref.ref[Presence]) -> Callable[[], None]:

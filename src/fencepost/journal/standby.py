@@ -5,6 +5,9 @@ over if the reports stop, and they flush too while the leader is behind. While n
 of them sleep until a writer's script publishes a message. The leader also polls, because a message can
 be lost and writers of releases before 0.8 send none.
 
+The flusher of a process that has only read holds the key only until any other flusher wants it. It
+polls meanwhile, but it saves only what ``rescue.py`` allows.
+
 This only saves work. Fencing tokens keep the data safe, however many flushers take themselves for the
 leader. A flusher that cannot reach the key therefore flushes.
 """
@@ -23,7 +26,7 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost._core.script import Script, load_script
 from fencepost.errors import ClientClosed, FencepostError
-from fencepost.journal.presence import JournalClient
+from fencepost.journal.presence import JournalClient, publish
 from fencepost.journal.protocol import PendingCheck, Shard
 from fencepost.wire.push.subscriber import Subscriber
 
@@ -48,6 +51,7 @@ class State(StrEnum):
 class Rank(IntEnum):
     """A flusher takes the lead from one of a lower rank."""
 
+    READER = -1
     AUTOMATIC = 0
     DEDICATED = 1
 
@@ -83,7 +87,7 @@ async def has_leader(io: Port, shards: Sequence[Shard]) -> bool:
 
 
 class Wakeups:
-    """The sleep of one flusher. Any thread may call ``notify`` and ``stop``.
+    """The sleep of one flusher. Any thread may call ``notify``, ``interrupt`` and ``stop``.
 
     Args:
         client: Its one pub/sub connection receives the messages.
@@ -93,6 +97,7 @@ class Wakeups:
     Attributes:
         subscribed: Whether the server has confirmed the subscription.
         stopped: Whether the flusher must end.
+        interrupted: Whether sleeps end at once, until the flusher clears this.
     """
 
     def __init__(
@@ -100,6 +105,7 @@ class Wakeups:
     ) -> None:
         self.subscribed = False
         self.stopped = False
+        self.interrupted = False
         self._client = client
         self._channel = channel
         self._loop = loop
@@ -114,6 +120,11 @@ class Wakeups:
         if self._waiting:
             self._set_event()
 
+    def interrupt(self) -> None:
+        """Make the flusher report again now."""
+        self.interrupted = True
+        self._set_event()
+
     def stop(self) -> None:
         """End every sleep from now on."""
         self.stopped = True
@@ -127,7 +138,7 @@ class Wakeups:
         """Sleep regardless of notifications."""
         event = self._event
         event.clear()  # The flags are read after this, so no wake-up is lost.
-        if self.stopped or (self._waiting and self._notified):
+        if self.stopped or self.interrupted or (self._waiting and self._notified):
             return
         if isinstance(event, threading.Event):
             event.wait(seconds)
@@ -169,35 +180,66 @@ class Wakeups:
                 self._loop.call_soon_threadsafe(self._event.set)
 
 
+class Writers:
+    """The channel on which the writers' flushers show that they run, however slow their flush is."""
+
+    def __init__(self, client: JournalClient, shards: Sequence[Shard]) -> None:
+        self._client = client
+        self._channel = _leader_key(shards)
+        self._name = f"writer:{id(self)}"
+        self._subscriber: Subscriber | None = None
+
+    def join(self) -> None:
+        """Count as a writer's flusher, until ``leave`` or the end of the process."""
+        with contextlib.suppress(ClientClosed, RuntimeError):  # No thread may be available.
+            subscriber = self._client.subscriber
+            if subscriber is not self._subscriber:  # A client that reopens has a new one.
+                self._subscriber = subscriber
+                subscriber.add(self._channel, self._name, lambda: None, lambda: None)
+
+    def leave(self) -> None:
+        """Stop counting."""
+        if self._subscriber is not None:
+            self._subscriber.remove(self._channel, self._name)
+
+    async def exist(self) -> bool:
+        """Return whether any has joined. Those of release 0.8.0 and earlier never do."""
+        try:
+            return await publish(self._client.port, self._client.endpoint, self._channel, "")
+        except FencepostError:  # A cluster node that is down must not prevent a rescue.
+            return False
+
+
 class Standby:
     """One flusher's part in the division of work.
 
     Attributes:
+        rank: The rank of its next report.
         leads: Whether its last report made it the leader.
     """
 
     def __init__(
         self, io: Port, shards: Sequence[Shard], rank: Rank, wakeups: Wakeups, pending: PendingCheck
     ) -> None:
+        self.rank = rank
         self.leads = False
         self.wakeups = wakeups
         self._io = io
         self._keys = (_leader_key(shards), shards[0].keys.due)
-        self._rank = rank
         self._pending = pending
         self._token = io.token()
-        self._state = State.IDLE
+        self._reported = (rank, State.IDLE)
         self._next_report = -math.inf
 
     async def report(self, state: State) -> Leader | None:
         """Try to lead with this state. Return the leader if that is another flusher."""
         io = self._io
-        if self.leads and state is self._state and io.now() < self._next_report:
+        if self.leads and (self.rank, state) == self._reported and io.now() < self._next_report:
             return None
-        self._state = state
+        self._reported = (self.rank, state)
         self._next_report = io.now() + (_LEASE / 3 if state is State.IDLE else _REPORT_INTERVAL)
         limits = (int(_LEASE * 1000), int(SILENCE * 1000))
-        call = LEAD(self._keys, (self._token, int(self._rank), state.value, *limits))
+        call = LEAD(self._keys, (self._token, int(self.rank), state.value, *limits))
         call.fallback = True
         try:
             leader = await io.run(call)

@@ -29,7 +29,7 @@ from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.budget import MemoryBudget
 from fencepost.likes.protocol.layout import read_buckets, read_heads
-from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
+from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemUnsaved, load_many
 from fencepost.likes.protocol.load_buckets import load_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows
 from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard, shard_of
@@ -51,6 +51,7 @@ _MAX_QUEUED: Final = 10_000  # A later miss asks again.
 _LIKERS_PER_BATCH: Final = 20_000
 _MIN_GROWTH: Final = 1.25  # An outgrown item that stays without room is tried again at this factor.
 _FULL_BATCH: Final = 50
+_FLUSH_WAIT: Final = 0.5  # By default, a writer's flusher has saved a change by then.
 _MAX_DELAYS: Final = 4
 _NEARLY_FULL: Final = 0.95  # Of the budget. From here on, swept items make room.
 BATCH_DELAY = 0.05
@@ -187,6 +188,8 @@ class Loader(PerProcess):
                         io, missing, take_over=True, quiet=is_bulk
                     )
                     loaded += done
+                    if missing and not self._shards[0].loads_flush:
+                        await io.sleep(_FLUSH_WAIT)
                 for item in batch:
                     del left[item]
         return loaded
@@ -228,7 +231,7 @@ class Loader(PerProcess):
                 raise load.reply
             if not isinstance(load.reply, s.Filled | s.Watching):
                 again.append(item)
-        await self._load_counts(io, dirty)  # This flushes them.
+        await self._load_counts(io, dirty)  # This flushes them, if the process is a writer.
         return done, again
 
     async def _reserve(self, io: Port, sizes: Mapping[str, int]) -> list[str]:
@@ -248,7 +251,7 @@ class Loader(PerProcess):
     async def _load_counts(self, io: Port, items: Sequence[str]) -> None:
         requests = [await self._request(io, item) for item in items]
         for error in await load_many(io, requests, wait=False) if requests else ():
-            if error is not None and not isinstance(error, UnknownItem):
+            if error is not None and not isinstance(error, UnknownItem | ItemUnsaved):
                 raise error
 
     async def _incomplete(self, io: Port, items: Sequence[str]) -> list[str]:

@@ -2,7 +2,8 @@
 
 An uncached item is read from SQL only after its pending changes are flushed. That flush can fail, or wait for a lock
 that the reader's own transaction holds. The reader then applies the journal to a snapshot of SQL, so
-its answer still includes every acknowledged change.
+its answer still includes every acknowledged change. A process that has only read does so instead of
+the flush.
 
 With ``on_down="load"``, a reader that cannot use Redis, for any reason, uses the snapshot alone.
 """
@@ -34,7 +35,7 @@ from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import WouldBlock
 from fencepost.likes.protocol.cached import Item
-from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked
+from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked, ItemUnsaved
 from fencepost.likes.protocol.rows import RowQuery
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import read_version
@@ -52,6 +53,7 @@ Pending = Mapping[tuple[str, str], bool]
 log = logging.getLogger("fencepost.likes")
 _MAX_PENDING: Final = 2_000  # Every reader repeats the query, so it must stay cheap.
 _LOCK_WAIT = 5.0  # With more pending changes, a reader waits for a lock as long as a flush would.
+_FLUSHER_WAIT = 2.0  # After that, a read that has no other way to answer flushes its items.
 _LOCK_POLL: Final = 0.1
 REFUSAL_PAUSE = 5.0  # The checks that refuse a server take several statements, and can wait.
 FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded, ServerError, Refused)
@@ -114,6 +116,7 @@ class ReadFallback:
         self, io: Port, items: list[Item], user: str | None, read: Read, error: Exception
     ) -> PageStatuses | None:
         """Return statuses that include the pending changes, or None if their server is down."""
+        flush_at = io.now() + _FLUSHER_WAIT
         deadline = io.now() + _LOCK_WAIT
         keys = [item.key for item in items]
         while not _hides_journal(error):
@@ -133,10 +136,12 @@ class ReadFallback:
                     return await self._from_sql(keys, user, pending)
             if self._loads and _is_rejection(error):
                 break
-            if not isinstance(error, ItemLocked) or io.now() >= deadline:
+            if not isinstance(error, ItemLocked | ItemUnsaved) or io.now() >= deadline:
                 raise error
             await io.sleep(_LOCK_POLL)
             try:
+                if isinstance(error, ItemUnsaved) and io.now() >= flush_at:
+                    await self._source.flush_uncached(items)
                 return (await read(items))[0]
             except FAILURES as failure:
                 error = failure

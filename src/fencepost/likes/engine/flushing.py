@@ -54,7 +54,9 @@ class Flushing:
         self._waits = waits
         self._io = waits.io
         automatic = bool(options.auto_flush) and allows_background_work(shards.store)
-        self.flushers = Flushers(client, self._plan(), shards.owner, automatic=automatic)
+        self.flushers = Flushers(
+            client, self._plan(), shards.owner, shards.role, automatic=automatic
+        )
         self.pressure.attended = automatic
 
     def count(self, report: FlushReport) -> None:

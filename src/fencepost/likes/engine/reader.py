@@ -16,6 +16,7 @@ from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import Waits
 from fencepost.likes.protocol.cached import CacheReader
+from fencepost.likes.protocol.load import ItemUnsaved
 from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.state import LikeStatus
 
@@ -79,9 +80,10 @@ class Reader:
         if error is None:
             try:
                 statuses, is_hit = await self._pages.read(io, located, user_key, charge)
-                self._flushing.flushers.ensure()  # A killed process may have left changes.
             except FAILURES as failure:
                 error = failure
+            if error is None or isinstance(error, ItemUnsaved):
+                self._flushing.flushers.ensure()  # A killed process may have left changes.
         if error is not None:
             read = partial(self._pages.read, io, user=user_key, charge=charge)
             statuses = await self._fallback.statuses(io, located, user_key, read, error)

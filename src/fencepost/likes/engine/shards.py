@@ -14,6 +14,7 @@ from fencepost._core.port import Port
 from fencepost.errors import Denied, FencepostError, Unavailable, UnknownItem
 from fencepost.journal.loss import LossLog
 from fencepost.journal.protocol import ShardEpoch, ShardId, open_now, read_record
+from fencepost.journal.rescue import Role
 from fencepost.likes.engine.waits import Waits
 from fencepost.likes.ledger import Ledger, report_lost
 from fencepost.likes.options import LikeOptions
@@ -36,6 +37,7 @@ class ShardSet:
         epochs: The last known epoch of each shard, or None if it must be opened.
         unopened: The numbers of the shards whose last attempt to open has not succeeded.
         owner: Keeps the journal with its server and its database.
+        role: Whether this process is a writer. Otherwise loads through ``all`` flush nothing.
         ledger: The latest changes that this process has acknowledged.
         counters: The totals of the shards' events.
     """
@@ -49,6 +51,7 @@ class ShardSet:
         self.store = store
         self.options = options
         self.counters = LikeCounters(client.hook)
+        self.role = Role()
         self.ledger = Ledger(count)
         self.epochs: list[ShardEpoch | None] = [None] * count
         self.unopened: set[int] = set()
@@ -71,6 +74,7 @@ class ShardSet:
             options=self.options,
             hook=Hook(self.counters.record),
             epochs=self.epochs,
+            role=self.role,
             masks=Masks(_MAX_MASKS),
             rejection_log=OnceAMinute(),
             stall_log=OnceAMinute(),

@@ -20,7 +20,7 @@ from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.waits import CallerLocks, Waits, WouldBlock
 from fencepost.likes.loader import Loader
 from fencepost.likes.protocol import misses
-from fencepost.likes.protocol.cached import CacheReader
+from fencepost.likes.protocol.cached import CacheReader, Item
 from fencepost.likes.protocol.load import load_for_callers, load_many
 from fencepost.likes.protocol.rows import RowQuery, Rows
 from fencepost.likes.protocol.shard import LoadRequest, LoadResult
@@ -39,7 +39,7 @@ class SqlReads:
 
     def __init__(self, shards: ShardSet, cache: CacheReader, waits: Waits) -> None:
         self.shards = [
-            replace(shard, shared_load=self._load_one, on_outgrown=self._reload)
+            replace(shard, shared_load=self._load_one, on_outgrown=self._reload, role=None)
             for shard in shards.all
         ]
         self.loader = Loader(shards.all)
@@ -83,6 +83,14 @@ class SqlReads:
             return self._load_alone(requests, caller)
         index = keys.shard_number(requests[0].item, len(self._load_groups))
         return self._waits.join_read(self._load_groups[index], requests)
+
+    async def flush_uncached(self, items: Sequence[Item]) -> None:
+        """Flush the items whose pending changes prevent a load, even if this process only reads."""
+        requests = []
+        for item in items:
+            shard = self.shards[item.shard]
+            requests.append(LoadRequest(shard, await shard.open(self._io), item.key, None))
+        await self.load(requests)
 
     def charge(self, counts: Mapping[str, int | None], shared_by: int) -> None:
         """Charge a caller's misses to their items, and start the loads that are due."""

@@ -43,6 +43,10 @@ class ItemLocked(Overloaded):
     """An item must be flushed before it is loaded, but another transaction holds a lock it needs."""
 
 
+class ItemUnsaved(Overloaded):
+    """An item must be flushed before it is loaded, and this process leaves that to the writers."""
+
+
 class ItemLoad(NamedTuple):
     """The requests for one item. They share one script call per step."""
 
@@ -241,6 +245,8 @@ async def _finish(
 
 async def _flush_dirty(io: Port, shard: Shard, items: Sequence[str]) -> dict[str, Exception]:
     """Flush uncached items, so that the next attempt can load them. Return the errors by item."""
+    if not shard.loads_flush:
+        return {item: ItemUnsaved(f"item {item!r} is waiting for a flusher") for item in items}
     if shard.hook.listener is not None:
         for item in items:
             shard.hook.listener(DirtyDrain(shard.name, item))

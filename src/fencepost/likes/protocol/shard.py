@@ -12,6 +12,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import UnknownItem
 from fencepost.journal.protocol import ShardEpoch, ShardId, ensure_open, open_shard
+from fencepost.journal.rescue import Role
 from fencepost.journal.scripts import Closed
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.scripts import SCRIPTS, Scripts
@@ -63,6 +64,7 @@ class Shard:
         shared_open: Opens the shard once for concurrent callers. If None, each caller opens it.
         on_outgrown: Receives an item whose cached likers have used up their room, and its count.
         waits_for_locks: Whether a flush waits for a locked row, instead of leaving its item out.
+        role: If given, a load flushes an item only once the process is a writer.
         extensions: The names of the store's optional members that may be used.
     """
 
@@ -84,6 +86,7 @@ class Shard:
     )
     on_outgrown: Callable[[str, int], None] = field(default=_ignore, compare=False, repr=False)
     waits_for_locks: bool = field(default=True, compare=False, repr=False)
+    role: Role | None = field(default=None, compare=False, repr=False)
     extensions: frozenset[str] = field(init=False, compare=False, repr=False)
     feature: str = field(default="likes", init=False, compare=False, repr=False)
     formats: tuple[str, ...] = field(default=(OLD_FORMAT, NEW_FORMAT), init=False, repr=False)
@@ -101,6 +104,11 @@ class Shard:
     def known(self) -> ShardEpoch | None:
         """The shard's last known epoch, or None if it must be opened."""
         return self.epochs[self.shard_id.shard]
+
+    @property
+    def loads_flush(self) -> bool:
+        """Whether a load may flush an uncached item that has pending changes."""
+        return self.role is None or self.role.is_writer
 
     def remember(self, opened: ShardEpoch | None) -> ShardEpoch | None:
         """Store an epoch, unless a concurrent call has stored a newer one. Return the stored one."""

@@ -1,0 +1,151 @@
+"""Decides when a process that has only read may save the changes of others.
+
+Such a *reader* can be a console or a report with older code, whose store lacks the site's hooks. It
+therefore leaves the changes to the writers' flushers for as long as those make progress.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+from fencepost._core import commands
+from fencepost._core.forks import PerProcess
+from fencepost._core.port import Port
+from fencepost.journal.protocol import Shard, max_items
+from fencepost.journal.stalls import score_of
+
+GRACE = 1.0
+"""The seconds without progress after which a reader saves, if no writer's flusher is running."""
+PATIENCE = 5.5
+"""The seconds that a reader gives a running flusher, both before and after it has tried the source.
+
+It exceeds a flusher's longest backoff, so that flusher is the first to save after an outage.
+"""
+_SHARE_OF_MAX_AGE: Final = 0.25
+
+
+class Role(PerProcess):
+    """Whether this process has changed a journal or run its dedicated flusher. A child has not."""
+
+    def _init_process_state(self) -> None:
+        self.is_writer = False
+
+
+class _Backlog(NamedTuple):
+    """One look at all shards. The times are the server's, in milliseconds.
+
+    Attributes:
+        at: The time of the look.
+        oldest: The time of the oldest pending change.
+        has_due: Whether an item is due, and so not claimed by a flusher.
+        fences: The last committed fencing token of each shard.
+    """
+
+    at: float
+    oldest: float
+    has_due: bool
+    fences: list[Any]
+
+
+class Rescue:
+    """Watches the backlog for a reader's flusher.
+
+    Args:
+        io: The port.
+        shards: All shards.
+        has_writers: Returns whether a writer's flusher is running. It may be frozen or failing.
+    """
+
+    def __init__(
+        self, io: Port, shards: Sequence[Shard], has_writers: Callable[[], Awaitable[bool]]
+    ) -> None:
+        self._io = io
+        self._shards = shards
+        self._has_writers = has_writers
+        self._options = shards[0].options
+        self._seen: _Backlog | None = None
+        self._progress_at = -math.inf
+        self._source_worked_at = math.inf
+        self._failed = False
+        self._busy_since = math.inf
+
+    def stand_by(self) -> None:
+        """Note that nothing is pending, or that another flusher takes care of it."""
+        self._busy_since = math.inf
+        self._failed = False
+
+    def failed(self) -> None:
+        """Note that this process could not save either, so the writers may not be at fault."""
+        self._failed = True
+        self._restart()
+
+    async def is_unattended(self) -> bool:
+        """Return whether no writer's flusher has responded to the work that this one has found."""
+        now = self._io.now()
+        self._busy_since = min(self._busy_since, now)
+        waited = now - self._busy_since
+        return waited >= GRACE and (waited >= self._patience or not await self._has_writers())
+
+    async def abandoned_until(self, writer_leads: bool) -> float | None:
+        """Return the server time up to which changes need a rescue, or None to keep waiting."""
+        io = self._io
+        backlog = await self._look()
+        is_attended = writer_leads or await self._has_writers()
+        if self._has_progressed(backlog, is_attended):
+            self._restart()
+        self._seen = backlog
+        overdue_ms = (self._options.flush_delay + GRACE) * 1000
+        # A change from the future means that the clock was set back.
+        if backlog.oldest == math.inf or abs(backlog.at - backlog.oldest) < overdue_ms:
+            return None
+        until = max(backlog.oldest, backlog.at - overdue_ms)
+        stalled_for = io.now() - self._progress_at
+        if backlog.has_due and not is_attended and not self._failed:
+            return until if stalled_for >= GRACE else None
+        if stalled_for >= self._patience and self._source_worked_at == math.inf:
+            first = self._shards[0]
+            await io.call(first.store.epoch, first.shard_id)
+            self._source_worked_at = io.now()
+        return until if io.now() - self._source_worked_at >= self._patience else None
+
+    async def items(self, shard: Shard, until: float) -> list[str]:
+        """Return a batch of the items that have been pending since ``until`` or earlier."""
+        words = (shard.keys.since, "-inf", f"{until:.0f}", "LIMIT", 0, max_items(shard))
+        items = await self._io.run(commands.read("ZRANGEBYSCORE", *words))
+        return [item.decode() for item in items]
+
+    @property
+    def _patience(self) -> float:
+        """The rescue must precede the age at which writes are rejected."""
+        return min(PATIENCE, _SHARE_OF_MAX_AGE * self._options.max_age_dirty)
+
+    def _restart(self) -> None:
+        self._progress_at = self._io.now()
+        self._source_worked_at = math.inf
+
+    def _has_progressed(self, backlog: _Backlog, is_attended: bool) -> bool:
+        seen = self._seen
+        if seen is None or seen.oldest != backlog.oldest:
+            return True
+        # Without a flusher, only callers that wait for SQL commit, and they save only their own items.
+        return is_attended and seen.fences != backlog.fences
+
+    async def _look(self) -> _Backlog:
+        calls = [commands.read("TIME")]
+        for shard in self._shards:
+            calls.append(commands.read("ZRANGE", shard.keys.since, 0, 0, "WITHSCORES"))
+            calls.append(commands.read("ZRANGE", shard.keys.due, 0, 0, "WITHSCORES"))
+            calls.append(commands.read("HGET", shard.keys.epoch_record, "c"))
+        for call in calls:
+            call.fallback = True
+        replies: list[Any] = await self._io.all(calls, return_exceptions=True)
+        # The shards on the other nodes of a cluster are still rescued while one is down.
+        clock, *found = [None if isinstance(reply, Exception) else reply for reply in replies]
+        at = int(clock[0]) * 1000 + int(clock[1]) / 1000 if clock else self._io.server_ms()
+        return _Backlog(at, _least(found[0::3]), _least(found[1::3]) <= at, found[2::3])
+
+
+def _least(firsts: Sequence[Any]) -> float:
+    return min((float(score_of(first)) for first in firsts if first), default=math.inf)
