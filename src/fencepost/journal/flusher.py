@@ -171,6 +171,8 @@ class Flusher:
                 self._plan.stats.passes += 1
                 if leader.state == state == State.IDLE:
                     self._plan.pressure.note_empty(self._io.now())
+                if state is not State.IDLE:
+                    self.wakeups.notify()  # The leader may have died before it reported this work.
                 state = await self._standby.watch(leader)
                 stood_by = True
                 continue

@@ -272,10 +272,7 @@ class Standby:
         elif not await wakeups.wait(min(_LEASE - leader.age, _LEASE) + 0.02):
             return State.IDLE
         await wakeups.sleep(_REACTION_TIME)
-        if not await self.has_work():
-            return State.IDLE
-        wakeups.notify()  # Keep watching, even if the leader has not reported this work yet.
-        return State.BUSY
+        return State.BUSY if await self.has_work() else State.IDLE
 
     @property
     def _poll_interval(self) -> float:
