@@ -61,20 +61,37 @@ def ask(site, line):
     return site.stdout.readline().decode().strip()
 
 
-@pytest.mark.parametrize("kind", ["sqlalchemy", "django", "campus"])
-def test_every_acknowledged_like_ends_in_the_right_database(
-    kind, tmp_path, server_url, namespace, migrated_database
-):
-    start = partial(start_site, kind, namespace)
+@pytest.fixture
+def right(tmp_path, migrated_database):
+    """The site's database, with one activity."""
     (tmp_path / "board").mkdir()
     (tmp_path / "board" / "models.py").write_text(MODELS)
-    right, wrong = tmp_path / "right.db", tmp_path / "wrong.db"
+    right = tmp_path / "right.db"
     copy(migrated_database, right)
     with connect(right) as database, database:
         database.execute(
             "INSERT INTO activities (id, title, place, starts_at, capacity, created_at) "
             "VALUES (1, 'Chess', 'Hall', '2030-01-01 12:00:00', 5, '2020-01-01 12:00:00')"
         )
+    return right
+
+
+def tell(site, *lines):
+    assert [ask(site, line) for line in lines] == ["done"] * len(lines)
+
+
+def visit_in_a_pause(live, visitor, user):
+    """Let a process of another server save a like while ``live`` has no lease."""
+    tell(live, "", "!pause")
+    tell(visitor, user, "", "!pause")
+
+
+@pytest.mark.parametrize("kind", ["sqlalchemy", "django", "campus"])
+def test_every_acknowledged_like_ends_in_the_right_database(
+    kind, tmp_path, server_url, namespace, right
+):
+    start = partial(start_site, kind, namespace)
+    wrong = tmp_path / "wrong.db"
     with ServerProcess() as other, start(server_url, right) as live:
         assert ask(live, "first") == "done"
         copy(right, wrong)
@@ -96,6 +113,36 @@ def test_every_acknowledged_like_ends_in_the_right_database(
             assert [ask(moved, "moved"), ask(moved, "")] == ["done"] * 2
     assert likers(right) == {"first", "second", "last", "moved"}
     assert likers(wrong) == {"staging"}
+
+
+@pytest.mark.parametrize("kind", ["sqlalchemy", "django", "campus"])
+def test_pause_loses_no_like_to_a_wrong_server_or_database(
+    kind, tmp_path, server_url, namespace, right
+):
+    start = partial(start_site, kind, namespace)
+    wrong = tmp_path / "wrong.db"
+    with ServerProcess() as other, start(server_url, right) as live:
+        tell(live, "first", "", "!pause")
+        copy(right, wrong)
+        with start_site("sqlalchemy", namespace, server_url, wrong) as site:
+            assert "belongs to another database" in ask(site, "rejected")
+        with start_site("sqlalchemy", namespace, other.url, right) as visitor:
+            visit_in_a_pause(live, visitor, "visitor")
+            tell(live, "checked")
+            visit_in_a_pause(live, visitor, "returned")
+        tell(live, "!late", "unchecked", "")
+    assert likers(right) == {"first", "visitor", "checked", "returned", "unchecked"}
+    assert likers(wrong) == {"first"}
+
+
+def test_control_an_unprotected_like_is_lost_after_a_pause(server_url, namespace, right):
+    start = partial(start_site, "sqlalchemy", namespace)
+    with ServerProcess() as other, start(server_url, right) as live:
+        tell(live, "first")
+        with start(other.url, right) as visitor:
+            visit_in_a_pause(live, visitor, "visitor")
+        tell(live, "!late", "!careless", "unchecked", "")
+    assert likers(right) == {"first", "visitor"}
 
 
 def test_refused_campus_leaves_a_foreign_database_unchanged(tmp_path, server_url, namespace):

@@ -7,7 +7,7 @@ import sqlalchemy as sa
 
 from fencepost import Client, ConfigMismatch
 from fencepost._core.port import run_sync
-from fencepost.journal import owner, presence
+from fencepost.journal import owner, pauses, presence
 from fencepost.sql import fence
 from fencepost.sql.gate import SqlGate
 from likes.test_two_servers import (  # noqa: F401 - fixtures
@@ -20,6 +20,7 @@ from likes.test_two_servers import (  # noqa: F401 - fixtures
     other_server,
     rows,
 )
+from support.pauses import skip_ahead
 from support.until import until_sync
 from support.worlds.likes import NEVER, rows_of
 
@@ -30,7 +31,8 @@ from support.worlds.likes import NEVER, rows_of
 def connect(server_url, namespace, defaults, engine, monkeypatch):
     """Open clients whose regular renewals run only when a test calls ``tick``."""
     monkeypatch.setattr(presence, "RENEWAL_INTERVAL", NEVER)
-    monkeypatch.setattr(owner, "_COVERED", NEVER)
+    monkeypatch.setattr(owner, "COVERED", NEVER)
+    monkeypatch.setattr(pauses, "COVERED", NEVER)
     with contextlib.ExitStack() as stack:
         yield lambda: stack.enter_context(
             Client.from_url(server_url, namespace=namespace, defaults=defaults, timeout=30)
@@ -54,7 +56,7 @@ def tick(engine, *journals):
 def pause(engine, journal):
     """Let the leases end, as after a quiet minute."""
     expire_leases(engine)
-    journal._owner.read_until = journal._owner.write_until = 0
+    skip_ahead(journal._owner)
 
 
 @pytest.mark.parametrize("defaults", ["0.5"])

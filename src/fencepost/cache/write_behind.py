@@ -152,9 +152,7 @@ class WriteBehindBase(ABC, Generic[T]):
             if self._backpressure.level is Level.REFUSE and not await self._has_failed(key):
                 raise self._backpressure.refusal()
         await self._cache._check_shards()  # noqa: SLF001
-        self._owner.used = True
-        if io.now() >= self._owner.write_until:
-            await self._owner.resume(io, write=True)
+        await self._owner.before_call(io, write=True)
         opened = self._epochs[shard]
         try:
             version, self._epochs[shard] = await behind.put(

@@ -18,14 +18,16 @@ atomic, so a change is never saved to another database than that of the process 
 One live lease keeps other servers out, so one process renews for all that use the same addresses.
 With ``pauses``, nobody renews while there are no calls and nothing is pending. Another server may
 then take the database. It must raise a shard's epoch to use it, so the first call after a pause
-compares the epochs. A write also waits for a lease.
+compares the epochs. A write also waits for a lease. That check runs in the background, and calls wait
+for it for at most the client's timeout. A change that does not wait for its end stays in the journal,
+where ``open_now`` protects it. ``pauses.py`` says what counts as a pause.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import MutableSequence, Sequence
+from collections.abc import Callable, MutableSequence, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -45,6 +47,7 @@ from fencepost.journal.leases import (
     digest,
     rival,
 )
+from fencepost.journal.pauses import COVERED, LeaseState, State
 from fencepost.journal.presence import Presence
 from fencepost.journal.protocol import (
     ERA,
@@ -62,9 +65,8 @@ from fencepost.wire.retry import with_fallback
 
 BIND: Final[Script[bytes]] = load_script(__package__, "bind", lambda reply: reply[0])
 SET_OWNER: Final[Script[bytes]] = load_script(__package__, "set_owner", lambda reply: reply[0])
-_COVERED: Final = LEASE_TIME / 2  # A renewal that follows within this time finds the lease live.
 _IDENTIFY_INTERVAL: Final = 60.0  # A failover can change the database's names.
-_RESUME_WAIT: Final = 2.0
+_RESUME_POLL: Final = 0.005
 _MAX_NAMES: Final = 200
 _POLL_DELAYS: Final = (0.01, 0.02, 0.05, 0.1, 0.2, 0.4, 0.6, 0.6)
 
@@ -97,9 +99,7 @@ class Owner:
         pauses: Whether renewals stop while the journal is unused.
 
     Attributes:
-        used: Whether there was a call or a flush since the last regular renewal.
-        read_until: The time from which a read must call ``resume`` first.
-        write_until: The same for a write.
+        lease: What this object knows about the lease.
     """
 
     shards: Sequence[Shard]
@@ -108,11 +108,7 @@ class Owner:
     bind_script: Script[bytes] = BIND
     epochs: MutableSequence[ShardEpoch | None] = field(default_factory=list)
     pauses: bool = False
-    used: bool = field(default=False, init=False)
-    read_until: float = field(default=math.inf, init=False)
-    write_until: float = field(default=math.inf, init=False)
-    _lapsed: bool = field(default=False, init=False)
-    _resuming_until: float = field(default=-math.inf, init=False)
+    lease: LeaseState = field(init=False)
     _identify_at: float = field(default=-math.inf, init=False)
     _own: Lease | None = field(default=None, init=False)
     _renews_for_others: bool = field(default=False, init=False)
@@ -122,6 +118,9 @@ class Owner:
     _admitted_as: str = field(default="", init=False)
     _same_as: str = field(default="", init=False)
     _rejected_by: str = field(default="", init=False)
+
+    def __post_init__(self) -> None:
+        self.lease = LeaseState(pauses=self.pauses)
 
     async def examine(self, io: Port) -> None:
         """Raise ``ConfigMismatch`` for a wrong database or server. This needs and writes no table."""
@@ -152,53 +151,71 @@ class Owner:
             raise self._mismatch("", "It has pending changes")
         return reply == b"BOUND"
 
+    async def before_call(
+        self, io: Port, *, write: bool, may_wait: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Keep the lease alive. After a pause, wait for up to the client's timeout for the check.
+
+        If the pairing has changed, the caller opens its shard again. An unreachable database does not
+        fail the call, as it would not have without the pause.
+        """
+        lease = self.lease
+        if lease.use_if_live(io.now()):
+            return
+        if not any(self.epochs):  # The opening checks everything.
+            lease.used = True
+            return
+        if lease.use_lapsed(io.now(), self.presence.timeout, write=write):
+            self.presence.renew_soon()
+        while io.now() < (lease.writes_wait_until if write else lease.reads_wait_until):
+            if not may_wait():
+                return
+            await io.sleep(_RESUME_POLL)
+
     async def refresh(self, io: Port) -> None:
         """Renew the lease if that is overdue. This restarts renewals after a fork or on a new loop."""
-        self.used = True
+        self.lease.used = True
         if io.now() >= self._refresh_at:
             await self.keep(io)
 
     async def keep(self, io: Port) -> None:
         """Do the regular renewal, unless another process does it or the journal is unused."""
-        self._refresh_at = io.now() + _COVERED
-        self._lapsed |= io.now() >= self.write_until
-        needed = self.used or not self.pauses
-        self.used = False
-        if self.leases is None or not self._admitted_as or (self._lapsed and not needed):
+        lease = self.lease
+        self._refresh_at = io.now() + COVERED
+        is_awaited = io.now() < lease.writes_wait_until
+        needed = lease.take_use() or is_awaited or not self.pauses
+        is_paused = lease.at(io.now()) is State.PAUSED
+        if self.leases is None or not self._admitted_as or (is_paused and not needed):
             return
-        with contextlib.suppress(Exception):  # The next flush reports any lasting failure.
-            started = io.now()
-            if not await self._another_renews(io):
-                if not (needed or await PendingCheck(self.shards).any(io)):
-                    return
-                await self._renew_for_all(io, self.leases)
-            if self._lapsed:
-                await self._compare_epochs(io)
-                self._lapsed = False
-            self._cover(started)
-
-    async def resume(self, io: Port, *, write: bool) -> None:
-        """Check the pairing after a pause. If it has changed, the caller opens its shard again.
-
-        An unreachable database does not fail the call, as it would not have without the pause.
-        """
-        while io.now() < self._resuming_until:  # Concurrent callers share the check.
-            await io.sleep(0.005)
-        if io.now() < (self.write_until if write else self.read_until):
-            return
-        self._resuming_until = io.now() + _RESUME_WAIT
-        self.used = True
         try:
-            if write:
-                await self.keep(io)
-                self._cover(io.now())
-            else:
-                with contextlib.suppress(Exception):
-                    await self._compare_epochs(io)
-                self.read_until = io.now() + _COVERED
-                self.presence.renew_soon()
-        finally:
-            self._resuming_until = -math.inf
+            await self._keep(io, self.leases, needed)
+        except Exception:  # The next flush reports any lasting failure.
+            if is_awaited:
+                lease.end_waits()
+        except BaseException:  # The event loop is ending, so the next flush must take over.
+            self._refresh_at = -math.inf
+            raise
+
+    async def _keep(self, io: Port, leases: Leases, needed: bool) -> None:
+        lease = self.lease
+        started = io.now()
+        renews = not await self._another_renews(io)
+        if renews and not (needed or await PendingCheck(self.shards).any(io)):
+            return
+        lease.begin_renewal()
+        try:
+            if lease.read_resumed and started < lease.reads_wait_until:
+                await self._compare_epochs(io)
+                lease.reads_wait_until = -math.inf
+            if renews:
+                await self._renew_for_all(io, leases)
+            # This follows the renewal, because only a live lease keeps the epochs as they are.
+            if lease.at(io.now()) is not State.LIVE:
+                await self._compare_epochs(io)
+        except BaseException:
+            lease.renewal_failed(io.now())
+            raise
+        lease.cover(started)
 
     async def hand_over(self, io: Port) -> None:
         """Ask the other processes to renew, if they rely on this lease, which is about to end."""
@@ -207,10 +224,6 @@ class Owner:
             with with_fallback():
                 await io.run(commands.delete(self._renewer_key()))
                 await self.presence.notify(io, self._channel(_Record(self._admitted_as)))
-
-    def _cover(self, since: float) -> None:
-        if self.pauses:
-            self.read_until = self.write_until = since + _COVERED
 
     def _renewer_key(self) -> str:
         """Name the key that holds the renewing process of those with the same two addresses."""
@@ -231,7 +244,7 @@ class Owner:
             self._renews_for_others = True
             key = self._renewer_key()
             with contextlib.suppress(Overloaded):  # On a full server, each process renews.
-                await io.run(commands.raw("SET", key, self._own.holder, "PX", int(_COVERED * 1000)))
+                await io.run(commands.raw("SET", key, self._own.holder, "PX", int(COVERED * 1000)))
 
     async def _extend(self, io: Port, leases: Leases) -> bool:
         """Renew with one statement, if the lease is live and nothing has changed."""
@@ -326,7 +339,7 @@ class Owner:
                     self._refresh_at = io.now() + LEASE_TIME / 2
                     self._identify_at = io.now() + _IDENTIFY_INTERVAL
                     if not any(self.epochs):  # It knows no epoch that could be outdated.
-                        self._cover(io.now())
+                        self.lease.cover(io.now())
                 self.presence.join(self._channel(record), self)
                 return record.id
         raise retries_exhausted(first, "opening the journal")

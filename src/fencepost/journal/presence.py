@@ -29,6 +29,7 @@ from fencepost._core.script import Call
 from fencepost.errors import ClientClosed, Denied, ServerError
 from fencepost.journal.leases import RENEWAL_INTERVAL, Lease, Leases
 from fencepost.wire.endpoint import Endpoint, one_key_per_primary
+from fencepost.wire.options import WireOptions
 from fencepost.wire.push.subscriber import BROADCAST, Subscriber
 from fencepost.wire.sharing import can_wait
 
@@ -40,6 +41,7 @@ class JournalClient(Protocol):
     """The members of a client that a journal uses."""
 
     endpoint: Endpoint
+    wire_options: WireOptions
     closers: dict[object, Callable[[], None]]
 
     @property
@@ -113,7 +115,13 @@ class Presence:
         self.flushers = 0
         self.renew_at = 0.0
         self.requested = False
+        self._is_urgent = False
         after_fork(self._close_shards)  # A child needs a lease of its own.
+
+    @property
+    def timeout(self) -> float:
+        """The seconds for which a call of the client may wait."""
+        return self._client.wire_options.timeout
 
     def lease(self, server: str, database: str) -> Lease:
         """Return the client's lease, given the identities of its server and of the database."""
@@ -173,18 +181,29 @@ class Presence:
     def renew(self) -> None:
         """Renew the lease. This runs in the renewal thread."""
         self.renew_at = clock() + RENEWAL_INTERVAL
-        requested = self.requested
-        self.requested = False
-        if self.holder in _holders and self.holder and self._owner:
-            renew = self._owner.renew if requested else self._owner.keep
+        if requested := self.requested:
+            self.requested = False
+        if is_urgent := self._is_urgent:
+            self._is_urgent = False
+        if self._owner is None:
+            return
+        if requested:
+            self._run(self._owner.renew)
+        if is_urgent or not requested:
+            self._run(self._owner.keep)
+
+    def _run(self, renew: Callable[[Port], Coroutine[Any, Any, None]]) -> None:
+        if self.holder and self.holder in _holders:
             with contextlib.suppress(Exception):  # The event loop is blocked or has ended.
                 self.holder.run(renew(self._client.port))
 
     def renew_soon(self) -> None:
         """Run the regular renewal now, in the background."""
         self._note_loop()
+        self._is_urgent = True
         self.renew_at = 0.0
-        _renewer.wake()
+        with contextlib.suppress(RuntimeError):  # No thread may be available.
+            _renewer.start()
 
     def hand_over(self) -> None:
         """Have other processes renew if they rely on this lease. This runs in the renewal thread."""

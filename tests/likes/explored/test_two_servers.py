@@ -1,6 +1,7 @@
 """Two servers compete for one database. Each server is modelled by a key namespace of its own."""
 
 import dataclasses
+import math
 from functools import partial
 
 import pytest
@@ -59,6 +60,10 @@ class LeaseTable:
 @dataclasses.dataclass(frozen=True)
 class Process:
     server: str
+    timeout = 0.0
+
+    def renew_soon(self):
+        pass
 
     def lease(self, _identity, database):
         return Lease(self.server, self.server, self.server, database)
@@ -138,12 +143,12 @@ class PausingTable(LeaseTable):
         self.state = tuple(lease for lease in self.state if lease.holder != holder)
 
 
-def paused_site(*, resumes):
+def paused_site(*, waits, store_type):
     """A site's lease ends while it is idle. A process of another server may come and go.
 
-    The store does not rescue overtaken changes, so only the check after the pause protects them.
+    The site's next like either ``waits`` for the check, or precedes it as after a timeout.
     """
-    store = ModelLikes({"post": []})
+    store = store_type({"post": []})
     table = PausingTable(store)
 
     async def process(server, io):
@@ -159,10 +164,13 @@ def paused_site(*, resumes):
         await shard.open(io)
         if server == "site":
             await io.call(table.end, server)
-            owner.write_until = -1
-            if resumes:
-                await owner.resume(io, write=True)
+            owner.lease.cover(-math.inf)
+            await owner.before_call(io, write=True)
+            if waits:
+                await owner.keep(io)
         await state.set_like(io, shard, "post", server, True)
+        if server == "site" and not waits:
+            await owner.keep(io)
         await flush.flush_items(io, shard, ["post"])
         await io.call(table.end, server)
         return "saved"
@@ -177,8 +185,13 @@ def paused_site(*, resumes):
 
 
 def test_no_like_is_dropped_after_a_pause(scratch):
-    clean(explore(paused_site(resumes=True), server=scratch))
+    """The store does not rescue overtaken changes, so only the check protects them."""
+    clean(explore(paused_site(waits=True, store_type=ModelLikes), server=scratch))
+
+
+def test_no_like_is_dropped_if_the_check_after_a_pause_is_late(scratch):
+    clean(explore(paused_site(waits=False, store_type=Store), server=scratch))
 
 
 def test_control_a_like_is_dropped_without_the_check_after_a_pause(scratch):
-    found(explore(paused_site(resumes=False), server=scratch), "dropped")
+    found(explore(paused_site(waits=False, store_type=ModelLikes), server=scratch), "dropped")

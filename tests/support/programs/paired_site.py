@@ -1,16 +1,21 @@
 """A site that likes item 1 as each user on its standard input, and drains on an empty line.
 
 Usage: paired_site.py sqlalchemy|django|campus SERVER_URL NAMESPACE SQLITE_FILE
+
+``!pause`` ends the site's lease, as a quiet minute does. After ``!late``, a like does not wait for the
+check that follows. ``!careless`` turns off the protection of such a like, for a negative control.
 """
 
 import asyncio
 import contextlib
+import math
 import sys
 from pathlib import Path
 
 import sqlalchemy as sa
 
 from fencepost import Client, ConfigMismatch
+from fencepost.journal import presence, protocol
 from fencepost.likes import SqlLikes
 
 kind, url, namespace, path = sys.argv[1:]
@@ -57,6 +62,31 @@ async def with_campus(stack):
     return (await stack.enter_async_context(open_campus(settings))).likes
 
 
+def pause(likes):
+    likes._owner.presence.renew_at = math.inf  # A regular renewal would race with the test.
+    engine = sa.create_engine(f"sqlite:///{path}")
+    with engine.begin() as connection:
+        connection.exec_driver_sql("UPDATE fencepost_lease SET expires_ms = 1")
+    engine.dispose()
+    lease = likes._owner.lease
+    lease.pauses = True
+    lease.cover(-math.inf)
+    lease.take_use()
+    lease._active_at = -math.inf
+
+
+def late(_likes):
+    presence.Presence.timeout = 0.0
+    presence.Presence.renew_soon = lambda _: None
+
+
+def careless(_likes):
+    async def skip(*_):
+        return ""
+
+    protocol._keep_overtaken = skip
+
+
 async def main():
     async def call(method, *args):
         return await (method(*args) if kind == "campus" else asyncio.to_thread(method, *args))
@@ -68,7 +98,13 @@ async def main():
             likes = await asyncio.to_thread(globals()[f"with_{kind}"])
             await call(likes.check)
         while line := await asyncio.to_thread(sys.stdin.readline):
-            await (call(likes.like, 1, line.strip()) if line.strip() else call(likes.drain, 60))
+            line = line.strip()
+            if line.startswith("!"):
+                if line == "!pause":  # The next like must not need SQL, which has the new epoch.
+                    await call(likes.preload, [1])
+                globals()[line[1:]](likes)
+            else:
+                await (call(likes.like, 1, line) if line else call(likes.drain, 60))
             print("done", flush=True)
 
 

@@ -69,14 +69,14 @@ class Flushing:
             with with_fallback():  # A cluster node that is down must not delay the caller.
                 await self.pressure.poll_for_writer(io, self.shards)
 
-    async def note_call(self, *, write: bool) -> None:
+    def note_call(self, *, write: bool) -> Awaitable[None]:
         """Keep the journal's lease alive, and check the pairing if this call ends a pause."""
-        owner = self._owner
-        owner.used = True
-        if self._io.now() >= (owner.write_until if write else owner.read_until):
-            caller = self._waits.caller
-            if caller is None or not caller.blocks_reads():  # Otherwise the next renewal checks.
-                await owner.resume(self._waits.request_io, write=write)
+        return self._owner.before_call(self._io, write=write, may_wait=self._may_wait)
+
+    def _may_wait(self) -> bool:
+        """Return false if the check would wait for the caller's own transaction."""
+        caller = self._waits.caller
+        return caller is None or not caller.blocks_reads()
 
     async def flush(self, number: int, items: Sequence[str]) -> FlushReport:
         """Save items of one shard."""
