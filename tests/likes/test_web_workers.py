@@ -20,6 +20,7 @@ from support.worlds.likes import TABLES, add_item, drifted, likes_table, metadat
 pytestmark = pytest.mark.extended
 PROGRAM = programs.replace("__init__", "web_worker")
 ITEMS = range(1, 9)
+FIRST_WITH_AUTO_FLUSH = "c73e3b2e"  # 0.8.0
 
 
 class Site:
@@ -124,6 +125,23 @@ def test_short_script_saves_its_likes_before_it_exits(site, defaults, unsaved):
     recycle(script)
     assert len(site.acknowledged) == 8
     assert len(site.unsaved()) == unsaved
+
+
+def test_reader_yields_to_a_writer_of_release_0_8_and_rescues_its_likes(site, client):
+    def leading_rank():
+        keys = client.command("KEYS", f"*{client.namespace}*:flusher:*")
+        return keys and client.command("HGET", keys[0], "rank")
+
+    reader = site.start()
+    writer = site.start(env=release_env(FIRST_WITH_AUTO_FLUSH))
+    assert site.request(reader, "status 1 ann")
+    until_sync(lambda: leading_rank() == b"-1", interval=0.01)
+    site.like([writer])
+    until_sync(lambda: leading_rank() == b"0", interval=0.01)
+    site.like([writer])
+    writer.kill()
+    site.wait_until_saved()
+    assert len(site.acknowledged) == 16
 
 
 def test_forked_child_saves_its_like_before_it_exits(site):

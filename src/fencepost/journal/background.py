@@ -177,6 +177,16 @@ class Flushers(PerProcess):
             flusher.writers.leave()
             await self.finish(flusher)
 
+    @contextlib.contextmanager
+    def draining(self) -> Iterator[None]:
+        """Keep the readers from taking a slow drain for a flusher that has died."""
+        writers = Writers(self.client, self.plan.shards)
+        writers.join()
+        try:
+            yield
+        finally:
+            writers.leave()
+
     def create(self, rank: Rank) -> Flusher:
         """Return a flusher for a new thread, or for a task of the running event loop."""
         io = self.client.port
@@ -259,6 +269,7 @@ class _Automatic:
         flushers.changed = False
         await flushers.finish(self.flusher)
         if needed and not flushers.client.closed:
+            self.flusher.writers.join()  # A short script ends before its loop has begun.
             await log_unflushed(flushers.plan.shards[0], self.flusher.flush_last(LAST_FLUSH_TIME))
 
     def _end(self, _task: object = None) -> None:

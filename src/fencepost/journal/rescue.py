@@ -112,9 +112,10 @@ class Rescue:
 
     async def items(self, shard: Shard, until: float) -> list[str]:
         """Return a batch of the items that have been pending since ``until`` or earlier."""
-        words = (shard.keys.since, "-inf", f"{until:.0f}", "LIMIT", 0, max_items(shard))
-        items = await self._io.run(commands.read("ZRANGEBYSCORE", *words))
-        return [item.decode() for item in items]
+        limits = ("-inf", f"{until:.0f}", "LIMIT", 0, max_items(shard))
+        keys = (shard.keys.since, shard.keys.due)
+        old, due = await self._io.all([commands.read("ZRANGEBYSCORE", k, *limits) for k in keys])
+        return [item.decode() for item in old or due]
 
     @property
     def _patience(self) -> float:
@@ -144,7 +145,11 @@ class Rescue:
         # The shards on the other nodes of a cluster are still rescued while one is down.
         clock, *found = [None if isinstance(reply, Exception) else reply for reply in replies]
         at = int(clock[0]) * 1000 + int(clock[1]) / 1000 if clock else self._io.server_ms()
-        return _Backlog(at, _least(found[0::3]), _least(found[1::3]) <= at, found[2::3])
+        oldest = _least(found[0::3])
+        due_at = _least(found[1::3])
+        if oldest == math.inf:  # A load that finds unscheduled changes gives them only a due time.
+            oldest = due_at
+        return _Backlog(at, oldest, due_at <= at, found[2::3])
 
 
 def _least(firsts: Sequence[Any]) -> float:

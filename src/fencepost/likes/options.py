@@ -75,7 +75,8 @@ class LikeOptions:
             more. The default is False, or True with ``defaults="0.5"``.
         auto_flush: Whether a process that likes or reads starts a flusher by itself. That flusher
             stands by while another one works, and flushes once more when the client closes or the
-            process exits. The default is False, or True with ``defaults="0.8"``.
+            process exits. In a process that has only read, it saves only abandoned changes. The
+            default is False, or True with ``defaults="0.8"``.
         pause_when_idle: Whether the lease that pairs Redis with the database may end while there are no
             calls and nothing is pending, so that an idle site sends no SQL. The default is False, or
             True with ``defaults="0.8"``.

@@ -121,6 +121,7 @@ class Flushing:
 
         flush = partial(limited, self.flush)
         together = partial(limited, self.flush_together) if self.shares_commits else None
-        return await drain_all(
-            io, self._waiting_shards, flush, self.stats, within, together=together
-        )
+        with self.flushers.draining():
+            return await drain_all(
+                io, self._waiting_shards, flush, self.stats, within, together=together
+            )
