@@ -155,6 +155,40 @@ def test_value_is_saved_after_another_server_came_and_went(
 
 
 @on_sqlite
+@pytest.mark.parametrize("marks", [True, False], ids=["marked", "control"])
+def test_value_that_did_not_wait_for_the_check_is_saved_on_top(
+    engine, connect, other, monkeypatch, marks
+):
+    def save_many(batch):
+        with engine.begin() as connection:
+            saved.extend(entry.value for entry in gate.admit(connection, batch))
+
+    saved = []
+    gate = SqlGate(engine)
+    gate.create_tables()
+    site, visitor = (
+        each.cache("c", shards=1, on_down="raise").behind(save_many, gate=gate)
+        for each in (connect(), other)
+    )
+    site.set("key", "evening")
+    site.drain()
+    pause(engine, site)
+    visitor.set("key", "night")
+    visitor.drain()
+    other.close()
+    monkeypatch.setattr(presence.Presence, "timeout", 0)
+    monkeypatch.setattr(presence.Presence, "renew_soon", lambda _: None)
+    if not marks:
+        monkeypatch.setattr(pauses.LeaseState, "is_unchecked", False)
+    site.set("key", "morning")
+    site.drain()
+    assert saved[-1] == ("morning" if marks else "night")
+    site.set("key", "noon")
+    site.drain()
+    assert saved[-1] == "noon"
+
+
+@on_sqlite
 def test_copy_of_the_database_is_rejected_during_a_pause(engine, connect, tmp_path):
     likes = likes_in(connect(), engine)
     likes.check()

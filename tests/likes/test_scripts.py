@@ -97,7 +97,7 @@ class Calls:
         return SCRIPTS.look((self.epoch_record,), (server or self.server,))
 
     def open(self, seen: str, epoch: int) -> Call[Any]:
-        return SCRIPTS.open((self.epoch_record,), (seen, epoch, self.server, 2))
+        return SCRIPTS.open((self.epoch_record,), (seen, epoch, self.server, 2, ""))
 
     def due(self, limit: int = 10) -> Call[Any]:
         return SCRIPTS.due((self.due_list,), (limit, 60_000))

@@ -181,6 +181,7 @@ class BehindScripts:
     defer: Script[Closed | Deferred | Changed]
     set_aside: Script[Closed | Aside | Full | Changed]
     replay: Script[Put | Changed]
+    restamp: Script[int]
 
 
 BEHIND: Final = BehindScripts(
@@ -188,5 +189,6 @@ BEHIND: Final = BehindScripts(
     open=journal.OPEN,
     due=journal.DUE,
     claim=load_script(journal.PACKAGE, "claim", journal.claim_reader(bytes)),
+    restamp=load_script(__package__, "restamp", int, journal.PACKAGE),
     **{name: _load(name) for name in ("put", "ack", "defer", "set_aside", "replay")},
 )

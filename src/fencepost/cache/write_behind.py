@@ -156,7 +156,7 @@ class WriteBehindBase(ABC, Generic[T]):
         opened = self._epochs[shard]
         try:
             version, self._epochs[shard] = await behind.put(
-                io, self._shards[shard], opened, key, value, read
+                io, self._shards[shard], opened, key, value, read, self._owner.lease.is_unchecked
             )
         finally:
             self._cache._drop_local(key)  # noqa: SLF001
@@ -196,6 +196,7 @@ class WriteBehindBase(ABC, Generic[T]):
             behind.minimum_epoch(self._io),
             self._loss_log,
             self._owner.bind,
+            keep=partial(behind.restamp, self._io, self._shards[number]),
         )
         # A new epoch may follow resharding, or a data loss that included the stored shard count.
         self._cache._shards_checked_at = -math.inf  # noqa: SLF001

@@ -51,6 +51,11 @@ class LeaseState(PerProcess):
         self._is_queued = False  # The renewal of another journal can hold up this one's.
         self._is_renewing = False
 
+    @property
+    def is_unchecked(self) -> bool:
+        """Whether the known epochs date from before a pause."""
+        return self._lapsed_state is not State.OVERDUE
+
     def at(self, now: float) -> State:
         """Return the state."""
         if now < self._live_until:

@@ -48,6 +48,7 @@ record again and stop.
 ERA: Final = 1_000_000
 """The number of consecutive epochs that have the same format. See ``format_at``."""
 _ITEMS_PER_QUERY: Final = 500
+_RECHECKS: Final = 8  # Constant writes must not keep a shard from opening.
 MAX_BATCH: Final = 1900
 """The limit on items or changes per request.
 
@@ -182,6 +183,10 @@ source rejected and that remain in the journal.
 """
 
 
+KeepFunction = Callable[[Sequence[str], str, int], Awaitable[Sequence[str]]]
+"""Moves changes of some items from the current epoch to the next. Returns the remaining items."""
+
+
 def logger_of(shard: Shard) -> logging.Logger:
     """Return the logger of the feature that owns the shard."""
     return logging.getLogger(f"fencepost.{shard.feature}")
@@ -254,6 +259,7 @@ async def open_now(
     on_incident: Callable[[Port, Shard, Incident, str], Awaitable[None]] | None = None,
     bind: Callable[[Port, Shard], Awaitable[bool]] | None = None,
     wanted_format: str = "",
+    keep: KeepFunction | None = None,
 ) -> ShardEpoch | None:
     """Return the shard's current epoch, or start a new one. Return None after a conflict.
 
@@ -264,6 +270,7 @@ async def open_now(
         on_incident: Called with the cause and the server identity if data may have been lost.
         bind: Assigns the shard to the caller's database. See ``fencepost.journal.owner``.
         wanted_format: Starts a new epoch unless the current one has this format.
+        keep: Protects pending changes if another server has used the source since they were made.
 
     Raises:
         Refused: The server may evict the journal.
@@ -294,19 +301,22 @@ async def open_now(
     if not await io.call(shard.store.raise_epoch, shard.shard_id, epoch or 0, new_epoch):
         await io.sleep(0.02 + io.chance() * 0.08)  # Another process is opening the shard.
         return None
-    if record.identity and epoch and epoch > int(record.epoch):
-        await _keep_overtaken(io, shard, record)
-    arguments = (record.epoch, new_epoch, record.server, new_format)
-    try:
-        reply = await io.run(
-            shard.scripts.open((shard.keys.epoch_record,), arguments, record.server)
-        )
-    except OtherServer:
-        return None
-    except OutcomeUnknown:
-        if incident and on_incident:  # The new record may have replaced the evidence.
-            await on_incident(io, shard, incident, record.server)
-        raise
+    is_overtaken = record.identity and epoch and epoch > int(record.epoch)
+    for rechecks in reversed(range(_RECHECKS)):
+        last = await _keep_overtaken(io, shard, record, new_epoch, keep) if is_overtaken else ""
+        arguments = (record.epoch, new_epoch, record.server, new_format, last if rechecks else "")
+        try:
+            reply = await io.run(
+                shard.scripts.open((shard.keys.epoch_record,), arguments, record.server)
+            )
+        except OtherServer:
+            return None
+        except OutcomeUnknown:
+            if incident and on_incident:  # The new record may have replaced the evidence.
+                await on_incident(io, shard, incident, record.server)
+            raise
+        if reply != EpochConflict(record.epoch):  # That reply means that a change was added.
+            break
     # A resent request finds its own epoch. After any other conflict, the winner reports.
     if incident and on_incident and reply in (Opened(), EpochConflict(str(new_epoch))):
         await on_incident(io, shard, incident, record.server)
@@ -373,26 +383,37 @@ async def _find_incident(
     return None if unchanged else Incident.SERVER_CHANGED
 
 
-async def _keep_overtaken(io: Port, shard: Shard, record: EpochRecord) -> None:
+async def _keep_overtaken(
+    io: Port, shard: Shard, record: EpochRecord, new_epoch: int, keep: KeepFunction | None
+) -> str:
     """Report pending changes that are older than what another server has saved since.
 
     The source skips such changes as repetitions. If this server has lost nothing, they are not, and
     a store can choose to accept them. The new epoch already excludes the other server's flushers.
+
+    Returns:
+        The sequence number of the last change that was considered, or an empty string.
     """
     overtaken = getattr(shard.store, "overtaken", None)
-    if overtaken is None or not (items := await all_dirty(io, shard)):
-        return
+    if overtaken is None:
+        return ""
+    (last,) = await io.run(commands.hmget(shard.keys.epoch_record, "s"))
+    if not (items := await all_dirty(io, shard)):
+        return last or ""
     intact = record.identity == record.server or await stopped_cleanly(io, record.identity)
     found, kept = 0, False
     for chunk in batches(items, _ITEMS_PER_QUERY):
-        count, kept = await io.call(overtaken, shard.shard_id, chunk, int(record.epoch), intact)
-        found += count
+        left = [*await keep(chunk, record.epoch, new_epoch)] if keep and intact else chunk
+        if left:
+            count, kept = await io.call(overtaken, shard.shard_id, left, int(record.epoch), intact)
+            found += count
     if found:
         logger_of(shard).warning(
             "%s %r: another server has saved %d items for which this one has pending changes. %s",
             *(shard.feature, shard.name, found),
             "The changes will be saved on top" if kept else "The changes will be skipped",
         )
+    return last or ""
 
 
 async def _check_eviction(io: Port, shard: Shard, policy: str) -> None:

@@ -46,7 +46,7 @@ OVER = ShardEpoch(str(EPOCH - 1), IDENTITY, "2")
 
 def open_call(w: LikesWorld, epoch: int | str) -> Any:
     """Return the call of a process that found no epoch record."""
-    return w.shard.scripts.open((w.keys.epoch_record,), ("", epoch, IDENTITY, "2"), IDENTITY)
+    return w.shard.scripts.open((w.keys.epoch_record,), ("", epoch, IDENTITY, "2", ""), IDENTITY)
 
 
 def ack_of(call: Any) -> ItemAck:

@@ -13,10 +13,12 @@ from fencepost.journal.owner import Owner
 from fencepost.journal.protocol import ShardId, open_now, open_shard
 from fencepost.likes import LikeOptions
 from fencepost.likes.protocol import flush, state
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.load import load
+from fencepost.likes.protocol.shard import LoadRequest, Shard
+from fencepost.likes.scripts import SCRIPTS
 from fencepost.testing import Scenario, explore
 from fencepost.testing.models.likes import ModelLikes
-from support.explore import clean, found
+from support.explore import clean, found, mutate
 
 
 class Store(ModelLikes):
@@ -195,3 +197,42 @@ def test_no_like_is_dropped_if_the_check_after_a_pause_is_late(scratch):
 
 def test_control_a_like_is_dropped_without_the_check_after_a_pause(scratch):
     found(explore(paused_site(waits=False, store_type=ModelLikes), server=scratch), "dropped")
+
+
+def resuming_site(scripts=SCRIPTS):
+    """After a pause, one process opens the shard again while another likes without the check."""
+    store = Store({"post": []})
+
+    def shard_of(server):
+        place = ShardId("likes:l", 0, 1)
+        options = LikeOptions(shards=1, rounds=4)
+        return Shard("l", keys.like_shard(server, "l", 0), place, store, options, scripts=scripts)
+
+    async def late(io):
+        site, visitor = shard_of("site"), shard_of("visitor")
+        await load(io, LoadRequest(site, await site.open(io), "post", "site"))
+        await state.set_like(io, visitor, "post", "visitor", True)
+        await flush.flush_items(io, visitor, ["post"])
+        await state.set_like(io, site, "post", "site", True)
+        await flush.flush_items(io, site, ["post"])
+        return "saved"
+
+    async def checked(io):
+        await io.until(lambda _: "visitor" in store.state.item("post").likers)
+        await shard_of("site").open(io)
+
+    def final(view):
+        lost = view.results.get("late") == "saved" and "site" not in store.state.item("post").likers
+        return "a flush dropped an acknowledged like" if lost else None
+
+    actors = {"late": late, "checked": checked}
+    return Scenario(actors=actors, cells=[store], final=final)
+
+
+def test_no_like_is_dropped_while_another_process_resumes(scratch):
+    clean(explore(resuming_site(), server=scratch))
+
+
+def test_control_a_like_is_dropped_if_the_opening_overlooks_it(scratch):
+    scripts = mutate(SCRIPTS, "open", "sequence ~= ''", "false")
+    found(explore(resuming_site(scripts), server=scratch), "dropped")

@@ -22,7 +22,7 @@ of opening a shard, or while its clock goes back. Unsaved values are lost if the
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
@@ -176,8 +176,11 @@ async def put(
     key: str,
     value: Any,
     read: ReadOptions,
+    unchecked: bool = False,
 ) -> tuple[int, ShardEpoch]:
     """Write a value, and return its version and the shard's epoch.
+
+    ``unchecked`` means that another server may have ended the epoch during a pause.
 
     Raises:
         OutcomeUnknown: The reply was lost. Resending could overwrite a newer value.
@@ -187,7 +190,7 @@ async def put(
     keys = (shard.keys.epoch_record, *shard.keys_to_write(key))
     entry, cached, fresh_ms, ttl_ms = await _encode_unsaved(io, ctx, key, value, read)
     delay_ms = int(options.flush_delay * 1000)
-    arguments = (key, entry, fresh_ms, ttl_ms, delay_ms, ctx.remember_ms, cached)
+    arguments = (key, entry, fresh_ms, ttl_ms, delay_ms, ctx.remember_ms, cached, int(unchecked))
     for _ in range(options.rounds):
         if opened is None:
             opened = await open_shard(io, shard)
@@ -201,6 +204,18 @@ async def put(
             return parse_version(reply.version), opened
         opened = None
     raise retries_exhausted(shard, "a write")
+
+
+async def restamp(
+    io: Port, shard: JournalShard, keys: Sequence[str], epoch: str, next_epoch: int
+) -> list[str]:
+    """Let the unchecked values follow what another server has saved. Return the other keys."""
+    record = shard.keys.epoch_record
+    calls = [
+        shard.scripts.restamp((record, shard.ctx.keys(key).journal), (epoch, next_epoch))
+        for key in keys
+    ]
+    return [key for key, moved in zip(keys, await io.all(calls), strict=True) if not moved]
 
 
 def parse_version(version: str) -> int:
