@@ -13,6 +13,7 @@ from fencepost._core.background import BackgroundTask, BackgroundThread, Failure
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.port import Port, Waiter, run_sync
 from fencepost.errors import Refused, Unavailable
+from fencepost.journal import deadlines
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.store import Id
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
@@ -215,8 +216,7 @@ class AsyncWaits:
         await background.stop()
 
     async def within(self, seconds: float, work: Awaitable[R]) -> R:
-        async with asyncio.timeout(seconds):
-            return await work
+        return await deadlines.within(seconds, work)
 
     async def check_replication(self, key: str) -> None:
         await self._client.barrier(self._replication, key).ready(key)
