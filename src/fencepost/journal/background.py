@@ -19,9 +19,9 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Final, Protocol
 
+from fencepost._core import forks, uwsgi
 from fencepost._core.aio import AsyncPort, new_task
 from fencepost._core.background import BackgroundTask
-from fencepost._core.forks import PerProcess, after_fork
 from fencepost._core.port import Cancelled, run_sync
 from fencepost._core.sync import Thread
 from fencepost.journal.flusher import Flusher, FlushPlan, log_unflushed
@@ -80,7 +80,7 @@ def in_a_thread(name: str, work: Work, wake: Callable[[], None] = lambda: None) 
             thread.join()
 
 
-class Flushers(PerProcess):
+class Flushers(forks.PerProcess):
     """The flushers of one journal object in this process.
 
     Attributes:
@@ -123,6 +123,7 @@ class Flushers(PerProcess):
 
     def ensure(self, *, changed: bool = False) -> None:
         """Start an automatic flusher, unless this object has one. A writer passes ``changed``."""
+        forks.notice()
         if changed:
             self.changed = True
             if not self.role.is_writer:
@@ -134,6 +135,8 @@ class Flushers(PerProcess):
             return
         if self.client in held or self.client.closed:
             return
+        if uwsgi.is_loading() and not isinstance(self.client.port, AsyncPort):
+            return  # A worker's first call starts the thread.
         with self._lock, contextlib.suppress(RuntimeError):  # The next call may get a thread.
             if self._current is current:
                 if current is not None:
@@ -280,6 +283,7 @@ class _Automatic:
 
 
 def _request_stop(client: object) -> list[_Automatic]:
+    forks.notice()
     stopping = [each for each in list(_automatic) if client in (None, each.flushers.client)]
     for each in stopping:
         each.flusher.wakeups.stop()
@@ -313,4 +317,4 @@ def _stop_at_exit() -> None:
 
 
 _automatic: Final[set[_Automatic]] = set()
-after_fork(_automatic.clear)
+forks.after_fork(_automatic.clear)

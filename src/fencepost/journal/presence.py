@@ -21,9 +21,9 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Final, Protocol, cast
 
+from fencepost._core import forks
 from fencepost._core.aio import AsyncPort, clock
 from fencepost._core.background import BackgroundThread
-from fencepost._core.forks import after_fork
 from fencepost._core.port import Port, run_sync
 from fencepost._core.script import Call
 from fencepost.errors import ClientClosed, Denied, ServerError
@@ -81,8 +81,9 @@ class _Holder:
         # The thread orders this after a renewal in flight, and limits the wait for the database.
         _to_release.append(self)
         with contextlib.suppress(RuntimeError):  # No thread may be available.
-            _renewer.start()
+            _renewer.start(needed=True)
             self._released.wait(_RELEASE_TIMEOUT)
+            _renewer.end_before_fork(_RELEASE_TIMEOUT)
 
     def release(self) -> None:
         while self._closed:
@@ -116,7 +117,7 @@ class Presence:
         self.renew_at = 0.0
         self.requested = False
         self._is_urgent = False
-        after_fork(self._close_shards)  # A child needs a lease of its own.
+        forks.after_fork(self._close_shards)  # A child needs a lease of its own.
 
     @property
     def timeout(self) -> float:
@@ -277,6 +278,7 @@ def _renew_all() -> float | None:
 
 @atexit.register
 def _release_all() -> None:
+    forks.notice()
     for holder in list(_holders):
         holder()
 
@@ -284,6 +286,6 @@ def _release_all() -> None:
 _in_this_process: Final[weakref.WeakSet[Presence]] = weakref.WeakSet()
 _holders: Final[weakref.WeakSet[_Holder]] = weakref.WeakSet()
 _to_release: Final[deque[_Holder]] = deque()
-_renewer: Final = BackgroundThread("fencepost-journal-leases", _renew_all)
+_renewer: Final = BackgroundThread("fencepost-journal-leases", _renew_all, optional=True)
 for _inherited in (_in_this_process, _holders, _to_release):
-    after_fork(_inherited.clear)
+    forks.after_fork(_inherited.clear)

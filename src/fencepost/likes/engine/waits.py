@@ -144,7 +144,7 @@ class ThreadWaits:
             can_wait.set(True)
             return run_sync(step())
 
-        thread = BackgroundThread(name, run, failure_log=log)
+        thread = BackgroundThread(name, run, failure_log=log, optional=True)
         self._threads.add(thread)
         return thread
 
