@@ -13,6 +13,7 @@ import asyncio
 import atexit
 import contextlib
 import contextvars
+import math
 import sys
 import threading
 import weakref
@@ -20,7 +21,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Final, Protocol
 
 from fencepost._core import forks, uwsgi
-from fencepost._core.aio import AsyncPort, new_task
+from fencepost._core.aio import AsyncPort, clock, new_task
 from fencepost._core.background import BackgroundTask
 from fencepost._core.port import Cancelled, run_sync
 from fencepost._core.sync import Thread
@@ -222,6 +223,7 @@ class _Automatic:
         self.flusher = flushers.create(Rank.AUTOMATIC if flushers.role.is_writer else Rank.READER)
         self.task: asyncio.Task[None] | None = None
         self._done = threading.Event()
+        self._deadline = math.inf
         for other in list(_automatic):
             if other.flushers.is_abandoned():
                 other.flusher.wakeups.stop()
@@ -234,15 +236,25 @@ class _Automatic:
             _stop_at_exit()
         _automatic.add(self)
 
+    @property
+    def time_left(self) -> float:
+        """The seconds for which ``close()`` or the exit may still wait, after ``request_stop``."""
+        return max(self._deadline - clock(), 0.0)
+
     def is_running(self) -> bool:
         if self.flusher.wakeups.stopped:
             return False
         return self.task is None or self.task.get_loop().is_running()
 
+    def request_stop(self) -> None:
+        """Begin the last flush. All waits for it share one deadline."""
+        self._deadline = min(self._deadline, clock() + LAST_FLUSH_TIME)
+        self.flusher.wakeups.stop()
+
     def join(self) -> None:
         """Wait for the last flush, unless it needs an event loop that has stopped."""
         if self.task is None or self.task.get_loop().is_running():
-            self._done.wait(LAST_FLUSH_TIME)
+            self._done.wait(self.time_left)
 
     async def _run_thread(self) -> None:
         can_wait.set(True)
@@ -286,7 +298,7 @@ def _request_stop(client: object) -> list[_Automatic]:
     forks.notice()
     stopping = [each for each in list(_automatic) if client in (None, each.flushers.client)]
     for each in stopping:
-        each.flusher.wakeups.stop()
+        each.request_stop()
     return stopping
 
 
@@ -303,7 +315,7 @@ async def stop_automatic_async(client: object) -> None:
         if task is None or task.get_loop() is not asyncio.get_running_loop():
             await asyncio.to_thread(each.join)
         else:
-            await asyncio.wait([task], timeout=LAST_FLUSH_TIME)
+            await asyncio.wait([task], timeout=each.time_left)
             task.cancel()
 
 
