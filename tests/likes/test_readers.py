@@ -7,7 +7,7 @@ import pytest
 
 from fencepost import Unavailable
 from fencepost._core.port import run_sync
-from fencepost.journal import flusher, rescue, standby
+from fencepost.journal import background, flusher, rescue, standby
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.engine import fallback
 from fencepost.likes.protocol import remote_replay
@@ -204,3 +204,18 @@ def test_one_reader_polls_sweeps_and_answers_the_dashboard(process, client, monk
     assert not flusher_of(second)._standby.leads
     until_sync(lambda: first.usage().items)
     assert run_sync(remote_replay.send(client.port, first._shards[0].keys, "replay", None)) == 0
+
+
+def test_close_and_exit_share_the_time_of_the_last_flush(process, stack, engine, monkeypatch):
+    store = Faulty(engine, **TABLES)
+    writer = open_writer(process, engine, store)
+    entered, finished = threading.Event(), threading.Event()
+    stack.callback(finished.set)
+    store.before = lambda: (entered.set(), finished.wait(2 * TIMEOUT))
+    writer.like(1, "ann")
+    assert entered.wait(TIMEOUT)
+    monkeypatch.setattr(background, "LAST_FLUSH_TIME", 0.01)
+    background.stop_automatic()
+    monkeypatch.setattr(background, "LAST_FLUSH_TIME", NEVER)
+    background.stop_automatic()  # With a deadline of its own, this would outlast the flush.
+    assert rows_of(engine, 1) == {"first"}
