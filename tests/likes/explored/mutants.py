@@ -896,6 +896,7 @@ NO_GUARD = {
         ("set", "local lifetime ="),
         ("set", "then pending = true"),
     ],
+    "needs two servers, so test_two_servers.py has its mutant": [("open", "sequence ~= ''")],
     "skips keys that do not exist": [("probe", "unpack(KEYS, first, last)) > 0")],
     "the command needs at least one argument": [("ack", "#clean > 0"), ("ack", "#done > 0")],
     "a bound on the work of one call": [
