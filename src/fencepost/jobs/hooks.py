@@ -36,6 +36,7 @@ class Hooks:
         self.async_middleware: list[Callable[[Job], AbstractAsyncContextManager[Any]]] = []
         self.startup: list[LifecycleHook] = []
         self.shutdown: list[LifecycleHook] = []
+        self.passive_count = 0  # The sync middleware that does nothing after the handler.
         self.dead_count = 0  # The on_dead hooks themselves are registered as tasks.
 
     def add_middleware(self, function: Callable[[Job], Any]) -> None:

@@ -88,35 +88,56 @@ def test_receiver_that_raises(open_queue, connect, signal, error):
     assert (tasks.calls, queue.handle(id).status().state) == ([1], "done")
 
 
-def test_enqueue_succeeds_although_a_receiver_raises(open_queue, connect):
-    queue = open_queue()
+def test_enqueue_raises_the_error_of_a_receiver(open_queue, connect):
+    open_queue()
     connect(signals.task_enqueued, lambda **_: 1 / 0)
-    assert queue.handle(tasks.echo.enqueue(1).id).status().state == "ready"
+    with pytest.raises(ZeroDivisionError):
+        tasks.echo.enqueue(1)
 
 
-def test_time_limit_during_task_finished_keeps_the_outcome(open_queue, connect, proceed):
-    queue = open_queue(time_limit=3600, wait_on_timeout=False)
-    timeouts = []
+@pytest.fixture
+def overrun(monkeypatch, proceed):
+    """Return a function that ends a time limit of an hour at once, and then hangs."""
+    real, timeouts = asyncio.timeout, []
 
-    def hang(**_):
+    def record(seconds):
+        timeout = real(seconds)
+        if seconds == 3600:
+            timeouts.append((timeout, asyncio.get_running_loop()))
+        return timeout
+
+    def overrun(**_):
         timeout, loop = timeouts[0]
         loop.call_soon_threadsafe(timeout.reschedule, 0)
         proceed.wait(120)
 
-    connect(signals.task_finished, hang)
-    with pytest.MonkeyPatch.context() as patch:
-        real = asyncio.timeout
+    monkeypatch.setattr(asyncio, "timeout", record)
+    return overrun
 
-        def record(seconds):
-            timeout = real(seconds)
-            if seconds == 3600:
-                timeouts.append((timeout, asyncio.get_running_loop()))
-            return timeout
 
-        patch.setattr(asyncio, "timeout", record)
-        id = tasks.echo.enqueue(1).id
-        queue.worker().run(burst=True)
+def test_time_limit_during_task_finished_keeps_the_outcome(open_queue, connect, overrun):
+    queue = open_queue(time_limit=3600, wait_on_timeout=False)
+    connect(signals.task_finished, overrun)
+    id = tasks.echo.enqueue(1).id
+    queue.worker().run(burst=True)
     assert (tasks.calls, queue.handle(id).status().state) == ([1], "done")
+
+
+def test_time_limit_during_the_commit_of_a_middleware_fails_the_attempt(open_queue, overrun):
+    queue, committed = open_queue(time_limit=3600, wait_on_timeout=False), []
+
+    @queue.middleware
+    def transaction(job):
+        yield
+        if job.tries == 0:
+            overrun()
+            raise ConnectionError("the commit failed")
+        committed.append(job.tries)
+
+    id = tasks.echo.enqueue(1).id
+    with queue.worker():
+        until_sync(lambda: queue.handle(id).status().state == "done")
+    assert committed == [1]
 
 
 def test_handler_of_the_framework_that_hangs(open_queue, monkeypatch, proceed):

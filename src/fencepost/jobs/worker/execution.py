@@ -220,7 +220,9 @@ class LocalExecutor:
             future.add_done_callback(lambda _: self.abandoned.discard(job))
             settled = job.settled
             await self._threads.interrupt(future)
-            if settled is not None:  # The time ran out while the handler reported its outcome.
+            # Middleware that is still running may change the outcome, for example by a rollback.
+            is_final = future.done() or len(self._hooks.sync_middleware) == self._hooks.passive_count
+            if settled is not None and is_final:  # The time ran out after the task had ended.
                 value, error = future.result() if future.done() else settled
                 if error is not None:
                     raise error  # noqa: B904 - The exception keeps its own cause.

@@ -106,8 +106,7 @@ class FencepostBackend(BaseTaskBackend):
         id = f"{time.time_ns():016x}{secrets.token_hex(16)}"
         result = Record(id, call, []).result("READY")
         self._send(id, call)
-        # The task is sent. An exception would make the caller roll it back or send it again.
-        signals.task_enqueued.send_robust(type(self), task_result=result)
+        signals.task_enqueued.send(type(self), task_result=result)
         return result
 
     @translating()
@@ -185,6 +184,7 @@ class FencepostBackend(BaseTaskBackend):
             name if self.alias == "default" else f"{self.alias}.{name}", **queue_options
         )
         queue.middleware(clear_query_log)
+        queue.binding.hooks.passive_count = 1
         queue.tasks = _DjangoTasks(queue, type(self), options, outage_wait)
         return queue
 
