@@ -1,5 +1,6 @@
 """An identical send is a duplicate of a retrying job, and any other send replaces that job."""
 
+import os
 import subprocess
 import sys
 import uuid
@@ -12,14 +13,19 @@ from msgspec.msgpack import Ext
 from sqlalchemy import create_engine
 
 from fencepost.jobs import Backoff, outbox, this_job
+from fencepost.jobs.record import unpack
 from fencepost.jobs.scripts import SCRIPTS
 from fencepost.testing import AsyncDueJobs, DueJobs
 from support.explore import mutate
 from support.releases import PREVIOUS_RELEASE, release_env
 from support.until import until_sync
 
+RELEASE_0_8_0 = "c73e3b2e"
 EVERY_1000_S = Backoff(1000, factor=1, jitter=0)
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+PARIS = NOON.astimezone(ZoneInfo("Europe/Paris"))
+TOKYO = NOON.astimezone(ZoneInfo("Asia/Tokyo"))
+FORGED = {"call_digest": bytes(16), "offset": 3, "expires": "1"}
 EVERY_KIND = [
     *(None, True, -1, 1.5, "", [], {}, NOON, Ext(1, b"x" * 300)),
     *(sign * 2**bits for sign in (1, -1) for bits in (6, 7, 8, 16, 32)),
@@ -127,7 +133,13 @@ def call(*args, **kwargs):
         (call(1), call(1, 2), False),
         (call([1, 2]), call([2, 1]), False),
         (call(1, payment=Voucher(1)), call(1, payment=Card(1)), False),
-        (call(NOON), call(NOON.astimezone(ZoneInfo("Asia/Tokyo"))), False),
+        (call(NOON), call(TOKYO), False),
+        (call(order=PARIS, note=TOKYO), call(note=TOKYO, order=PARIS), True),
+        (call(order=PARIS, note=TOKYO), call(note=PARIS, order=TOKYO), False),
+        (call({"a": PARIS, "b": TOKYO}), call({"b": PARIS, "a": TOKYO}), False),
+        (call({1: "a", 2: "b"}), call({2: "b", 1: "a"}), True),
+        (call(FORGED, 1), call(FORGED, note=1), True),
+        (call(FORGED, 1), call(FORGED, 2), False),
     ],
 )
 def test_only_the_same_arguments_are_a_duplicate(client, first, second, is_duplicate):
@@ -135,6 +147,82 @@ def test_only_the_same_arguments_are_a_duplicate(client, first, second, is_dupli
     job = shop.retrying(*first[0], **first[1])
     assert len(shop.attempts) == 1
     assert (shop.credit.send(*second[0], **second[1]).id == job.id) is is_duplicate
+
+
+def test_processes_compute_the_same_digests(server_url):
+    program = f"""
+import dataclasses, enum, pydantic
+from fencepost import Client
+from fencepost.jobs.record import unpack
+
+NAMES = set("abcdefg")
+Channel = enum.Enum("Channel", sorted(NAMES))
+Line = dataclasses.make_dataclass("Line", [("sku", str)], frozen=True)
+Basket = dataclasses.make_dataclass("Basket", [("channels", set[Channel])])
+
+class Post(pydantic.BaseModel):
+    tags: set[str]
+    title: str = ""
+
+cases = [
+    (set[Channel], set(Channel)),
+    (frozenset[Line], frozenset(map(Line, NAMES))),
+    (set[str | None], {{*NAMES, None}}),
+    (set[frozenset[str]], set(map(frozenset, NAMES))),
+    (Basket, Basket(set(Channel))),
+    (Post, Post(tags=NAMES)),
+    (Post, Post(tags=NAMES, title="x")),
+]
+queue = Client.from_url({server_url!r}, defaults="0.8").jobs("q")
+for number, (annotation, value) in enumerate(cases):
+    def handler(value: annotation): ...
+    task = queue.job(name=f"task{{number}}", key=lambda value: "k")(handler)
+    print(unpack(task.message(value).new.record).metadata.digest.hex())
+"""
+    command = [sys.executable, "-c", program]
+    environments = [os.environ | {"PYTHONHASHSEED": seed} for seed in "12"]
+    first, second = (subprocess.check_output(command, env=env).split() for env in environments)
+    assert (first, len(set(first))) == (second, 7)
+
+
+@pytest.mark.parametrize("is_duplicate", [True, False])
+def test_server_does_not_read_the_arguments(client, is_duplicate):
+    shop = Shop(client, expires=1500)
+    limit = "local steps = 0\nlocal function read_head(text, at)\nsteps = steps + 1\n"
+    limit += "if steps > 100 then redis.call('DEL', q.bodies) end"
+    scripts = mutate(SCRIPTS, "add", "local function read_head(text, at)", limit)
+    shop.queue.binding.context = replace(shop.queue.binding.context, scripts=scripts)
+    rows = [{"id": number, "at": TOKYO} for number in range(200)]
+    job = shop.retrying(rows, 1)
+    assert (shop.credit.send(rows, 1 if is_duplicate else 2).id == job.id) is is_duplicate
+    assert client.command("HEXISTS", shop.queue.binding.context.keys.bodies, job.id)
+
+
+@pytest.mark.parametrize("digests", [(False, True), (True, False), (False, False)])
+@pytest.mark.parametrize("options", [{}, {"expires": 1500}, {"expires": 1500, "concurrency": 1}])
+def test_jobs_without_a_digest_are_compared_by_their_bytes(client, digests, options):
+    shop = Shop(client, retries=2, **options)
+    shop.credit._is_compared = digests[0]
+    job = shop.retrying([NOON], 1)
+    shop.advance(900)
+    shop.credit._is_compared = digests[1]
+    assert shop.credit.send([NOON], 1).id == job.id
+    shop.advance(hours=2)
+    assert shop.attempts == [(job.id, tries) for tries in range(3)]
+    for other in (call([TOKYO]), call([NOON], 1), call([NOON], note=1)):
+        shop.credit._is_compared = digests[0]
+        job = shop.retrying([NOON])
+        shop.credit._is_compared = digests[1]
+        newer = shop.credit.send(*other[0], **other[1])
+        assert newer.id != job.id
+        newer.cancel()
+
+
+def test_sender_without_the_task_sends_a_duplicate(client):
+    shop = Shop(client)
+    job = shop.retrying(order=42)
+    remote = client.jobs("q").task("credit", key=lambda order: "credit")
+    assert [remote.send(42).id, remote.send(order=42).id] == [job.id] * 2
 
 
 def test_another_task_with_the_same_key_and_arguments_replaces_the_job(client):
@@ -211,6 +299,27 @@ with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
 """
     subprocess.run([sys.executable, "-c", program], env=release_env(PREVIOUS_RELEASE), check=True)
     assert job.result() == 42
+
+
+@pytest.mark.extended
+def test_job_of_the_last_release_keeps_a_deadline_that_a_duplicate_removed(client, server_url):
+    program = f"""
+from fencepost import Client
+from fencepost.jobs import Backoff
+with Client.from_url({server_url!r}, namespace={client.namespace!r}, defaults="0.8") as client:
+    queue = client.jobs("q")
+    task = queue.job(name="credit", key=lambda order: "credit", backoff=Backoff(1000))(lambda order: 1 / 0)
+    print(task.expires(9000).send(42).id)
+    queue.worker().run(burst=True)
+"""
+    command = [sys.executable, "-c", program]
+    id = subprocess.check_output(command, env=release_env(RELEASE_0_8_0), text=True).strip()
+    shop = Shop(client)
+    shop.during_attempt = lambda: shop.credit.send(42)
+    shop.queue.retry_now()
+    shop.advance(0)
+    record = client.command("HGET", shop.queue.binding.context.keys.bodies, id)
+    assert (shop.attempts, unpack(record).metadata.expires) == ([(id, 1)], "")
 
 
 def test_scheduled_run_replaces_an_identical_job(client):

@@ -1,9 +1,5 @@
 """Faults in tracing or in an application's classes do not change what happens to a job."""
 
-import os
-import subprocess
-import sys
-
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
@@ -32,16 +28,3 @@ def test_span_processor_that_raises(client, method):
 def test_failure_with_a_broken_message_is_logged(caplog):
     FailureLog("the relay").failed(Unprintable())
     assert "Unprintable" in caplog.messages[0]
-
-
-def test_processes_encode_a_set_of_names_alike():
-    program = """
-from fencepost._core.exact import ExactFormat
-from fencepost._core.values import LossLog
-from fencepost.jobs.log import log
-format = ExactFormat(set[str], set, LossLog("a set", "", log))
-print(format.encode({"order", "price", "tax", "note"}))
-"""
-    command = [sys.executable, "-c", program]
-    environments = [os.environ | {"PYTHONHASHSEED": seed} for seed in "12"]
-    assert len({subprocess.check_output(command, env=env) for env in environments}) == 1

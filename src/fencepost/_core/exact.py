@@ -218,8 +218,6 @@ class _Encoder:
 
     def _composite_nodes(self, kind: Any, values: Column) -> Iterable[Any]:
         tag = kind.__name__
-        if kind in (set, frozenset):
-            return self._tagged(tag, [_in_stable_order(value) for value in values])
         if kind in _SEQUENCES:
             return self._tagged(tag, values)
         if kind in _MAPPINGS:
@@ -392,9 +390,3 @@ def _parse_all(kind: Any, texts: Column) -> Iterable[Any]:
     if kind is uuid.UUID:
         return _decode_uuids(msgspec.msgpack.encode(texts))  # This is faster than UUID().
     return map(kind.fromisoformat if kind is datetime.date else kind, texts)
-
-
-def _in_stable_order(members: set[Any]) -> Any:
-    """Sort a set of field names, so that all processes encode the same job argument alike."""
-    are_names = len(members) <= _MAX_FIELDS and all(type(member) is str for member in members)
-    return sorted(members) if are_names else members

@@ -51,13 +51,13 @@ class ArgumentConverter:
         self.returns = hints.get("return", Any)
         self._declared = {name: hints.get(name, Any) for name in signature.parameters}
         self._types = {name: _convertible(hint) for name, hint in self._declared.items()}
-        self.positional: list[str] = []
+        self._positional: list[str] = []
         self._keywords: set[str] = set()
         self._var_positional = self._var_keyword = ""
         for name, parameter in signature.parameters.items():
             kind = parameter.kind
             if kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD):
-                self.positional.append(name)
+                self._positional.append(name)
             if kind in (parameter.KEYWORD_ONLY, parameter.POSITIONAL_OR_KEYWORD):
                 self._keywords.add(name)
             if kind is parameter.VAR_POSITIONAL:
@@ -77,6 +77,26 @@ class ArgumentConverter:
     def fields(self) -> set[str]:
         """The fields that the annotations declare, at any depth."""
         return declared_fields(self._declared.values())
+
+    @functools.cached_property
+    def has_frozensets(self) -> bool:
+        """Whether the annotations declare a ``frozenset``, at any depth."""
+        hints = self._declared.values()
+        return any(cls is frozenset for hint in hints for _, cls in declared_types(hint))
+
+    def by_position(
+        self, args: Sequence[Any], kwargs: dict[str, Any]
+    ) -> tuple[Sequence[Any], dict[str, Any]]:
+        """Return the same call with as few keyword arguments as possible."""
+        if not kwargs:
+            return args, kwargs
+        positional = list(args)
+        keywords = dict(kwargs)
+        for name in self._positional[len(args) :]:
+            if name not in keywords or name not in self._keywords:
+                break
+            positional.append(keywords.pop(name))
+        return positional, keywords
 
     def is_plain(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
         """Return whether a call is valid and survives encoding without any conversion.
@@ -198,7 +218,7 @@ class ArgumentConverter:
         self, args: Sequence[Any], kwargs: dict[str, Any]
     ) -> list[tuple[str, Any]]:
         """Pair each argument of a valid call with the name of its parameter."""
-        names = self.positional[: len(args)]
+        names = self._positional[: len(args)]
         names += [self._var_positional] * (len(args) - len(names))
         names += [name if name in self._keywords else self._var_keyword for name in kwargs]
         return list(zip(names, (*args, *kwargs.values()), strict=True))

@@ -65,32 +65,36 @@ class Header(NamedTuple):
 class Metadata(msgspec.Struct, omit_defaults=True):
     """Optional parts of a job.
 
+    ``_duplicate.lua`` searches for ``digest`` and reads only from there on. The application's data
+    must therefore come before that field, and everything about deadlines after it.
+
     Attributes:
         headers: Strings that ``before_send`` hooks attached.
-        expires: ``+n`` for n milliseconds after the due time, or a Unix time in milliseconds.
         zones: Time zones of the datetimes in the arguments.
         exact: Type-preserving copies, by position, of the objects that plain msgpack would alter.
         ignored: Fields of the arguments that a worker may drop; see ``arguments.py``.
         deferred_ms: Server time at which a worker first found other fields that it does not know.
         declared: Whether the sender's task declares the fields of its arguments.
+        digest: Identifies the call of a job that a newer one may replace; see ``digest.py``.
+        offset: The number of bytes in the body before the metadata. It accompanies ``digest``.
+        expires: ``+n`` for n milliseconds after the due time, or a Unix time in milliseconds.
         deadline: The number of failed attempts, and the Unix time in milliseconds at which the next
             attempt expires. It is set when a worker postpones a job, which changes its due time.
         fixed: Whether ``expires`` was a duration, which a worker has converted to a time.
-        parameters: Names of the task's positional parameters. A worker adds them to a job that may be
-            replaced, so that scripts recognize a duplicate that passes its arguments by name.
         skipped_ms: The time that ``DueJobs`` had skipped in a test when the job was sent.
     """
 
     headers: dict[str, str] = {}
-    expires: str = ""
     zones: list[Zone] = []
     exact: dict[int, bytes] = {}
     ignored: list[str] = []
     deferred_ms: int = 0
     declared: bool = False
+    digest: bytes = msgspec.field(default=b"", name="call_digest")
+    offset: int = 0
+    expires: str = ""
     deadline: tuple[int, int] | None = None
     fixed: bool = False
-    parameters: list[str] = []
     skipped_ms: int = 0
 
 
@@ -116,7 +120,8 @@ def _is_stored_as_string(cls: Any) -> bool:
     )
 
 
-def _to_plain(value: Any) -> Any:
+def to_plain(value: Any) -> Any:
+    """Convert a pydantic model, path, URL or IP address. This is msgspec's encode hook."""
     return str(value) if _is_stored_as_string(type(value)) else of_model(value)
 
 
@@ -127,7 +132,7 @@ def from_plain(cls: Any, value: Any) -> Any:
     )
 
 
-_encode: Final = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=to_plain).encode
 _decode_body: Final = msgspec.msgpack.Decoder(Body).decode
 _decode_elements: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _OMITTED_ELEMENTS: Final = [msgspec.Raw(_encode({})), msgspec.Raw(_encode(None))]
@@ -169,8 +174,9 @@ def pack(
     kwargs: dict[str, Any],
     most: int,
     metadata: Metadata | None = None,
+    digest: Callable[[Metadata], bytes] | None = None,
 ) -> bytes:
-    """Encode a record's body.
+    """Encode a record's body. ``digest`` computes that field from the other metadata.
 
     Raises:
         Refused: The arguments cannot be encoded, or need more than ``most`` bytes.
@@ -181,6 +187,10 @@ def pack(
         size = len(body)
         if size <= most and _TIMESTAMP_TYPE in body and (zones := _zones_of([args, kwargs])):
             metadata = msgspec.structs.replace(metadata or Metadata(), zones=zones)
+        if size <= most and digest is not None:
+            metadata = metadata or Metadata()
+            offset = size if kwargs else size + 1  # An empty map takes one byte.
+            metadata = msgspec.structs.replace(metadata, digest=digest(metadata), offset=offset)
         if metadata is not None:
             body = _encode([task, args, kwargs, metadata])
     except _CODEC_ERRORS as error:
@@ -223,7 +233,7 @@ def _split(record: bytes) -> tuple[bytes, list[msgspec.Raw]]:
 
 def _zones_of(value: Any) -> list[Zone]:
     def expand(item: Any) -> Any:
-        return None if isinstance(item, Ext | msgspec.Raw) else _to_plain(item)
+        return None if isinstance(item, Ext | msgspec.Raw) else to_plain(item)
 
     return collect_zones(
         msgspec.to_builtins(value, builtin_types=(bytes, datetime), enc_hook=expand)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import hashlib
 import inspect
@@ -20,6 +19,7 @@ from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
 from fencepost.jobs.arguments import ArgumentConverter, unknown_fields
 from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.digest import call_digest, with_exact_copies
 from fencepost.jobs.job import Job
 from fencepost.jobs.limits import DEBOUNCED, TaskLimit, ordering_key, stamp_of, task_limits
 from fencepost.jobs.options import MAX_DELAY, TaskOptions, as_seconds, total_delay, unix_ms
@@ -114,6 +114,10 @@ class Task(Generic[P, R]):
         unique = options.unique or ("running" if options.debounce is None else "pending")
         self._window = unique[0] if isinstance(unique, str) else str(ms(as_seconds(unique)))
         self._header = self._encode_header("-", "-")
+        # The program that defines a remote task decides whether its retries are replaced.
+        may_be_replaced = options.replace_retries or function is remote_function
+        asks_for_new_work = options.debounce is not None or self._window == "p"
+        self._is_compared = key is not None and may_be_replaced and not asks_for_new_work
         self._when = relative_time(options.debounce or 0)
         self._expires = "" if options.expires is None else relative_time(options.expires)
         self._signature = lazy_signature(function)
@@ -156,19 +160,26 @@ class Task(Generic[P, R]):
         expires = expires or self._expires
         declared = not plain and bool(self.converter.fields)
         has_metadata = headers or expires or declared
-        metadata = Metadata(headers, expires, declared=declared) if has_metadata else None
+        metadata = None
+        if has_metadata:
+            metadata = Metadata(headers, expires=expires, declared=declared)
         max_body = self.binding.options.max_body
-        stored_args, stored_kwargs = args, kwargs
-        if self._key is not None and not plain:
-            stored_args = tuple(map(_in_stable_order, args))
-            stored_kwargs = {name: _in_stable_order(value) for name, value in kwargs.items()}
-        record = header + pack(self.name, stored_args, stored_kwargs, max_body, metadata)
+        digest = functools.partial(self._digest_call, args, kwargs) if self._is_compared else None
+        record = header + pack(self.name, args, kwargs, max_body, metadata, digest)
         if not plain and self.function is not remote_function:
             exact, ignored = self.converter.verify(record, (*args, *kwargs.values()))
             if exact or ignored:
-                metadata = Metadata(headers, expires, [], exact, ignored, declared=declared)
-                record = header + pack(self.name, stored_args, stored_kwargs, max_body, metadata)
+                metadata = Metadata(headers, [], exact, ignored, expires=expires, declared=declared)
+                record = header + pack(self.name, args, kwargs, max_body, metadata, digest)
         return self.add_limits(record, "", args, kwargs) if self.has_limits else record
+
+    def _digest_call(
+        self, args: Sequence[Any], kwargs: dict[str, Any], metadata: Metadata
+    ) -> bytes:
+        if metadata.exact:
+            args, kwargs = with_exact_copies(args, kwargs, metadata.exact)
+        call = [self.name, *self.converter.by_position(args, kwargs)]
+        return call_digest(call, is_simple=not (metadata.zones or self.converter.has_frozensets))
 
     def digest(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Identify a call of this task, whether its arguments are passed by position or by name."""
@@ -366,14 +377,6 @@ class Timing(Generic[P, R]):
         clone = type(self)(self.task)
         vars(clone).update(vars(self), **attributes)
         return clone
-
-
-def _in_stable_order(value: Any) -> Any:
-    """Sort a set, whose order differs between processes and would hide a duplicate."""
-    if type(value) in (set, frozenset):
-        with contextlib.suppress(TypeError):  # Its members have no order.
-            return sorted(value)
-    return value
 
 
 def relative_time(seconds: Duration, minutes: float = 0, hours: float = 0, days: float = 0) -> str:

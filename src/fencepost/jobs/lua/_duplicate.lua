@@ -4,83 +4,112 @@
 -- Few sends get here, so the helpers are inside the function, where they cost the others nothing.
 local function absorb_duplicate(q, id, record, due_ms)
 -- needs: msgpack
-  -- Returns the encoded elements of a record's body, its keyword arguments, and its metadata by name.
-  local function read_job(stored)
-    local start = stored:find('\n', 1, true) + 1
-    local _, _, elements = read_value(stored, start)
-    local metadata = {}
-    for name, value in pairs(map_of(elements[4])) do metadata[name:sub(2)] = value end
-    local keywords_at = start + 1 + #elements[1] + #elements[2]
-    -- The keywords are read again in their stored order, because exact copies refer to their positions.
-    local keywords = elements[3] and select(3, read_value(stored, keywords_at)) or {}
-    local metadata_at = keywords_at + #(elements[3] or '')
-    return {elements = elements, keywords = keywords, metadata = metadata, metadata_at = metadata_at}
+  local DIGEST_KEY, DIGEST_SIZE = '\171call_digest\196\16', 16
+  local EMPTY_MAP, TRUE, FALSE, NIL = '\128', '\195', '\194', '\192'
+
+  -- Returns the encoded metadata from `at` on by name, and the position of each value.
+  local function read_fields(text, at)
+    local fields, positions = {}, {}
+    while at <= #text do
+      local value_at = skip_values(text, at, 1)
+      if value_at > #text then break end -- These are the limits, which follow the metadata.
+      local name = text:sub(at + 1, value_at - 1)
+      at = skip_values(text, value_at, 1)
+      fields[name] = text:sub(value_at, at - 1)
+      positions[name] = value_at
+    end
+    return fields, positions
   end
 
-  -- Returns a job's arguments by name, or by position if the parameter is unknown, each with its exact copy.
-  local function arguments_of(job, parameters)
-    local copies = {}
-    for index, copy in pairs(map_of(job.metadata.exact)) do copies[integer_of(index) + 1] = copy end
-    local arguments, positional = {}, values_of(job.elements[2])
-    for i, value in ipairs(positional) do arguments[parameters[i] or i] = value .. (copies[i] or '') end
-    for i = 1, #job.keywords / 2 do
-      arguments[job.keywords[2 * i - 1]] = job.keywords[2 * i] .. (copies[#positional + i] or '')
+  -- Finds the digest without reading the arguments. They may contain its key too, so the last match counts.
+  local function read_job(text)
+    local job = {text = text, body_at = text:find('\n', 1, true) + 1}
+    local _, key_end = text:find(DIGEST_KEY, job.body_at, true)
+    while key_end do
+      job.fields_at = key_end + 1 + DIGEST_SIZE
+      _, key_end = text:find(DIGEST_KEY, key_end + 1, true)
     end
-    return arguments
+    if job.fields_at then
+      job.digest = text:sub(job.fields_at - DIGEST_SIZE, job.fields_at - 1)
+      job.offset = integer_of(read_fields(text, job.fields_at).offset)
+    end
+    return job
   end
 
-  local function is_same_call(old, new)
-    if old.elements[1] ~= new.elements[1] or old.metadata.zones ~= new.metadata.zones then return false end
-    local parameters = values_of(old.metadata.parameters)
-    local unmatched = arguments_of(old, parameters)
-    for name, value in pairs(arguments_of(new, parameters)) do
-      if unmatched[name] ~= value then return false end
-      unmatched[name] = nil
-    end
-    return next(unmatched) == nil
+  -- Returns the encoded task and arguments of a job whose metadata is at `offset`, if it has any there.
+  local function call_of(job, offset)
+    local call = job.text:sub(job.body_at + 1, job.body_at + offset - 1)
+    return job.text:byte(job.body_at) == 0x92 and call .. EMPTY_MAP or call
   end
 
-  local function expiry_of(job) return (job.metadata.expires or ''):sub(2) end
-
-  -- Changes the metadata of the old job if the new one expires later, and returns whether it did.
-  local function extend_deadline(old, new)
-    local metadata, old_expiry, new_expiry = old.metadata, expiry_of(old), expiry_of(new)
-    if old_expiry == '' then return false end
-    if new_expiry == '' then
-      metadata.expires, metadata.fixed, metadata.deadline = nil, nil, nil
-      return true
+  -- Compares the stored bytes. An older release stores no digest, and a sender that does not define the task
+  -- cannot tell the positions of keyword arguments.
+  local function has_same_bytes(old, new)
+    local count = math.min(new.text:byte(new.body_at) - 0x90, 3)
+    local offset = new.offset or old.offset
+      or skip_values(new.text, new.body_at + 1, count) - new.body_at + 3 - count
+    if call_of(old, offset) ~= call_of(new, offset) then return false end
+    for _, job in ipairs({old, new}) do
+      job.offset = offset
+      job.fields_at = job.fields_at or job.body_at + offset + 1
     end
+    local old_fields = read_fields(old.text, old.body_at + offset + 1)
+    local new_fields = read_fields(new.text, new.body_at + offset + 1)
+    return old_fields.zones == new_fields.zones and old_fields.exact == new_fields.exact
+  end
+
+  local function set_field(job, name, value)
+    local text = job.text
+    local fields, positions = read_fields(text, job.fields_at)
+    if fields[name] then
+      job.text = text:sub(1, positions[name] - 1) .. value .. text:sub(positions[name] + #fields[name])
+      return
+    end
+    local map_at = job.body_at + job.offset -- The metadata has under 15 fields, so this byte counts them.
+    job.text = table.concat({text:sub(1, map_at - 1), string.char(text:byte(map_at) + 1),
+      text:sub(map_at + 1, job.fields_at - 1), pack_string(name), value, text:sub(job.fields_at)})
+  end
+
+  -- Returns the fields that give the old job the deadline of the new one, if that is later.
+  local function later_deadline(old, new)
+    local old_expiry, new_expiry = (old.expires or ''):sub(2), (new.expires or ''):sub(2)
+    if old_expiry == '' then return end
+    if new_expiry == '' then return {expires = pack_string(''), fixed = FALSE, deadline = NIL} end
     local is_duration = new_expiry:sub(1, 1) == '+'
     local deadline_ms = tonumber(new_expiry) + (is_duration and due_ms or 0)
     if old_expiry:sub(1, 1) == '+' then
       -- Each attempt has its own deadline, so only that of the next attempt changes.
       local score = redis.call('ZSCORE', q.due, id) or redis.call('ZSCORE', q.ready, id)
-      if not score then return false end
+      if not score then return end
       local tries = parse_counts(redis.call('HGET', q.counts, id))
-      local stored = values_of(metadata.deadline)
       local current_ms = score % PRIORITY_STEP + tonumber(old_expiry)
-      if stored[1] and integer_of(stored[1]) == tries then current_ms = integer_of(stored[2]) end
-      if deadline_ms <= current_ms then return false end
-      metadata.deadline = '\146' .. pack_integer(tries) .. pack_integer(deadline_ms)
-      return true
+      if old.deadline then
+        local time_at = skip_values(old.deadline, 2, 1)
+        local is_current = integer_of(old.deadline:sub(2, time_at - 1)) == tries
+        if is_current then current_ms = integer_of(old.deadline:sub(time_at)) end
+      end
+      if deadline_ms <= current_ms then return end
+      return {deadline = '\146' .. pack_integer(tries) .. pack_integer(deadline_ms)}
     end
-    local skipped_ms = integer_of(new.metadata.skipped_ms or '\0')
-    if deadline_ms <= tonumber(old_expiry) - (metadata.fixed and skipped_ms or 0) then return false end
-    metadata.expires = pack_string(digits(deadline_ms + (is_duration and skipped_ms or 0)))
-    metadata.fixed = is_duration and '\195' or nil
-    return true
+    local skipped_ms = integer_of(new.skipped_ms or '\0')
+    if deadline_ms <= tonumber(old_expiry) - (old.fixed == TRUE and skipped_ms or 0) then return end
+    local expiry = digits(deadline_ms + (is_duration and skipped_ms or 0))
+    return {expires = pack_string(expiry), fixed = is_duration and TRUE or FALSE}
+  end
+
+  -- Returns the old record with the later deadline, or nothing if the calls differ.
+  local function merge(stored)
+    local old, new = read_job(stored), read_job(record)
+    if not (old.digest and old.digest == new.digest or has_same_bytes(old, new)) then return end
+    local changes = later_deadline(read_fields(stored, old.fields_at), (read_fields(record, new.fields_at)))
+    for name, value in pairs(changes or {}) do set_field(old, name, value) end
+    return old.text
   end
 
   local stored = redis.call('HGET', q.bodies, id)
-  local old_is_readable, old = pcall(read_job, stored)
-  local new_is_readable, new = pcall(read_job, record)
-  if not (old_is_readable and new_is_readable and is_same_call(old, new)) then return false end
-  if extend_deadline(old, new) then
-    local map = {}
-    for name, value in pairs(old.metadata) do map[pack_string(name)] = value end
-    local rest = stored:sub(old.metadata_at + #old.elements[4])
-    redis.call('HSET', q.bodies, id, stored:sub(1, old.metadata_at - 1) .. pack_map(map) .. rest)
-  end
+  local is_readable, merged = pcall(merge, stored)
+  if not (is_readable and merged) then return false end
+  if merged ~= stored then redis.call('HSET', q.bodies, id, merged) end
   return true
 end
 

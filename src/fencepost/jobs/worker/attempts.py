@@ -216,29 +216,14 @@ class Attempts:
     def _now_ms(self) -> float:
         return self._poller.server_ms() + self._queue.skipped_ms
 
-    def _prepare_wait(self, job: Job, outcome: Outcome) -> None:
-        """Complete the record of a job that will wait, and end the wait at its deadline.
-
-        A complete record is not written again, because a duplicate may have moved its deadline.
-        """
-        replaceable = outcome.verdict == Verdict.REPLACEABLE
-        compared = replaceable and parse_header(job.record).window not in ("-", "p")
-        if not (compared or job.expires_ms):
-            return
-        body = unpack(job.record)
-        metadata = body.metadata or _NO_METADATA
-        changes: dict[str, object] = {}
-        task = self._tasks.by_name.get(body.task)
-        if compared and task and task.converter.positional and not metadata.parameters:
-            changes["parameters"] = task.converter.positional
-        if job.expires_ms and metadata.expires.startswith("+"):
-            changes |= {"expires": str(job.expires_ms), "fixed": True}
-        if changes:
-            record = with_metadata(job.record, **changes)
+    def _fix_deadline(self, job: Job, outcome: Outcome) -> None:
+        """Store a relative expiry as a time, and let the job wait no longer than until then."""
+        metadata = unpack(job.record).metadata or _NO_METADATA
+        if metadata.expires.startswith("+"):
+            record = with_metadata(job.record, expires=str(job.expires_ms), fixed=True)
             self.acks.append(Ack(job.stored, job.fence, Verdict.AMENDED, text=record))
-        if job.expires_ms:
-            # The extra second allows for an inexact estimate of the server's clock.
-            outcome.delay = min(outcome.delay, max(job.expires_ms - self._now_ms(), 0) / 1000 + 1)
+        # The extra second allows for an inexact estimate of the server's clock.
+        outcome.delay = min(outcome.delay, max(job.expires_ms - self._now_ms(), 0) / 1000 + 1)
 
     def _finish(self, job: Job, outcome: Outcome) -> None:
         if job.ended:
@@ -250,8 +235,8 @@ class Attempts:
             outcome = RETURNED  # A process manager may kill the children before their supervisor.
         elif outcome.name == "snoozed" and (job.last_reason or isolation.suspect is job):
             outcome.reason = "snoozed"  # A new reason ends the suspicion, and any retry.
-        if outcome.name in ("retry", "snoozed", "crashed"):
-            self._prepare_wait(job, outcome)
+        if job.expires_ms and outcome.name in ("retry", "snoozed", "crashed"):
+            self._fix_deadline(job, outcome)
         ack = outcome.ack(job)
         job.holds = job.holds and outcome.verdict in HOLDING and self.is_running(job)
         if job.holds:

@@ -221,7 +221,9 @@ class LocalExecutor:
             settled = job.settled
             await self._threads.interrupt(future)
             # Middleware that is still running may change the outcome, for example by a rollback.
-            is_final = future.done() or len(self._hooks.sync_middleware) == self._hooks.passive_count
+            is_final = (
+                future.done() or len(self._hooks.sync_middleware) == self._hooks.passive_count
+            )
             if settled is not None and is_final:  # The time ran out after the task had ended.
                 value, error = future.result() if future.done() else settled
                 if error is not None:
