@@ -6,13 +6,15 @@ import logging
 import subprocess
 import sys
 import threading
+import time
 import traceback
+import weakref
 
 import pytest
 from sqlalchemy import create_engine
 
+from fencepost.jobs import Backoff, outbox, this_job
 from fencepost.jobs import log_thread as module
-from fencepost.jobs import outbox
 from fencepost.jobs.log import log
 from fencepost.jobs.log_thread import deferred, log_thread
 from support.until import until_sync
@@ -24,6 +26,7 @@ tenant = contextvars.ContextVar("tenant", default="")
 def handle(monkeypatch):
     """Return a function that makes its argument a log handler."""
     monkeypatch.setattr(module, "STALL_TIME", 60)
+    monkeypatch.setattr(module, "FAILURE_WAIT", 60)
     handler = logging.Handler()
 
     def install(emit):
@@ -75,10 +78,10 @@ def test_handler_runs_off_the_event_loop(client, handle, monkeypatch, defers):
 def test_record_keeps_its_context_and_local_variables(client, handle):
     seen = []
     queue = client.jobs("q")
-    job = queue.job(retries=0)(buggy).send()
+    queue.job(retries=0)(buggy).send()
 
     def emit(record):
-        until_sync(lambda: job.status().state == "dead")
+        time.sleep(0.05)
         *_, (frame, _) = traceback.walk_tb(record.exc_info[2])
         seen.append((tenant.get(), dict(frame.f_locals)))
 
@@ -108,6 +111,84 @@ def test_reporter_that_raises_changes_no_outcome(client, handle, monkeypatch, re
     worker = queue.worker()
     worker.run(burst=True)
     assert ([job.status().state for job in jobs], worker.counts["begun"]) == (["dead", "done"], 2)
+
+
+@pytest.mark.parametrize("waits", [True, False], ids=["waits", "control"])
+def test_failure_is_logged_before_the_next_job_starts(client, handle, monkeypatch, waits):
+    events, started = [], threading.Event()
+    handle(lambda record: (started.wait(0.1 if waits else 60), events.append("logged")))
+    if not waits:
+        monkeypatch.setattr(module, "FAILURE_WAIT", 0)
+    queue = client.jobs("q")
+    queue.job(retries=0, priority=0)(buggy).send()
+    queue.job(name="next")(lambda: (events.append("next"), started.set())).send()
+    queue.worker(concurrency=1).run(burst=True)
+    assert events == (["logged", "next"] if waits else ["next", "logged"])
+
+
+def test_handler_that_hangs_keeps_no_variables_from_the_retry(client, hang, monkeypatch):
+    monkeypatch.setattr(module, "FAILURE_WAIT", 0.01)
+    queue, files = client.jobs("q"), weakref.WeakSet()
+
+    @queue.job(retries=1, backoff=Backoff(0))
+    def export():
+        if this_job().tries:
+            return len(files)
+        files.add(file := threading.Event())
+        raise OSError(id(file))
+
+    with queue.worker():
+        still_open = export.send().result(wait=60)
+        hang[1].set()
+    assert still_open == 0
+
+
+def test_shutdown_keeps_the_outcome_of_an_attempt_that_waits_for_the_log(client, hang, monkeypatch):
+    monkeypatch.setattr(module, "FLUSH_TIME", 0)
+    queue = client.jobs("q")
+    job = queue.job(retries=0)(buggy).send()
+    with queue.worker(grace=0):
+        until_sync(lambda: hang[0])
+    until_sync(lambda: job.status().state == "dead")
+
+
+def test_thread_of_a_job_loses_no_record(client, handle, monkeypatch, caplog):
+    monkeypatch.setattr(module, "MAX_BACKLOG", 4)
+    caplog.set_level(logging.INFO, log.name)
+    threads = {}
+    handle(lambda record: (time.sleep(0.002), threads.update({record.msg: threading.get_ident()})))
+    queue = client.jobs("q")
+
+    @queue.job()
+    def chatty():
+        log.info("routine")
+        for number in range(20):
+            log.error(str(number))
+        return threading.get_ident()
+
+    job = chatty.send()
+    queue.worker().run(burst=True)
+    assert threads["routine"] == job.result()
+    assert job.result() not in [threads[str(number)] for number in range(20)]
+
+
+async def test_handler_that_needs_the_event_loop_and_the_handler_after_it(aclient, handle, caplog):
+    loops = []
+    handle(lambda record: loops.append(asyncio.get_running_loop()))
+    queue = aclient.jobs("q")
+    await queue.job(retries=0)(buggy).send()
+    await queue.worker().run(burst=True)
+    await asyncio.sleep(0)
+    assert loops == [asyncio.get_running_loop()]
+    assert ["is dead" in message for message in caplog.messages] == [True]
+
+
+def test_error_tracker_that_patches_the_logger_sees_each_record(monkeypatch):
+    seen = []
+    monkeypatch.setattr(logging.Logger, "callHandlers", lambda _, record: seen.append(record.msg))
+    with deferred():
+        log.error("failed")
+    until_sync(lambda: seen == ["failed"])
 
 
 def test_backlog_is_bounded_and_keeps_its_order(hang, monkeypatch):
@@ -145,17 +226,22 @@ from fencepost.jobs.log import log
 
 class Mail(logging.Handler):
     def emit(self, record):
+        logged.wait()
         time.sleep(0.1)
         print(record.msg, flush=True)
         if record.msg == "hangs":
-            log_thread.STALL_TIME = 0
+            log_thread.log_thread.give_up_at(0)
             threading.Event().wait()
 
-log_thread.STALL_TIME = 60
+log_thread.STALL_TIME = 0
+logged = threading.Event()
 log.addHandler(Mail())
 with log_thread.deferred():
     log.error("slow")
     log.error("hangs")
+    log.error("waits")
+    logged.set()
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=120)
-    assert (done.returncode, done.stdout.split(), done.stderr) == (0, [b"slow", b"hangs"], b"")
+    assert (done.returncode, done.stdout.split()) == (0, [b"slow", b"hangs"])
+    assert [line.split()[-1] for line in done.stderr.splitlines()] == [b"hangs", b"waits"]

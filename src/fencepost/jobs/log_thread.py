@@ -3,7 +3,9 @@
 An application's handler or filter may block, raise, or use Django's ORM, which refuses to run on an
 event loop. None of that may affect a job. A filter therefore takes each record that is logged under
 ``deferred()``, and one thread hands the records back to their loggers, in order and with their
-context variables. The thread exists only while records are waiting.
+context variables. The thread ends soon after the last record.
+
+A job's own thread handles its routine records itself, because there may be several for every job.
 """
 
 from __future__ import annotations
@@ -14,26 +16,32 @@ import contextlib
 import contextvars
 import logging
 import math
+import sys
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 from fencepost._core import forks
-from fencepost._core.aio import clock, close_connections
+from fencepost._core.aio import call_in_worker, clock, close_connections
 from fencepost._core.background import BackgroundThread
+from fencepost.jobs.job import current_job
+from fencepost.jobs.log_handlers import handle_separately, retire_busy_handlers
 
 MAX_BACKLOG: Final = 1000
-"""Number of waiting records beyond which new ones are dropped."""
-MAX_CLEANUP_BACKLOG: Final = 100
-"""Number of waiting records beyond which a traceback no longer keeps its local variables."""
+"""Number of waiting records beyond which new ones are dropped. A job's thread waits at half of it."""
+FAILURE_WAIT: Final = 1.0
+"""Age in seconds of the oldest waiting record at which a failed attempt stops waiting for its own."""
 STALL_TIME: Final = 5.0
-"""Seconds on one record after which nobody waits for the thread."""
+"""Seconds on one record after which only the process's exit waits for the thread."""
 FLUSH_TIME: Final = 30.0
-"""Maximum seconds that a flush waits for handlers that are slow, but make progress."""
-_FLUSH_INTERVAL: Final = 0.002
+"""Maximum seconds that a flush waits."""
+LINGER_TIME: Final = 1.0
+"""Seconds for which the idle thread keeps its database connections for the next record."""
+_POLL_INTERVAL: Final = 0.002
 # This holds a process id, so that a process that a handler forks logs directly.
 _deferring: Final = contextvars.ContextVar("fencepost_deferred_logs", default=0)
 
@@ -49,6 +57,17 @@ def deferred() -> Iterator[None]:
             _deferring.reset(token)
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class _Entry:
+    """A waiting record, and the circumstances in which it was logged."""
+
+    logger: logging.Logger
+    record: logging.LogRecord
+    context: contextvars.Context
+    loop: asyncio.AbstractEventLoop | None
+    logged_at: float
+
+
 class LogThread(forks.PerProcess):
     """The waiting records of this process. All methods are thread-safe."""
 
@@ -57,9 +76,10 @@ class LogThread(forks.PerProcess):
         self._thread = BackgroundThread("fencepost-jobs-log", self._step)
 
     def _init_process_state(self) -> None:
-        self._backlog = deque[Callable[[], object]]()  # The first entry stays while it runs.
+        self._backlog = deque[_Entry]()  # The first entry stays while it is handled.
         self._busy_since = math.inf
-        self._logger: logging.Logger | None = None
+        self._linger_until = -math.inf
+        self._deadline = math.inf
         self._dropped = 0
 
     def watch(self, *names: str) -> None:
@@ -68,63 +88,73 @@ class LogThread(forks.PerProcess):
             logger = logging.getLogger(name)
             logger.filters.insert(0, partial(self._filter, logger))
 
-    def after_backlog(self, cleanup: Callable[[], object]) -> None:
-        """Call ``cleanup`` after the waiting records, or now if there are none or very many."""
-        if not (0 < len(self._backlog) < MAX_CLEANUP_BACKLOG and self._submit(cleanup)):
-            cleanup()
+    async def wait_briefly(self, deadline: float = math.inf) -> None:
+        """Wait for the records that have been logged so far, unless the handlers are behind."""
+        if (first := self._first()) is not None:
+            for seconds in self._pauses(min(deadline, first.logged_at + FAILURE_WAIT), STALL_TIME):
+                await asyncio.sleep(seconds)
+
+    def give_up_at(self, deadline: float) -> None:
+        """Let no flush wait beyond ``deadline`` for the present backlog, as a shutdown requires."""
+        if self._backlog:
+            self._deadline = min(self._deadline, deadline)
 
     def flush(self) -> None:
         """Wait for the records that have been logged so far, unless a handler hangs."""
-        for seconds in self._pauses():
+        for seconds in self._pauses(clock() + FLUSH_TIME, STALL_TIME):
             time.sleep(seconds)
+        self._stop_lingering()
 
     async def flush_async(self) -> None:
         """Like ``flush``, for an event loop."""
-        for seconds in self._pauses():
+        for seconds in self._pauses(clock() + FLUSH_TIME, STALL_TIME):
             await asyncio.sleep(seconds)
+        self._stop_lingering()
 
     def flush_at_exit(self) -> None:
-        """Flush, and retire a handler that hangs, because ``logging`` waits for its lock at exit."""
-        self.flush()
-        logger = self._logger
-        while logger is not None:
-            for handler in logger.handlers:
-                if handler.lock is None:
-                    continue
-                if handler.lock.acquire(blocking=False):
-                    handler.lock.release()
-                else:
-                    handler.setLevel(logging.CRITICAL + 1)
-                    handler.createLock()
-            logger = logger.parent
+        """Wait even for a very slow handler, and then write the remaining records to stderr."""
+        for seconds in self._pauses(clock() + FLUSH_TIME, math.inf):
+            time.sleep(seconds)
+        if remaining := self._backlog.copy():
+            retire_busy_handlers(remaining[0].logger)
+        formatter = logging.Formatter("unfinished log record: %(levelname)s %(name)s %(message)s")
+        for entry in remaining:
+            with contextlib.suppress(Exception):  # The record is malformed, or stderr is closed.
+                sys.stderr.write(formatter.format(entry.record) + "\n")
 
-    def _pauses(self) -> Iterator[float]:
+    def _pauses(self, deadline: float, stall_time: float) -> Iterator[float]:
         forks.notice()
-        deadline = clock() + FLUSH_TIME
         for entry in self._backlog.copy():
-            while self._is_first(entry):
-                if clock() > min(deadline, self._busy_since + STALL_TIME):
+            while self._first() is entry:
+                if clock() > min(deadline, self._deadline, self._busy_since + stall_time):
                     return
-                yield _FLUSH_INTERVAL
+                yield _POLL_INTERVAL
 
-    def _is_first(self, entry: Callable[[], object]) -> bool:
-        try:
-            return self._backlog[0] is entry
-        except IndexError:
-            return False
+    def _first(self) -> _Entry | None:
+        with contextlib.suppress(IndexError):
+            return self._backlog[0]
+        return None
+
+    def _stop_lingering(self) -> None:
+        self._linger_until = -math.inf
+        self._thread.wake()
 
     def _filter(self, logger: logging.Logger, record: logging.LogRecord) -> bool:
         """Return whether the caller must handle the record itself."""
         if _deferring.get() != forks.pid():
             return True
+        loop = _running_loop()
+        if loop is None and current_job.get(None) is not None:
+            if record.levelno < logging.WARNING:
+                return True
+            while len(self._backlog) > MAX_BACKLOG // 2 and clock() < self._busy_since + STALL_TIME:
+                time.sleep(_POLL_INTERVAL)
         if len(self._backlog) >= MAX_BACKLOG:
             self._dropped += 1
             return False
-        return not self._submit(
-            partial(contextvars.copy_context().run, self._handle, logger, record)
-        )
+        return not self._submit(_Entry(logger, record, contextvars.copy_context(), loop, clock()))
 
-    def _submit(self, entry: Callable[[], object]) -> bool:
+    def _submit(self, entry: _Entry) -> bool:
         self._backlog.append(entry)
         try:
             self._thread.start()
@@ -134,28 +164,36 @@ class LogThread(forks.PerProcess):
                 return False
         return True
 
-    def _handle(self, logger: logging.Logger, record: logging.LogRecord) -> None:
+    def _handle(self, entry: _Entry) -> None:
         _deferring.set(0)
-        self._logger = logger
-        try:
-            logger.handle(record)
-            if dropped := self._dropped:
-                self._dropped = 0
-                logger.warning("%d log records were dropped, because a handler was slow", dropped)
-        finally:
-            self._logger = None
-            close_connections()
+        handle_separately(entry.logger, entry.record, entry.loop)
+        if dropped := self._dropped:
+            self._dropped = 0
+            entry.logger.warning("%d log records were dropped, because a handler was slow", dropped)
 
-    def _step(self) -> None:
-        while self._backlog:
+    def _step(self) -> float | None:
+        while (entry := self._first()) is not None:
             self._busy_since = clock()
             try:
-                self._backlog[0]()
+                call_in_worker(partial(entry.context.run, self._handle, entry))
             except BaseException:  # logging reports the errors of its own handlers in the same way.
                 with contextlib.suppress(Exception):
                     traceback.print_exc()
             self._busy_since = math.inf
+            self._linger_until = clock() + LINGER_TIME
             self._backlog.popleft()
+        self._deadline = math.inf
+        if (seconds := self._linger_until - clock()) > 0:
+            return seconds
+        close_connections()
+        return None
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 log_thread: Final = LogThread()

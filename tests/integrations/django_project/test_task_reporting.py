@@ -7,6 +7,7 @@ import threading
 
 import pytest
 from django.conf import settings
+from django.db import connections
 
 from fencepost.integrations.django.tasks.framework import LOGGER, exceptions, signals, task_backends
 from fencepost.jobs import Backoff, log_thread
@@ -158,3 +159,23 @@ def test_handler_can_use_the_orm(database, open_queue, monkeypatch):
     tasks.unserializable.enqueue()
     queue.worker().run(burst=True)
     assert Member.objects.count() == before + 1
+
+
+def test_log_thread_keeps_a_persistent_connection_until_it_ends(database, monkeypatch):
+    monkeypatch.setattr(log_thread, "LINGER_TIME", 60)
+    monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", 600)
+    used = []
+
+    def emit(record):
+        Member.objects.count()
+        used.append((connections["default"], connections["default"].connection))
+
+    add_handler(monkeypatch, "fencepost.jobs", emit)
+    until_sync(lambda: not log_thread.log_thread._thread.running)
+    for _ in range(2):
+        with log_thread.deferred():
+            logging.getLogger("fencepost.jobs").error("failed")
+        until_sync(lambda: not log_thread.log_thread._backlog)
+    assert used[0] == used[1]
+    log_thread.log_thread.flush()
+    until_sync(lambda: used[0][0].connection is None)

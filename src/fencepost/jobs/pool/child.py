@@ -31,10 +31,11 @@ from fencepost._core.background import BackgroundThread
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.job import Job
 from fencepost.jobs.log import log
-from fencepost.jobs.log_thread import deferred
+from fencepost.jobs.log_thread import deferred, log_thread
 from fencepost.jobs.pool import messages, reaper
 from fencepost.jobs.pool.messages import LENGTH, LeaseRenewed, Metrics, Report, RunJob, Setup
 from fencepost.jobs.pool.reaper import TIME_LIMIT_SIGNAL
+from fencepost.jobs.pool.supervisor import EXIT_TIMEOUT, FLUSH_TIME
 from fencepost.jobs.record import Unreadable, parse_header, unpack
 from fencepost.jobs.worker.execution import CallResult, HandlerThreads, LocalExecutor
 from fencepost.jobs.worker.outcome import unreadable
@@ -42,6 +43,7 @@ from fencepost.jobs.worker.signals import stop_on_signals
 from fencepost.jobs.worker.time_limits import Interrupted, can_interrupt, coroutine_traceback
 
 _METRICS_INTERVAL: Final = 1.0
+_EXPORT_TIME: Final = 1.5  # The part of an exit that the log leaves to other exit hooks.
 # multiprocessing starts these once, and uses them for the rest of the process's life.
 _HELPERS: Final = (b"multiprocessing.resource_tracker", b"multiprocessing.forkserver")
 
@@ -90,12 +92,12 @@ class _Child:
                 _flush_output()  # A later kill must not discard this job's output.
                 self._send(report)
                 if report.exiting:
-                    await self._close()
+                    await self._close(FLUSH_TIME)
                     # Exporters flush at exit. A normal exit would first wait for hung threads.
                     atexit._run_exitfuncs()  # noqa: SLF001
                     _flush_output()
                     os._exit(0)
-            await self._close()
+            await self._close(EXIT_TIMEOUT)
 
     async def _start(self, setup: Setup, metrics: MetricsSource | None) -> None:
         os.set_inheritable(setup.stack_descriptor, False)
@@ -113,11 +115,14 @@ class _Child:
         if self._read_metrics is not None:
             self._metrics_thread.start()
 
-    async def _close(self) -> None:
+    async def _close(self, timeout: float) -> None:
+        """Run the shutdown hooks. The supervisor kills the process after ``timeout`` seconds."""
+        deadline = clock() + timeout - _EXPORT_TIME
         self._metrics_thread.close(timeout=1.0)
         with contextlib.suppress(Exception):  # The thread has logged a collector that fails.
             self._send_metrics()
         await self._executor.close()
+        log_thread.give_up_at(deadline)
 
     async def _execute(self, job: Job) -> Report:
         try:
@@ -127,8 +132,10 @@ class _Child:
             return Report(unreadable(error))
         job.name, deadline = task.name, clock() + (task.options.time_limit or math.inf)
         outcome = await self._executor.execute(job, task, body)
-        outcome.release_error()
         exiting = clock() >= deadline or self._interrupted or bool(self._executor.abandoned)
+        if outcome.failed:
+            await log_thread.wait_briefly(deadline)
+        outcome.release_error()
         return Report(outcome, _resident_bytes(), exiting, self._count_new_processes())
 
     def _on_time_limit(self, _number: int, frame: FrameType | None) -> None:

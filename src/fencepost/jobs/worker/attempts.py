@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol
 from fencepost._core.aio import clock, new_task
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job
+from fencepost.jobs.log_thread import log_thread
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.protocol import Ack
 from fencepost.jobs.record import Metadata, parse_header, unpack, with_metadata
@@ -108,6 +109,7 @@ class Attempts:
         self.interrupted = False
         self.forced = False
         self._abandoned: set[Job] = set()
+        self._reported: dict[Job, Outcome] = {}  # Failed attempts that wait for the log.
         self._reported_fields: set[str] = set()
         self._unreadable_since: dict[str, float] = {}
 
@@ -185,9 +187,14 @@ class Attempts:
         finally:
             if backstop is not None:
                 backstop.cancel()
-            self._abandoned.discard(job)
             if outcome.verdict in LEFT_TO_OTHERS and metadata.expires.startswith("+"):
                 outcome = self._keep_deadline(job, metadata, outcome)
+            if outcome.failed and not job.ended:
+                # Error reports show the handler's variables, and the next job may kill the process.
+                self._reported[job] = self._report(job, outcome)
+                with contextlib.suppress(asyncio.CancelledError):
+                    await log_thread.wait_briefly()
+            self._abandoned.discard(job)
             self._finish(job, outcome)
 
     async def _wait_for_earlier_attempt(self, job: Job) -> None:
@@ -225,16 +232,23 @@ class Attempts:
         # The extra second allows for an inexact estimate of the server's clock.
         outcome.delay = min(outcome.delay, max(job.expires_ms - self._now_ms(), 0) / 1000 + 1)
 
-    def _finish(self, job: Job, outcome: Outcome) -> None:
-        if job.ended:
-            return
-        job.ended = True
+    def _report(self, job: Job, outcome: Outcome) -> Outcome:
+        """Decide the final outcome of an attempt, and report it."""
         if outcome.verdict == Verdict.UNREADABLE:
             outcome = self._defer_unreadable(job, outcome)
         elif outcome.verdict in CRASHES and self._poller.stop_requested:
             outcome = RETURNED  # A process manager may kill the children before their supervisor.
         elif outcome.name == "snoozed" and (job.last_reason or isolation.suspect is job):
             outcome.reason = "snoozed"  # A new reason ends the suspicion, and any retry.
+        self._reporter.finished(job, outcome)
+        return outcome
+
+    def _finish(self, job: Job, outcome: Outcome) -> None:
+        """Acknowledge an attempt. An outcome that has already been reported takes precedence."""
+        if job.ended:
+            return
+        job.ended = True
+        outcome = self._reported.pop(job, None) or self._report(job, outcome)
         if job.expires_ms and outcome.name in ("retry", "snoozed", "crashed"):
             self._fix_deadline(job, outcome)
         ack = outcome.ack(job)
@@ -244,7 +258,6 @@ class Attempts:
             self.lingering.add(job)
         self.acks.append(ack)
         self._free_slot(job)
-        self._reporter.finished(job, outcome)
         if outcome.error is not None:
             outcome.release_error()
 
@@ -388,6 +401,8 @@ class Attempts:
         Unless ``immediately`` is set, each job keeps its claim, because its handler continues. The
         renewer returns it when the handler ends. If the process exits first, the lease expires.
         """
+        for job, outcome in list(self._reported.items()):
+            self._finish(job, outcome)
         for job in list(self.running.values()):
             self._abandon(job)
             if immediately:

@@ -78,6 +78,7 @@ class WorkerLoop:
         self.attempts = Attempts(self, queue.binding, queue.tasks, executor, self.reporter)
         self.last_reply = -math.inf
         self.stop_requested = False
+        self._stop_deadline = math.inf
         self.ended = False
         self._loop = asyncio.get_running_loop()
         self._stopping = self._loop.create_future()
@@ -100,8 +101,8 @@ class WorkerLoop:
             with deferred():
                 await self._run()
         finally:
-            if not self.attempts.forced:
-                await log_thread.flush_async()
+            log_thread.give_up_at(clock() if self.attempts.forced else self._stop_deadline)
+            await log_thread.flush_async()
 
     async def _run(self) -> None:
         try:
@@ -129,6 +130,7 @@ class WorkerLoop:
                     future.set_result(None)
             self.wake()
 
+        self._stop_deadline = min(self._stop_deadline, clock() + self._grace + FINAL_POLL_TIMEOUT)
         self.stop_requested = True
         self.attempts.forced |= force
         self._announce_stop()  # This works even while a handler blocks the event loop.

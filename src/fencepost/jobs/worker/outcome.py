@@ -6,7 +6,6 @@ import contextlib
 import inspect
 import random
 import traceback
-from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -15,7 +14,6 @@ from fencepost._core.keys import unescape
 from fencepost._core.values import minimum_size
 from fencepost.errors import Refused
 from fencepost.jobs.job import Cancel, Job, Retry, Snooze
-from fencepost.jobs.log_thread import log_thread
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.protocol import Ack, ms
 from fencepost.jobs.record import error_message, pack_missing_value, pack_value, parse_header
@@ -55,12 +53,27 @@ class Outcome(msgspec.Struct, array_like=True):
     unknown_fields: tuple[str, ...] = ()
     requested: bool = False
 
+    @property
+    def failed(self) -> bool:
+        """Whether the attempt ended with an error."""
+        return self.name in ("retry", "dead", "crashed")
+
     def release_error(self) -> None:
         """Free the handler's local variables, which reference cycles of an exception would keep."""
-        error = self.error
+        errors = [self.error]
         self.error = None
-        if error is not None:  # Error reports show these variables, so the log goes first.
-            log_thread.after_backlog(partial(_clear_frames, error))
+        seen = set()
+        while errors:
+            error = errors.pop()
+            if error is None or id(error) in seen:
+                continue
+            seen.add(id(error))
+            errors += (error.__cause__, error.__context__)
+            for frame, _ in traceback.walk_tb(error.__traceback__):
+                # Clearing the frame of a suspended coroutine or generator would close it.
+                if not frame.f_code.co_flags & _RESUMABLE:
+                    with contextlib.suppress(RuntimeError):  # The frame is still running.
+                        frame.clear()
 
     def ack(self, job: Job) -> Ack:
         """Build the acknowledgement for the server."""
@@ -74,22 +87,6 @@ class Outcome(msgspec.Struct, array_like=True):
         return Ack(
             job.stored, job.fence, self.verdict, number, text.replace("\0", r"\x00").encode()
         )
-
-
-def _clear_frames(first: BaseException) -> None:
-    errors: list[BaseException | None] = [first]
-    seen = set()
-    while errors:
-        error = errors.pop()
-        if error is None or id(error) in seen:
-            continue
-        seen.add(id(error))
-        errors += (error.__cause__, error.__context__)
-        for frame, _ in traceback.walk_tb(error.__traceback__):
-            # Clearing the frame of a suspended coroutine or generator would close it.
-            if not frame.f_code.co_flags & _RESUMABLE:
-                with contextlib.suppress(RuntimeError):  # The frame is still running.
-                    frame.clear()
 
 
 RETURNED: Final = Outcome("returned", Verdict.RETURNED)
