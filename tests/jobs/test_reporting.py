@@ -172,9 +172,19 @@ def test_thread_of_a_job_loses_no_record(client, handle, monkeypatch, caplog):
     assert job.result() not in [threads[str(number)] for number in range(20)]
 
 
-async def test_handler_that_needs_the_event_loop_and_the_handler_after_it(aclient, handle, caplog):
+@pytest.mark.parametrize("raises", [True, False], ids=["raises", "calls handleError"])
+async def test_handler_that_needs_the_event_loop(aclient, handle, caplog, raises):
     loops = []
-    handle(lambda record: loops.append(asyncio.get_running_loop()))
+
+    def emit(record):
+        try:
+            loops.append(asyncio.get_running_loop())
+        except RuntimeError:
+            if raises:
+                raise
+            log.handlers[-1].handleError(record)
+
+    handle(emit)
     queue = aclient.jobs("q")
     await queue.job(retries=0)(buggy).send()
     await queue.worker().run(burst=True)

@@ -6,7 +6,6 @@ covers what a handler receives, including time zones and exact copies.
 
 from __future__ import annotations
 
-import contextlib
 import enum
 import hashlib
 from collections.abc import Iterable, Sequence
@@ -44,14 +43,12 @@ def call_digest(call: list[Any], *, is_simple: bool) -> bytes:
         is_simple: Whether to try msgspec's much faster sorting. It omits time zones, and it does not
             notice that frozensets have only a partial order.
     """
-    encoded = b""
-    if is_simple:
-        with contextlib.suppress(Exception):  # The members of a set or dict have no order.
-            encoded = _encode_sorted(call)
     try:
-        return hashlib.blake2b(encoded or _canonical(call), digest_size=DIGEST_SIZE).digest()
-    except Exception:  # For example, the nesting is too deep. The server compares the stored bytes.
-        return b""
+        encoded = _encode_sorted(call) if is_simple else _canonical(call)
+    except Exception:
+        # The members of a set may have no order. Without a digest, the server compares stored bytes.
+        return call_digest(call, is_simple=False) if is_simple else b""
+    return hashlib.blake2b(encoded, digest_size=DIGEST_SIZE).digest()
 
 
 def with_exact_copies(

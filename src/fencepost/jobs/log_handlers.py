@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import sys
+import threading
 import traceback
 from collections.abc import Iterator
 from typing import Any
@@ -19,15 +21,38 @@ class _Guard:
         self._loop = loop
 
     def handle(self, record: logging.LogRecord) -> None:
+        handler = self._handler
+        report = handler.handleError
+        thread = threading.get_ident()
+
+        def handle_error(failed: logging.LogRecord) -> None:
+            if not (threading.get_ident() == thread and self._retry_on_loop(failed)):
+                report(failed)
+
+        # By convention, a handler catches its exceptions and passes them to handleError().
+        attributes = vars(handler)
+        was_replaced = "handleError" in attributes
+        attributes["handleError"] = handle_error
         try:
-            self._handler.handle(record)
-        except BaseException as error:
+            handler.handle(record)
+        except BaseException:
             with contextlib.suppress(Exception):  # The loop or stderr is closed.
-                needs_loop = isinstance(error, RuntimeError) and "event loop" in str(error)
-                if needs_loop and self._loop is not None and not self._loop.is_closed():
-                    self._loop.call_soon_threadsafe(self._handler.handle, record)
-                else:
+                if not self._retry_on_loop(record):
                     traceback.print_exc()
+        finally:
+            if was_replaced:
+                attributes["handleError"] = report
+            else:
+                del attributes["handleError"]
+
+    def _retry_on_loop(self, record: logging.LogRecord) -> bool:
+        """Pass a record to the loop if the current exception asks for one, and return whether so."""
+        error = sys.exception()
+        needs_loop = isinstance(error, RuntimeError) and "event loop" in str(error)
+        if not needs_loop or self._loop is None or self._loop.is_closed():
+            return False
+        self._loop.call_soon_threadsafe(self._handler.handle, record)
+        return True
 
 
 def handle_separately(

@@ -176,7 +176,7 @@ def pack(
     metadata: Metadata | None = None,
     digest: Callable[[Metadata], bytes] | None = None,
 ) -> bytes:
-    """Encode a record's body. ``digest`` computes that field from the other metadata.
+    """Encode a record's body. With ``digest``, this sets that field of ``metadata``.
 
     Raises:
         Refused: The arguments cannot be encoded, or need more than ``most`` bytes.
@@ -189,8 +189,8 @@ def pack(
             metadata = msgspec.structs.replace(metadata or Metadata(), zones=zones)
         if size <= most and digest is not None:
             metadata = metadata or Metadata()
-            offset = size if kwargs else size + 1  # An empty map takes one byte.
-            metadata = msgspec.structs.replace(metadata, digest=digest(metadata), offset=offset)
+            metadata.digest = digest(metadata)
+            metadata.offset = size if kwargs else size + 1  # An empty map takes one byte.
         if metadata is not None:
             body = _encode([task, args, kwargs, metadata])
     except _CODEC_ERRORS as error:

@@ -248,7 +248,7 @@ class Attempts:
         if job.ended:
             return
         job.ended = True
-        outcome = self._reported.pop(job, None) or self._report(job, outcome)
+        outcome = self._reported.pop(job) if job in self._reported else self._report(job, outcome)
         if job.expires_ms and outcome.name in ("retry", "snoozed", "crashed"):
             self._fix_deadline(job, outcome)
         ack = outcome.ack(job)
