@@ -2,9 +2,7 @@
 
 import asyncio
 import contextlib
-import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -14,13 +12,11 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from fencepost import AsyncClient, Unavailable
 from fencepost.journal import deadlines
 from fencepost.likes import AsyncSqlLikes, SqlLikes
-from fencepost.likes.sql import commits
 from fencepost.likes.store import Change, ItemBatch, ShardId
-from fencepost.sql import allowance, dialects
-from fencepost.sql.gate import AsyncSqlGate, SqlGate
+from fencepost.sql import allowance, dialects, stopwatch
+from fencepost.sql.gate import AsyncSqlGate, SqlGate, admit
 from sql.test_idle import limit_of
-from support.until import until_sync
-from support.worlds.likes import TABLES, add_item, likes_table, metadata, rows_of
+from support.worlds.likes import TABLES, add_item, likes_table, metadata
 
 SHARD = ShardId("likes:test", 0, 1)
 DRIVERS = [
@@ -54,24 +50,25 @@ class Site:
         store.create_tables()
         store.raise_epoch(SHARD, store.epoch(SHARD), 1)
 
-    def engine(self):
+    def engine(self, **options):
         """Return an engine that has learnt nothing, like that of a new process."""
-        engine = sa.create_engine(self.url)
+        engine = sa.create_engine(self.url, **options)
         self._stack.callback(engine.dispose)
         return engine
 
     def work(self, connection, *_):
         """Take ``seconds``, and end the connection if the database would have."""
         self.limits.append(limit_of(connection))
-        self.now += self.seconds
-        if self.seconds > self.limits[-1]:
-            self.disconnect(connection)
-
-    def disconnect(self, connection):
-        is_postgres = connection.dialect.name == "postgresql"
+        is_postgres = self.admin.name == "postgresql"
         session = connection.scalar(
             sa.select(sa.func.pg_backend_pid() if is_postgres else sa.func.connection_id())
         )
+        self.now += self.seconds
+        if self.seconds > self.limits[-1]:
+            self.disconnect(session)
+
+    def disconnect(self, session):
+        is_postgres = self.admin.name == "postgresql"
         with self.admin.connect() as admin:
             if is_postgres:
                 admin.execute(sa.select(sa.func.pg_terminate_backend(session, 60_000)))
@@ -93,6 +90,20 @@ class Site:
         return self.limits
 
 
+def writer(client, save_many, gate, shards=1):
+    cache = client.cache("prices", ttl=60, shards=shards, on_down="raise")
+    return cache.behind(save_many, gate=gate, tries=1, flush_delay=60, max_age_dirty=600)
+
+
+def slow_writer(site, client, gate, engine):
+    def save_many(batch):
+        with engine.begin() as connection:
+            admit(connection, batch)
+            site.work(connection)
+
+    return writer(client, save_many, gate)
+
+
 @pytest.fixture
 def site(request, monkeypatch):
     kind, driver = getattr(request, "param", DRIVERS[0])
@@ -103,6 +114,7 @@ def site(request, monkeypatch):
         site = Site(url, stack)
         clock = SimpleNamespace(monotonic=lambda: site.now, time=lambda: site.now)
         monkeypatch.setattr(allowance, "time", clock)
+        monkeypatch.setattr(stopwatch, "time", clock)
         yield site
 
 
@@ -152,7 +164,9 @@ def test_quick_run_keeps_what_another_process_has_just_measured(site):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("site", [("mariadb", "mysql+pymysql")], indirect=True, ids="-".join)
+@pytest.mark.parametrize(
+    "site", [("mariadb", "mysql+pymysql"), ("mysql", "mysql+pymysql")], indirect=True, ids="-".join
+)
 def test_admit_does_not_start_the_snapshot_of_save_many(site, client):
     gate = SqlGate(site.engine())
     seen = []
@@ -173,9 +187,152 @@ def test_code_that_outruns_every_limit_waits_and_is_no_dead_letter(site):
     with pytest.raises(Unavailable, match="lost its transaction 4 times"):
         site.flush(10**6)
     assert SqlLikes(site.admin, **TABLES).poison(SHARD, 10) == []
-    site.now += allowance.ESTIMATE_HOLD
     assert site.flush(0) == [10 * 8**4]
+
+
+@pytest.mark.parametrize("clock_error", [0, 3600])
+def test_estimate_expires_although_no_flush_follows(site, clock_error):
+    with site.admin.begin() as connection:
+        estimate = allowance._Shared(50, site.now + clock_error)
+        allowance._write("slow:likes:test", estimate, connection)
+    site.now += allowance.ESTIMATE_HOLD
     assert site.flush(0) == [10]
+
+
+def test_code_that_slows_down_gradually_is_not_repeated(site):
+    store = SqlLikes(site.engine(), **TABLES, on_flush=site.work)
+    for site.seconds in (7, 11):
+        store.commit(*site.claim())
+    assert site.limits == [10, 14]
+
+
+def test_process_remembers_a_slow_save_many_whose_gate_has_no_engine(site, client):
+    inner = SqlGate(site.engine())
+    gate = SimpleNamespace(epoch=inner.epoch, raise_epoch=inner.raise_epoch)
+    writes = slow_writer(site, client, gate, inner.engine)
+    site.seconds = 11
+    for key in ("tea", "milk"):
+        writes.set(key, 3)
+        assert writes.drain(60) == 0
+    assert site.limits == [10, 22, 22]
+
+
+@on_every_driver
+@pytest.mark.parametrize("seconds", [0, 11])
+def test_save_many_needs_no_second_connection(site, client, seconds):
+    engine = site.engine()
+    checkouts = []
+
+    def save_many(batch):
+        with connection.begin():
+            admit(connection, batch)
+            site.work(connection)
+        checkouts.append(engine.pool.checkedout())
+
+    writes = writer(client, save_many, SqlGate(engine))
+    writes.set("tea", 3)
+    site.seconds = seconds
+    with engine.connect() as connection:
+        sa.event.listen(engine, "checkout", lambda *_: checkouts.append(engine.pool.checkedout()))
+        assert writes.drain(60) == 0
+    assert max(checkouts) == 1
+
+
+@on_every_driver
+@pytest.mark.parametrize("code", ["hook", "save_many"])
+def test_longer_limit_never_exceeds_that_of_the_application(site, client, code):
+    engine = site.engine()
+
+    @sa.event.listens_for(engine, "connect")
+    def set_own_limit(driver, _):
+        driver.cursor().execute(
+            "SET idle_in_transaction_session_timeout = '15s'"
+            if engine.name == "postgresql"
+            else "SET wait_timeout = 15"
+        )
+        driver.commit()
+
+    site.seconds = 11
+    if code == "hook":
+        SqlLikes(engine, **TABLES, on_flush=site.work).commit(*site.claim())
+    else:
+        writes = slow_writer(site, client, SqlGate(engine), engine)
+        writes.set("tea", 3)
+        assert writes.drain(60) == 0
+    assert site.limits == [10, 15]
+
+
+def with_slow_commits(site, engine):
+    """Return a hook whose work happens in a listener for COMMIT."""
+
+    @sa.event.listens_for(engine, "commit")
+    def send_mail(connection):
+        if connection.info.pop("mail", False):
+            site.work(connection)
+
+    site.seconds = 11
+    return lambda connection, *_: connection.info.update(mail=True)
+
+
+@on_every_driver
+def test_slow_commit_listener_gets_more_time(site):
+    for _ in range(2):
+        engine = site.engine()
+        store = SqlLikes(engine, **TABLES, on_flush=with_slow_commits(site, engine))
+        assert store.commit(*site.claim()).changed == 1
+    assert site.limits == [10, 22, 22]
+
+
+async def test_slow_commit_listener_of_an_async_engine_gets_more_time(site):
+    engine = create_async_engine(site.url.set(drivername="postgresql+asyncpg"))
+    store = AsyncSqlLikes(engine, **TABLES, on_flush=with_slow_commits(site, engine.sync_engine))
+    with deadlines.tracking() as activity:
+        assert (await store.commit(*site.claim())).changed == 1
+    await engine.dispose()
+    assert (site.limits, activity.application_time, activity.lost_time) == ([10, 22], 22, 11)
+
+
+@on_every_driver
+def test_begin_listener_runs_before_the_limit_is_set(site):
+    engine = site.engine()
+    sa.event.listen(engine, "begin", site.work)
+    SqlLikes(engine, **TABLES).commit(*site.claim())
+    assert site.limits[0] != 10
+
+
+def test_slow_statement_is_not_the_time_of_the_application(site):
+    engine = site.engine()
+
+    @sa.event.listens_for(engine, "do_execute")
+    def take_long(_cursor, statement, *_):
+        site.now += 30 * ("slow" in statement)
+
+    def hook(connection, *_):
+        site.work(connection)
+        connection.execute(sa.text("SELECT 'slow'"))
+
+    store = SqlLikes(engine, **TABLES, on_flush=hook)
+    with deadlines.tracking() as activity:
+        store.commit(*site.claim())
+        store.commit(*site.claim())
+    assert (site.limits, activity.application_time) == ([10, 10], 0)
+
+
+def test_lost_attempt_does_not_use_up_the_time_of_a_drain(site, client, monkeypatch):
+    monkeypatch.setattr(type(client.port), "now", staticmethod(lambda: site.now))
+    gate = SqlGate(site.engine())
+
+    def save_many(batch):
+        with gate.engine.begin() as connection:
+            admit(connection, batch)
+            site.work(connection)
+
+    writes = writer(client, save_many, gate, shards=2)
+    for key in range(10):
+        writes.set(key, 3)
+    site.seconds = 11
+    assert writes.drain(15) == 0
+    assert site.limits == [10, 22, 22]
 
 
 @pytest.mark.parametrize("source", ["values", "plain values", "default", "listener"])
@@ -212,30 +369,15 @@ def test_slow_hook_of_a_removed_item_gets_more_time(site):
     assert site.limits == [10, 10, 22]
 
 
-def test_flush_waits_for_a_slow_one_of_its_process_and_does_not_lose_as_well(site, monkeypatch):
+def test_flush_inside_a_slow_hook_gives_up_on_the_fence(site, monkeypatch):
     monkeypatch.setattr(dialects, "LOCK_WAIT", "10ms")
-    timeouts = []
-    waited_for_fence = commits.waited_for_fence
-    monkeypatch.setattr(
-        commits, "waited_for_fence", lambda error: timeouts.append(error) or waited_for_fence(error)
-    )
-    in_hook = threading.Event()
 
-    def first_hook(connection, *_):
-        site.now += 11
-        in_hook.set()
-        until_sync(lambda: len(timeouts) > 1, timeout=60)
-        site.disconnect(connection)
-        until_sync(lambda: rows_of(site.admin, 1), timeout=60)
+    def hook(*_):
+        site.now += 5
+        with pytest.raises(Unavailable, match="lock timeout"):
+            SqlLikes(site.admin, **TABLES).commit(*site.claim())
 
-    claim = site.claim()
-    site.seconds = 11
-    with ThreadPoolExecutor(1) as thread:
-        first = thread.submit(SqlLikes(site.engine(), **TABLES, on_flush=first_hook).commit, *claim)
-        assert in_hook.wait(60)
-        assert SqlLikes(site.engine(), **TABLES, on_flush=site.work).commit(*claim).changed == 1
-        assert first.result().skipped == 1
-    assert site.limits == [80]
+    site.flush(0, on_flush=hook)
 
 
 @on_every_driver
@@ -298,20 +440,15 @@ async def test_cancelled_slow_hook_is_not_repeated(site):
     assert site.limits == [10]
 
 
-@pytest.mark.parametrize("cause", ["blocked loop", "lost attempt", "hung database"])
-async def test_deadline_of_an_async_drain_interrupts_only_a_hung_database(monkeypatch, cause):
-    monkeypatch.setattr(deadlines, "TICK", 0.001)
-
+@pytest.mark.parametrize("is_own_code", [True, False])
+async def test_deadline_of_an_async_drain_spares_only_its_own_code(is_own_code):
     async def flush():
-        if cause == "blocked loop":
-            time.sleep(0.2)
-            for _ in range(5):
-                await asyncio.sleep(0)
-        elif cause == "lost attempt":
-            deadlines.postpone(600)
-            await asyncio.sleep(0.2)
-        else:
-            await asyncio.Event().wait()
+        time.sleep(0.02)
+        if is_own_code:
+            activity.leave_application(600)
+        for _ in range(5):
+            await asyncio.sleep(0)
 
-    with pytest.raises(TimeoutError) if cause == "hung database" else contextlib.nullcontext():
-        await deadlines.within(0.1, flush())
+    outcome = contextlib.nullcontext() if is_own_code else pytest.raises(TimeoutError)
+    with deadlines.tracking() as activity, outcome:
+        await deadlines.within(0.01, flush())

@@ -51,6 +51,26 @@ def test_batch_is_blocked_although_its_hook_caught_the_timeout(engine):
 
 
 @pytest.mark.parametrize("engine", ["postgres"], indirect=True)
+def test_listener_that_replaces_errors_does_not_hide_the_timeout(engine):
+    def replace_error(context):
+        if context.statement.startswith(f"UPDATE {activities.name} SET like_count=%("):
+            raise LookupError
+
+    def hook(connection, *_):
+        with contextlib.suppress(LookupError):
+            add_karma(connection)
+
+    sa.event.listen(engine, "handle_error", replace_error)
+    assert flush_while_the_author_is_locked(engine, hook).locked == (1,)
+
+
+def test_errors_are_seen_before_every_other_listener():
+    assert next(iter(sa.create_engine("sqlite://").dialect.dispatch.handle_error)) is (
+        conflicts._on_error
+    )
+
+
+@pytest.mark.parametrize("engine", ["postgres"], indirect=True)
 def test_control_hook_loses_its_write_if_its_errors_go_unseen(engine, monkeypatch):
     monkeypatch.setattr(conflicts, "record", lambda *_: None)
     assert flush_while_the_author_is_locked(engine, add_karma).changed == 1

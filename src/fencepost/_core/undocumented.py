@@ -32,6 +32,17 @@ def has_application_listeners(connection: Any, *events: str) -> bool:
     return not all(_module_of(listener).startswith("fencepost.") for listener in listeners)
 
 
+def move_listener_first(event: Any, listener: Any) -> None:
+    """Let a class-level listener precede the others, or else only those of single objects.
+
+    SQLAlchemy ignores ``insert=True`` for the events of a dialect.
+    """
+    for listeners in list(getattr(event, "_clslevel", {}).values()):
+        if listener in listeners:
+            listeners.remove(listener)
+            listeners.appendleft(listener)
+
+
 def _module_of(listener: Any) -> str:
     """Return the module of a listener, which SQLAlchemy may have wrapped in a function."""
     if getattr(listener, "__name__", "") == "wrap_before_cursor_execute" and listener.__closure__:

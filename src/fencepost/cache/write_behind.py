@@ -227,9 +227,10 @@ class WriteBehindBase(ABC, Generic[T]):
     async def _drain(self, within: Duration) -> int:
         within = validate.seconds("within", within, -math.inf)
         # Every exception from save_many is retried until the deadline.
-        return await drain_all(
-            self._io, self._shards, self._flush, self._flush_stats, within, (Exception,)
+        work = partial(
+            drain_all, self._io, self._shards, self._flush, self._flush_stats, within, (Exception,)
         )
+        return await self._flushers.plan.handover.drain(self._io, within, work)
 
     async def _backlog(self) -> WriteBacklog:
         io = self._io

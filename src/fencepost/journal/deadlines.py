@@ -1,62 +1,120 @@
-"""The deadline of an async drain, which interrupts a hung database but not slow application code.
+"""The time limits of a drain, which end the wait for a hung database but not slow application code.
 
-Two kinds of time do not count. A hook of an async store blocks the event loop, so a cancellation
-could only discard its finished work. An attempt that was lost to the idle limit has to be repeated.
+The source reports the time of the application's code to the current ``Activity``. An attempt that was
+lost to the idle limit has to be repeated, so a drain gets that time back. A hook of an async store
+blocks the event loop, so a cancellation could only discard its finished work.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+import contextlib
+import time
+from collections.abc import Awaitable, Iterator
 from contextvars import ContextVar
 from typing import Final, TypeVar
 
+from fencepost._core.port import Port
+
 T = TypeVar("T")
-TICK = 0.5
-"""The seconds between checks. A check that is late by more than this finds a blocked event loop."""
-_current: Final[ContextVar[_Countdown | None]] = ContextVar("fencepost_countdown", default=None)
+PATIENCE = 1.0
+"""The seconds without progress after which a flush counts as waiting for its source."""
+SLOW = 0.1
+HUNG = 80.0
+"""Application code counts as progress while it has run for between ``SLOW`` and ``HUNG`` seconds."""
+_current: Final[ContextVar[Activity | None]] = ContextVar("fencepost_activity", default=None)
 
 
-class _Countdown:
-    """Expires a timeout once the event loop has been free for ``seconds``."""
+class Activity:
+    """The progress of a drain, or of one pass of a flusher. Other threads may read it.
 
-    def __init__(self, timeout: asyncio.Timeout, seconds: float) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._timeout = timeout
-        self._left = seconds
-        self.extra = 0.0  # A store's thread may add to this.
-        self._schedule()
+    Attributes:
+        application_time: The seconds of the application's code that has returned.
+        lost_time: The seconds of the attempts that were lost to the idle limit and then made up for.
+    """
 
-    def cancel(self) -> None:
-        self._timer.cancel()
+    def __init__(self) -> None:
+        self.application_time = 0.0
+        self.lost_time = 0.0
+        self._progressed_at = time.monotonic()
+        self._entered_at: float | None = None
 
-    def _schedule(self) -> None:
-        step = min(self._left + self.extra, TICK)
-        self._timer = self._loop.call_later(step, self._check, self._loop.time(), step)
+    @property
+    def is_progressing(self) -> bool:
+        """Whether the work is neither waiting for its source nor hung."""
+        entered_at = self._entered_at
+        now = time.monotonic()
+        if entered_at is not None and SLOW < now - entered_at < HUNG:
+            return True
+        return now - self._progressed_at < PATIENCE
 
-    def _check(self, since: float, step: float) -> None:
-        elapsed = self._loop.time() - since
-        was_blocked = elapsed > step + TICK
-        self._left -= step if was_blocked else max(elapsed, step)
-        if self._left + self.extra > 0:
-            self._schedule()
-        else:
-            self._timeout.reschedule(self._loop.time())
+    def note_progress(self) -> None:
+        """Record that the work has reached its next step."""
+        self._progressed_at = time.monotonic()
+
+    def enter_application(self) -> None:
+        """Record that the application's code has begun to run."""
+        self._entered_at = time.monotonic()
+
+    def leave_application(self, seconds: float) -> None:
+        """Record that the application's code has returned or sent a statement after ``seconds``."""
+        self.application_time += seconds
+        if seconds > SLOW:
+            self.note_progress()
+        self._entered_at = None
+
+
+@contextlib.contextmanager
+def tracking() -> Iterator[Activity]:
+    """Give the flushes in a block a new activity."""
+    activity = Activity()
+    token = _current.set(activity)
+    try:
+        yield activity
+    finally:
+        _current.reset(token)
+
+
+def is_tracking() -> bool:
+    """Return whether the caller runs inside a drain or a flusher's pass."""
+    return _current.get() is not None
+
+
+def current() -> Activity:
+    """Return the caller's activity, or else one that nobody reads."""
+    return _current.get() or Activity()
+
+
+class Deadline:
+    """The end of a drain. It moves by the time of each lost attempt."""
+
+    def __init__(self, io: Port, within: float) -> None:
+        self._io = io
+        self._activity = current()
+        self._end = io.now() + within
+
+    @property
+    def left(self) -> float:
+        """The seconds that remain."""
+        return self._end + self._activity.lost_time - self._io.now()
 
 
 async def within(seconds: float, flush: Awaitable[T]) -> T:
-    """Await a flush, or cancel it after ``seconds`` and raise ``TimeoutError``."""
+    """Await a flush. Raise ``TimeoutError`` after ``seconds`` outside its application code."""
+    loop = asyncio.get_running_loop()
+    activity = current()
+
+    def check(counted: float) -> None:
+        nonlocal timer
+        total = activity.application_time
+        if total - counted > SLOW:
+            timer = loop.call_at(timer.when() + total - counted, check, total)
+        else:
+            timeout.reschedule(loop.time())
+
     async with asyncio.timeout(None) as timeout:
-        countdown = _Countdown(timeout, seconds)
-        token = _current.set(countdown)
+        timer = loop.call_later(seconds, check, activity.application_time)
         try:
             return await flush
         finally:
-            _current.reset(token)
-            countdown.cancel()
-
-
-def postpone(seconds: float) -> None:
-    """Give the current flush more time, if it has a deadline."""
-    if (countdown := _current.get()) is not None:
-        countdown.extra += seconds
+            timer.cancel()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from fencepost._core import commands
@@ -19,7 +19,9 @@ from fencepost._core.iterables import batches
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import ConfigMismatch, FencepostError, Unavailable
+from fencepost.journal import deadlines
 from fencepost.journal.backpressure import Backpressure, Level, read_level
+from fencepost.journal.handover import Handover
 from fencepost.journal.policy import describe
 from fencepost.journal.protocol import (
     TRANSIENT_ERRORS,
@@ -106,6 +108,7 @@ class FlushPlan:
         periodic: Tasks for the working flusher. They pause soon after the journal has become idle.
         together: Flushes several shards in one transaction, if the source can do that.
         request_keys: Keys whose existence means work for a periodic task.
+        handover: Makes the flushers give way to a drain.
     """
 
     shards: Sequence[Shard]
@@ -115,6 +118,7 @@ class FlushPlan:
     periodic: Sequence[Periodic] = ()
     together: FlushTogether | None = None
     request_keys: Sequence[str] = ()
+    handover: Handover = field(default_factory=Handover)
 
 
 class Flusher:
@@ -249,9 +253,10 @@ class Flusher:
         failures = self._log.failures
         totals = plan.stats.done
         together = None if self._failed_passes else plan.together
-        wait, source_failed = await _flush_pass(
-            io, plan.shards, plan.flush, plan.pressure, stopped, self._on_error, together
-        )
+        with plan.handover.flusher_pass(stopped) as must_end:
+            wait, source_failed = await _flush_pass(
+                io, plan.shards, plan.flush, plan.pressure, must_end, self._on_error, together
+            )
         plan.stats.passes += 1
         self._worked_at = io.now()
         if self._log.failures > failures:
@@ -277,7 +282,8 @@ class Flusher:
                 await self._run_timers()
             until = await rescue.abandoned_until(writer_leads)
             if until is not None:
-                await self._save_abandoned(until, stopped)
+                with self._plan.handover.flusher_pass(stopped) as must_end:
+                    await self._save_abandoned(until, must_end)
         except Exception as error:
             self._on_error(error)
             rescue.failed()
@@ -358,7 +364,7 @@ async def _flush_pass(
     if failure is not None:  # The shards on the other nodes of a cluster are still flushed.
         on_error(failure)
     next_pass, source_failed, finished = listed_at + _PASS_INTERVAL, False, []
-    if together is not None:
+    if together is not None and not stopped():
         lists = {n: due.items for n, due in enumerate(due_lists) if not isinstance(due, Exception)}
         finished = await _flush_short_lists(shards, lists, together)
     for number, shard in enumerate(shards):
@@ -443,7 +449,7 @@ async def drain_all(
     Each shard gets a share of the time, so a busy shard cannot starve the others. Errors of the
     types in ``retry_on`` are logged and retried. Shards with few items first share a transaction.
     """
-    deadline = io.now() + within
+    deadline = deadlines.Deadline(io, within)
     if together is not None and within > 0:
         calls = [read_dirty(shard, max_items(shard)) for shard in shards]
         replies: list[Any] = await io.all(calls, return_exceptions=True)
@@ -454,10 +460,9 @@ async def drain_all(
     while True:
         remaining = 0
         for index, shard in enumerate(shards):
-            now = io.now()
-            until = now + (deadline - now) / (len(shards) - index)
+            until = io.now() + deadline.left / (len(shards) - index)
             remaining += await _drain_shard(io, shard, flush, stats, until, retry_on)
-        if not remaining or io.now() >= deadline:
+        if not remaining or deadline.left <= 0:
             return remaining
         await io.sleep(0.05 + io.chance() * 0.05)  # An immediate retry would fail the same way.
 
@@ -474,6 +479,7 @@ async def _drain_shard(
     while items := await dirty_items(io, shard, max_items(shard)):
         try:
             if io.now() < until:
+                deadlines.current().note_progress()
                 report = await flush(shard.shard_id.shard, items)
                 if not report.entries or report.stuck < report.entries:
                     continue

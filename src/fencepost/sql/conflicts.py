@@ -17,17 +17,12 @@ from sqlalchemy import Connection, Dialect, event
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError, OperationalError
 
+from fencepost._core import undocumented
 from fencepost._core.iterables import causes
 from fencepost.sql import failures
 
 _NOWAIT: Final = re.compile(r"(?i)\bnowait\b")
 _met: Final[dict[Connection, list[DBAPIError]]] = {}
-
-
-def watch(dialect: Dialect) -> None:
-    """Let ``raising`` see the errors of the engines that have this dialect object."""
-    if not event.contains(dialect, "handle_error", _on_error):
-        event.listen(dialect, "handle_error", _on_error)
 
 
 @contextlib.contextmanager
@@ -60,6 +55,7 @@ def record(connection: Connection, error: Exception, statement: str) -> None:
         met.append(conflict)
 
 
+@event.listens_for(Dialect, "handle_error")
 def _on_error(context: ExceptionContext) -> None:
     error = context.sqlalchemy_exception
     if context.connection not in _met or not isinstance(error, DBAPIError):
@@ -68,6 +64,10 @@ def _on_error(context: ExceptionContext) -> None:
         _met[context.connection].append(error)
     else:
         record(context.connection, error, context.statement or "")
+
+
+# A listener of the application that raises its own error ends the chain.
+undocumented.move_listener_first(Dialect.dispatch.handle_error, _on_error)
 
 
 def _behind(error: Exception, connection: Connection) -> DBAPIError | None:

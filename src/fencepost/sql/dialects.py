@@ -157,7 +157,8 @@ def begin(connection: Connection, *, write: bool) -> Transaction:
         return _begin_mysql(connection, level, write)
     connection = connection.execution_options(isolation_level=level)
     if write:
-        connection.execute(_set_wait_timeout(LOCK_WAIT, idle.LIMIT), lock_wait_parameters())
+        limits = _set_wait_timeout(LOCK_WAIT, idle.LIMIT)
+        connection.info[idle.POSTGRES_OWN] = connection.scalar(limits, lock_wait_parameters())
     else:
         connection.exec_driver_sql(f"SELECT {idle.postgres_limit(idle.LIMIT)}").close()
     return Transaction(connection, connection.commit, connection.rollback)
@@ -232,7 +233,7 @@ def wait_timeout() -> ColumnElement[str]:
 @cache
 def _set_wait_timeout(_lock_wait: str, _idle_limit: float) -> Any:
     """Build the statement once per value of the limits. That costs more than running it."""
-    return select(wait_timeout())
+    return select(literal_column(idle.POSTGRES_MS).label("own"), wait_timeout())
 
 
 def check_deferred_constraints(connection: Connection) -> None:

@@ -16,14 +16,16 @@ from fencepost.sql.types import MYSQL
 
 LIMIT = 10.0
 _POSTGRES_SETTING: Final = "'idle_in_transaction_session_timeout'"
-_POSTGRES_MS: Final = f"CAST(extract(epoch FROM CAST(current_setting({_POSTGRES_SETTING}) AS interval)) * 1000 AS int)"
+POSTGRES_MS: Final = f"CAST(extract(epoch FROM CAST(current_setting({_POSTGRES_SETTING}) AS interval)) * 1000 AS int)"
+POSTGRES_OWN: Final = "fencepost_own_idle_limit"
+"""The key in ``Connection.info`` for the value that ``POSTGRES_MS`` had before the limit."""
 MYSQL_RESTORE: Final = "@@session.wait_timeout = @fencepost_idle"
 """The assignment that undoes ``mysql_limit``. MySQL has no settings per transaction."""
 
 
 def postgres_limit(seconds: float) -> str:
     """Return the expression that limits the current transaction's idle time."""
-    value = f"least(nullif({_POSTGRES_MS}, 0), {math.ceil(seconds * 1000)})"
+    value = f"least(nullif({POSTGRES_MS}, 0), {math.ceil(seconds * 1000)})"
     return f"set_config({_POSTGRES_SETTING}, CAST({value} AS text), true)"
 
 
@@ -34,22 +36,24 @@ def mysql_limit(seconds: float) -> str:
     return f"@fencepost_idle = {setting}, {setting} = {value}"
 
 
-def extend(connection: Connection, seconds: float) -> None:
-    """Raise the limit of a transaction that has the usual one."""
+def extend(connection: Connection, seconds: float) -> float:
+    """Raise a transaction's limit, at most to the application's own setting. Return the new limit."""
     if connection.dialect.name in MYSQL:
-        value = f"CAST(LEAST(@fencepost_idle, {math.ceil(seconds)}) AS UNSIGNED)"
-        connection.exec_driver_sql(f"SET @@session.wait_timeout = {value}")
+        own = connection.exec_driver_sql("SELECT @fencepost_idle").scalar()
+        seconds = min(seconds, own or math.inf)
+        connection.exec_driver_sql(f"SET @@session.wait_timeout = {math.ceil(seconds)}")
     else:
-        connection.exec_driver_sql(
-            f"SELECT set_config({_POSTGRES_SETTING}, '{math.ceil(seconds * 1000)}', true) "
-            f"WHERE {_POSTGRES_MS} >= {math.ceil(LIMIT * 1000)}"
-        ).close()
+        seconds = min(seconds, connection.info.get(POSTGRES_OWN, 0) / 1000 or math.inf)
+        value = f"'{math.ceil(seconds * 1000)}'"
+        connection.exec_driver_sql(f"SELECT set_config({_POSTGRES_SETTING}, {value}, true)").close()
+    return seconds
 
 
 def limit_transaction(connection: Connection) -> None:
     """Limit the idle time of a transaction that the application has opened and will end."""
     if connection.dialect.name == "postgresql":
-        connection.exec_driver_sql(f"SELECT {postgres_limit(LIMIT)}").close()
+        result = connection.exec_driver_sql(f"SELECT {POSTGRES_MS}, {postgres_limit(LIMIT)}")
+        connection.info[POSTGRES_OWN] = result.scalar()
     elif connection.dialect.name in MYSQL and not connection.info.get(MYSQL_RESTORE):
         connection.exec_driver_sql(f"SET {mysql_limit(LIMIT)}")
         connection.info[MYSQL_RESTORE] = True

@@ -73,6 +73,8 @@ class SaveWatch:
 
     Attributes:
         probe: Tests the engine that last raised an error, as ``SqlGate.probe`` does.
+        allowance: The idle time of the call's transaction.
+        connection: The connection that was passed to ``admit``.
         disconnected: Whether a statement has found its connection closed.
     """
 
@@ -81,19 +83,18 @@ class SaveWatch:
         self.active = False
         self._values, self._is_async = values, is_async
         self._checks: dict[object, RowCheck] = {}
-        self._allowance: Allowance | None = None
-        self._is_timed = False
+        self.allowance: Allowance | None = None
+        self.connection: Connection | None = None
         self.disconnected = False
 
     def __enter__(self) -> None:
         self._token, self.active = _current.set(self), True
-        self._is_timed = False
         self.disconnected = False
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.active = False  # A task that save_many has started keeps a copy of the context.
         _current.reset(self._token)
-        overran = self._allowance is not None and self._is_timed and self._allowance.stop()
+        overran = self.allowance is not None and self.allowance.has_overrun()
         # A save_many that has caught the error has not saved anything either.
         if overran and self.disconnected and isinstance(error, Exception | None):
             raise IdleTimeout from error
@@ -110,19 +111,14 @@ class SaveWatch:
 
         async def on_gate(work: Work[Any]) -> Any:
             plain = getattr(engine, "sync_engine", engine)
-            return None if plain is None else await io.call(self._transact, plain, work)
+            held = self.connection
+            # A save_many that keeps its connection may have the pool's only one.
+            if plain is None or not (held is None or held.closed or held.invalidated):
+                return None
+            return await io.call(self._transact, plain, work)
 
-        self._allowance = Allowance(journal, on_gate)
-        # Under REPEATABLE READ, a plain read would start the application's snapshot early.
-        if hasattr(engine, "dialect") and dialects.is_mysql(engine.dialect):
-            await self._allowance.prefetch(engine.dialect)
-        await self._allowance.run(attempt)
-
-    def start_allowance(self, connection: Connection) -> None:
-        """Give the rest of ``save_many`` the time that it needs."""
-        if self._allowance is not None:
-            self._allowance.start(connection)
-            self._is_timed = True
+        self.allowance = Allowance(journal, on_gate)
+        await self.allowance.run(attempt)
 
     def row_check(self, connection: Connection) -> RowCheck:
         """Return the check of the connection's current transaction."""
@@ -160,12 +156,16 @@ def _active() -> SaveWatch | None:
 def locking_shard(connection: Connection) -> Iterator[None]:
     """Bound the transaction of ``save_many``, in which the block locks a shard for all flushers."""
     watch = _active()
-    if watch is None or connection.dialect.name == "sqlite" or dialects.is_autocommit(connection):
+    if watch is None or watch.allowance is None or dialects.is_autocommit(connection):
         yield
         return
+    watch.connection = connection
     idle.limit_transaction(connection)
+    # Under REPEATABLE READ, a later read would start the application's snapshot too early.
+    if is_mysql := dialects.is_mysql(connection.dialect):
+        watch.allowance.read_early(connection)
     yield
-    watch.start_allowance(connection)
+    watch.allowance.start(connection, may_read=not is_mysql)
 
 
 def _checked_write(connection: Connection, statement: str, context: Any) -> Write | None:

@@ -12,6 +12,7 @@ from fencepost._core.port import Port
 from fencepost.errors import Unavailable
 from fencepost.journal.background import Flushers
 from fencepost.journal.backpressure import Backpressure
+from fencepost.journal.deadlines import Deadline
 from fencepost.journal.flusher import FlushPlan, FlushStats, Periodic, drain_all
 from fencepost.journal.throttle import Throttle
 from fencepost.likes.engine.shards import ShardSet
@@ -110,18 +111,22 @@ class Flushing:
 
     async def drain(self, within: float) -> int:
         """Flush all pending changes. Return the number of items left after ``within`` seconds."""
+        with self.flushers.draining():
+            work = partial(self._drain, within)
+            return await self.flushers.plan.handover.drain(self._io, within, work)
+
+    async def _drain(self, within: float) -> int:
         io = self._io
-        deadline = io.now() + within
+        deadline = Deadline(io, within)
 
         async def limited(flush: Callable[..., Awaitable[R]], *args: Any) -> R:
             try:
-                return await self._waits.within(deadline - io.now(), flush(*args))
+                return await self._waits.within(deadline.left, flush(*args))
             except TimeoutError:
                 raise Unavailable(f"not flushed within {within:g} s") from None
 
         flush = partial(limited, self.flush)
         together = partial(limited, self.flush_together) if self.shares_commits else None
-        with self.flushers.draining():
-            return await drain_all(
-                io, self._waiting_shards, flush, self.stats, within, together=together
-            )
+        return await drain_all(
+            io, self._waiting_shards, flush, self.stats, within, together=together
+        )

@@ -32,7 +32,7 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import dead_letters
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.flush import BatchWriter, GroupWriter
-from fencepost.likes.sql.row_locks import BRIEF_WAIT, LockedItems, lock_conflict, waited_for_fence
+from fencepost.likes.sql.row_locks import BRIEF_WAIT, LockedItems, lock_conflict
 from fencepost.likes.sql.rows import AFTER_COMMIT, Changes, HookFailed
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, Id, Ids, ItemBatch
@@ -92,16 +92,7 @@ class Commits:
 
     async def transact(self, shard: ShardId, work: Work[T]) -> T:
         """Run a transaction that may call the application's code, however slow that is."""
-        allowance = Allowance(shard.scope, self._transact)
-        while True:
-            try:
-                result: T = await allowance.run(partial(self._transact, work))
-            except Unavailable as error:
-                # If a drain gave up here, its script would exit and end the slow flush as well.
-                if not (waited_for_fence(error) and allowance.others_are_slow()):
-                    raise
-            else:
-                return result
+        return await Allowance(shard.scope, self._transact).transact(work)
 
     async def _try_single_statement(
         self, claim: tuple[ShardId, int, int, Sequence[ItemBatch]], lock_wait: float | None
@@ -133,10 +124,10 @@ class Commits:
         free = {n: r for n, r in enumerate(requests) if not self._locked.recent(r.batches)}
         if not free:
             return [None] * len(requests)
-        work = partial(self._transact, partial(self._groups.commit, [*free.values()]))
+        work = partial(self._groups.commit, [*free.values()])
         try:
             with dialects.brief_lock_waits():
-                applied = await Allowance(requests[0].place.scope, self._transact).run(work)
+                applied = await self.transact(requests[0].place, work)
         except Unavailable as error:
             if self._tables.dialect.name == "sqlite" or not lock_conflict(error):
                 raise

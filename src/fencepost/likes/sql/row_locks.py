@@ -53,12 +53,6 @@ def lock_conflict(error: Exception) -> DBAPIError | None:
     return cause if isinstance(cause, DBAPIError) and failures.is_lock_conflict(cause) else None
 
 
-def waited_for_fence(error: Exception) -> bool:
-    """Return whether a transaction gave up waiting for another flusher."""
-    conflict = lock_conflict(error)
-    return conflict is not None and fences.name in (conflict.statement or "")
-
-
 @dataclass(slots=True)
 class _Blocked:
     """When an item was last left out and last tried, and how many of its turns have timed out."""
@@ -91,8 +85,9 @@ class _Parts:
         try:
             part = await self._commit(batches, wait)
         except Exception as error:
+            conflict = lock_conflict(error)
             # Every part needs the shard's fence row, so splitting cannot avoid that one.
-            if not lock_conflict(error) or waited_for_fence(error):
+            if conflict is None or fences.name in (conflict.statement or ""):
                 raise
             self.wasted += time.monotonic() - started
             return False
