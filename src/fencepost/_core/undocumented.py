@@ -32,12 +32,12 @@ def has_application_listeners(connection: Any, *events: str) -> bool:
     return not all(_module_of(listener).startswith("fencepost.") for listener in listeners)
 
 
-def move_listener_first(event: Any, listener: Any) -> None:
+def move_listener_first(target: Any, event: str, listener: Any) -> None:
     """Let a class-level listener precede the others, or else only those of single objects.
 
     SQLAlchemy ignores ``insert=True`` for the events of a dialect.
     """
-    for listeners in list(getattr(event, "_clslevel", {}).values()):
+    for listeners in list(getattr(getattr(target.dispatch, event), "_clslevel", {}).values()):
         if listener in listeners:
             listeners.remove(listener)
             listeners.appendleft(listener)

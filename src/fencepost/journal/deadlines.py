@@ -103,6 +103,7 @@ async def within(seconds: float, flush: Awaitable[T]) -> T:
     """Await a flush. Raise ``TimeoutError`` after ``seconds`` outside its application code."""
     loop = asyncio.get_running_loop()
     activity = current()
+    timer: asyncio.TimerHandle
 
     def check(counted: float) -> None:
         nonlocal timer

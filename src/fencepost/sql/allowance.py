@@ -147,12 +147,16 @@ class Allowance:
         except BaseException:
             self._stop()
             raise
+        self._before_commit(connection)
+        return result
+
+    def _before_commit(self, connection: Connection) -> None:
+        """Keep timing only while the application's listeners for COMMIT may be running."""
         if not undocumented.has_application_listeners(connection, "commit"):
             self._stop()
         elif self._stopwatch is not None and connection.dialect.is_async:
             # The event loop runs again when the listeners have returned and COMMIT is sent.
             asyncio.get_running_loop().call_soon(self._stopwatch.pause)
-        return result
 
     async def run(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call ``attempt``, and again with more time whenever it raises ``IdleTimeout``.

@@ -67,7 +67,7 @@ def _on_error(context: ExceptionContext) -> None:
 
 
 # A listener of the application that raises its own error ends the chain.
-undocumented.move_listener_first(Dialect.dispatch.handle_error, _on_error)
+undocumented.move_listener_first(Dialect, "handle_error", _on_error)
 
 
 def _behind(error: Exception, connection: Connection) -> DBAPIError | None:
