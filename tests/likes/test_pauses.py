@@ -9,8 +9,15 @@ import sqlalchemy as sa
 from fencepost import AsyncClient, Client
 from fencepost.journal import pauses, presence
 from fencepost.journal.pauses import LeaseState, State
+from fencepost.sql import fence
 from fencepost.sql.gate import SqlGate
-from likes.test_two_servers import engine, likes_in, on_sqlite  # noqa: F401 - fixture
+from likes.test_two_servers import (  # noqa: F401 - fixture
+    engine,
+    expire_leases,
+    likes_in,
+    on_sqlite,
+    rows,
+)
 from support.defaults import NEWEST
 from support.pauses import skip_ahead
 from support.until import TIMEOUT, until
@@ -152,3 +159,70 @@ def test_check_that_waits_for_its_turn_prevents_another_pause():
     assert lease.use_lapsed(100, 2, write=True)
     lease.use_lapsed(200, 2, write=True)
     assert lease.writes_wait_until == 102
+
+
+@pytest.fixture
+def per_request(server_url, namespace, engine, outage):
+    """Return an async like cache for callers that have an event loop each."""
+    client = AsyncClient.from_url(
+        server_url, namespace=namespace, defaults=NEWEST, timeout=2 * TIMEOUT
+    )
+    likes = likes_in(client, engine)
+    asyncio.run(likes.preload([1]))
+    asyncio.run(likes.status(1))
+    yield likes
+    outage.end()
+    asyncio.run(client.aclose())
+
+
+@on_sqlite
+@pytest.mark.parametrize("call", ["status", "like"])
+@pytest.mark.parametrize("gaps", [[0.6, 0.6], [2.0]], ids=["steady", "pause"])
+def test_site_with_a_loop_per_request_keeps_its_lease(per_request, engine, call, gaps):
+    expire_leases(engine)
+    for gap in gaps:
+        skip_ahead(per_request._owner, gap)
+        asyncio.run(getattr(per_request, call)(1, "ann"))
+    assert any(row.expires_ms > 1 for row in rows(engine, fence.leases))
+    assert not per_request._owner.lease.is_unchecked
+
+
+@on_sqlite
+def test_loop_per_request_does_not_repeat_a_wait_that_was_in_vain(per_request, outage):
+    owner = per_request._owner
+    outage.fails = True
+    outage.begin()
+    skip_ahead(owner)
+    asyncio.run(per_request.status(1))
+    statements = outage.statements
+    assert statements
+    skip_ahead(owner, 0.6)
+    asyncio.run(per_request.status(1))
+    assert outage.statements == statements
+    outage.end()
+    skip_ahead(owner, 0.6)
+    asyncio.run(per_request.status(1))
+    assert not owner.lease.is_unchecked
+
+
+def test_write_restarts_a_check_that_ended_with_the_loop_of_a_read():
+    lease = LeaseState(pauses=True)
+    lease.cover(0)
+    assert lease.use_lapsed(100, 2, write=False)
+    lease.take_use()
+    lease.begin_renewal()
+    lease.stop_waiting(100.1)
+    lease.renewal_cancelled()
+    assert lease.use_lapsed(101, 2, write=True, stranded=True)
+    lease.stop_waiting(102)
+    assert not lease.use_lapsed(103, 2, write=True, stranded=True)
+
+
+def test_call_without_a_live_lease_is_unchecked():
+    lease = LeaseState(pauses=True)
+    lease.cover(0)
+    lease.use_if_live(pauses.COVERED - 1)
+    assert not lease.is_unchecked
+    lease.use_lapsed(pauses.COVERED + 1, 2, write=True)
+    assert lease.at(pauses.COVERED + 1) is State.OVERDUE
+    assert lease.is_unchecked

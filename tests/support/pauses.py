@@ -10,3 +10,4 @@ def skip_ahead(owner, share=2.0):
     lease._live_until -= seconds
     lease._active_at -= seconds
     lease._attempted_at -= seconds
+    lease._waited_in_vain_at -= seconds

@@ -165,12 +165,17 @@ class Owner:
         if not any(self.epochs):  # The opening checks everything.
             lease.used = True
             return
-        if lease.use_lapsed(io.now(), self.presence.timeout, write=write):
-            self.presence.renew_soon()
+        presence = self.presence
+        if lease.use_lapsed(io.now(), presence.timeout, write=write, stranded=presence.is_stranded):
+            presence.renew_soon()
+        has_waited = False
         while io.now() < (lease.writes_wait_until if write else lease.reads_wait_until):
             if not may_wait():
                 return
             await io.sleep(_RESUME_POLL)
+            has_waited = True
+        if has_waited:
+            lease.stop_waiting(io.now())
 
     async def refresh(self, io: Port) -> None:
         """Renew the lease if that is overdue. This restarts renewals after a fork or on a new loop."""
@@ -212,8 +217,11 @@ class Owner:
             # This follows the renewal, because only a live lease keeps the epochs as they are.
             if lease.at(io.now()) is not State.LIVE:
                 await self._compare_epochs(io)
-        except BaseException:
+        except Exception:
             lease.renewal_failed(io.now())
+            raise
+        except BaseException:
+            lease.renewal_cancelled()
             raise
         lease.cover(started)
 

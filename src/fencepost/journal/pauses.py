@@ -48,13 +48,14 @@ class LeaseState(PerProcess):
         self._lapsed_state = State.OVERDUE
         self._active_at = -math.inf
         self._attempted_at = -math.inf
+        self._waited_in_vain_at = -math.inf
         self._is_queued = False  # The renewal of another journal can hold up this one's.
         self._is_renewing = False
 
     @property
     def is_unchecked(self) -> bool:
-        """Whether the known epochs date from before a pause."""
-        return self._lapsed_state is not State.OVERDUE
+        """Whether the lease may have ended before the latest call, so that the epochs may be old."""
+        return self._active_at >= self._live_until
 
     def at(self, now: float) -> State:
         """Return the state."""
@@ -72,12 +73,22 @@ class LeaseState(PerProcess):
         self._active_at = now
         return True
 
-    def use_lapsed(self, now: float, wait: float, *, write: bool) -> bool:
-        """Record a call without a live lease. Return whether it must start a renewal."""
+    def use_lapsed(self, now: float, wait: float, *, write: bool, stranded: bool = False) -> bool:
+        """Record a call without a live lease. Return whether it must start a renewal.
+
+        ``stranded`` means that renewals have no event loop, except while a call waits for one.
+        That counts as a pause, unless a call has recently waited in vain.
+        """
         is_paused = self.at(now) is State.PAUSED
+        if stranded and not is_paused and now < self._waited_in_vain_at + COVERED:
+            self.used = True
+            self._active_at = now
+            return False
+        is_paused |= stranded
         if is_paused:  # The deadlines come first, because other threads wait only if they see them.
-            self.reads_wait_until = self.writes_wait_until = now + wait
-            self.read_resumed = not write
+            until = self.writes_wait_until if now < self.writes_wait_until else now + wait
+            self.reads_wait_until = self.writes_wait_until = until
+            self.read_resumed = not (write or stranded)
         self.used = True
         self._active_at = now
         if is_paused:
@@ -87,6 +98,11 @@ class LeaseState(PerProcess):
         self._attempted_at = now
         self._is_queued |= is_paused
         return True
+
+    def stop_waiting(self, now: float) -> None:
+        """Record the end of a call's wait for the check."""
+        if now >= max(self._live_until, self.writes_wait_until):
+            self._waited_in_vain_at = now
 
     def take_use(self) -> bool:
         """Return whether the journal was used since the last call of this method."""
@@ -101,6 +117,10 @@ class LeaseState(PerProcess):
     def renewal_failed(self, now: float) -> None:
         """Record a failed attempt. It counts as a use, so that the time after it is not a pause."""
         self._active_at = self._attempted_at = now
+        self._is_renewing = False
+
+    def renewal_cancelled(self) -> None:
+        """Record that an attempt has ended with its event loop, which says nothing about SQL."""
         self._is_renewing = False
 
     def cover(self, since: float) -> None:

@@ -68,6 +68,7 @@ class _Holder:
         self.token = secrets.token_hex(16)
         self.leases = leases
         self.loop: asyncio.AbstractEventLoop | None = None
+        self.missed_loop = False  # Whether the loop was stopped when it was last needed.
         self._released = threading.Event()
         self._closed: list[Presence] = []
         _holders.add(self)
@@ -97,10 +98,12 @@ class _Holder:
         """Run a protocol from the renewal thread, on the client's event loop if it has one."""
         if self.loop is None:
             run_sync(work)
-        elif self.loop.is_running():
-            asyncio.run_coroutine_threadsafe(work, self.loop).result(_RELEASE_TIMEOUT)
-        else:
+            return
+        self.missed_loop = not self.loop.is_running()
+        if self.missed_loop:
             work.close()
+        else:
+            asyncio.run_coroutine_threadsafe(work, self.loop).result(_RELEASE_TIMEOUT)
 
 
 class Presence:
@@ -123,6 +126,14 @@ class Presence:
     def timeout(self) -> float:
         """The seconds for which a call of the client may wait."""
         return self._client.wire_options.timeout
+
+    @property
+    def is_stranded(self) -> bool:
+        """Whether renewals lack a running event loop, as they do with a loop per request."""
+        holder = self.holder
+        if holder is None or holder.loop is None:
+            return False
+        return holder.missed_loop or not holder.loop.is_running()
 
     def lease(self, server: str, database: str) -> Lease:
         """Return the client's lease, given the identities of its server and of the database."""
@@ -150,6 +161,7 @@ class Presence:
         """Record the event loop on which renewals and the release must use an async engine."""
         if self.holder is not None and isinstance(self._client.port, AsyncPort):
             self.holder.loop = asyncio.get_running_loop()
+            self.holder.missed_loop = False
 
     def _subscribe(self, channel: str) -> None:
         with contextlib.suppress(ClientClosed, RuntimeError):  # No thread may be available.

@@ -63,6 +63,7 @@ class LeaseTable:
 class Process:
     server: str
     timeout = 0.0
+    is_stranded = False
 
     def renew_soon(self):
         pass
