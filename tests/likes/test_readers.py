@@ -219,3 +219,26 @@ def test_close_and_exit_share_the_time_of_the_last_flush(process, stack, engine,
     monkeypatch.setattr(background, "LAST_FLUSH_TIME", NEVER)
     background.stop_automatic()  # With a deadline of its own, this would outlast the flush.
     assert rows_of(engine, 1) == {"first"}
+
+
+@pytest.mark.parametrize("compares", [True, False], ids=["compared", "control"])
+def test_reader_does_not_show_a_restored_like_that_was_undone(
+    process, client, monkeypatch, compares
+):
+    monkeypatch.setattr(fallback, "_FLUSHER_WAIT", 0)
+    monkeypatch.setattr(fallback, "_LOCK_WAIT", NEVER)
+    monkeypatch.setattr(rescue, "GRACE", NEVER)
+    if not compares:
+        monkeypatch.setattr(fallback.ReadFallback, "_may_be_superseded", lambda *_: False)
+    site = process(auto_flush=False, flush_delay=NEVER)
+    site.like(1, "ann")
+    keys = site._engine.shards.of("1").keys
+    snapshot = {key: client.command("DUMP", key) for key in (keys.journal("1"), keys.due)}
+    site.drain()
+    site.unlike(1, "ann")
+    site.drain()
+    for key, value in snapshot.items():
+        client.command("RESTORE", key, 0, value, "REPLACE")
+    client.command("HSET", keys.epoch_record, "id", "the server before its restart")
+    status = process(auto_flush=False).status(1, "ann")
+    assert status == (LikeStatus(False, 0) if compares else LikeStatus(True, 1))

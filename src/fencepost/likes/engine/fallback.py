@@ -49,6 +49,8 @@ PageStatuses = Sequence[LikeStatus | None]
 Read = Callable[[list[Item]], Awaitable[tuple[PageStatuses, bool]]]
 Pending = Mapping[tuple[str, str], bool]
 """The unflushed state of each (item, user)."""
+Entries = Mapping[tuple[str, str], tuple[bool, tuple[int, int]]]
+"""The same, with each change's epoch and sequence number."""
 
 log = logging.getLogger("fencepost.likes")
 _MAX_PENDING: Final = 2_000  # Every reader repeats the query, so it must stay cheap.
@@ -127,13 +129,13 @@ class ReadFallback:
             # The first error names the cause.
             with contextlib.suppress(Unavailable, OutcomeUnknown, Overloaded):
                 # A change that leaves the journal after this read is in the snapshot.
-                pending = await self.journal(io, partial(self.pending, io, keys, _MAX_PENDING))
-                if pending is None:
+                entries = await self.journal(io, partial(self._entries, io, keys, _MAX_PENDING))
+                if entries is None:
                     return None
-                if self._can_help(keys, pending, error):
+                if self._can_help(keys, entries, error):
                     if _is_rejection(error):
                         self._warn(io, "and the journal", error)
-                    return await self._from_sql(keys, user, pending)
+                    return await self._from_sql(keys, user, _states(entries))
             if self._loads and _is_rejection(error):
                 break
             if not isinstance(error, ItemLocked | ItemUnsaved) or io.now() >= deadline:
@@ -165,18 +167,33 @@ class ReadFallback:
             message = "likes %r: reading SQL %s; the server cannot be used: %s"
             log.warning(message, self._shards.name, how, printable(error))
 
-    def _can_help(self, items: Sequence[str], pending: Pending, error: Exception) -> bool:
+    def _can_help(self, items: Sequence[str], pending: Entries, error: Exception) -> bool:
         """Return whether a snapshot and the journal can do better than the load that failed."""
         if pending and not self._shards.supports("snapshot_many"):
             return False  # A flush between separate transactions would be counted twice.
+        if isinstance(error, ItemUnsaved) and self._may_be_superseded(pending):
+            return False
         # Opening a shard writes to SQL too. Without any write, the snapshot itself has failed.
         closed = any(
             self._shards.of(item).shard_id.shard in self._shards.unopened for item in items
         )
         return bool(pending) or closed or isinstance(error, Overloaded) or _is_rejection(error)
 
-    async def pending(self, io: Port, items: Sequence[str], limit: float = math.inf) -> Pending:
-        """Return the items' unflushed states, or raise ``Overloaded`` if there are over ``limit``."""
+    def _may_be_superseded(self, entries: Entries) -> bool:
+        """Return whether a change dates from an earlier epoch, as after a restart from a snapshot.
+
+        SQL may then have a later one. Only a flush compares their versions.
+        """
+        epochs = {(item, epoch) for (item, _), (_, (epoch, _)) in entries.items()}
+        known = ((self._shards.of(item).known, epoch) for item, epoch in epochs)
+        return any(current is None or epoch < int(current.epoch) for current, epoch in known)
+
+    async def pending(self, io: Port, items: Sequence[str]) -> Pending:
+        """Return the items' unflushed states."""
+        return _states(await self._entries(io, items, math.inf))
+
+    async def _entries(self, io: Port, items: Sequence[str], limit: float) -> Entries:
+        """Return the items' journals, or raise ``Overloaded`` if they exceed ``limit`` changes."""
         await self._shards.check_format(io, items)
         journals = {item: self._shards.of(item).keys.journal(item) for item in items}
         sizes = await io.all([commands.read("HLEN", key) for key in journals.values()])
@@ -185,7 +202,7 @@ class ReadFallback:
         dirty = [item for item, size in zip(journals, sizes, strict=True) if size]
         replies = await io.all([commands.hgetall(journals[item]) for item in dirty])
         return {
-            (item, user_of(field)): read_version(entry)[0]
+            (item, user_of(field)): read_version(entry)
             for item, entries in zip(dirty, replies, strict=True)
             for field, entry in entries.items()
         }
@@ -208,6 +225,10 @@ class ReadFallback:
                 liked = user is not None and changes.get((item, user), (item, user) in rows.liked)
                 found[item] = LikeStatus(liked, max(count, 0))
         return [*map(found.get, items)]
+
+
+def _states(entries: Entries) -> Pending:
+    return {pair: liked for pair, (liked, _) in entries.items()}
 
 
 def _hides_journal(error: Exception) -> bool:
