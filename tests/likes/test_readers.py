@@ -11,6 +11,7 @@ from fencepost.journal import background, flusher, rescue, standby
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.engine import fallback
 from fencepost.likes.protocol import remote_replay
+from fencepost.likes.store import Committed
 from likes.test_standby import like_and_wait, process, stack  # noqa: F401 - fixtures
 from support.until import TIMEOUT, until_sync
 from support.worlds.likes import NEVER, TABLES, add_item, rows_of
@@ -242,3 +243,43 @@ def test_reader_does_not_show_a_restored_like_that_was_undone(
     client.command("HSET", keys.epoch_record, "id", "the server before its restart")
     status = process(auto_flush=False).status(1, "ann")
     assert status == (LikeStatus(False, 0) if compares else LikeStatus(True, 1))
+
+
+@pytest.mark.parametrize("heeds", [True, False], ids=["heeded", "control"])
+def test_reader_does_not_compete_with_a_flusher_that_reports_a_lock(
+    process, engine, monkeypatch, heeds
+):
+    async def no_lock(*_):
+        return False
+
+    store = Faulty(engine, **TABLES)
+    writer = open_writer(process, engine, store, claim_time=0.01)
+    reader = open_reader(process, claim_time=NEVER)
+    store.commit = lambda *_: Committed(locked=(1,))
+    writer.like(1, "ann")
+    until_sync(lambda: writer.stats()["stuck"] > 1)
+    if not heeds:
+        monkeypatch.setattr(rescue, "met_lock", no_lock)
+    monkeypatch.setattr(rescue, "PATIENCE", 0.0)
+    if heeds:
+        wait_for_passes(reader, 20)
+        assert reader.stats()["entries"] == 0
+    else:
+        until_sync(lambda: reader.stats()["entries"])
+    del store.commit
+
+
+def test_reader_waits_for_the_locks_of_a_flush_before_it_rescues(process, engine, monkeypatch):
+    store = Faulty(engine, **TABLES)
+    writer = open_writer(process, engine, store, claim_time=0.01)
+    readers_store = SqlLikes(engine, **TABLES)
+    reader = open_reader(process, readers_store)
+    readers_store.inspect = lambda *_: refuse()
+    store.before = refuse
+    monkeypatch.setattr(rescue, "PATIENCE", 0.0)
+    writer.like(1, "ann")
+    until_sync(lambda: reader.stats()["failures"] > 1)
+    assert reader.stats()["entries"] == 0
+    del readers_store.inspect
+    until_sync(lambda: reader.stats()["entries"])
+    store.before = lambda: None

@@ -14,7 +14,7 @@ from fencepost._core import commands
 from fencepost._core.forks import PerProcess
 from fencepost._core.port import Port
 from fencepost.journal.protocol import Shard, max_items
-from fencepost.journal.stalls import score_of
+from fencepost.journal.stalls import met_lock, score_of
 
 GRACE = 1.0
 """The seconds without progress after which a reader saves, if no writer's flusher is running."""
@@ -39,12 +39,14 @@ class _Backlog(NamedTuple):
     Attributes:
         at: The time of the look.
         oldest: The time of the oldest pending change.
+        oldest_shard: The number of its shard.
         has_due: Whether an item is due, and so not claimed by a flusher.
         fences: The last committed fencing token of each shard.
     """
 
     at: float
     oldest: float
+    oldest_shard: int
     has_due: bool
     fences: list[Any]
 
@@ -104,11 +106,26 @@ class Rescue:
         stalled_for = io.now() - self._progress_at
         if backlog.has_due and not is_attended and not self._failed:
             return until if stalled_for >= GRACE else None
-        if stalled_for >= self._patience and self._source_worked_at == math.inf:
-            first = self._shards[0]
-            await io.call(first.store.epoch, first.shard_id)
+        if stalled_for < self._patience:
+            return None
+        # A flusher that reports a lock is alive. This process would only queue for the same lock.
+        shard = self._shards[backlog.oldest_shard]
+        if is_attended and await met_lock(io, shard.keys, PATIENCE + self._options.claim_time):
+            self._restart()
+        elif self._source_worked_at == math.inf:
+            await self._probe(shard, until)
             self._source_worked_at = io.now()
         return until if io.now() - self._source_worked_at >= self._patience else None
+
+    async def _probe(self, shard: Shard, until: float) -> None:
+        """Wait for the locks that a flush of the oldest item needs, and change nothing."""
+        io = self._io
+        epoch = await io.call(shard.store.epoch, shard.shard_id)
+        store: Any = shard.store  # Only like caches have readers.
+        for item in (await self.items(shard, until))[:1]:
+            await io.call(
+                store.inspect, shard.shard_id, epoch, None, store.item_id(item), (), False
+            )
 
     async def items(self, shard: Shard, until: float) -> list[str]:
         """Return a batch of the items that have been pending since ``until`` or earlier."""
@@ -145,12 +162,14 @@ class Rescue:
         # The shards on the other nodes of a cluster are still rescued while one is down.
         clock, *found = [None if isinstance(reply, Exception) else reply for reply in replies]
         at = int(clock[0]) * 1000 + int(clock[1]) / 1000 if clock else self._io.server_ms()
-        oldest = _least(found[0::3])
-        due_at = _least(found[1::3])
+        oldest, number = _least(found[0::3])
+        due_at, due_number = _least(found[1::3])
         if oldest == math.inf:  # A load that finds unscheduled changes gives them only a due time.
-            oldest = due_at
-        return _Backlog(at, oldest, due_at <= at, found[2::3])
+            oldest, number = due_at, due_number
+        return _Backlog(at, oldest, number, due_at <= at, found[2::3])
 
 
-def _least(firsts: Sequence[Any]) -> float:
-    return min((float(score_of(first)) for first in firsts if first), default=math.inf)
+def _least(firsts: Sequence[Any]) -> tuple[float, int]:
+    """Return the least score of the shards' first members, and the number of its shard."""
+    scores = ((float(score_of(first)), number) for number, first in enumerate(firsts) if first)
+    return min(scores, default=(math.inf, 0))

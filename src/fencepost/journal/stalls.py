@@ -17,6 +17,7 @@ from fencepost.journal.protocol import Keys
 from fencepost.journal.scripts import STALL
 
 _TTL_MS: Final = 120_000
+_LOCKED: Final = "another transaction holds a lock"  # It begins the reason that a flush records.
 
 
 class Stall(NamedTuple):
@@ -49,6 +50,13 @@ async def read_stalls(io: Port, shards: Sequence[Keys]) -> list[Stall | None]:
         else None
         for (reason, rejected, oldest), first in zip(replies[::2], replies[1::2], strict=True)
     ]
+
+
+async def met_lock(io: Port, keys: Keys, within: float) -> bool:
+    """Return whether a flush of the shard has left out a locked item in the last seconds."""
+    calls: list[Any] = [commands.hmget(_key(keys), "reason"), commands.read("PTTL", _key(keys))]
+    (reason,), ttl_ms = await io.all(calls)
+    return bool(reason and reason.startswith(_LOCKED) and _TTL_MS - ttl_ms < within * 1000)
 
 
 async def read_failure(io: Port, shards: Sequence[Keys]) -> str:

@@ -15,7 +15,7 @@ from fencepost._core import commands, keys
 from fencepost._core.background import FailureLog
 from fencepost._core.group_commit import copy_error
 from fencepost._core.port import Port
-from fencepost.errors import FencepostError
+from fencepost.errors import FencepostError, UnknownItem
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.waits import CallerLocks, Waits, WouldBlock
 from fencepost.likes.loader import Loader
@@ -90,7 +90,9 @@ class SqlReads:
         for item in items:
             shard = self.shards[item.shard]
             requests.append(LoadRequest(shard, await shard.open(self._io), item.key, None))
-        await self.load(requests)
+        for error in await self.load(requests):
+            if error is not None and not isinstance(error, UnknownItem):
+                raise copy_error(error)
 
     def charge(self, counts: Mapping[str, int | None], shared_by: int) -> None:
         """Charge a caller's misses to their items, and start the loads that are due."""
