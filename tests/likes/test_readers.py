@@ -1,18 +1,20 @@
 """A process that has only read saves likes only if no writer's flusher is making progress."""
 
+import asyncio
 import multiprocessing
 import threading
 
 import pytest
 
-from fencepost import Unavailable
+from fencepost import AsyncClient, Unavailable
 from fencepost._core.port import run_sync
 from fencepost.journal import background, flusher, rescue, standby
-from fencepost.likes import LikeStatus, SqlLikes
+from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.engine import fallback
 from fencepost.likes.protocol import remote_replay
 from fencepost.likes.store import Committed
 from likes.test_standby import like_and_wait, process, stack  # noqa: F401 - fixtures
+from support.defaults import NEWEST
 from support.until import TIMEOUT, until_sync
 from support.worlds.likes import NEVER, TABLES, add_item, rows_of
 
@@ -283,3 +285,39 @@ def test_reader_waits_for_the_locks_of_a_flush_before_it_rescues(process, engine
     del readers_store.inspect
     until_sync(lambda: reader.stats()["entries"])
     store.before = lambda: None
+
+
+def leave_overdue(process, client):
+    """Return a process without a flusher, whose like of item 1 became due long ago."""
+    site = process(auto_flush=False, flush_delay=NEVER)
+    site.like(1, "ann")
+    client.command("ZADD", site._engine.shards.of("1").keys.due, 1, "1")
+    return site
+
+
+def attend(site, stack):
+    """Act as if a writer's flusher were running."""
+    stack.enter_context(site._engine.flushing.flushers.draining())
+    until_sync(lambda: run_sync(standby.Writers(site._client, site._shards).exist()))
+
+
+@pytest.mark.parametrize("case", ["abandoned", "attended", "led by 0.8.0", "not due"])
+def test_reader_with_a_loop_per_request_rescues_only_abandoned_likes(
+    process, stack, engine, client, server_url, namespace, monkeypatch, case
+):
+    monkeypatch.setattr(background, "_START_DELAY", NEVER)
+    monkeypatch.setattr(background, "LAST_FLUSH_TIME", TIMEOUT)
+    site = leave_overdue(process, client)
+    if case == "attended":
+        attend(site, stack)
+    elif case == "led by 0.8.0":
+        monkeypatch.setattr(standby, "SILENCE", NEVER)
+        key = standby._leader_key(site._shards)
+        client.command("HSET", key, "token", "old", "rank", 0, "state", "behind")
+    elif case == "not due":
+        client.command("ZADD", site._engine.shards.of("1").keys.due, 10**15, "1")
+    web = AsyncClient.from_url(server_url, namespace=namespace, timeout=30, defaults=NEWEST)
+    likes = web.likes("posts", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=2))
+    asyncio.run(likes.status(1))
+    asyncio.run(web.aclose())
+    assert rows_of(engine, 1) == ({"ann"} if case == "abandoned" else set())

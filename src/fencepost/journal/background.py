@@ -28,7 +28,7 @@ from fencepost._core.sync import Thread
 from fencepost.journal.flusher import Flusher, FlushPlan, log_unflushed
 from fencepost.journal.owner import Owner
 from fencepost.journal.presence import JournalClient
-from fencepost.journal.rescue import Role
+from fencepost.journal.rescue import PartingRescue, Role
 from fencepost.journal.standby import Rank, Wakeups, Writers
 from fencepost.wire.sharing import can_wait
 
@@ -88,6 +88,7 @@ class Flushers(forks.PerProcess):
         automatic: Whether ``ensure`` starts a flusher.
         role: Whether this process is a writer.
         changed: Whether it has written since its last flusher ended.
+        rescue: Saves abandoned changes as a flusher ends without a last flush.
         companions: Other work that follows the flushers.
         is_abandoned: Returns whether the application has dropped the journal object.
     """
@@ -105,6 +106,7 @@ class Flushers(forks.PerProcess):
         self.plan = plan
         self.role = role
         self.automatic = automatic
+        self.rescue = PartingRescue(client.port, plan.shards, plan.flush)
         self.companions: list[Companion] = []
         self.is_abandoned: Callable[[], bool] = lambda: False
         self._owner = owner
@@ -283,9 +285,15 @@ class _Automatic:
         needed = flushers.changed or self.flusher.leads
         flushers.changed = False
         await flushers.finish(self.flusher)
-        if needed and not flushers.client.closed:
-            self.flusher.writers.join()  # A short script ends before its loop has begun.
-            await log_unflushed(flushers.plan.shards[0], self.flusher.flush_last(LAST_FLUSH_TIME))
+        if flushers.client.closed:
+            return
+        writers = self.flusher.writers
+        if needed:
+            writers.join()  # A short script ends before its loop has begun.
+            work = self.flusher.flush_last(LAST_FLUSH_TIME)
+        else:
+            work = flushers.rescue.run(writers, LAST_FLUSH_TIME)
+        await log_unflushed(flushers.plan.shards[0], work)
 
     def _end(self, _task: object = None) -> None:
         self.flusher.wakeups.stop()

@@ -13,7 +13,9 @@ from typing import Any, Final, NamedTuple
 from fencepost._core import commands
 from fencepost._core.forks import PerProcess
 from fencepost._core.port import Port
-from fencepost.journal.protocol import Shard, max_items
+from fencepost.errors import FencepostError
+from fencepost.journal.protocol import FlushFunction, PendingCheck, Shard, max_items
+from fencepost.journal.standby import Writers
 from fencepost.journal.stalls import met_lock, score_of
 
 GRACE = 1.0
@@ -24,6 +26,7 @@ PATIENCE = 5.5
 It exceeds a flusher's longest backoff, so that flusher is the first to save after an outage.
 """
 _SHARE_OF_MAX_AGE: Final = 0.25
+_REST_AFTER_FAILURE: Final = 30.0  # A hanging database must not delay the end of each request.
 
 
 class Role(PerProcess):
@@ -31,6 +34,61 @@ class Role(PerProcess):
 
     def _init_process_state(self) -> None:
         self.is_writer = False
+
+
+async def abandoned(
+    io: Port, shard: Shard, writers: Writers, among: Sequence[str] | None = None
+) -> list[str]:
+    """Return a batch of overdue items that no flusher has claimed, unless a writer's is running.
+
+    This needs no earlier look at the backlog. ``among`` limits the result to these items.
+    """
+    due = shard.keys.due
+    if among is None:
+        query = commands.read("ZRANGE", due, 0, max_items(shard) - 1)
+        among = [item.decode() for item in await io.run(query)]
+    if not among:
+        return []
+    calls = [commands.read("TIME"), commands.read("ZMSCORE", due, *among)]
+    replies: list[Any] = await io.all(calls, return_exceptions=True)
+    clock, scores = replies
+    if isinstance(scores, Exception):
+        raise scores
+    until = _server_ms(io, None if isinstance(clock, Exception) else clock) - GRACE * 1000
+    items = [item for item, at in zip(among, scores, strict=True) if at and float(at) <= until]
+    return [] if not items or await writers.attend() else items
+
+
+class PartingRescue(PerProcess):
+    """Saves abandoned changes as flushers end. Those of single requests never get to watch them."""
+
+    def __init__(self, io: Port, shards: Sequence[Shard], flush: FlushFunction) -> None:
+        self._io = io
+        self._shards = shards
+        self._flush = flush
+        self._pending = PendingCheck(shards)
+        super().__init__()
+
+    def _init_process_state(self) -> None:
+        self._next_look = -math.inf
+
+    async def run(self, writers: Writers, within: float) -> int:
+        """Rescue for up to ``within`` seconds, if a look is due. Return the items that failed."""
+        io = self._io
+        started = io.now()
+        if started < self._next_look:
+            return 0
+        self._next_look = started + _REST_AFTER_FAILURE
+        try:
+            is_pending = await self._pending.any(io)
+        except FencepostError:  # The application's own calls report an outage.
+            return 0
+        for number, shard in enumerate(self._shards if is_pending else ()):
+            while io.now() < started + within and (items := await abandoned(io, shard, writers)):
+                if (await self._flush(number, items)).stuck:
+                    return len(items)
+        self._next_look = io.now() + GRACE
+        return 0
 
 
 class _Backlog(NamedTuple):
@@ -161,12 +219,16 @@ class Rescue:
         replies: list[Any] = await self._io.all(calls, return_exceptions=True)
         # The shards on the other nodes of a cluster are still rescued while one is down.
         clock, *found = [None if isinstance(reply, Exception) else reply for reply in replies]
-        at = int(clock[0]) * 1000 + int(clock[1]) / 1000 if clock else self._io.server_ms()
+        at = _server_ms(self._io, clock)
         oldest, number = _least(found[0::3])
         due_at, due_number = _least(found[1::3])
         if oldest == math.inf:  # A load that finds unscheduled changes gives them only a due time.
             oldest, number = due_at, due_number
         return _Backlog(at, oldest, number, due_at <= at, found[2::3])
+
+
+def _server_ms(io: Port, clock: Sequence[Any] | None) -> float:
+    return int(clock[0]) * 1000 + int(clock[1]) / 1000 if clock else io.server_ms()
 
 
 def _least(firsts: Sequence[Any]) -> tuple[float, int]:

@@ -76,6 +76,10 @@ def _parse_leader(reply: list[Any] | None) -> Leader | None:
 LEAD: Final[Script[Leader | None]] = load_script(__package__, "lead", _parse_leader)
 
 
+def _limits() -> tuple[int, int]:
+    return int(_LEASE * 1000), int(SILENCE * 1000)
+
+
 def _leader_key(shards: Sequence[Shard]) -> str:
     # A flusher with a wrong number of shards would miss some, so it must not lead the others.
     return f"{shards[0].keys.epoch_record}:flusher:{len(shards)}"
@@ -186,6 +190,7 @@ class Writers:
     def __init__(self, client: JournalClient, shards: Sequence[Shard]) -> None:
         self._client = client
         self._channel = _leader_key(shards)
+        self._keys = (self._channel, shards[0].keys.due)
         self._name = f"writer:{id(self)}"
         self._subscriber: Subscriber | None = None
 
@@ -208,6 +213,16 @@ class Writers:
             return await publish(self._client.port, self._client.endpoint, self._channel, "")
         except FencepostError:  # A cluster node that is down must not prevent a rescue.
             return False
+
+    async def attend(self) -> bool:
+        """Return whether any has joined, or has just reported work as those of release 0.8.0 do."""
+        if await self.exist():
+            return True
+        io = self._client.port
+        leader = await io.run(LEAD(self._keys, ("", 0, State.RESIGNED.value, *_limits())))
+        if leader is None or leader.rank == Rank.READER:
+            return False
+        return leader.state != State.IDLE and leader.age < SILENCE
 
 
 class Standby:
@@ -238,8 +253,7 @@ class Standby:
             return None
         self._reported = (self.rank, state)
         self._next_report = io.now() + (_LEASE / 3 if state is State.IDLE else _REPORT_INTERVAL)
-        limits = (int(_LEASE * 1000), int(SILENCE * 1000))
-        call = LEAD(self._keys, (self._token, int(self.rank), state.value, *limits))
+        call = LEAD(self._keys, (self._token, int(self.rank), state.value, *_limits()))
         call.fallback = True
         try:
             leader = await io.run(call)
