@@ -321,3 +321,63 @@ def test_reader_with_a_loop_per_request_rescues_only_abandoned_likes(
     asyncio.run(likes.status(1))
     asyncio.run(web.aclose())
     assert rows_of(engine, 1) == ({"ann"} if case == "abandoned" else set())
+
+
+@pytest.mark.parametrize("attended", [False, True], ids=["abandoned", "control"])
+def test_miss_of_a_reader_flushes_an_abandoned_item(
+    process, stack, engine, client, monkeypatch, attended
+):
+    monkeypatch.setattr("fencepost.likes.loader._FLUSH_WAIT", 0)
+    site = leave_overdue(process, client)
+    site.invalidate(1)
+    if attended:
+        attend(site, stack)
+    likes = process(defaults="0.5")
+    assert likes.status(1, "ann") == LikeStatus(True, 1)
+    assert likes.preload([1]) == (not attended)
+    assert rows_of(engine, 1) == (set() if attended else {"ann"})
+
+
+def test_unsaved_item_is_the_only_one_that_a_page_reads_from_sql(process, engine):
+    add_item(engine, 2)
+    site = process(auto_flush=False, flush_delay=NEVER)
+    site.preload([1, 2])
+    site.like(1, "ann")
+    site.like(2, "bob")
+    site.invalidate(1)
+    store = SqlLikes(engine, **TABLES)
+    statuses, asked = store.statuses, set()
+    store.statuses = lambda request: asked.update(request.items) or statuses(request)
+    page = process(store, auto_flush=False).status_many([2, 1], "ann")
+    assert page == {2: LikeStatus(False, 1), 1: LikeStatus(True, 1)}
+    assert asked == {1}
+
+
+def test_preload_does_not_wait_after_its_last_attempt(process, monkeypatch):
+    site = process(auto_flush=False, flush_delay=NEVER)
+    site.like(1, "ann")
+    site.invalidate(1)
+    likes = process(auto_flush=False)
+    waits = []
+
+    async def sleep(_port, seconds):
+        waits.append(seconds)
+
+    monkeypatch.setattr("fencepost.likes.loader._FLUSH_WAIT", NEVER)
+    monkeypatch.setattr(type(likes._client.port), "sleep", sleep)
+    assert likes.preload([1]) == 0
+    assert waits.count(NEVER) == 2
+
+
+def test_reader_that_may_not_write_still_answers_after_a_restart(
+    process, engine, client, monkeypatch
+):
+    monkeypatch.setattr(fallback, "_FLUSHER_WAIT", 0)
+    monkeypatch.setattr(fallback, "_LOCK_WAIT", NEVER)
+    site = process(auto_flush=False, flush_delay=NEVER)
+    site.like(1, "ann")
+    record = site._engine.shards.of("1").keys.epoch_record
+    client.command("HSET", record, "id", "the server before its restart")
+    store = Faulty(engine, **TABLES)
+    store.before = refuse
+    assert process(store, auto_flush=False).status(1, "ann") == LikeStatus(True, 1)

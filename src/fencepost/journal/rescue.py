@@ -15,8 +15,8 @@ from fencepost._core.forks import PerProcess
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.journal.protocol import FlushFunction, PendingCheck, Shard, max_items
-from fencepost.journal.standby import Writers
 from fencepost.journal.stalls import met_lock, score_of
+from fencepost.journal.standby import Writers
 
 GRACE = 1.0
 """The seconds without progress after which a reader saves, if no writer's flusher is running."""
@@ -30,10 +30,22 @@ _REST_AFTER_FAILURE: Final = 30.0  # A hanging database must not delay the end o
 
 
 class Role(PerProcess):
-    """Whether this process has changed a journal or run its dedicated flusher. A child has not."""
+    """Whether this process has changed a journal or run its dedicated flusher. A child has not.
+
+    Attributes:
+        writers: Detects the flushers of the writers. Without it, a reader's loads flush nothing.
+    """
+
+    writers: Writers | None = None
 
     def _init_process_state(self) -> None:
         self.is_writer = False
+
+    async def may_flush(self, io: Port, shard: Shard, items: Sequence[str]) -> Sequence[str]:
+        """Return those of the items that a load may flush."""
+        if self.is_writer:
+            return items
+        return await abandoned(io, shard, self.writers, items) if self.writers else ()
 
 
 async def abandoned(

@@ -183,13 +183,12 @@ class Loader(PerProcess):
             while batch := first_batch(left):
                 missing = await self._incomplete(io, batch)
                 loaded += len(batch) - len(missing)
-                for _ in range(3):  # An item may need a flush first, or be invalidated meanwhile.
+                # An item may need a flush first, or be invalidated meanwhile.
+                for wait in (_FLUSH_WAIT, _FLUSH_WAIT, 0.0):
                     done, missing = await self._load_likers(
-                        io, missing, take_over=True, quiet=is_bulk
+                        io, missing, take_over=True, quiet=is_bulk, flush_wait=wait
                     )
                     loaded += done
-                    if missing and not self._shards[0].loads_flush:
-                        await io.sleep(_FLUSH_WAIT)
                 for item in batch:
                     del left[item]
         return loaded
@@ -202,6 +201,7 @@ class Loader(PerProcess):
         scan: bool = True,
         take_over: bool = False,
         quiet: bool = False,
+        flush_wait: float = 0.0,
     ) -> tuple[int, list[str]]:
         """Try once to cache the likers. Return how many items have them, and those worth a retry."""
         requests = [await self._request(io, item) for item in items]
@@ -231,7 +231,8 @@ class Loader(PerProcess):
                 raise load.reply
             if not isinstance(load.reply, s.Filled | s.Watching):
                 again.append(item)
-        await self._load_counts(io, dirty)  # This flushes them, if the process is a writer.
+        if await self._load_counts(io, dirty) and flush_wait:  # This flushes them if it may.
+            await io.sleep(flush_wait)
         return done, again
 
     async def _reserve(self, io: Port, sizes: Mapping[str, int]) -> list[str]:
@@ -248,11 +249,14 @@ class Loader(PerProcess):
                 await ask_for_room(io, keys, max(wanted, default=1))
         return refused
 
-    async def _load_counts(self, io: Port, items: Sequence[str]) -> None:
+    async def _load_counts(self, io: Port, items: Sequence[str]) -> bool:
+        """Return whether an item was left out because it is waiting for a flusher."""
         requests = [await self._request(io, item) for item in items]
-        for error in await load_many(io, requests, wait=False) if requests else ():
+        errors = await load_many(io, requests, wait=False) if requests else []
+        for error in errors:
             if error is not None and not isinstance(error, UnknownItem | ItemUnsaved):
                 raise error
+        return any(isinstance(error, ItemUnsaved) for error in errors)
 
     async def _incomplete(self, io: Port, items: Sequence[str]) -> list[str]:
         """Return the items whose likers are not all cached. Another process may have loaded some."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable
 from functools import partial
 from itertools import compress
@@ -15,7 +16,7 @@ from fencepost.likes.engine.flushing import Flushing
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import Waits
-from fencepost.likes.protocol.cached import CacheReader
+from fencepost.likes.protocol.cached import CacheReader, Item
 from fencepost.likes.protocol.load import ItemUnsaved
 from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.state import LikeStatus
@@ -85,9 +86,26 @@ class Reader:
             if error is None or isinstance(error, ItemUnsaved):
                 self._flushing.flushers.ensure()  # A killed process may have left changes.
         if error is not None:
-            read = partial(self._pages.read, io, user=user_key, charge=charge)
-            statuses = await self._fallback.statuses(io, located, user_key, read, error)
+            statuses = await self._fall_back(located, user_key, charge, error)
         if located:
             self._served += 1
             self._hits += is_hit
         return dict(compress(zip(ids, statuses, strict=True), statuses))
+
+    async def _fall_back(
+        self, items: list[Item], user: str | None, charge: bool, error: Exception
+    ) -> PageStatuses:
+        """Answer after a failed read. An unsaved item does not keep the cache from serving others."""
+        io = self._io
+        answers: list[Any] = [None] * len(items)
+        missed = [*range(len(items))]
+        if isinstance(error, ItemUnsaved):
+            with contextlib.suppress(*FAILURES):
+                answers, missed = await self._cache.read(io, items, user)
+            if not missed:
+                return answers
+        read = partial(self._pages.read, io, user=user, charge=charge)
+        found = await self._fallback.statuses(io, [items[n] for n in missed], user, read, error)
+        for n, status in zip(missed, found, strict=True):
+            answers[n] = status
+        return answers

@@ -15,6 +15,7 @@ from fencepost.errors import Denied, FencepostError, Unavailable, UnknownItem
 from fencepost.journal.loss import LossLog
 from fencepost.journal.protocol import ShardEpoch, ShardId, open_now, read_record
 from fencepost.journal.rescue import Role
+from fencepost.journal.standby import Writers
 from fencepost.likes.engine.waits import Waits
 from fencepost.likes.ledger import Ledger, report_lost
 from fencepost.likes.options import LikeOptions
@@ -37,7 +38,8 @@ class ShardSet:
         epochs: The last known epoch of each shard, or None if it must be opened.
         unopened: The numbers of the shards whose last attempt to open has not succeeded.
         owner: Keeps the journal with its server and its database.
-        role: Whether this process is a writer. Otherwise loads through ``all`` flush nothing.
+        role: Whether this process is a writer. Otherwise loads through ``all`` flush only
+            abandoned items.
         ledger: The latest changes that this process has acknowledged.
         counters: The totals of the shards' events.
     """
@@ -61,6 +63,7 @@ class ShardSet:
         self._checking_all_shards = False
         self._upgrade_logged = False
         self.all = self._make_shards()
+        self.role.writers = Writers(client, self.all)
         self.owner = owner_of(self.all, client, pauses=bool(options.pause_when_idle))
         self.owner.epochs = self.epochs
 

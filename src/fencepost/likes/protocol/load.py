@@ -18,7 +18,7 @@ from fencepost._core.iterables import batches
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
-from fencepost.errors import Overloaded, Unavailable
+from fencepost.errors import FencepostError, Overloaded, Unavailable
 from fencepost.journal.protocol import ShardEpoch, max_items
 from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
@@ -245,8 +245,18 @@ async def _finish(
 
 async def _flush_dirty(io: Port, shard: Shard, items: Sequence[str]) -> dict[str, Exception]:
     """Flush uncached items, so that the next attempt can load them. Return the errors by item."""
-    if not shard.loads_flush:
-        return {item: ItemUnsaved(f"item {item!r} is waiting for a flusher") for item in items}
+    try:
+        allowed = items if shard.role is None else await shard.role.may_flush(io, shard, items)
+    except FencepostError as error:
+        return dict.fromkeys(items, error)
+    results: dict[str, Exception] = {
+        item: ItemUnsaved(f"item {item!r} is waiting for a flusher")
+        for item in {*items} - {*allowed}
+    }
+    return results | await _flush_now(io, shard, allowed) if allowed else results
+
+
+async def _flush_now(io: Port, shard: Shard, items: Sequence[str]) -> dict[str, Exception]:
     if shard.hook.listener is not None:
         for item in items:
             shard.hook.listener(DirtyDrain(shard.name, item))

@@ -64,7 +64,7 @@ class Shard:
         shared_open: Opens the shard once for concurrent callers. If None, each caller opens it.
         on_outgrown: Receives an item whose cached likers have used up their room, and its count.
         waits_for_locks: Whether a flush waits for a locked row, instead of leaving its item out.
-        role: If given, a load flushes an item only once the process is a writer.
+        role: If given, it decides which items a load may flush.
         extensions: The names of the store's optional members that may be used.
     """
 
@@ -104,11 +104,6 @@ class Shard:
     def known(self) -> ShardEpoch | None:
         """The shard's last known epoch, or None if it must be opened."""
         return self.epochs[self.shard_id.shard]
-
-    @property
-    def loads_flush(self) -> bool:
-        """Whether a load may flush an uncached item that has pending changes."""
-        return self.role is None or self.role.is_writer
 
     def remember(self, opened: ShardEpoch | None) -> ShardEpoch | None:
         """Store an epoch, unless a concurrent call has stored a newer one. Return the stored one."""
