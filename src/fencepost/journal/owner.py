@@ -99,7 +99,7 @@ class Owner:
         pauses: Whether renewals stop while the journal is unused.
 
     Attributes:
-        lease: What this object knows about the lease.
+        lease: The state of the lease in this process.
     """
 
     shards: Sequence[Shard]

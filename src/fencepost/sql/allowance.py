@@ -81,7 +81,7 @@ class _Shared(NamedTuple):
 
 @dataclass(slots=True)
 class _Memory:
-    """What this process knows about a journal: the time that its own runs need, and the row."""
+    """The time that this process's runs need for a journal, and its copy of the row."""
 
     needed: float = 0.0
     shared: _Shared = field(default_factory=_Shared)
@@ -177,7 +177,7 @@ class Allowance:
                 lost_time += elapsed
                 await self._record_loss(elapsed)
             else:
-                # Code that is never saved must not prolong a drain.
+                # Code that is never saved must not extend a drain.
                 deadlines.current().lost_time += lost_time
                 await self._record_success()
                 return result
