@@ -8,11 +8,13 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
+import msgspec
 import pytest
 from msgspec.msgpack import Ext
 from sqlalchemy import create_engine
 
 from fencepost.jobs import Backoff, outbox, this_job
+from fencepost.jobs.digest import call_digest
 from fencepost.jobs.record import unpack
 from fencepost.jobs.scripts import SCRIPTS
 from fencepost.testing import AsyncDueJobs, DueJobs
@@ -328,3 +330,11 @@ def test_scheduled_run_replaces_an_identical_job(client):
     job = report.send()
     with queue.worker():
         until_sync(lambda: job.status().state == "cancelled")
+
+
+def test_structs_with_one_name_and_different_tags_are_different_arguments():
+    def digest_of(tag):
+        event = msgspec.defstruct("Event", ["user"], tag=tag)
+        return call_digest(["task", [event(7)], {}], is_simple=False)
+
+    assert digest_of("granted") == digest_of("granted") != digest_of("revoked")

@@ -85,7 +85,9 @@ def _canonical_object(value: Any) -> bytes:
         return _tagged(_Tag.RECORD, [])
     if not hasattr(value, "model_dump") and (names := field_names(kind)) is not None:
         fields = [getattr(value, name, msgspec.UNSET) for name in names]
-        return _tagged(_Tag.RECORD, map(_canonical, [kind.__qualname__, *fields]))
+        # Two classes of a union can have one name. Their tags or fields then tell them apart.
+        tag = getattr(getattr(kind, "__struct_config__", None), "tag", None)
+        return _tagged(_Tag.RECORD, map(_canonical, [kind.__qualname__, tag, [*names], *fields]))
     try:
         plain = to_plain(value)
     except TypeError:
