@@ -1,5 +1,7 @@
 """A drain takes over from its own process's flusher, even if that is in slow application code."""
 
+import asyncio
+import contextvars
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -67,6 +69,7 @@ def journal(request, engine, client):
 def test_drain_waits_for_the_slow_flush_and_then_saves_every_shard(journal, monkeypatch):
     api, change, code = journal
     monkeypatch.setattr(deadlines, "PATIENCE", 60.0)
+    monkeypatch.setattr(handover, "HEAD_START", 60.0)
     polls = []
     check = handover._any_progressing
     monkeypatch.setattr(handover, "_any_progressing", lambda each: polls.append(1) or check(each))
@@ -113,8 +116,34 @@ async def test_drain_inside_a_flush_does_not_wait_for_it(monkeypatch):
     monkeypatch.setattr(deadlines, "PATIENCE", 600.0)
     turns = handover.Handover()
 
-    async def work():
+    async def work(within):
         return 0
 
     with turns.flusher_pass(lambda: False):
         assert await turns.drain(None, 10, work) == 0
+
+
+@pytest.mark.parametrize(("seconds", "gives_way"), [(0.1, False), (601, True)])
+async def test_flusher_gives_way_only_to_a_drain_with_slow_code(monkeypatch, seconds, gives_way):
+    monkeypatch.setattr(deadlines, "PATIENCE", 600.0)
+    monkeypatch.setattr(handover, "HEAD_START", 0.0)
+    turns = handover.Handover()
+
+    async def work(within):
+        deadlines.current().leave_application(seconds)
+        with turns.flusher_pass(lambda: False) as must_end:
+            return must_end()
+
+    assert await turns.drain(None, 10, work) is gives_way
+
+
+async def test_async_drain_stops_waiting_for_a_flush_at_its_deadline(monkeypatch):
+    monkeypatch.setattr(deadlines, "PATIENCE", 600.0)
+    turns = handover.Handover()
+
+    async def work(within):
+        return within
+
+    with turns.flusher_pass(lambda: False):
+        drain = turns.drain(asyncio, 0.05, work, wait_counts=True)
+        assert await asyncio.create_task(drain, context=contextvars.Context()) == 0

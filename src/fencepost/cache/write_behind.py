@@ -228,7 +228,7 @@ class WriteBehindBase(ABC, Generic[T]):
         within = validate.seconds("within", within, -math.inf)
         # Every exception from save_many is retried until the deadline.
         work = partial(
-            drain_all, self._io, self._shards, self._flush, self._flush_stats, within, (Exception,)
+            drain_all, self._io, self._shards, self._flush, self._flush_stats, retry_on=(Exception,)
         )
         return await self._flushers.plan.handover.drain(self._io, within, work)
 

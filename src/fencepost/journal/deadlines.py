@@ -38,6 +38,14 @@ class Activity:
         self.lost_time = 0.0
         self._progressed_at = time.monotonic()
         self._entered_at: float | None = None
+        self._longest = 0.0
+
+    @property
+    def has_met_slow_code(self) -> bool:
+        """Whether one run of the application's code has lasted for longer than ``PATIENCE``."""
+        entered_at = self._entered_at
+        running = 0.0 if entered_at is None else time.monotonic() - entered_at
+        return max(self._longest, running) > PATIENCE
 
     @property
     def is_progressing(self) -> bool:
@@ -59,6 +67,7 @@ class Activity:
     def leave_application(self, seconds: float) -> None:
         """Record that the application's code has returned or sent a statement after ``seconds``."""
         self.application_time += seconds
+        self._longest = max(self._longest, seconds)
         if seconds > SLOW:
             self.note_progress()
         self._entered_at = None

@@ -112,8 +112,9 @@ class Flushing:
     async def drain(self, within: float) -> int:
         """Flush all pending changes. Return the number of items left after ``within`` seconds."""
         with self.flushers.draining():
-            work = partial(self._drain, within)
-            return await self.flushers.plan.handover.drain(self._io, within, work)
+            return await self.flushers.plan.handover.drain(
+                self._io, within, self._drain, wait_counts=self._waits.is_async
+            )
 
     async def _drain(self, within: float) -> int:
         io = self._io
