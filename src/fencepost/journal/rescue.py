@@ -56,18 +56,16 @@ async def abandoned(
     This needs no earlier look at the backlog. ``among`` limits the result to these items.
     """
     due = shard.keys.due
+    clocks: list[Any] = await io.all([commands.read("TIME")], return_exceptions=True)
+    until = _server_ms(io, None if isinstance(clocks[0], Exception) else clocks[0]) - GRACE * 1000
     if among is None:
-        query = commands.read("ZRANGE", due, 0, max_items(shard) - 1)
-        among = [item.decode() for item in await io.run(query)]
-    if not among:
-        return []
-    calls = [commands.read("TIME"), commands.read("ZMSCORE", due, *among)]
-    replies: list[Any] = await io.all(calls, return_exceptions=True)
-    clock, scores = replies
-    if isinstance(scores, Exception):
-        raise scores
-    until = _server_ms(io, None if isinstance(clock, Exception) else clock) - GRACE * 1000
-    items = [item for item, at in zip(among, scores, strict=True) if at and float(at) <= until]
+        limits = ("-inf", f"{until:.0f}", "LIMIT", 0, max_items(shard))
+        query = commands.read("ZRANGEBYSCORE", due, *limits)
+        items = [item.decode() for item in await io.run(query)]
+    else:
+        # An ACL that lists the commands of earlier releases does not allow ZMSCORE.
+        scores = await io.all([commands.read("ZSCORE", due, item) for item in among])
+        items = [item for item, at in zip(among, scores, strict=True) if at and float(at) <= until]
     return [] if not items or await writers.attend() else items
 
 
