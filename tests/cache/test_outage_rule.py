@@ -88,7 +88,7 @@ async def test_changes_proceed_while_the_server_is_down(kind, hosted):
 async def fail_to_touch(api, hosted, *ttls):
     """Return the seconds that an entry of an hour has left after some failed touches."""
     await api.set("k", "old")
-    hosted.error = DOWN
+    hosted.error = QUOTA
     for ttl in ttls:
         with contextlib.suppress(FencepostError):
             await api.touch("k", ttl=ttl)
