@@ -128,7 +128,7 @@ def _format_stats(row: QueueReport) -> str:
 def health(
     target: Target, queue: str, name: str | None, max_silence: float, long_run: float
 ) -> None:
-    """Exit 0 if a worker of this host is polling QUEUE, and 1 otherwise. Use it as a probe."""
+    """Exit 0 if a worker of this host is polling QUEUE and none has a hung job. Use it as a probe."""
     worker_name = name or socket.gethostname()
     access = _access(_open(target, queue))
     ages = run_sync(inspect.workers(*access))
@@ -140,8 +140,11 @@ def health(
     lines = [f"worker {worker} polled {age:.1f} s ago" for worker, age in alive.items()]
     lines = lines or [problem]
     lines += [f"job {quote(id)} has run for {seconds:.0f} s" for id, seconds in slow.items()]
-    report = {"healthy": bool(alive), "workers": alive, "long_running": slow}
-    target.print(report, lines, ok=bool(alive))
+    hung = [id for id, worker in run_sync(inspect.hung(*access)).items() if worker in alive]
+    lines += [f"job {quote(id)} is hung; restart its worker" for id in hung]
+    healthy = bool(alive) and not hung
+    report = {"healthy": healthy, "workers": alive, "long_running": slow, "hung": hung}
+    target.print(report, lines, ok=healthy)
 
 
 @_queue_command()

@@ -76,6 +76,12 @@ def _parse_size(_context: click.Context, _option: click.Parameter, value: str | 
 @click.option(
     "--grace", type=DURATION, default=20.0, help="Time that running jobs get to finish on shutdown."
 )
+@click.option(
+    "--restart-on-hang",
+    is_flag=True,
+    help="Replace this process when a thread has run for ten times its time limit, and at least "
+    "30 s. Other jobs get --grace.",
+)
 @click.option("--name", help="Name of the workers.  [default: host:pid]")
 @click.option("--burst", is_flag=True, help="Exit as soon as no job is due.")
 def work(
@@ -154,5 +160,6 @@ async def _run(
             f"{queue.name}: {counts['done']} done, {counts['failed']} failed, {counts['crashed']} crashed, "
             f"{counts['lost']} claims lost, {counts['refused']} acknowledgements refused"
         )
+    service.restart_if_hung()
     if service.abandoned:
         exit_now(0, f"{service.abandoned} could not be stopped")

@@ -226,6 +226,19 @@ async def long_running(
     return found
 
 
+async def hung(io: Port, queue: QueueContext) -> dict[str, str]:
+    """Return the worker of each hung job that still has its claim."""
+    claims = await io.run(commands.hgetall(queue.keys.claims))
+    found = {}
+    for ids in batches(claims, MAX_BATCH):
+        marks = await io.run(commands.read("HMGET", queue.keys.head, *[f"hung {id}" for id in ids]))
+        for id, mark in zip(ids, marks, strict=True):
+            epoch, *_, worker = claims[id].split(" ")
+            if mark == epoch.encode():
+                found[unescape(id)] = worker
+    return found
+
+
 async def exists(io: Port, queue: QueueContext) -> bool:
     """Return whether a queue has jobs, or has been used by a worker."""
     return bool(await io.run(commands.read("EXISTS", *queue.keys.all)))

@@ -55,6 +55,7 @@ class Job:
         "fence",
         "headers",
         "holds",
+        "hung",
         "in_thread",
         "keep_ms",
         "kwargs",
@@ -98,6 +99,7 @@ class Job:
         self.holds = False  # Whether the handler keeps its share after a timeout.
         self.thread_id = 0
         self.overran = False  # Whether the handler is past its time limit, and keeps its claim.
+        self.hung = False  # Whether the handler is so far past its limit that it may never end.
         self.expires_ms = 0  # The deadline for all later attempts, if there is one.
         # The value and the exception of a handler that only reports them from now on.
         self.settled: tuple[Any, BaseException | None] | None = None

@@ -104,8 +104,8 @@ class TaskOptions:
         expires: Cancel the job if an attempt cannot start within this time after it became due.
         fixed_deadline: Whether ``expires`` counts from the first due time only. Otherwise a retry or
             a snooze starts it again. It is True with ``defaults="0.8"``.
-        wait_on_timeout: Whether a handler that cannot be stopped at ``time_limit`` keeps its claim,
-            so that its own outcome counts. It is True with ``defaults="0.8"``.
+        wait_on_timeout: Whether a handler that cannot be stopped at ``time_limit`` keeps its claim
+            and its slot, so that its own outcome counts. It is True with ``defaults="0.8"``.
         replace_retries: Whether a job that waits for a retry is cancelled in favour of a newer job
             of its key or schedule. A send with the same arguments is a duplicate instead, and only
             extends the deadline. It is True with ``defaults="0.8"``.

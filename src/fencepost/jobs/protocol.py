@@ -430,9 +430,13 @@ async def mark_stopping(io: Port, queue: QueueContext, claims: Sequence[tuple[st
         await io.run(queue.scripts.stopping((queue.keys.claims,), args))
 
 
-async def mark_overrun(io: Port, queue: QueueContext, job: str, epoch: int) -> None:
-    """Record for operators that an attempt has exceeded its time limit."""
+async def mark_overrun(
+    io: Port, queue: QueueContext, job: str, epoch: int, hung: bool = False
+) -> None:
+    """Record for operators that an attempt has exceeded its time limit, or is even hung."""
     await io.run(commands.hset(queue.keys.head, f"overrun {job}", epoch))
+    if hung:
+        await io.run(commands.hset(queue.keys.head, f"hung {job}", epoch))
 
 
 async def maintain(

@@ -19,6 +19,7 @@ from fencepost.jobs.options import MAX_CONCURRENCY
 from fencepost.jobs.pool.supervisor import MetricsSink, ProcessPool
 from fencepost.jobs.worker.api import AsyncWorker
 from fencepost.jobs.worker.execution import Executor, HandlerThreads, LocalExecutor
+from fencepost.jobs.worker.restart import Restart
 from fencepost.jobs.worker.slots import SharedSlots
 
 _FORCED_EXIT_DELAY: Final = 3.0
@@ -46,6 +47,7 @@ class ServiceOptions:
     grace: Seconds = option.seconds(20.0, minimum=0, maximum=86_400)
     name: str | None = None
     burst: bool = False
+    restart_on_hang: bool = False
 
     def __post_init__(self) -> None:
         if (self.max_jobs or self.max_memory) and not self.processes:
@@ -73,10 +75,11 @@ class WorkerService:
         self.workers: list[AsyncWorker] = []
         self.stopping = False
         self._watchdogs: list[threading.Timer] = []
+        self._restart = Restart(self._stop_workers) if options.restart_on_hang else None
 
     @property
     def abandoned(self) -> int:
-        """The number of handlers that are still running without a slot."""
+        """The number of timed-out or cancelled handlers that are still running."""
         return sum(worker.abandoned for worker in self.workers)
 
     async def run(
@@ -103,9 +106,21 @@ class WorkerService:
                 await self._run_until_stopped(relays)
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
+        if self._restart and self._restart.pending:
+            await self._restart.hand_over()
+
+    def restart_if_hung(self) -> None:
+        """Replace the process if ``run`` has returned because of a hung job."""
+        if self._restart and self._restart.pending:
+            self._restart.replace_process()
 
     def stop(self, force: bool = False) -> None:
         """Stop the workers from any thread, and end the process if that takes too long."""
+        if self._restart:
+            self._restart.cancelled = True
+        self._stop_workers(force)
+
+    def _stop_workers(self, force: bool = False) -> None:
         self.stopping = True
         for worker in self.workers:
             worker.stop(force)
@@ -142,7 +157,11 @@ class WorkerService:
                 )
             else:
                 executor = LocalExecutor(queue.binding, slots, threads)
-            workers.append(AsyncWorker(queue, slots, options.grace, options.name, executor, shared))
+            workers.append(
+                AsyncWorker(
+                    queue, slots, options.grace, options.name, executor, shared, self._restart
+                )
+            )
         return workers
 
     async def _run_until_stopped(self, relays: Sequence[AnyRelay]) -> None:

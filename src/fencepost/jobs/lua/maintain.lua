@@ -30,7 +30,7 @@ end
 if redis.call('EXISTS', q.counts) == 0 then redis.call('HDEL', q.head, 'error') end
 local fields = redis.call('HGETALL', q.head)
 for i = 1, #fields, 2 do
-  local id = fields[i]:match('^overrun (.*)')
+  local id = fields[i]:match('^overrun (.*)') or fields[i]:match('^hung (.*)')
   if id and redis.call('HEXISTS', q.claims, id) == 0 then redis.call('HDEL', q.head, fields[i]) end
 end
 

@@ -201,7 +201,7 @@ class ProcessPool:
         metrics: Receives the metrics of the children.
     """
 
-    cleanup_time = KILL_DELAY + FLUSH_TIME
+    kills_handlers = True
 
     def __init__(
         self,

@@ -22,6 +22,7 @@ from fencepost.jobs.base import QueueBase
 from fencepost.jobs.options import MAX_CONCURRENCY
 from fencepost.jobs.worker.execution import Executor, LocalExecutor
 from fencepost.jobs.worker.loop import WorkerLoop
+from fencepost.jobs.worker.restart import Restart
 from fencepost.jobs.worker.signals import run_event_loop, stop_on_signals
 from fencepost.jobs.worker.slots import SharedSlots
 
@@ -44,12 +45,14 @@ class _Worker:
         name: str | None,
         executor: Executor | None = None,
         shared: SharedSlots | None = None,
+        restart: Restart | None = None,
     ) -> None:
         self._queue = queue
         self._concurrency = validate.integer("concurrency", concurrency, 1, MAX_CONCURRENCY)
         self._grace = validate.seconds("grace", grace, 0, 86_400)
         self._executor = executor
         self._shared = shared
+        self._restart = restart
         self.name = name_prefix(
             name or f"{socket.gethostname()}:{os.getpid()}"
         ) + secrets.token_hex(4)
@@ -83,9 +86,11 @@ class _Worker:
 
     @property
     def healthy(self) -> bool:
-        """Whether the worker is running, has usable slots, and reached the server within 10 s."""
+        """Whether the worker runs, has usable slots and no hung job, and polled within 10 s."""
         loop = self._loop
-        return loop is not None and not (loop.ended or loop.exhausted) and self.silent < MAX_SILENCE
+        if loop is None or loop.ended or loop.exhausted or loop.attempts.hung:
+            return False
+        return self.silent < MAX_SILENCE
 
     @property
     def abandoned(self) -> int:
@@ -110,7 +115,7 @@ class _Worker:
         self._check_unused()
         executor = self._executor or LocalExecutor(self._queue.binding, self._concurrency)
         self._loop = loop = WorkerLoop(
-            self._queue, executor, self.name, self._grace, burst, self._shared
+            self._queue, executor, self.name, self._grace, burst, self._shared, self._restart
         )
         if self._stopped:
             loop.stop()

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import sys
 import threading
+from types import TracebackType
 from typing import Any, Final, Protocol
 
 from fencepost._core.aio import clock, new_task
@@ -47,6 +48,9 @@ UNKNOWN_TASK_WAIT: Final = 600.0
 UNKNOWN_TASK_DELAY: Final = 5.0
 CANCEL_TIMEOUT: Final = 5.0
 """Seconds after which a coroutine that ignores its cancellation is abandoned."""
+HANG_FACTOR: Final = 10
+MIN_HANG_TIME: Final = 30.0
+"""A handler is hung after ``HANG_FACTOR`` times its time limit, and at least this many seconds."""
 _REPLACED_TASK: Final = "fencepost.replaced"
 _NO_METADATA: Final = Metadata()
 _STOPPING: Final = "its worker is shutting down"
@@ -68,6 +72,9 @@ class Poller(Protocol):
     def stop(self) -> None:
         """Stop claiming jobs."""
 
+    def on_hang(self, job: Job, failure: Outcome) -> None:
+        """Handle a hung job that has its claim. ``failure`` applies if its process is replaced."""
+
     def server_ms(self) -> float:
         """Estimate the server time in milliseconds."""
 
@@ -80,8 +87,8 @@ class Attempts:
 
     Attributes:
         running: The jobs whose outcome the worker waits for, by epoch.
-        overrunning: The running jobs that have exceeded their time limit, and when they did. They
-            occupy no slot.
+        overrunning: The running jobs that have exceeded their time limit, and when they did.
+        hung: The overrunning jobs that may never end. They occupy no slot.
         lingering: The jobs without a slot whose claim or share is renewed while their handler runs.
         acks: Acknowledgements that the server has not answered yet.
         interrupted: Whether the shutdown grace period is over.
@@ -104,24 +111,32 @@ class Attempts:
         self._loop = asyncio.get_running_loop()
         self.running: dict[int, Job] = {}
         self.overrunning: dict[Job, float] = {}
+        self.hung: set[Job] = set()
         self.lingering: set[Job] = set()
         self.acks: list[Ack] = []
         self.interrupted = False
         self.forced = False
         self._abandoned: set[Job] = set()
+        self._timers: dict[Job, asyncio.TimerHandle] = {}
+        self._awaited: set[Job] = set()  # Jobs with a time limit and wait_on_timeout.
         self._reported: dict[Job, Outcome] = {}  # Failed attempts that wait for the log.
         self._reported_fields: set[str] = set()
         self._unreadable_since: dict[str, float] = {}
 
     @property
     def abandoned(self) -> int:
-        """The number of handlers that are still running without a slot."""
+        """The number of timed-out or cancelled handlers that are still running."""
         return len(self._abandoned | self._executor.abandoned) + len(self.overrunning)
+
+    @property
+    def without_slot(self) -> int:
+        """The number of handlers that are still running without a slot."""
+        return len(self._abandoned | self._executor.abandoned) + len(self.hung)
 
     @property
     def occupied(self) -> int:
         """The number of slots in use."""
-        return len(self.running) - len(self.overrunning)
+        return len(self.running) - len(self.hung)
 
     def is_running(self, job: Job) -> bool:
         """Return whether the handler of a lingering job is still running. Any thread may call this."""
@@ -146,7 +161,8 @@ class Attempts:
         return job
 
     async def _run(self, job: Job) -> None:
-        outcome, backstop, metadata = RETURNED, None, _NO_METADATA
+        outcome = RETURNED
+        metadata = _NO_METADATA
         try:
             if isolation.suspect is job:
                 self._reporter.log.warning(
@@ -174,8 +190,8 @@ class Attempts:
                 )
                 self._poller.stop()
                 return
-            if task.options.time_limit is not None:
-                backstop = self._start_timer(job, task, task.options.time_limit)
+            if task.options.time_limit is not None and not self._executor.kills_handlers:
+                self._timers[job] = self._start_timer(job, task, task.options.time_limit)
             if metadata.expires and task.options.fixed_deadline:
                 job.expires_ms = int(self._now_ms() + self._time_left(job, metadata))
             self._reporter.started(job)
@@ -185,8 +201,9 @@ class Attempts:
         except Exception as error:  # The executor handles every exception of the handler itself.
             outcome = unreadable(error)
         finally:
-            if backstop is not None:
-                backstop.cancel()
+            if job in self._timers:
+                self._timers.pop(job).cancel()
+                self._awaited.discard(job)
             if outcome.verdict in LEFT_TO_OTHERS and metadata.expires.startswith("+"):
                 outcome = self._keep_deadline(job, metadata, outcome)
             if outcome.failed and not job.ended:
@@ -200,7 +217,7 @@ class Attempts:
     async def _wait_for_earlier_attempt(self, job: Job) -> None:
         """Wait for an attempt of this job that lost its claim, and is still running here."""
         for earlier in [old for old in self._abandoned if old.stored == job.stored]:
-            while not (earlier.ended or job.lost):  # noqa: ASYNC110 - This is too rare for an event.
+            while not (earlier.ended or earlier.hung or job.lost):  # noqa: ASYNC110 - This is too rare for an event.
                 await asyncio.sleep(0.05)
 
     def _time_left(self, job: Job, metadata: Metadata) -> float:
@@ -223,7 +240,7 @@ class Attempts:
     def _now_ms(self) -> float:
         return self._poller.server_ms() + self._queue.skipped_ms
 
-    def _fix_deadline(self, job: Job, outcome: Outcome) -> None:
+    def fix_deadline(self, job: Job, outcome: Outcome) -> None:
         """Store a relative expiry as a time, and let the job wait no longer than until then."""
         metadata = unpack(job.record).metadata or _NO_METADATA
         if metadata.expires.startswith("+"):
@@ -250,7 +267,7 @@ class Attempts:
         job.ended = True
         outcome = self._reported.pop(job) if job in self._reported else self._report(job, outcome)
         if job.expires_ms and outcome.name in ("retry", "snoozed", "crashed"):
-            self._fix_deadline(job, outcome)
+            self.fix_deadline(job, outcome)
         ack = outcome.ack(job)
         job.holds = job.holds and outcome.verdict in HOLDING and self.is_running(job)
         if job.holds:
@@ -263,7 +280,9 @@ class Attempts:
 
     def _free_slot(self, job: Job) -> None:
         self.running.pop(job.fence, None)
-        self.overrunning.pop(job, None)
+        if job.overran:
+            self.overrunning.pop(job, None)
+            self.hung.discard(job)
         if isolation.suspect is job:
             isolation.release()
         self._poller.wake()
@@ -337,11 +356,24 @@ class Attempts:
         with contextlib.suppress(RuntimeError):  # The event loop is closed.
             self._loop.call_soon_threadsafe(self._cancel_or_abandon, job)
 
+    def claim_revoked(self, job: Job) -> None:
+        """Stop a job whose claim the server no longer renews. The renewer calls this."""
+        was_awaited = job in self._awaited
+        self._awaited.discard(job)
+        if was_awaited and job.loss_reason:
+            with contextlib.suppress(RuntimeError):  # The event loop is closed.
+                self._loop.call_soon_threadsafe(self._abandon, job)
+        self.claim_lost(job, "the job was cancelled or given to another worker")
+
     def _cancel_or_abandon(self, job: Job) -> None:
         if job.task is None:
-            self._abandon(job)
+            self._abandon_unless_awaited(job)
         elif job.task.cancel():
-            self._loop.call_later(CANCEL_TIMEOUT, self._abandon, job)
+            self._loop.call_later(CANCEL_TIMEOUT, self._abandon_unless_awaited, job)
+
+    def _abandon_unless_awaited(self, job: Job) -> None:
+        if job not in self._awaited:  # A claim usually survives an outage.
+            self._abandon(job)
 
     def _abandon(self, job: Job) -> None:
         """Free the slot of a handler that cannot be stopped. The server judges its late outcome."""
@@ -353,27 +385,37 @@ class Attempts:
     def _start_timer(self, job: Job, task: Task[..., Any], limit: float) -> asyncio.TimerHandle:
         """Plan for a handler that the executor cannot stop at its time limit."""
         options = task.options
-        if options.wait_on_timeout and not self._executor.cleanup_time:
+        if options.wait_on_timeout:
+            self._awaited.add(job)
             delay = limit + CANCEL_TIMEOUT if task.is_async else limit
-            return self._loop.call_later(delay, self._overrun, job, options)
+            return self._loop.call_later(delay, self._overrun, job, options, limit)
         job.holds = options.hold_on_timeout and task.has_limits
-        delay = limit + CANCEL_TIMEOUT + self._executor.cleanup_time
+        delay = limit + CANCEL_TIMEOUT
         return self._loop.call_later(delay, self._force_timeout, job, options)
 
-    def _overrun(self, job: Job, options: TaskOptions) -> None:
-        """Ask a handler to stop and free its slot, but keep its claim and wait for its outcome."""
+    def _overrun(self, job: Job, options: TaskOptions, limit: float) -> None:
+        """Ask a handler to stop, but keep its claim and its slot, and wait for its outcome."""
+        hangs_at = job.started_at + max(HANG_FACTOR * limit, MIN_HANG_TIME)
+        self._timers[job] = self._loop.call_later(hangs_at - clock(), self._hang, job, options)
         if job.fence not in self.running:
             return
-        if job.task is None:
-            where = thread_traceback(sys._current_frames().get(job.thread_id))  # noqa: SLF001
-        else:
-            where = coroutine_traceback(job.task.get_coro())
-        self._reporter.overran(job, time_limit_error(options, where))
+        self._reporter.overran(job, time_limit_error(options, _stack_of(job)))
         job.overran = True
         job.lose("it exceeded its time limit")
         self.overrunning[job] = clock()
         if isolation.suspect is job:
             isolation.release()
+        self._poller.wake()
+
+    def _hang(self, job: Job, options: TaskOptions) -> None:
+        """Free the slot of a handler that may never end. It keeps its claim."""
+        job.hung = True
+        if job.fence not in self.running:
+            return
+        error = time_limit_error(options, _stack_of(job))
+        self._reporter.hung(job, error)
+        self.hung.add(job)
+        self._poller.on_hang(job, raised(job, options, error))
         self._poller.wake()
 
     def _force_timeout(self, job: Job, options: TaskOptions) -> None:
@@ -418,3 +460,9 @@ class Attempts:
                 await asyncio.wait(tasks, timeout=1.0)
         finally:
             self.return_unfinished(immediately=self.forced)
+
+
+def _stack_of(job: Job) -> TracebackType | None:
+    if job.task is None:
+        return thread_traceback(sys._current_frames().get(job.thread_id))  # noqa: SLF001
+    return coroutine_traceback(job.task.get_coro())

@@ -102,8 +102,8 @@ class Executor(Protocol):
 
     abandoned: set[Job]
     """Jobs whose attempt has ended, but whose thread is still running."""
-    cleanup_time: float
-    """Seconds after a time limit within which the executor ends the attempt by force, or 0."""
+    kills_handlers: bool
+    """Whether the executor can end any handler at its time limit."""
 
     @property
     def capacity(self) -> int:
@@ -122,7 +122,7 @@ class Executor(Protocol):
 class LocalExecutor:
     """Runs coroutines on the event loop, and sync functions in threads."""
 
-    cleanup_time = 0.0
+    kills_handlers = False
 
     def __init__(
         self, queue: QueueBinding, capacity: int, threads: HandlerThreads | None = None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import math
 from collections.abc import Awaitable, Callable
@@ -19,6 +20,7 @@ from fencepost._core.script import Call
 from fencepost.errors import ClientClosed, FencepostError, Refused
 from fencepost.jobs import protocol
 from fencepost.jobs.base import QueueBase
+from fencepost.jobs.job import Job
 from fencepost.jobs.log import log
 from fencepost.jobs.log_thread import deferred, log_thread
 from fencepost.jobs.protocol import POLL_INTERVAL, PollOptions, WorkerIdentity
@@ -28,8 +30,10 @@ from fencepost.jobs.worker.connections import shared_connections
 from fencepost.jobs.worker.execution import Executor
 from fencepost.jobs.worker.isolation import isolation
 from fencepost.jobs.worker.maintenance import Maintenance
+from fencepost.jobs.worker.outcome import Outcome
 from fencepost.jobs.worker.renewer import Renewer
 from fencepost.jobs.worker.reporting import Reporter
+from fencepost.jobs.worker.restart import HANDOVER_LEASE, Restart
 from fencepost.jobs.worker.scheduler import Scheduler
 from fencepost.jobs.worker.signals import contain_exits
 from fencepost.jobs.worker.slots import SharedSlots
@@ -57,6 +61,7 @@ class WorkerLoop:
         grace: Seconds that running jobs get to finish on shutdown.
         burst: Whether to stop as soon as no job is due.
         shared: A limit on running jobs that the worker shares with others.
+        restart: Replaces the process if a job hangs.
     """
 
     def __init__(
@@ -67,6 +72,7 @@ class WorkerLoop:
         grace: float,
         burst: bool,
         shared: SharedSlots | None = None,
+        restart: Restart | None = None,
     ) -> None:
         self._queue = queue.binding
         self._tasks = queue.tasks
@@ -85,6 +91,9 @@ class WorkerLoop:
         self._forced = self._loop.create_future()
         self._woken = asyncio.Event()
         self._shared = shared
+        self._restart = restart
+        if restart:
+            self.attempts.acks += restart.take_acks(self._queue.context)
         self._claiming = False
         self._reported_alone = False
         self._reported_abandoned = 0
@@ -221,6 +230,27 @@ class WorkerLoop:
             attempts.return_unfinished(immediately=self._forced.done())
             await _first(polling, seconds=2.0)
 
+    def on_hang(self, job: Job, failure: Outcome) -> None:
+        """Start to replace the process, if the worker's command asks for that."""
+        if self._restart is None:
+            return
+        if job.expires_ms and failure.name == "retry":
+            self.attempts.fix_deadline(job, failure)
+        self._restart.request(functools.partial(self._hand_over, self._restart, job, failure))
+
+    async def _hand_over(self, restart: Restart, job: Job, failure: Outcome) -> None:
+        """Leave the claim and the failure of a job that still hangs to the next process."""
+        if job.ended:
+            return
+        job.ended = True
+        self.attempts.lingering.discard(job)
+        self.reporter.finished(job, failure)
+        queue = self._queue.context
+        restart.leave_ack(queue, failure.ack(job))
+        claim = (job.stored, job.fence, HANDOVER_LEASE)
+        with contextlib.suppress(FencepostError):  # The current lease may still suffice.
+            await protocol.renew(self._queue.client.port, queue, self._identity, [claim])
+
     # -- Polling
 
     def wake(self) -> None:
@@ -270,7 +300,7 @@ class WorkerLoop:
             if not attempts.acks and not self._awaits_jobs():
                 if self.stop_requested:
                     return
-                if self.burst and wait != 0 and (slots or attempts.abandoned > MAX_ABANDONED):
+                if self.burst and wait != 0 and (slots or attempts.without_slot > MAX_ABANDONED):
                     await self._run_once(self.maintenance.catch_up)
                     return
             await self._sleep(0 if not slots and self._may_claim() else wait)
@@ -278,7 +308,9 @@ class WorkerLoop:
     def _awaits_jobs(self) -> bool:
         """Return whether jobs are running. A job past its time limit counts for the grace period."""
         attempts = self.attempts
-        if attempts.occupied or self.stop_requested:
+        if self._restart and self._restart.pending:
+            return bool(attempts.occupied)
+        if len(attempts.running) > len(attempts.overrunning) or self.stop_requested:
             return bool(attempts.running)
         return any(clock() < since + self._grace for since in attempts.overrunning.values())
 
@@ -402,7 +434,7 @@ class WorkerLoop:
         return self._free_slots() > 0 and not (self._shared and self in self._shared.waiting)
 
     def _usable_slots(self) -> int:
-        return self._executor.capacity - max(self.attempts.abandoned - MAX_ABANDONED, 0)
+        return self._executor.capacity - max(self.attempts.without_slot - MAX_ABANDONED, 0)
 
     def _free_slots(self) -> int:
         if self.stop_requested or isolation.suspect is not None:
@@ -425,7 +457,7 @@ class WorkerLoop:
             await asyncio.sleep(0.02)
 
     def _report_abandoned(self) -> None:
-        count = self.attempts.abandoned
+        count = self.attempts.without_slot
         if count > self._reported_abandoned:
             self.reporter.log.warning(
                 "worker %s has abandoned %d handlers that it cannot stop, and has %d slots left; "

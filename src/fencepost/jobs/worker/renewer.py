@@ -68,7 +68,7 @@ class Renewer:
         self._thread = BackgroundThread("fencepost-renewer", self._step)
         self._stopping = False
         self._marked: set[tuple[str, int]] = set()
-        self._overruns: set[Job] = set()
+        self._overruns: set[tuple[Job, bool]] = set()
         self._closing = False
         self.counts = Counter[str]()
 
@@ -114,7 +114,7 @@ class Renewer:
                 self._mark_claims()
             for batch in batches(due, MAX_BATCH):
                 self._renew(batch)
-            self._mark_overruns({job for job in running if job.overran})
+            self._mark_overruns({(job, job.hung) for job in running if job.overran})
         except FencepostError as error:  # Do not back off, because the leases are running out.
             self._failures.failed(error)
         for job in ended:
@@ -134,9 +134,9 @@ class Renewer:
                 self._acknowledge(acks or [Ack(job.stored, job.fence, Verdict.RETURNED)])
         self._attempts.released(job)
 
-    def _mark_overruns(self, jobs: set[Job]) -> None:
-        for job in jobs - self._overruns:
-            run_sync(mark_overrun(self._port, self._queue, job.stored, job.fence))
+    def _mark_overruns(self, jobs: set[tuple[Job, bool]]) -> None:
+        for job, hung in jobs - self._overruns:
+            run_sync(mark_overrun(self._port, self._queue, job.stored, job.fence, hung))
         self._overruns = jobs
 
     def _mark_claims(self) -> None:
@@ -171,11 +171,13 @@ class Renewer:
                     self._log.warning(message, job.id, job.name, sent - job.claimed_at)
                 job.renewed(sent)
                 self.counts["renewed"] += 1
-            elif job.ended or job.loss_reason:
+                continue
+            if job.ended or job.loss_reason:
                 job.due = sent + job.lease / 3  # The call has extended its share.
             else:
                 self.counts["lost"] += 1
-                self._attempts.claim_lost(job, "the job was cancelled or given to another worker")
+            if not job.ended:
+                self._attempts.claim_revoked(job)
 
 
 def _holder(job: Job) -> str:

@@ -85,6 +85,17 @@ class Reporter:
             logging.ERROR, message, *args, traceback=format_traceback(error), topic=job.name
         )
 
+    def hung(self, job: Job, error: TimeoutError) -> None:
+        """Report a handler that may never end, and still has its claim."""
+        message = (
+            "job %s of %s is hung after %.0f s, so its worker is unhealthy; "
+            "--restart-on-hang or --processes ends such a job"
+        )
+        args = (job.id, job.name, clock() - job.started_at)
+        self._outcome_log.write(
+            logging.ERROR, message, *args, traceback=format_traceback(error), topic=job.name
+        )
+
     def finished(self, job: Job, outcome: Outcome) -> None:
         """Report the end of an attempt."""
         self.counts[_COUNTERS.get(outcome.verdict, outcome.name)] += 1

@@ -56,6 +56,12 @@ class Command(BaseCommand):
         add("--metrics-host", default="127.0.0.1", help="Its address (default: 127.0.0.1).")
         add("--name", help="Name of the workers (default: host:pid).")
         add("--grace", type=float, default=20, help="Seconds to finish on shutdown (default: 20).")
+        add(
+            "--restart-on-hang",
+            action="store_true",
+            help="Replace this process when a thread has run for ten times its time limit, and at "
+            "least 30 s. Other tasks get --grace.",
+        )
         add("--burst", action="store_true", help="Exit as soon as no task is due.")
         add("--reload", action="store_true", help="Restart when the code changes (development).")
 
@@ -121,6 +127,7 @@ class Command(BaseCommand):
             run = thread.submit(run_event_loop, _serve(service, queues, _relays(), metrics, served))
             thread.shutdown(wait=False)
             _wait_for(served)  # Closing the event loop may take forever, if a coroutine hangs.
+        service.restart_if_hung()
         if service.stopping and service.abandoned:
             self.stdout.flush()
             exit_now(self._exit_code, "another worker will run their tasks again")

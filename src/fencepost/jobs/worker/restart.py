@@ -1,0 +1,81 @@
+"""Replace a worker process to end its hung threads.
+
+A retry must not start next to the thread, so the old process cannot acknowledge the failure. It
+extends the lease, and passes the acknowledgement through ``exec`` in the environment. The new
+process sends it with its first poll. If that never happens, the job runs again after the lease.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import sys
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final, NoReturn
+
+import msgspec
+
+from fencepost.jobs.protocol import Ack, QueueContext
+from fencepost.jobs.worker.queries import cancel_queries
+
+HANDOVER_LEASE: Final = 120.0
+"""Seconds that the new process has to start and to report the failures."""
+_PREFIX: Final = "_FENCEPOST_HUNG_"
+_Entry = tuple[str, tuple[str, int, str, int, bytes]]
+
+
+class Restart:
+    """The replacement of one process. ``stop`` starts the graceful shutdown of all its workers."""
+
+    def __init__(self, stop: Callable[[], None]) -> None:
+        self._stop = stop
+        self._directory = Path.cwd()
+        self._handovers: list[Callable[[], Awaitable[None]]] = []
+        self._environment: dict[str, str] = {}
+        names = [name for name in os.environ if name.startswith(_PREFIX)]
+        self._inherited = [msgspec.json.decode(os.environ.pop(name), type=_Entry) for name in names]
+        self.cancelled = False
+
+    @property
+    def pending(self) -> bool:
+        """Whether a job has hung, and nobody has asked the process to stop for good."""
+        return bool(self._handovers) and not self.cancelled
+
+    def take_acks(self, queue: QueueContext) -> list[Ack]:
+        """Return the acknowledgements that the previous process left for a queue, once."""
+        acks = [Ack(*ack) for key, ack in self._inherited if key == queue.keys.claims]
+        self._inherited = [entry for entry in self._inherited if entry[0] != queue.keys.claims]
+        return acks
+
+    def leave_ack(self, queue: QueueContext, ack: Ack) -> None:
+        """Pass an acknowledgement to the next process."""
+        name = f"{_PREFIX}{len(self._environment)}"  # The size of each variable is limited.
+        self._environment[name] = msgspec.json.encode((queue.keys.claims, ack)).decode()
+
+    def request(self, handover: Callable[[], Awaitable[None]]) -> None:
+        """Stop the workers. ``handover`` is awaited when all of them have stopped."""
+        self._handovers.append(handover)
+        self._stop()
+
+    async def hand_over(self) -> None:
+        """Collect the failures of the jobs that still hang."""
+        for handover in self._handovers:
+            await handover()
+
+    def replace_process(self) -> NoReturn:
+        """Run the exit hooks, where exporters flush, and then the process's command line again."""
+        atexit._run_exitfuncs()  # noqa: SLF001
+        for stream in (sys.stdout, sys.stderr):
+            with contextlib.suppress(OSError, ValueError):
+                stream.flush()
+        cancel_queries()
+        try:
+            os.chdir(self._directory)
+            command = [sys.executable, *sys.orig_argv[1:]]
+            os.execve(sys.executable, command, os.environ | self._environment)  # noqa: S606
+        except OSError as error:  # A deployment may have removed the old release.
+            os.write(2, f"the worker cannot restart: {error}\n".encode(errors="replace"))
+        finally:
+            os._exit(1)
