@@ -11,11 +11,11 @@ from fencepost.jobs.pool.child import serve
 def _metrics() -> Callable[[], bytes]:
     from fencepost.integrations._metrics.workers import child_metrics  # Prometheus is optional.
 
-    return child_metrics(queue.binding.client)
+    return child_metrics(*[queue.binding.client for queue in queues])
 
 
 if __name__ == "__main__":
-    app, descriptor = sys.argv[1:]
-    queue = load_object(app)
+    *apps, descriptor = sys.argv[1:]
+    queues = [load_object(app) for app in apps]
     log_to_stderr()
-    serve(queue, int(descriptor), _metrics)
+    serve(queues, int(descriptor), _metrics)

@@ -42,7 +42,8 @@ def _parse_size(_context: click.Context, _option: click.Parameter, value: str | 
 @click.option(
     "--processes",
     type=click.IntRange(1, MAX_CONCURRENCY),
-    help="Run jobs in this many supervised child processes per queue, one job in each.",
+    help="Run jobs in this many supervised child processes per queue, one job in each. "
+    "With --total-concurrency, the queues share that many children.",
 )
 @click.option("--max-jobs", type=click.IntRange(1), help="Replace a child after this many jobs.")
 @click.option(

@@ -16,7 +16,7 @@ from fencepost.errors import Refused
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.hooks import call_sync_or_async
 from fencepost.jobs.options import MAX_CONCURRENCY
-from fencepost.jobs.pool.supervisor import MetricsSink, ProcessPool
+from fencepost.jobs.pool.supervisor import MetricsSink, PoolExecutor, ProcessPool
 from fencepost.jobs.worker.api import AsyncWorker
 from fencepost.jobs.worker.execution import Executor, HandlerThreads, LocalExecutor
 from fencepost.jobs.worker.restart import Restart
@@ -92,6 +92,7 @@ class WorkerService:
 
         Args:
             queues: Each queue, with the interpreter's arguments for a child process that serves it.
+                They are ``-m``, a module, and arguments that can be repeated for further queues.
             relays: The relays to run.
             metrics: Receives the metrics of child processes.
         """
@@ -141,28 +142,39 @@ class WorkerService:
     ) -> list[AsyncWorker]:
         options = self.options
         slots = options.concurrency or options.total_concurrency or 10
-        shared = SharedSlots(options.total_concurrency) if options.total_concurrency else None
-        threads = HandlerThreads()
-        workers = []
-        for queue, child_arguments in queues.items():
-            executor: Executor
-            if options.processes:
-                executor = ProcessPool(
-                    [sys.executable, *child_arguments],
-                    options.processes,
-                    options.max_jobs,
-                    options.max_memory,
-                    keep_subprocesses=options.keep_subprocesses,
-                    metrics=metrics,
-                )
-            else:
-                executor = LocalExecutor(queue.binding, slots, threads)
-            workers.append(
-                AsyncWorker(
-                    queue, slots, options.grace, options.name, executor, shared, self._restart
-                )
-            )
-        return workers
+        total = options.total_concurrency
+        processes = options.processes
+        shared = SharedSlots(lambda: total) if total else None
+        children = list(queues.values())
+        executors: list[Executor]
+        if not processes:
+            threads = HandlerThreads()
+            executors = [LocalExecutor(queue.binding, slots, threads) for queue in queues]
+        elif total and total < processes * len(queues):  # Otherwise sharing saves no child.
+            pool = self._create_pool(children, total, metrics)
+            shared = SharedSlots(lambda: pool.capacity)
+            executors = [PoolExecutor(pool, index, processes) for index in range(len(queues))]
+        else:
+            pools = [self._create_pool([child], processes, metrics) for child in children]
+            executors = [PoolExecutor(pool, 0, processes) for pool in pools]
+        return [
+            AsyncWorker(queue, slots, options.grace, options.name, executor, shared, self._restart)
+            for queue, executor in zip(queues, executors, strict=True)
+        ]
+
+    def _create_pool(
+        self, children: Sequence[Sequence[str]], size: int, metrics: MetricsSink | None
+    ) -> ProcessPool:
+        arguments = [argument for child in children for argument in child[2:]]
+        return ProcessPool(
+            [sys.executable, *children[0][:2], *arguments],
+            size,
+            self.options.max_jobs,
+            self.options.max_memory,
+            queues=len(children),
+            keep_subprocesses=self.options.keep_subprocesses,
+            metrics=metrics,
+        )
 
     async def _run_until_stopped(self, relays: Sequence[AnyRelay]) -> None:
         burst = self.options.burst

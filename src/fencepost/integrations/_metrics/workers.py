@@ -89,9 +89,9 @@ def serve_metrics(clients: Iterable[Any], host: str, port: int) -> Iterator[Work
         server.server_close()
 
 
-def child_metrics(client: Any) -> Callable[[], bytes]:
-    """Instrument a child's client, and return a function that encodes the child's metrics."""
-    _instrument(client)
+def child_metrics(*clients: Any) -> Callable[[], bytes]:
+    """Instrument a child's clients, and return a function that encodes the child's metrics."""
+    _instrument(*clients)
     REGISTRY.unregister(_registered[REGISTRY].backlog)  # The supervisor reads the backlogs.
     return lambda: msgspec.msgpack.encode(_read_registry())
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import django
 from django.utils.module_loading import autodiscover_modules
 
+from fencepost._core.iterables import batches
 from fencepost.jobs.pool.child import serve
 
 
@@ -18,10 +19,11 @@ def _metrics() -> Callable[[], bytes]:
 
 
 if __name__ == "__main__":
-    import_path, alias, queue, descriptor = sys.argv[1:]
-    sys.path[:] = json.loads(import_path)  # manage.py may have extended it.
+    *arguments, descriptor = sys.argv[1:]  # Each queue has an import path, an alias and a name.
+    sys.path[:] = json.loads(arguments[0])  # manage.py may have extended it.
     django.setup()
     autodiscover_modules("tasks")
     from fencepost.integrations.django.tasks.framework import task_backends
 
-    serve(task_backends[alias].queue(queue), int(descriptor), _metrics)
+    queues = [task_backends[alias].queue(name) for _, alias, name in batches(arguments, 3)]
+    serve(queues, int(descriptor), _metrics)

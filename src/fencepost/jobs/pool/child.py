@@ -19,7 +19,7 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final
@@ -33,16 +33,27 @@ from fencepost.jobs.job import Job
 from fencepost.jobs.log import log
 from fencepost.jobs.log_thread import deferred, log_thread
 from fencepost.jobs.pool import messages, reaper
-from fencepost.jobs.pool.messages import LENGTH, LeaseRenewed, Metrics, Report, RunJob, Setup
+from fencepost.jobs.pool.messages import (
+    LENGTH,
+    Abort,
+    LeaseRenewed,
+    Metrics,
+    Report,
+    RunJob,
+    Setup,
+    StartQueue,
+)
 from fencepost.jobs.pool.reaper import TIME_LIMIT_SIGNAL
 from fencepost.jobs.pool.supervisor import EXIT_TIMEOUT, FLUSH_TIME
 from fencepost.jobs.record import Unreadable, parse_header, unpack
 from fencepost.jobs.worker.execution import CallResult, HandlerThreads, LocalExecutor
 from fencepost.jobs.worker.outcome import unreadable
+from fencepost.jobs.worker.queries import cancel_queries
 from fencepost.jobs.worker.signals import stop_on_signals
 from fencepost.jobs.worker.time_limits import Interrupted, can_interrupt, coroutine_traceback
 
 _METRICS_INTERVAL: Final = 1.0
+_SIGNAL_TIME: Final = 0.1  # A handler that takes longer to notice a signal is in C code.
 _EXPORT_TIME: Final = 1.5  # The part of an exit that the log leaves to other exit hooks.
 # multiprocessing starts these once, and uses them for the rest of the process's life.
 _HELPERS: Final = (b"multiprocessing.resource_tracker", b"multiprocessing.forkserver")
@@ -52,28 +63,32 @@ UNWIND_TIME: Final = 3.0
 """Seconds that an interrupted handler gets for its ``finally`` blocks and sync middleware."""
 
 
-def serve(queue: QueueBase, descriptor: int, metrics: MetricsSource | None = None) -> None:
+def serve(
+    queues: Sequence[QueueBase], descriptor: int, metrics: MetricsSource | None = None
+) -> None:
     """Run the jobs that the supervisor sends over the socket ``descriptor``.
 
     If the supervisor serves metrics, ``metrics()`` provides the function that encodes their values.
     """
     os.set_inheritable(descriptor, False)
     reaper.signal_on_parent_death(signal.SIGKILL)
-    tasks = queue.tasks.by_name.values()
+    tasks = [task for queue in queues for task in queue.tasks.by_name.values()]
     main = MainThread(any(task.options.time_limit and not task.is_async for task in tasks))
     with deferred(), socket.socket(fileno=descriptor) as connection:
-        main.run(_Child(queue, connection, main).run(metrics))
+        main.run(_Child(queues, connection, main).run(metrics))
 
 
 class _Child:
-    def __init__(self, queue: QueueBase, connection: socket.socket, main: MainThread) -> None:
-        self._queue = queue
+    def __init__(
+        self, queues: Sequence[QueueBase], connection: socket.socket, main: MainThread
+    ) -> None:
+        self._queues = queues
+        self._main = main
         self._connection = connection
         self._sending = threading.Lock()
-        self._executor = LocalExecutor(queue.binding, 1, main)
-        self._jobs = asyncio.Queue[Job | None]()
+        self._executors: dict[int, LocalExecutor] = {}
+        self._jobs = asyncio.Queue[tuple[int, Job] | StartQueue | None]()
         self._attempt: asyncio.Task[Report] | None = None
-        self._interrupted = False
         self._read_metrics: Callable[[], bytes] | None = None
         self._metrics_thread = BackgroundThread("fencepost-jobs-metrics", self._send_metrics)
         self._known_processes: set[int] = set()
@@ -86,12 +101,18 @@ class _Child:
         # systemd signals every process of a service, but the supervisor controls the shutdown.
         with stop_on_signals(lambda _force: None):
             await self._start(await self._setup, metrics)
-            while (job := await self._jobs.get()) is not None:
-                self._attempt = new_task(self._execute(job))  # A new task has its own context.
+            while (work := await self._jobs.get()) is not None:
+                if isinstance(work, StartQueue):
+                    await self._start_queue(work.queue)
+                    self._count_new_processes()
+                    self._send(Report())
+                    continue
+                self._attempt = new_task(self._execute(*work))  # A new task has its own context.
                 report = await self._attempt
                 _flush_output()  # A later kill must not discard this job's output.
                 self._send(report)
                 if report.exiting:
+                    cancel_queries()  # The handler may have left them to other threads.
                     await self._close(FLUSH_TIME)
                     # Exporters flush at exit. A normal exit would first wait for hung threads.
                     atexit._run_exitfuncs()  # noqa: SLF001
@@ -107,7 +128,8 @@ class _Child:
             reaper.TIME_LIMIT_SIGNAL, setup.stack_descriptor, all_threads=False, chain=True
         )
         signal.siginterrupt(reaper.TIME_LIMIT_SIGNAL, True)
-        await self._executor.start(lambda: None)
+        for queue in setup.queues:
+            await self._start_queue(queue)
         if setup.sends_metrics and metrics is not None:
             self._read_metrics = metrics()
         self._count_new_processes()  # Those of the start-up hooks belong to no job.
@@ -115,34 +137,41 @@ class _Child:
         if self._read_metrics is not None:
             self._metrics_thread.start()
 
+    async def _start_queue(self, queue: int) -> None:
+        self._executors[queue] = LocalExecutor(self._queues[queue].binding, 1, self._main)
+        await self._executors[queue].start(lambda: None)
+
     async def _close(self, timeout: float) -> None:
         """Run the shutdown hooks. The supervisor kills the process after ``timeout`` seconds."""
         deadline = clock() + timeout - _EXPORT_TIME
         self._metrics_thread.close(timeout=1.0)
         with contextlib.suppress(Exception):  # The thread has logged a collector that fails.
             self._send_metrics()
-        await self._executor.close()
+        for executor in reversed(self._executors.values()):
+            await executor.close()
         log_thread.give_up_at(deadline)
 
-    async def _execute(self, job: Job) -> Report:
+    async def _execute(self, queue: int, job: Job) -> Report:
+        executor = self._executors[queue]
         try:
             body = unpack(job.record)
-            task = await self._queue.tasks.load(body.task)
+            task = await self._queues[queue].tasks.load(body.task)
         except Unreadable as error:  # The code on disk changed after the supervisor started.
             return Report(unreadable(error))
         job.name, deadline = task.name, clock() + (task.options.time_limit or math.inf)
-        outcome = await self._executor.execute(job, task, body)
-        exiting = clock() >= deadline or self._interrupted or bool(self._executor.abandoned)
+        outcome = await executor.execute(job, task, body)
+        exiting = clock() >= deadline or self._main.interrupted or bool(executor.abandoned)
         if outcome.failed:
             await log_thread.wait_briefly(deadline)
         outcome.release_error()
         return Report(outcome, _resident_bytes(), exiting, self._count_new_processes())
 
     def _on_time_limit(self, _number: int, frame: FrameType | None) -> None:
-        if self._interrupted or self._attempt is None:
+        if self._main.interrupted or self._attempt is None:
             return
-        self._interrupted = True
+        self._main.interrupted = True
         if can_interrupt(frame):
+            cancel_queries()  # This comes first, because unwinding closes the connections.
             raise Interrupted
         frames = traceback.format_tb(coroutine_traceback(self._attempt.get_coro()))
         text = "".join(["Awaiting (most recent call first):\n", *reversed(frames)])
@@ -173,18 +202,24 @@ class _Child:
                 match messages.decode_command(stream.read(*LENGTH.unpack(prefix))):
                     case Setup() as setup:
                         self._loop.call_soon_threadsafe(self._setup.set_result, setup)
-                    case RunJob(claim, renewed_at):
+                    case RunJob(claim, renewed_at, queue):
                         header = parse_header(claim.record)
-                        job = Job(
-                            self._queue.name, claim, header.lease, header.result_ttl_ms, renewed_at
-                        )
-                        self._loop.call_soon_threadsafe(self._jobs.put_nowait, job)
+                        name = self._queues[queue].name
+                        job = Job(name, claim, header.lease, header.result_ttl_ms, renewed_at)
+                        self._loop.call_soon_threadsafe(self._jobs.put_nowait, (queue, job))
+                    case StartQueue() as start:
+                        self._loop.call_soon_threadsafe(self._jobs.put_nowait, start)
+                    case Abort():
+                        break
                     case LeaseRenewed(renewed_at) if job is not None:
                         job.renewed(renewed_at)
                     case _:
                         self._loop.call_soon_threadsafe(self._jobs.put_nowait, None)
                         return
-        # The supervisor died, so the claim is no longer renewed and the job will run elsewhere.
+        # The supervisor has ended the attempt or has died, so the job may run elsewhere.
+        if job is not None:
+            job.lose("its process is being ended")
+            cancel_queries()
         os.killpg(os.getpid(), signal.SIGKILL)
 
 
@@ -221,6 +256,7 @@ class MainThread(HandlerThreads):
     def __init__(self, needed: bool) -> None:
         super().__init__()
         self._needed = needed
+        self.interrupted = False
         self._pending: tuple[Callable[[], Any], asyncio.Future[CallResult]] | None = None
 
     def submit(
@@ -238,7 +274,10 @@ class MainThread(HandlerThreads):
     async def interrupt(self, future: asyncio.Future[CallResult]) -> None:
         """Interrupt the handler, and wait briefly for it to end."""
         signal.pthread_kill(threading.main_thread().ident or 0, TIME_LIMIT_SIGNAL)
-        await asyncio.wait([future], timeout=UNWIND_TIME)
+        await asyncio.wait([future], timeout=_SIGNAL_TIME)
+        if not self.interrupted:  # A driver such as psycopg2 returns only when its statement ends.
+            cancel_queries()
+        await asyncio.wait([future], timeout=UNWIND_TIME - _SIGNAL_TIME)
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
         """Run ``main`` like ``asyncio.run``, together with the handlers that it submits."""

@@ -14,10 +14,21 @@ LENGTH: Final = struct.Struct("!I")
 
 
 class Setup(msgspec.Struct, tag=True):
-    """The first command. It names the pipe to which the child writes its stack at a time limit."""
+    """The first command. It names the pipe to which the child writes its stack at a time limit.
+
+    ``queues`` are the queues to start at once. A queue is identified by its position in the child's
+    command line.
+    """
 
     stack_descriptor: int
     sends_metrics: bool
+    queues: tuple[int, ...] = (0,)
+
+
+class StartQueue(msgspec.Struct, tag=True):
+    """Run the start-up hooks of a further queue, and report."""
+
+    queue: int
 
 
 class RunJob(msgspec.Struct, tag=True):
@@ -25,6 +36,7 @@ class RunJob(msgspec.Struct, tag=True):
 
     claim: Claim
     renewed_at: float
+    queue: int = 0
 
 
 class LeaseRenewed(msgspec.Struct, tag=True):
@@ -35,6 +47,10 @@ class LeaseRenewed(msgspec.Struct, tag=True):
 
 class Exit(msgspec.Struct, tag=True):
     """Run the shutdown hooks and exit."""
+
+
+class Abort(msgspec.Struct, tag=True):
+    """Cancel the running SQL statements, and die without any cleanup."""
 
 
 class Report(msgspec.Struct, tag=True):
@@ -61,7 +77,7 @@ class Metrics(msgspec.Struct, tag=True):
     data: bytes
 
 
-Command = Setup | RunJob | LeaseRenewed | Exit
+Command = Setup | StartQueue | RunJob | LeaseRenewed | Exit | Abort
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode
 decode_report: Final = msgspec.msgpack.Decoder(Report | Metrics).decode
 

@@ -1,4 +1,4 @@
-"""Start, use, kill and replace the child processes of one worker."""
+"""Start, use, kill and replace the child processes of one or several workers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,17 @@ from fencepost.jobs.job import Job
 from fencepost.jobs.log import ThrottledLog, log
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.pool import messages, reaper
-from fencepost.jobs.pool.messages import LENGTH, Command, Exit, LeaseRenewed, Report, RunJob, Setup
+from fencepost.jobs.pool.messages import (
+    LENGTH,
+    Abort,
+    Command,
+    Exit,
+    LeaseRenewed,
+    Report,
+    RunJob,
+    Setup,
+    StartQueue,
+)
 from fencepost.jobs.record import Body
 from fencepost.jobs.scripts import Claim, Counts
 from fencepost.jobs.task import Task
@@ -33,6 +43,8 @@ from fencepost.jobs.worker.time_limits import time_limit_error
 
 _EXIT_POLL_INTERVAL: Final = 0.05
 _KILL_TIMEOUT: Final = 2.0
+_ABORT_TIME: Final = 1.0
+_FAILED_START_DELAY: Final = 10.0
 INTERRUPT_DELAY: Final = 1.0
 """Seconds after its time limit at which a child is signalled, in case its event loop is blocked."""
 KILL_DELAY: Final = 4.0
@@ -61,6 +73,7 @@ class ChildProcess:
     Attributes:
         pid: The child's process id, or the reaper's until the child is ready.
         jobs: Number of jobs that were sent to the child.
+        queues: The queues whose start-up hooks the child was asked to run.
     """
 
     def __init__(
@@ -77,10 +90,13 @@ class ChildProcess:
         self._closed = False
         self.pid = process.pid
         self.jobs = 0
+        self.queues: set[int] = set()
         self._report = new_task(self._read_report())
 
     @classmethod
-    async def spawn(cls, command: Sequence[str], metrics: MetricsSink | None) -> Self:
+    async def spawn(
+        cls, command: Sequence[str], queues: Sequence[int], metrics: MetricsSink | None
+    ) -> Self:
         """Start ``command``, with the number of its socket descriptor as the last argument."""
         with contextlib.ExitStack() as always, contextlib.ExitStack() as on_error:
             parent_socket, child_socket = socket.socketpair()
@@ -100,7 +116,8 @@ class ChildProcess:
             )
             on_error.pop_all()
         child = cls(process, streams, stacks, metrics)
-        child.send(Setup(child_stacks, metrics is not None))
+        child.send(Setup(child_stacks, metrics is not None, tuple(queues)))
+        child.queues.update(queues)
         return child
 
     @property
@@ -161,6 +178,11 @@ class ChildProcess:
             self.kill()
         await self.wait(_KILL_TIMEOUT)
 
+    async def abort(self) -> None:
+        """End the child in the middle of a job, together with its SQL statements."""
+        self.send(Abort())
+        await self.end(_ABORT_TIME)
+
     def kill(self) -> None:
         """Kill the child and its subprocesses without waiting, and close the connection."""
         if self._closed:
@@ -190,18 +212,17 @@ class ChildProcess:
 
 
 class ProcessPool:
-    """An executor that runs one job at a time in each child process.
+    """Runs one job at a time in each child process. Each queue uses it through a ``PoolExecutor``.
 
     Args:
         command: Command line of a child. The number of a socket descriptor is appended.
         size: Number of children.
         max_jobs: Number of jobs after which a child is replaced.
         max_memory: Resident bytes above which a child is replaced after its job.
+        queues: Number of queues that ``command`` names.
         keep_subprocesses: Let the subprocesses of a successful job run until their child ends.
         metrics: Receives the metrics of the children.
     """
-
-    kills_handlers = True
 
     def __init__(
         self,
@@ -210,10 +231,15 @@ class ProcessPool:
         max_jobs: int | None = None,
         max_memory: int | None = None,
         *,
+        queues: int = 1,
         keep_subprocesses: bool = False,
         metrics: MetricsSink | None = None,
     ) -> None:
-        self.abandoned: set[Job] = set()  # It stays empty, because a process can always be killed.
+        self._queues = range(queues)
+        self._users: dict[int, Callable[[], None]] = {}
+        self._starting = asyncio.Lock()
+        self._started = False
+        self._failed_starts: dict[int, float] = {}
         self._command = command
         self._keep_subprocesses = keep_subprocesses
         self._metrics = metrics
@@ -238,15 +264,25 @@ class ProcessPool:
         """The number of children that are idle or running a job."""
         return len(self._idle) + len(self._busy)
 
-    async def start(self, on_capacity: Callable[[], None]) -> None:
-        """Start the children. If the first one fails, raise ``ChildProcessError``."""
-        self._on_capacity = on_capacity
-        await self._keep_filled(0)
-        for monitor in self._monitors:
-            monitor.start()
+    async def start(self, queue: int, on_capacity: Callable[[], None]) -> None:
+        """Start the children, once. If the first one fails, raise ``ChildProcessError``."""
+        self._users[queue] = on_capacity
+        try:
+            async with self._starting:
+                if not self._started:
+                    await self._keep_filled(0)
+                    self._started = True
+                    for monitor in self._monitors:
+                        monitor.start()
+        except BaseException:
+            await self.close(queue)
+            raise
 
-    async def close(self) -> None:
-        """Let the idle children run their shutdown hooks, and kill all others."""
+    async def close(self, queue: int) -> None:
+        """After the last queue, let the idle children run their shutdown hooks, and kill all others."""
+        del self._users[queue]
+        if self._users:
+            return
         try:
             for monitor in self._monitors:
                 await monitor.stop()
@@ -257,28 +293,49 @@ class ProcessPool:
             for child in self._children.values():
                 child.kill()
 
-    async def execute(self, job: Job, task: Task[..., Any], body: Body) -> Outcome:
+    async def execute(self, queue: int, job: Job, task: Task[..., Any]) -> Outcome:
         """Run one attempt in an idle child. Cancelling the call kills that child."""
-        child = next((child for child in self._idle if child.alive), None)
+        alive = (child for child in self._idle if child.alive)
+        prepared = (child for child in self._idle if queue in child.queues and child.alive)
+        child = next(prepared, None) or next(alive, None)
         if child is None:  # A child died after the job was claimed.
             self._wake_monitors()
             return RETURNED
         self._idle.remove(child)
         self._busy.add(child)
         try:
-            report = await _run_job(child, job, task.options)
+            if queue not in child.queues and not await self._start_queue(child, queue, job):
+                return RETURNED
+            report = await _run_job(child, queue, job, task.options)
             await self._after_job(child, job, report)
             return report.outcome or RETURNED
         except ChildProcessError as error:
             await child.end(0)
             return crashed(job, task.options, str(error))
         except BaseException:
-            await child.end(0)
+            await child.abort()
             raise
         finally:
             self._busy.remove(child)
             if child not in self._idle:
                 self._wake_monitors()
+
+    async def _start_queue(self, child: ChildProcess, queue: int, job: Job) -> bool:
+        """Run a queue's start-up hooks. Neither their time nor their failure counts for the job."""
+        child.queues.add(queue)
+        child.send(StartQueue(queue))
+        try:
+            await _wait_until_ready(child)
+        except ChildProcessError as error:
+            message = "the start-up hooks of queue %s failed, so job %s is postponed: %s"
+            self._log.write(logging.ERROR, message, job.queue, job.id, str(error))
+            self._failed_starts[queue] = clock()
+            return False
+        return True
+
+    def is_failing(self, queue: int) -> bool:
+        """Return whether a queue must pause, so that its hooks do not end every shared child."""
+        return clock() < self._failed_starts.get(queue, -math.inf) + _FAILED_START_DELAY
 
     async def _after_job(self, child: ChildProcess, job: Job, report: Report) -> None:
         """Reuse or end a child. Work that the job left running ends before a retry can start."""
@@ -315,11 +372,44 @@ class ProcessPool:
         if child not in self._idle and child not in self._busy:
             if child is not None:
                 await child.end(EXIT_TIMEOUT)
-            child = self._children[slot] = await ChildProcess.spawn(self._command, self._metrics)
+            # The first child runs all hooks, so that a broken one stops the worker at start-up.
+            queues = () if self._started and len(self._queues) > 1 else self._queues
+            child = await ChildProcess.spawn(self._command, queues, self._metrics)
+            self._children[slot] = child
             await _wait_until_ready(child)
             self._idle.append(child)
-            self._on_capacity()
+            for on_capacity in self._users.values():
+                on_capacity()
         return 1.0
+
+
+class PoolExecutor:
+    """Runs the jobs of one of a pool's queues, in at most ``limit`` children at once."""
+
+    kills_handlers = True
+
+    def __init__(self, pool: ProcessPool, queue: int, limit: int) -> None:
+        self.abandoned: set[Job] = set()  # It stays empty, because a process can always be killed.
+        self._pool = pool
+        self._queue = queue
+        self._limit = limit
+
+    @property
+    def capacity(self) -> int:
+        """The number of jobs that can run at once, if the pool's other queues are idle."""
+        return 0 if self._pool.is_failing(self._queue) else min(self._limit, self._pool.capacity)
+
+    async def start(self, on_capacity: Callable[[], None]) -> None:
+        """Wait until the pool has a child."""
+        await self._pool.start(self._queue, on_capacity)
+
+    async def execute(self, job: Job, task: Task[..., Any], body: Body) -> Outcome:
+        """Run one attempt in a child."""
+        return await self._pool.execute(self._queue, job, task)
+
+    async def close(self) -> None:
+        """Stop using the pool."""
+        await self._pool.close(self._queue)
 
 
 async def _wait_until_ready(child: ChildProcess) -> None:
@@ -335,7 +425,7 @@ async def _wait_until_ready(child: ChildProcess) -> None:
         raise
 
 
-async def _run_job(child: ChildProcess, job: Job, options: TaskOptions) -> Report:
+async def _run_job(child: ChildProcess, queue: int, job: Job, options: TaskOptions) -> Report:
     """Send a job to a child, and forward its lease renewals until it reports or times out."""
     deadline = clock() + (options.time_limit or math.inf)
     claim = Claim(
@@ -343,7 +433,7 @@ async def _run_job(child: ChildProcess, job: Job, options: TaskOptions) -> Repor
     )
     renewed_at = job.renewed_at
     child.jobs += 1
-    child.send(RunJob(claim, renewed_at))
+    child.send(RunJob(claim, renewed_at, queue))
     interrupted = False
     while (report := await child.receive()) is None:
         if not interrupted and clock() > deadline + INTERRUPT_DELAY:
@@ -352,7 +442,7 @@ async def _run_job(child: ChildProcess, job: Job, options: TaskOptions) -> Repor
         elif clock() > deadline + KILL_DELAY:
             outcome = raised(job, options, time_limit_error(options))
             outcome.traceback = child.read_stack()
-            child.kill()
+            await child.abort()
             return Report(outcome, exiting=True)
         if job.renewed_at != renewed_at:
             renewed_at = job.renewed_at

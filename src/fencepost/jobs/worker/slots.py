@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
 
@@ -19,15 +20,15 @@ class Member(Protocol):
 class SharedSlots:
     """Lends the free slots to one poll at a time. Workers take turns, so no queue starves."""
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
+    def __init__(self, limit: Callable[[], int]) -> None:
+        self._limit = limit  # It falls while a shared child process is being replaced.
         self._lent: dict[Member, int] = {}
         self.waiting: list[Member] = []
 
     @property
     def free(self) -> int:
         """The number of slots that are neither in use nor lent."""
-        return self._limit - sum(worker.occupied + lent for worker, lent in self._lent.items())
+        return self._limit() - sum(worker.occupied + lent for worker, lent in self._lent.items())
 
     def borrow(self, worker: Member, wanted: int) -> int:
         """Return how many jobs a poll may claim. A worker that gets none is woken in its turn."""
