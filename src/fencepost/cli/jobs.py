@@ -21,6 +21,7 @@ from fencepost.dashboard.queries.discovery import discover
 from fencepost.dashboard.queries.queues import QueueReport, format_call, read_queue
 from fencepost.dashboard.text import utc
 from fencepost.jobs import Jobs, JobStatus, inspect, protocol
+from fencepost.jobs.cron import registry
 from fencepost.jobs.inspect import STATES, HistoryEntry, JobSummary
 from fencepost.jobs.protocol import QueueContext
 from fencepost.jobs.record import Unreadable, unpack_value
@@ -87,7 +88,9 @@ def stats(target: Target, queue: str, max_late: float | None) -> None:
     row = run_sync(read_queue(target.client, queue))
     lines = [_format_stats(row) if row.exists else f"there is no {target.describe('queue', queue)}"]
     lines += [f"  worker {name}: polled {age:.0f} s ago" for name, age in row.workers.items()]
-    lines += [f"  schedule {name}: checked up to {utc(at)}" for name, at in row.schedules.items()]
+    for schedule in row.schedule_details:
+        lines += [f"  schedule {schedule.key}: checked up to {utc(schedule.checked)}"]
+        lines += [f"    {_format_runs(schedule)}"]
     if error := row.last_error:
         lines += [f"  latest error, in job {quote(error.id)} of {error.task} at {utc(error.at)}:"]
         lines += [f"    {line}" for line in (error.traceback or error.reason).splitlines()]
@@ -185,6 +188,35 @@ def purge(target: Target, queue: str, task: str | None, keep_delayed: bool, yes:
         click.confirm(question, abort=True, err=True)
     deleted = run_sync(protocol.purge(*_access(opened), task, not keep_delayed, report))
     target.print({"queue": queue, "deleted": deleted}, [f"{deleted} deleted"])
+
+
+# -- Schedules
+
+
+@_queue_command()
+def schedules(target: Target, queue: str) -> None:
+    """List the schedules of QUEUE, with their next run and last result."""
+    rows = run_sync(registry.read(*_access(_open(target, queue))))
+    lines = [f"{quote(row.name)} ({row.trigger}): {_format_runs(row)}" for row in rows]
+    target.print(rows, lines or [f"no schedules in {target.describe('queue', queue)}"])
+
+
+def _format_runs(schedule: registry.ScheduleReport) -> str:
+    text = f"next run at {utc(schedule.next_run)}" if schedule.next_run else "next run unknown"
+    if (last := schedule.last_run) is None:
+        return f"{text}; no result yet"
+    text += f"; last run {last.result} at {utc(last.at)}"
+    return f"{text}: {last.reason}" if last.reason else text
+
+
+@_queue_command("run")
+@click.argument("schedule")
+def run_schedule(target: Target, queue: str, schedule: str) -> None:
+    """Run SCHEDULE now. Exit 1 if it is unknown, or must not overlap a job that is running."""
+    access = _access(_open(target, queue, must_exist=True))
+    id, ready = run_sync(registry.run_now(*access, schedule))
+    line = f"{id}: {'ready' if ready else 'already running'}"
+    target.print({"id": id, "ready": ready}, [line], ok=ready)
 
 
 # -- Jobs

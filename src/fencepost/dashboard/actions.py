@@ -19,6 +19,7 @@ from fencepost.dashboard.queries.journals import JournalRow
 from fencepost.dashboard.queries.queues import queue_context
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.jobs import protocol
+from fencepost.jobs.cron import registry
 from fencepost.jobs.task import stored_id
 from fencepost.likes.protocol.remote_replay import Action, send
 
@@ -39,6 +40,8 @@ async def perform(request: Request) -> Response:
         target = await _change_dead_job(request, monitor, action)
     elif action in ("replay-dead-letters", "discard-dead-letters"):
         target = await _change_dead_letters(request, monitor, action.partition("-")[0])
+    elif action == "run-schedule":
+        target = await _run_schedule(request, monitor)
     elif action == "invalidate":
         target = await _invalidate(request, monitor)
     else:
@@ -55,6 +58,15 @@ async def _change_queue(request: Request, monitor: Monitor, action: str) -> str:
     else:
         await monitor.run(protocol.pause, client.port, queue, action == "pause")
     return url(request, "/queue", name=name, done=action)
+
+
+async def _run_schedule(request: Request, monitor: Monitor) -> str:
+    client = monitor.client
+    name = (await requested_queue(request)).queue
+    schedule = request.query_params.get("schedule", "")
+    queue = queue_context(client, name)
+    _, ready = await monitor.run(registry.run_now, client.port, queue, schedule)
+    return url(request, "/queue", name=name, done="run-schedule" if ready else "running")
 
 
 async def _change_dead_job(request: Request, monitor: Monitor, action: str) -> str:

@@ -30,6 +30,8 @@ PAGE_SIZE: Final = 20
 _NOTICES: Final = {
     "pause": "The queue was paused. Running jobs continue.",
     "retry-now": "The jobs that were waiting for a retry are now due.",
+    "run-schedule": "A run of the schedule is now due.",
+    "running": "Nothing was changed. The schedule is already running.",
     "resume": "The queue was resumed.",
     "retry": "The job was requeued.",
     "discard": "The job was discarded.",

@@ -9,6 +9,7 @@ from typing import Final
 from fencepost._context import ClientContext
 from fencepost.jobs import QueueOptions, QueueStats, inspect, protocol
 from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.cron import registry
 from fencepost.jobs.worker.api import MAX_SILENCE
 
 _LIST_WORKERS_FOR: Final = 3600.0
@@ -26,6 +27,7 @@ class QueueReport(QueueStats):
         exists: Whether the queue has jobs or has been used by a worker.
         full_limits: Some of the concurrency and rate limits that hold jobs back.
         last_error: The latest failure, while any job is retrying or dead.
+        schedule_details: The last result and the next run of each schedule.
     """
 
     queue: str
@@ -35,6 +37,7 @@ class QueueReport(QueueStats):
     exists: bool
     full_limits: list[str] = field(default_factory=list, kw_only=True)
     last_error: inspect.Failure | None = field(default=None, kw_only=True)
+    schedule_details: list[registry.ScheduleReport] = field(default_factory=list, kw_only=True)
 
     @property
     def waiting(self) -> int:
@@ -56,11 +59,13 @@ async def read_queue(client: ClientContext, name: str) -> QueueReport:
     """Return the counts, workers and schedules of a queue."""
     io, queue = client.port, queue_context(client, name)
     counts, ages = await protocol.count(io, queue), await inspect.workers(io, queue)
+    schedules = await registry.read(io, queue)
     return QueueReport(
         **asdict(counts),
         queue=name,
         workers={worker: age for worker, age in ages.items() if age <= _LIST_WORKERS_FOR},
-        schedules=await inspect.schedules(io, queue),
+        schedules={schedule.key: schedule.checked for schedule in schedules},
+        schedule_details=schedules,
         stuck=_why_stuck(counts, ages),
         exists=await inspect.exists(io, queue),
         full_limits=await inspect.full_limits(io, queue) if counts.limited else [],

@@ -1,4 +1,4 @@
--- needs: replace
+-- needs: replace, last_run
 -- Verdict in verdicts.py describes these codes.
 local DONE = 'D'
 local CANCELLED = 'C'
@@ -16,6 +16,7 @@ local REPLACEABLE = 'Y'
 local AMENDED = 'W'
 local HOLDING = {r = RETRY, y = REPLACEABLE, x = DEAD}
 local NEVER_STARTED = {[EXPIRED] = true, [DEFERRED] = true, [REWRITTEN] = true, [UNREADABLE] = true}
+local RUN_SUFFIX = 90 -- The byte 'Z' ends the id of a scheduled run, and no generated id.
 local MAX_TRACEBACKS = 100 -- Beyond this many retrying jobs, a retry stores only its reason.
 
 -- Stores a failure as the queue's latest, and returns the text to store with the job.
@@ -95,6 +96,9 @@ local function acknowledge(q, args, from, names, first, now_ms)
       accepted_count = accepted_count + 1
       codes[i], accepted[accepted_count] = 'A', id
       if q.history_size > 0 then log_attempt(q, verdict == REWRITTEN and RETURNED or verdict, id, now_ms, claim) end
+      if id:byte(-1) == RUN_SUFFIX and verdict ~= SNOOZED and verdict ~= RETURNED and verdict ~= REWRITTEN then
+        note_last_run(q, id, epoch, verdict, verdict == DONE and '' or text, now_ms)
+      end
       if verdict == DONE or verdict == CANCELLED then
         ended = ended + 1
         gone[ended] = id

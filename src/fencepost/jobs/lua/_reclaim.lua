@@ -38,6 +38,7 @@ local function reclaim(q, now_ms, batch)
       if not stopping then set_counts(q, id, tries, crashes, unseen, reason) end
       if alone and (crashes >= max_crashes or unseen >= MAX_UNSEEN) and not stopping then
         dead_letter(q, id, record, now_ms)
+        note_last_run(q, id, claim:match('^%d+') or '0', CRASHED_DEAD, reason, now_ms)
         reply[#reply + 1] = id
       else
         regain_key(q, id, window, key)

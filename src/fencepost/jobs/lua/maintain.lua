@@ -9,6 +9,7 @@ local cursor, max_dead, dead_ttl_ms = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[
 
 local q = all_keys(KEYS)
 local DELETE_BATCH, SCAN_BATCH = 500, 50
+local SCHEDULE_TTL_MS = 31 * 86400000 -- This is WATERMARK_TTL in cron/schedule.py.
 local _, now_ms = clock()
 allow_writes_when_full(q.counts)
 
@@ -26,12 +27,16 @@ if deleted > 0 then
   redis.call('ZREM', q.dead, unpack(ids))
 end
 
--- Forget the latest error once no job is failing, and the overruns of attempts that have ended.
+-- Forget the latest error once no job is failing, the overruns of attempts that have ended, and removed schedules.
 if redis.call('EXISTS', q.counts) == 0 then redis.call('HDEL', q.head, 'error') end
 local fields = redis.call('HGETALL', q.head)
 for i = 1, #fields, 2 do
   local id = fields[i]:match('^overrun (.*)') or fields[i]:match('^hung (.*)')
   if id and redis.call('HEXISTS', q.claims, id) == 0 then redis.call('HDEL', q.head, fields[i]) end
+  local name = fields[i]:match('^schedule (.*)')
+  if name and fields[i + 1]:match('^%d+') + SCHEDULE_TTL_MS < now_ms then
+    redis.call('HDEL', q.head, fields[i], 'last ' .. name)
+  end
 end
 
 -- Every job belongs to exactly one of four sorted sets. An orphan is in none of them, because a key was

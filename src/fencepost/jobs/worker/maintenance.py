@@ -12,6 +12,7 @@ from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.jobs import protocol
 from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.cron import registry
 from fencepost.jobs.details import delete_details
 from fencepost.jobs.log import ThrottledLog
 from fencepost.jobs.task import Task, Tasks
@@ -43,6 +44,7 @@ class Maintenance:
         self._cursor = result.cursor
         if self._port.now() >= self._publish_at:
             await self.publish_fields()
+            await self.publish_schedules()
         if result.recovered:
             self._log.warning(
                 "queue %s: recovered %d jobs with incomplete bookkeeping; was a key evicted or deleted?",
@@ -71,6 +73,11 @@ class Maintenance:
     async def delete_details(self, stored_id: str) -> None:
         """Delete the details of a job that was replaced."""
         await delete_details(self._port, self._queue.context.namespace, [stored_id])
+
+    async def publish_schedules(self) -> None:
+        """Keep this worker's schedules in the operators' list."""
+        with contextlib.suppress(FencepostError):  # A full server must still be drained.
+            await registry.declare(self._port, self._queue.context, self._tasks.schedules)
 
     async def publish_fields(self) -> None:
         """Record that this worker knows the fields of its tasks' arguments."""
