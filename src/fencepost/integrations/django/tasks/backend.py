@@ -25,6 +25,7 @@ from django.utils.module_loading import import_string
 from fencepost import Denied, FencepostError, OutcomeUnknown, Refused, Unavailable
 from fencepost._core import validate
 from fencepost._core.aio import call_function
+from fencepost._core.hints import lazy_signature
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.clients import (
     get_client,
@@ -45,8 +46,10 @@ from fencepost.integrations.django.tasks.options import declared, scheduled
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Record, TaskCall
 from fencepost.integrations.django.tasks.runner import Runner, UnstorableResult, clear_query_log
 from fencepost.jobs import JobFailed, JobHandle, Jobs, JobStatus, Message
+from fencepost.jobs.details import delete_details
+from fencepost.jobs.digest import call_digest
 from fencepost.jobs.options import TaskOptions
-from fencepost.jobs.record import unpack
+from fencepost.jobs.record import Metadata, unpack
 from fencepost.jobs.task import Task, Tasks
 from fencepost.jobs.task_api import SyncTask
 from fencepost.port import command, run_sync
@@ -93,6 +96,7 @@ class FencepostBackend(BaseTaskBackend):
 
         In a transaction of the ``OUTBOX`` database, the task is sent if that transaction commits.
         Outside one, the outbox takes the task if the server cannot be reached.
+        A duplicate of a task with a ``key`` returns the result of the task that is in the queue.
 
         Raises:
             TypeError: An argument cannot be represented as JSON.
@@ -105,7 +109,10 @@ class FencepostBackend(BaseTaskBackend):
         # Workers of release 0.4.0 run the jobs of one millisecond in the order of their ids.
         id = f"{time.time_ns():016x}{secrets.token_hex(16)}"
         result = Record(id, call, []).result("READY")
-        self._send(id, call)
+        if (holder := self._send(id, call)) != id:
+            result = Record(holder, call, []).result("READY")
+            with contextlib.suppress(FencepostError, exceptions.TaskResultDoesNotExist):
+                result = self.get_result(holder)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -156,7 +163,8 @@ class FencepostBackend(BaseTaskBackend):
         call, tasks = self._call(task, args, kwargs, 0.0), self._tasks(task.queue_name)
         explicit = {key: self.options[key] for key in _TASK_OPTIONS if key in self.options}
         options = tasks.options_of(call.path, {**get_client().defaults.of("schedule"), **explicit})
-        options.pop("overlap_by_arguments", None)
+        for option in ("overlap_by_arguments", "key", "unique", "debounce"):
+            options.pop(option, None)
         options |= {"name": name, "priority": _level(call.priority)}
         runner = tasks.runner(TaskOptions(**options))
         tasks.queue.cron(expression, args=[call], **options, **policies)(runner.run)
@@ -211,20 +219,24 @@ class FencepostBackend(BaseTaskBackend):
             job = job.at(datetime.fromtimestamp(call.run_after, UTC))
         return job.message(call)
 
-    def _send(self, id: str, call: TaskCall) -> None:
+    def _send(self, id: str, call: TaskCall) -> str:
+        """Send a task. Return its id, or that of the task which it is known to duplicate."""
         message = self._message(id, call)
         ttl = UNFINISHED_TTL + max((call.run_after or 0) - call.enqueued_at, 0)
         if not _in_outbox_transaction():
             try:
                 records.save(get_guard(), id, call, None, ttl)
-                self.queue(call.queue).add_many([message])
+                [handle] = self.queue(call.queue).add_many([message])
             except (Unavailable, OutcomeUnknown) as error:
                 if isinstance(error, Denied) or not _add_to_outbox(message):
                     raise
-            return
+                return id
+            return id if handle.id == id else _merge_duplicate(id, call, handle, ttl)
         from fencepost.integrations.django import outbox  # SQLAlchemy is optional.
 
         outbox.add(message)
+        if declared.get(call.path, {}).get("key"):
+            return id  # The relay may drop the task, and would leave its record behind.
 
         def save_record() -> None:
             with contextlib.suppress(FencepostError):  # The worker creates a missing record.
@@ -233,6 +245,7 @@ class FencepostBackend(BaseTaskBackend):
         connection = transaction.get_connection(project_settings()["OUTBOX"])
         if undocumented.in_atomic_block(connection):
             connection.on_commit(save_record)  # The transaction must not wait for the server.
+        return id
 
     def _unrecorded(self, id: str) -> Record | None:
         """Find a task of the outbox whose record does not exist yet, in the order that it moves."""
@@ -311,8 +324,35 @@ class _DjangoTasks(Tasks):
         return Runner(self._guard, self._sender, options, outage_wait)
 
     def _create(self, name: str, level: int) -> SyncTask[..., Any]:
-        options = TaskOptions(name=name, priority=level, **self.options_of(name, {}))
-        return SyncTask(self.queue, self.runner(options).run, options, None)
+        given = self.options_of(name, {})
+        key = given.pop("key", None)
+        options = TaskOptions(name=name, priority=level, **given)
+        return _DjangoTask(self.queue, self.runner(options).run, options, key)
+
+
+class _DjangoTask(SyncTask[..., Any]):
+    def _digest_call(
+        self, args: Sequence[Any], kwargs: dict[str, Any], metadata: Metadata
+    ) -> bytes:
+        """Identify a call by the task's own arguments, because each ``TaskCall`` has a new time."""
+        [call] = args
+        args, kwargs = json.loads(call.arguments)
+        task = call.task()
+        with contextlib.suppress(TypeError):  # A decorator may accept other arguments.
+            bound = lazy_signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs)
+            args = bound.args
+            kwargs = bound.kwargs
+        return call_digest([call.path, json.dumps([args, kwargs], sort_keys=True)], is_simple=True)
+
+
+def _merge_duplicate(id: str, call: TaskCall, holder: JobHandle[Any], ttl: float) -> str:
+    """Delete the record of a task that became no job, and return the id for its result."""
+    guard = get_guard()
+    run_sync(delete_details(guard.port, guard.client.namespace, [id]))
+    if holder.verdict == "moved":
+        with contextlib.suppress(FencepostError):  # The worker stores the new arguments too.
+            records.save(guard, holder.id, call, None, ttl)
+    return holder.id or id
 
 
 def _is_loaded(path: str) -> bool:

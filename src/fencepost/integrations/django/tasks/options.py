@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Callable
-from typing import Any, Final, TypedDict, TypeVar, Unpack
+from typing import Any, Final, Literal, TypedDict, TypeVar, Unpack
 
+from fencepost._core import validate
 from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
 from fencepost.integrations.django.tasks.framework import base
@@ -22,8 +23,11 @@ scheduled: Final[set[str]] = set()
 
 
 class OwnOptions(TypedDict, total=False):
-    """The ``TaskOptions`` that one Django task can set."""
+    """The ``TaskOptions`` that one Django task can set, and the key of its duplicates."""
 
+    key: Callable[..., Key] | None
+    unique: Literal["pending", "running"] | Duration | None
+    debounce: Duration | None
     retries: int
     backoff: Backoff
     retry_on: ExceptionTypes
@@ -41,8 +45,8 @@ class OwnOptions(TypedDict, total=False):
 def task_options(**options: Unpack[OwnOptions]) -> Callable[[T], T]:
     """Return a decorator that sets a task's own options. Put it directly above ``@task``.
 
-    The task is returned unchanged, and other backends ignore the options. The ``key`` of a limit
-    receives the task's arguments.
+    The task is returned unchanged, and other backends ignore the options. ``key``, and the key of a
+    limit, receive the task's arguments. Different tasks never share a ``key``.
 
     Raises:
         Refused: An option is invalid, or the decorator is in the wrong place.
@@ -50,8 +54,13 @@ def task_options(**options: Unpack[OwnOptions]) -> Callable[[T], T]:
     if unknown := options.keys() - OwnOptions.__optional_keys__:
         known = ", ".join(sorted(OwnOptions.__optional_keys__))
         raise Refused(f"a Django task has no option {min(unknown)!r}; choose from {known}")
-    TaskOptions(**options)
     own: dict[str, Any] = dict(options)
+    key = own.pop("key", None)
+    validated = TaskOptions(**own)
+    if key is not None:
+        own["key"] = _unique_key(key)
+    elif validated.unique or validated.debounce:
+        raise Refused("unique and debounce need a key= function to identify duplicates")
     for name, limit in options.items():
         if isinstance(limit, ConcurrencyLimit | RateLimit) and limit.key:
             own[name] = dataclasses.replace(limit, key=_key_of_call(limit.key))
@@ -63,6 +72,13 @@ def task_options(**options: Unpack[OwnOptions]) -> Callable[[T], T]:
         return task
 
     return decorate
+
+
+def _unique_key(key: Callable[..., Key]) -> Callable[[TaskCall], Key]:
+    if not callable(key):
+        raise Refused(f"key must be a function of the task's arguments, got {key!r}")
+    key_of_call = _key_of_call(key)
+    return lambda call: f"{call.path}:{validate.key('the unique key', key_of_call(call))}"
 
 
 def _key_of_call(key: Callable[..., Key]) -> Callable[[TaskCall], Key]:
