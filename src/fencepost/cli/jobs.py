@@ -15,6 +15,7 @@ from fencepost._core.keys import unescape
 from fencepost._core.port import Port, run_sync
 from fencepost.cli.dead_letters import yes_option
 from fencepost.cli.jobs_work import work
+from fencepost.cli.output import echo
 from fencepost.cli.params import DURATION
 from fencepost.cli.server import ServerGroup, Target, pass_target, read_or_skip, server_options
 from fencepost.dashboard.queries.discovery import discover
@@ -22,6 +23,7 @@ from fencepost.dashboard.queries.queues import QueueReport, format_call, read_qu
 from fencepost.dashboard.text import utc
 from fencepost.jobs import Jobs, JobStatus, inspect, protocol
 from fencepost.jobs.cron import registry
+from fencepost.jobs.dead import replay_unexpired
 from fencepost.jobs.inspect import STATES, HistoryEntry, JobSummary
 from fencepost.jobs.protocol import QueueContext
 from fencepost.jobs.record import Unreadable, unpack_value
@@ -29,6 +31,7 @@ from fencepost.jobs.worker.api import MAX_SILENCE, name_prefix
 from fencepost.jobs.worker.renewer import LONG_RUN
 
 _PAGE: Final = 100
+_EXPIRED: Final = "expired, so it stays dead; send it again or discard it"
 _PROGRESS_STEP: Final = 10_000
 _STATE_LABELS: Final = {
     "due": "due",
@@ -294,7 +297,7 @@ def _format_event(entry: HistoryEntry) -> str:
 @click.option("--all", "every", is_flag=True, help="Run all jobs that wait for a retry.")
 @click.option("--task", help="Run the jobs of this task that wait for a retry.")
 def retry(target: Target, queue: str, ids: tuple[str, ...], every: bool, task: str | None) -> None:
-    """Run dead or delayed jobs now. Exit 1 if any of IDS is neither dead nor waiting."""
+    """Run dead or delayed jobs now. Exit 1 if any of IDS has expired, or is in another state."""
     if bool(ids) == (every or task is not None):
         raise click.UsageError("pass either job ids, or --all or --task")
     if not ids:
@@ -302,9 +305,14 @@ def retry(target: Target, queue: str, ids: tuple[str, ...], every: bool, task: s
         target.print({"queue": queue, "retried": count}, [f"{count} ready"])
         return
     opened = _open(target, queue)
-    results = {id: bool(opened.dead.replay(id)) or opened.handle(id).move(seconds=0) for id in ids}
     problem = f"neither dead nor waiting in {target.describe('queue', queue)}"
-    lines = [f"{id}: {'ready' if found else problem}" for id, found in results.items()]
+    results = {}
+    lines = []
+    for id in dict.fromkeys(ids):
+        replayed, expired = run_sync(replay_unexpired(opened.binding, [id]))
+        results[id] = bool(replayed) or opened.handle(id).move(seconds=0)
+        failure = _EXPIRED if expired else problem
+        lines.append(f"{id}: {'ready' if results[id] else failure}")
     target.print(results, lines, ok=all(results.values()))
 
 
@@ -352,9 +360,11 @@ def dead(target: Target, queue: str, limit: int, every: bool, replay: bool, disc
     while every and (page := opened.dead.list(first=len(found), limit=_PAGE)):
         found += page
     found = list({job.id: job for job in found}.values())
-    action = opened.dead.replay if replay else opened.dead.discard
-    count = action(*[job.id for job in reversed(found)]) if replay or discard else 0
-    left = opened.count().dead
+    ids = [job.id for job in reversed(found)]
+    count, expired = run_sync(replay_unexpired(opened.binding, ids if replay else []))
+    if discard:
+        count = opened.dead.discard(*ids)
+    left = opened.count().dead - len(expired)
     lines = [
         f"{quote(job.id)} {format_call(job.task, job.args)} dead since {utc(job.at)}, "
         f"{job.tries} failed, {job.crashes} crashed: {job.reason}"
@@ -363,6 +373,8 @@ def dead(target: Target, queue: str, limit: int, every: bool, replay: bool, disc
     if replay or discard:
         lines.append(f"{count} {'replayed' if replay else 'discarded'}")
     target.print(found, lines)
+    for id in expired:
+        echo(f"{quote(id)}: {_EXPIRED}", err=True)
     if (others := left if replay or discard else left - len(found)) > 0:
         hint = "" if every else "; pass --all to include them"
         click.echo(f"{others} other jobs are dead{hint}", err=True)

@@ -18,8 +18,10 @@ from fencepost.dashboard.queries.dead_letters import change_writes, read_likes
 from fencepost.dashboard.queries.journals import JournalRow
 from fencepost.dashboard.queries.queues import queue_context
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
-from fencepost.jobs import protocol
+from fencepost.jobs import QueueOptions, protocol
+from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.cron import registry
+from fencepost.jobs.dead import replay_unexpired
 from fencepost.jobs.task import stored_id
 from fencepost.likes.protocol.remote_replay import Action, send
 
@@ -71,10 +73,16 @@ async def _run_schedule(request: Request, monitor: Monitor) -> str:
 
 async def _change_dead_job(request: Request, monitor: Monitor, action: str) -> str:
     client, name = monitor.client, (await requested_queue(request)).queue
-    ids, page = [stored_id(request.query_params.get("id", ""))], requested_page(request)
-    operation = protocol.replay if action == "retry" else protocol.discard
-    changed = await monitor.run(operation, client.port, queue_context(client, name), ids)
-    done = action if changed else "unchanged"
+    id = request.query_params.get("id", "")
+    page = requested_page(request)
+    queue = QueueBinding(client, name, QueueOptions())
+    if action == "retry":
+        changed, expired = await monitor.run(replay_unexpired, queue, [id])
+    else:
+        changed = await monitor.run(protocol.discard, client.port, queue.context, [stored_id(id)])
+        expired = []
+    failure = "expired" if expired else "unchanged"
+    done = action if changed else failure
     return url(request, "/queue", name=name, state="dead", page=page, done=done)
 
 

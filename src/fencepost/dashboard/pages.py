@@ -34,6 +34,7 @@ _NOTICES: Final = {
     "running": "Nothing was changed. The schedule is already running.",
     "resume": "The queue was resumed.",
     "retry": "The job was requeued.",
+    "expired": "The job has expired, so it stays dead. Send it again or discard it.",
     "discard": "The job was discarded.",
     "unchanged": "Nothing was changed. The job may already have been retried or discarded.",
     "saved": "The selected dead letters were saved to the database.",

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
-from fencepost._core import validate
+from fencepost._core import commands, validate
+from fencepost._core.iterables import batches
 from fencepost._core.keys import unescape
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Key
@@ -20,10 +21,13 @@ from fencepost.errors import Refused
 from fencepost.jobs import protocol
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job
+from fencepost.jobs.log import log
 from fencepost.jobs.options import TaskOptions
-from fencepost.jobs.record import Body, Unreadable, unpack, unpack_for_display
+from fencepost.jobs.record import Body, Metadata, Unreadable, unpack, unpack_for_display
 from fencepost.jobs.scripts import DeadRecord, parse_counts
 from fencepost.jobs.task import Task, stored_id
+
+_REPLAY_BATCH: Final = 50  # The reply holds this many whole records.
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +84,50 @@ async def _read_page(queue: QueueBinding, offset: int, limit: int) -> list[DeadJ
     return [decode_dead(record) for record in records]
 
 
+async def replay_unexpired(queue: QueueBinding, ids: Sequence[Key]) -> tuple[int, list[str]]:
+    """Requeue dead jobs. Return their number, and the ids of the expired ones, which stay dead.
+
+    A worker would cancel an expired job, and its arguments and traceback would be lost.
+    """
+    io = queue.client.port
+    keys = queue.context.keys
+    replayed = 0
+    expired: list[str] = []
+    for batch in batches([stored_id(id) for id in ids], _REPLAY_BATCH):
+        now_ms = await protocol.server_time_ms(io)
+        scores, records = await io.all(
+            [
+                commands.read("ZMSCORE", keys.dead, *batch),
+                commands.read("HMGET", keys.bodies, *batch),
+            ]
+        )
+        late = [
+            id
+            for id, score, record in zip(batch, scores, records, strict=True)
+            if score and record and _has_expired(record, now_ms, queue.skipped_ms)
+        ]
+        replayed += await protocol.replay(io, queue.context, [id for id in batch if id not in late])
+        expired += map(unescape, late)
+    return replayed, expired
+
+
+def _has_expired(record: bytes, now_ms: int, skipped_ms: int) -> bool:
+    metadata = unpack_for_display(record).metadata or Metadata()
+    if metadata.fixed:
+        return int(metadata.expires) < now_ms + skipped_ms
+    if metadata.deadline and metadata.deadline[0] == 0:  # A replay resets the failed attempts.
+        return metadata.deadline[1] < now_ms
+    return metadata.expires.isdigit() and int(metadata.expires) < now_ms  # A duration restarts.
+
+
+async def _replay(queue: QueueBinding, ids: Sequence[Key]) -> int:
+    replayed, expired = await replay_unexpired(queue, ids)
+    if expired:
+        message = "%d dead jobs of queue %r have expired, and were not replayed; the first is %r"
+        log.warning(message, len(expired), queue.name, expired[0])
+    return replayed
+
+
 class AsyncDeadJobs:
     """The dead-lettered jobs of an async client's queue, available as ``queue.dead``."""
 
@@ -99,9 +147,11 @@ class AsyncDeadJobs:
         return await _read_page(self._queue, first, limit if most is None else most)
 
     async def replay(self, *ids: Key) -> int:
-        """Requeue dead jobs with their failure counts reset, and return how many were found."""
-        stored = [stored_id(id) for id in ids]
-        return await protocol.replay(self._queue.client.port, self._queue.context, stored)
+        """Requeue dead jobs with their failure counts reset, and return their number.
+
+        A job whose deadline has passed stays dead and is not counted. A warning reports it.
+        """
+        return await _replay(self._queue, ids)
 
     async def discard(self, *ids: Key) -> int:
         """Delete dead jobs permanently, and return how many were found."""
@@ -126,9 +176,11 @@ class DeadJobs:
         return run_sync(_read_page(self._queue, first, limit if most is None else most))
 
     def replay(self, *ids: Key) -> int:
-        """Requeue dead jobs with their failure counts reset, and return how many were found."""
-        stored = [stored_id(id) for id in ids]
-        return run_sync(protocol.replay(self._queue.client.port, self._queue.context, stored))
+        """Requeue dead jobs with their failure counts reset, and return their number.
+
+        A job whose deadline has passed stays dead and is not counted. A warning reports it.
+        """
+        return run_sync(_replay(self._queue, ids))
 
     def discard(self, *ids: Key) -> int:
         """Delete dead jobs permanently, and return how many were found."""

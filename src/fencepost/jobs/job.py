@@ -60,6 +60,7 @@ class Job:
         "keep_ms",
         "kwargs",
         "last_reason",
+        "last_traceback",
         "late",
         "lease",
         "loss_reason",
@@ -89,6 +90,7 @@ class Job:
         self.lease = lease
         # The remaining attributes are the worker's bookkeeping. Times are on the local clock.
         self.last_reason = counts.reason  # Why the previous attempt did not succeed.
+        self.last_traceback = counts.traceback
         self.keep_ms = keep_ms  # The result's TTL.
         self.renewed_at = sent  # When the last successful claim or renewal request was sent.
         self.due = sent + lease / 3  # When the next renewal is due.

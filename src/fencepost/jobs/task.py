@@ -418,6 +418,9 @@ class Tasks:
     async def adopt(self, names: Iterable[str]) -> None:
         """Register the importable tasks that have limits or one of ``names``, to declare them."""
 
+    async def on_expired(self, job: Job, reason: str) -> None:
+        """Finish what the registry keeps about a job that has expired. This must not raise."""
+
     def find(self, name: str) -> Task[..., Any]:
         """Return the task of a stored job, or raise ``Unreadable``."""
         try:

@@ -43,7 +43,7 @@ from fencepost.jobs.worker.time_limits import time_limit_error
 
 _EXIT_POLL_INTERVAL: Final = 0.05
 _KILL_TIMEOUT: Final = 2.0
-_ABORT_TIME: Final = 1.0
+_ABORT_TIME: Final = 2.0
 _FAILED_START_DELAY: Final = 10.0
 INTERRUPT_DELAY: Final = 1.0
 """Seconds after its time limit at which a child is signalled, in case its event loop is blocked."""

@@ -28,9 +28,9 @@ from fencepost.jobs.worker.execution import Executor
 from fencepost.jobs.worker.isolation import is_suspect, isolation
 from fencepost.jobs.worker.maintenance import Maintenance
 from fencepost.jobs.worker.outcome import (
-    EXPIRED,
     RETURNED,
     Outcome,
+    expired,
     raised,
     replaced,
     rewritten,
@@ -180,7 +180,7 @@ class Attempts:
                 await self._poller.maintenance.delete_details(job.stored)
                 return
             if metadata.expires and self._time_left(job, metadata) < 0:
-                outcome = EXPIRED
+                outcome = await self._expire(job)
                 return
             task = self._tasks.by_name.get(body.task) or await self._tasks.load(body.task)
             if not task.is_async and not threading.main_thread().is_alive():
@@ -219,6 +219,11 @@ class Attempts:
         for earlier in [old for old in self._abandoned if old.stored == job.stored]:
             while not (earlier.ended or earlier.hung or job.lost):  # noqa: ASYNC110 - This is too rare for an event.
                 await asyncio.sleep(0.05)
+
+    async def _expire(self, job: Job) -> Outcome:
+        outcome = expired(job)
+        await self._tasks.on_expired(job, outcome.reason)
+        return outcome
 
     def _time_left(self, job: Job, metadata: Metadata) -> float:
         """Return the milliseconds until a job that has an expiry expires."""
@@ -312,7 +317,7 @@ class Attempts:
         except asyncio.CancelledError:  # The claim is lost.
             return RETURNED
         if metadata.expires and self._time_left(job, metadata) < 0:
-            return EXPIRED
+            return await self._expire(job)
         report = f"{job.name} run without their unknown fields: {', '.join(fields)[:300]}"
         if report not in self._reported_fields and len(self._reported_fields) < 1000:
             self._reported_fields.add(report)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import random
+import re
 import traceback
 from typing import Any, Final
 
@@ -25,6 +26,10 @@ from fencepost.jobs.verdicts import (
 )
 
 MAX_TRACEBACK_LENGTH: Final = 4000
+# pydantic and msgspec quote the value that they reject.
+_REJECTED_VALUE: Final = re.compile(
+    r"(input_value=|Invalid (?:enum )?value ).*?(?= - at `\$|$)", re.M
+)
 _RESUMABLE: Final = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
@@ -80,7 +85,7 @@ class Outcome(msgspec.Struct, array_like=True):
         if self.verdict in WITH_PAYLOAD:
             return Ack(job.stored, job.fence, self.verdict, job.keep_ms, self.result)
         text = self.reason.replace(TRACEBACK_SEPARATOR, " ")
-        if self.traceback or (self.name == "retry" and not self.requested):
+        if (self.traceback and self.failed) or (self.name == "retry" and not self.requested):
             text += TRACEBACK_SEPARATOR + self.traceback
         number = job.keep_ms if self.verdict in CANCELLATIONS else ms(self.delay)
         # Lua's string.format would cut the text at a null byte.
@@ -140,6 +145,14 @@ def will_retry(job: Job, options: TaskOptions, error: BaseException) -> bool:
     return job.tries < options.retries and _is_retryable(error, options)
 
 
+def expired(job: Job) -> Outcome:
+    """Cancel a job at its deadline, with the error that kept it from finishing in time."""
+    if job.last_reason in ("", "snoozed"):
+        return EXPIRED
+    reason = f"it expired before it could start again; its last error was {job.last_reason}"
+    return Outcome("expired", Verdict.EXPIRED, reason, traceback=job.last_traceback)
+
+
 def replaced(job: Job, notice: list[bytes]) -> Outcome:
     """Cancel a job that ``_replace.lua`` has turned into a notice, and restore its task's name."""
     job.name, newer_id, error = (part.decode(errors="replace") for part in notice)
@@ -157,8 +170,8 @@ def crashed(job: Job, options: TaskOptions, reason: str) -> Outcome:
 
 
 def unreadable(error: Exception) -> Outcome:
-    """Dead-letter a job that this worker cannot decode."""
-    return Outcome("dead", Verdict.UNREADABLE, error_message(error))
+    """Dead-letter a job that this worker cannot decode. The reason omits rejected values."""
+    return Outcome("dead", Verdict.UNREADABLE, _REJECTED_VALUE.sub(r"\1...", error_message(error)))
 
 
 def rewritten(record: bytes) -> Outcome:

@@ -114,7 +114,7 @@ class Renewer:
                 self._mark_claims()
             for batch in batches(due, MAX_BATCH):
                 self._renew(batch)
-            self._mark_overruns({(job, job.hung) for job in running if job.overran})
+            self._mark_overruns({(job, job.hung) for job in (*running, *lingering) if job.overran})
         except FencepostError as error:  # Do not back off, because the leases are running out.
             self._failures.failed(error)
         for job in ended:

@@ -19,7 +19,7 @@ from fencepost.jobs.scripts import PollResult
 from fencepost.jobs.verdicts import (
     Verdict,
 )
-from fencepost.jobs.worker.outcome import Outcome, format_traceback
+from fencepost.jobs.worker.outcome import EXPIRED, Outcome, format_traceback
 from fencepost.observe import Event
 from fencepost.observe.jobs import JobFinished, JobsReclaimed, JobStarted
 
@@ -33,7 +33,8 @@ _COUNTERS: Final = {
 }
 REPEATS_PER_MINUTE: Final = 5
 """Number of times that a worker logs the same message for one task and error."""
-_FRAME: Final = re.compile(r'File ".*", line \d+')
+_FRAME: Final = re.compile(r'File ".*", line \d+|^ +[~^]+$', re.MULTILINE)
+_MAX_ERRORS: Final = 1000
 
 
 class Reporter:
@@ -45,6 +46,7 @@ class Reporter:
         self.counts = Counter[str]()
         self.log = ThrottledLog()
         self._outcome_log = ThrottledLog(REPEATS_PER_MINUTE)
+        self._seen_errors: set[object] = set()
 
     def polled(self, acks: Sequence[Ack], reply: PollResult) -> None:
         """Report the reply to a poll."""
@@ -118,7 +120,15 @@ class Reporter:
             self._outcome_log.write(logging.ERROR, message, type(event).__name__, error=error)
 
     def _log_outcome(self, job: Job, outcome: Outcome) -> None:
-        if (entry := _log_entry(job, outcome)) is None:
+        topic = (job.name, _fingerprint(outcome))
+        # Among very many retrying jobs, the server stores no traceback to compare with.
+        same_place = (
+            _same_frames(job, outcome) if job.last_traceback else topic in self._seen_errors
+        )
+        if len(self._seen_errors) >= _MAX_ERRORS:
+            self._seen_errors.clear()
+        self._seen_errors.add(topic)
+        if (entry := _log_entry(job, outcome, same_place)) is None:
             return
         level, message = entry
         is_error = level == logging.ERROR
@@ -128,17 +138,17 @@ class Reporter:
             *(job.id, job.name or "an unknown task", outcome.reason),
             error=outcome.error if is_error else None,
             traceback=outcome.traceback if is_error else "",
-            topic=(job.name, _fingerprint(outcome)),
+            topic=topic,
         )
 
 
-def _log_entry(job: Job, outcome: Outcome) -> tuple[int, str] | None:
+def _log_entry(job: Job, outcome: Outcome, same_place: bool) -> tuple[int, str] | None:
     """Return the level and the message for an outcome that has a reason."""
     entry = None
     match outcome.name:
         case "retry" if outcome.requested:
             entry = logging.INFO, "job %s of %s requested a retry: %s"
-        case "retry" if _error_type(outcome.reason) == _error_type(job.last_reason):
+        case "retry" if same_place and _error_type(outcome.reason) == _error_type(job.last_reason):
             entry = logging.WARNING, "job %s of %s failed again: %s"
         case "retry":
             entry = logging.ERROR, "job %s of %s failed: %s"
@@ -148,11 +158,20 @@ def _log_entry(job: Job, outcome: Outcome) -> tuple[int, str] | None:
             entry = logging.ERROR, "job %s of %s crashed: %s"
         case "dead":
             entry = logging.ERROR, "job %s of %s is dead: %s"
+        case "expired" if outcome is not EXPIRED and not job.last_reason.startswith("Retry:"):
+            entry = logging.ERROR, "job %s of %s was cancelled: %s"
         case "expired" | "cancelled" if outcome.verdict == Verdict.EXPIRED:
             entry = logging.WARNING, "job %s of %s was cancelled: %s"
         case "done":
             entry = logging.WARNING, "job %s of %s succeeded, but %s"
     return entry
+
+
+def _same_frames(job: Job, outcome: Outcome) -> bool:
+    """Compare a traceback with the job's previous one, from the end, because both may be cut."""
+    old = reversed(_FRAME.findall(job.last_traceback))
+    new = reversed(_FRAME.findall(outcome.traceback))
+    return all(map(str.__eq__, old, new))
 
 
 def _error_type(reason: str) -> str:

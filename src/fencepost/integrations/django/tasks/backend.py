@@ -44,8 +44,13 @@ from fencepost.integrations.django.tasks.framework import (
 )
 from fencepost.integrations.django.tasks.options import declared, scheduled
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Record, TaskCall
-from fencepost.integrations.django.tasks.runner import Runner, UnstorableResult, clear_query_log
-from fencepost.jobs import JobFailed, JobHandle, Jobs, JobStatus, Message
+from fencepost.integrations.django.tasks.runner import (
+    Runner,
+    UnstorableResult,
+    clear_query_log,
+    log,
+)
+from fencepost.jobs import Job, JobFailed, JobHandle, Jobs, JobStatus, Message
 from fencepost.jobs.details import delete_details
 from fencepost.jobs.digest import call_digest
 from fencepost.jobs.options import TaskOptions
@@ -305,6 +310,13 @@ class _DjangoTasks(Tasks):
                 if name in self._imported:
                     self.by_name.setdefault(name, task)
 
+    async def on_expired(self, job: Job, reason: str) -> None:
+        try:
+            runner = self.runner((await self.load(job.name)).options)
+            await asyncio.to_thread(call_function, runner.expire, job, reason)
+        except Exception as error:
+            log.warning("the expiry of task %s was not recorded: %s", job.id, error)
+
     def options_of(self, path: str, defaults: Mapping[str, Any]) -> dict[str, Any]:
         """Return the backend's options, overridden by ``defaults`` and then by the task's own."""
         options = {**self._options, **defaults, **declared.get(path, {})}
@@ -398,7 +410,8 @@ def _status(handle: JobHandle[Any]) -> JobStatus:
 
 def _failure(record: Record, status: JobStatus, reason: str) -> Any:
     """Build a failed result. A crash, a time limit or a cancellation has recorded no exception."""
-    result = record.result("FAILED", status.at or None)
+    expired_at = record.attempts[-1].expired_at if record.attempts else None
+    result = record.result("FAILED", status.at or expired_at)
     if not record.attempts or record.attempts[-1].error is None:
         error = base.TaskError(exception_class_path="fencepost.jobs.JobFailed", traceback=reason)
         result.errors.append(error)

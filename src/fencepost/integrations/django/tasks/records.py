@@ -61,6 +61,7 @@ class Attempt(msgspec.Struct):
         error: The exception's class path and its traceback.
         postponed: Whether an outage ended the run, which then used no retry.
         number: The position among all attempts, from 1. It is 0 if it follows the previous one.
+        expired_at: When the task expired while it waited for the next attempt, if it did.
     """
 
     fence: int
@@ -69,6 +70,7 @@ class Attempt(msgspec.Struct):
     error: tuple[str, str] | None = None
     postponed: bool = False
     number: int = 0
+    expired_at: float | None = None
 
 
 @dataclass
@@ -140,9 +142,10 @@ def _shortened(earlier: Sequence[Attempt], current: Attempt | None) -> list[int 
     return fields
 
 
-def load(guard: Guard, id: str) -> Record | None:
+def load(guard: Guard, id: str, *, in_worker: bool = False) -> Record | None:
     """Return a task's record, or None if there is none."""
-    reply = run_sync(guard.port.run(command("HGETALL", _key(guard, id), resend=True)))
+    port = guard.worker_port if in_worker else guard.port
+    reply = run_sync(port.run(command("HGETALL", _key(guard, id), resend=True)))
     return _parse(id, reply) if reply else None
 
 

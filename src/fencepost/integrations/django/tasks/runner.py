@@ -29,7 +29,7 @@ from fencepost.integrations.django.tasks import records
 from fencepost.integrations.django.tasks.framework import LOGGER, base, normalize_json, signals
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Attempt, Record, TaskCall
 from fencepost.integrations.django.undocumented import raised_while_connecting
-from fencepost.jobs import Cancel, Job, Snooze, this_job
+from fencepost.jobs import Cancel, Job, JobFailed, Snooze, this_job
 from fencepost.jobs.log_thread import log_thread
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.protocol import is_transient
@@ -98,6 +98,19 @@ class Runner:
         job.settled = (finished_at, value), None
         self._finish(job, record, attempt, "SUCCESSFUL", finished_at, value)
         return finished_at, value
+
+    def expire(self, job: Job, reason: str) -> None:
+        """Finish a task that has started before, and whose deadline allows no further attempt."""
+        record = records.load(self.guard, job.id, in_worker=True)
+        if record is None or not record.attempts:
+            return
+        attempt = record.attempts[-1]
+        attempt.expired_at = time.time()
+        attempt.error = attempt.error or ("fencepost.jobs.JobFailed", reason)
+        try:
+            raise JobFailed(reason, state="cancelled")
+        except JobFailed:  # The framework logs the exception that is being handled.
+            self._finish(job, record, attempt, "FAILED", attempt.expired_at)
 
     def _start(self, job: Job, call: TaskCall, attempt: Attempt) -> Record:
         """Record the start of an attempt, and return the record with the earlier ones."""
