@@ -8,6 +8,7 @@ import secrets
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from fencepost._core.keys import job_keys
 from fencepost.cli import main
 from fencepost.jobs import Backoff, RateLimit
 from fencepost.jobs.protocol import WorkerIdentity
+from fencepost.jobs.record import with_metadata
 from support.until import until_sync
 from support.worlds.jobs import QueueDriver
 
@@ -378,3 +380,71 @@ def test_retry_all_runs_the_jobs_that_wait_for_a_retry(client, run):
     assert run("retry", "q", "--all").output == "1 ready\n"
     queue.worker().run(burst=True, signals=False)
     assert job.result() == 1
+
+
+def test_health_fails_until_a_hung_job_is_cancelled(client, run, monkeypatch):
+    monkeypatch.setattr("fencepost.jobs.worker.attempts.MIN_HANG_TIME", 0)
+    queue = client.jobs("q")
+    proceed = threading.Event()
+    declare = queue.job(name="hang", time_limit=0.01, wait_on_timeout=True)
+    job = declare(lambda: proceed.wait(120)).send()
+    with queue.worker():
+        try:
+            until_sync(lambda: f"{job.id} is hung" in run("health", "q").output, interval=0.1)
+            assert run("health", "q").exit_code == 1
+            job.cancel(running=True)
+            assert run("health", "q", "--max-silence", "1h").exit_code == 0
+        finally:
+            proceed.set()
+
+
+def test_schedule_can_be_followed_and_run(client, run):
+    queue = client.jobs("q")
+    calls = []
+
+    @queue.cron("@yearly", name="a: b", args=["sales"], result_ttl=0, backoff=Backoff(3600))
+    def report(kind):
+        calls.append(kind)
+        if len(calls) == 1:
+            raise OSError("no data")
+
+    queue.worker().run(burst=True)
+    assert "no result yet" in run("schedules", "q").output
+    for expected in ("OSError: no data", "last run done"):
+        assert run("run", "q", "a: b").exit_code == 0
+        queue.worker().run(burst=True)
+        assert expected in run("stats", "q").output
+    [row] = json.loads(run("schedules", "q", json=True).output)
+    assert (row["next_run"], calls) == (report.preview(1)[0].timestamp(), ["sales"] * 2)
+    assert "has no schedule 'other'" in run("run", "q", "other").output
+    run("run", "q", "a: b")
+    QueueDriver(client, name="q").take(WorkerIdentity("busy"))
+    until_sync(lambda: "already running" in run("run", "q", "a: b").output)
+
+
+@pytest.mark.parametrize("declares", [True, False], ids=["current", "older release"])
+def test_removed_schedule_leaves_the_list(client, run, declares):
+    queue = client.jobs("q")
+    key = queue.every(86_400 * 300, name="old")(lambda: None).schedule.key
+    worker = queue.worker()
+    worker.run(burst=True)
+    keys = queue.binding.context.keys
+    earlier = int(float(client.command("ZINCRBY", keys.schedules, -3_600_000, key)))
+    client.command("ZADD", keys.alive, earlier, worker.name)
+    client.command("HSET", keys.head, "schedule old", f"{earlier} {key}\n")
+    if not declares:
+        client.command("HDEL", keys.head, "schedule old")
+    assert "next run at" in run("schedules", "q").output  # Its worker may only be down.
+    client.jobs("q").worker().run(burst=True)
+    assert "no schedules" in run("schedules", "q").output
+
+
+def test_replay_reports_an_expired_job(client, run, mail):
+    job = mail.welcome.send(13)
+    mail.work()
+    bodies = mail.jobs.binding.context.keys.bodies
+    record = with_metadata(client.command("HGET", bodies, job.id), expires="1")
+    client.command("HSET", bodies, job.id, record)
+    assert "expired" in run("retry", "ma:il", job.id).output
+    assert "expired" in run("dead", "ma:il", "--replay").output
+    assert job.status().state == "dead"

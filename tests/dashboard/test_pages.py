@@ -1,5 +1,6 @@
 """The pages and actions of a mounted dashboard."""
 
+import asyncio
 import re
 
 import pytest
@@ -93,3 +94,14 @@ async def test_unreachable_server_gives_an_error_page_without_the_password(visit
         response = await visit(client).get("/")
     assert response.status_code == 503
     assert "hunter2" not in response.text
+
+
+async def test_schedule_runs_on_request_and_shows_its_result(client, http):
+    queue = client.jobs("mail")
+    queue.cron("@yearly", name="<b>", retries=0)(lambda: {}["<i>"])
+    await asyncio.to_thread(queue.worker().run, burst=True)
+    response = await http.post("/actions/run-schedule", params={"name": "mail", "schedule": "<b>"})
+    assert "is now due" in response.text
+    await asyncio.to_thread(queue.worker().run, burst=True)
+    table = (await http.get("/queue?name=mail")).text.partition('aria-label="Schedules"')[2]
+    assert all(text in table for text in ("&lt;b&gt;", "Dead", "&lt;i&gt;", "Run now"))

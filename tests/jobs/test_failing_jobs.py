@@ -8,11 +8,13 @@ import threading
 import weakref
 
 import pytest
+from sqlalchemy import QueuePool, create_engine
 
 from fencepost import WaitTimeout
 from fencepost._core.port import run_sync
 from fencepost.dashboard.queries.queues import read_queue
 from fencepost.jobs import Backoff, JobFailed, RateLimit, Snooze, TaskOptions, this_job
+from fencepost.jobs.worker import attempts as worker_attempts
 from fencepost.testing import DueJobs
 from support.releases import PREVIOUS_RELEASE, release_env
 from support.until import until_sync
@@ -90,6 +92,23 @@ def no_cycle_collector():
     gc.enable()
 
 
+@pytest.fixture
+def engine(tmp_path):
+    engine = create_engine(f"sqlite:///{tmp_path}/site.db", poolclass=QueuePool)
+    yield engine
+    engine.dispose()
+
+
+def hold_connection(engine, proceed):
+    with engine.connect():
+        proceed.wait(120)
+
+
+def wait_for_polls(worker):
+    polls = worker.counts["turns"]
+    until_sync(lambda: worker._loop.wake_threadsafe() or worker.counts["turns"] > polls + 3)
+
+
 def test_table_has_every_option():
     assert set(OPTIONS) == {field.name for field in dataclasses.fields(TaskOptions)}
 
@@ -123,26 +142,91 @@ def test_handler_that_fails(client, caplog, no_cycle_collector, option, recovers
 @pytest.mark.extended
 @pytest.mark.parametrize("hangs", [False, True], ids=["overruns", "hangs"])
 @pytest.mark.parametrize("option", OPTIONS)
-def test_handler_that_exceeds_its_time_limit(client, caplog, option, hangs):
+def test_handler_that_exceeds_its_time_limit(client, caplog, monkeypatch, engine, option, hangs):
+    monkeypatch.setattr(worker_attempts, "MIN_HANG_TIME", 0 if hangs else 3600)
     site = Site(client, **{**OPTIONS[option][0], "time_limit": 0.02, "backoff": Backoff(0)})
     proceed = threading.Event()
-    site.fault = lambda: proceed.wait(120)
-    with site.queue.worker(concurrency=1):
+    site.fault = lambda: hold_connection(engine, proceed)
+    with site.queue.worker(concurrency=1) as worker:
         try:
             until_sync(lambda: site.attempts and site.attempts[0].lost)
+            until_sync(engine.pool.checkedout)
+            other = site.healthy.send()
             if hangs:
                 until_sync(lambda: site.report().overrunning == 1)
-                assert site.healthy.send().result(wait=60) == "ok"
+                assert other.result(wait=60) == "ok"
                 assert site.advance(0) == 0
                 assert site.job.status().state == "running"
+            else:
+                wait_for_polls(worker)
+                assert other.status().state == "ready"
+            assert (worker.healthy, engine.pool.checkedout()) == (not hangs, 1)
         finally:
             proceed.set()
+        until_sync(lambda: worker.healthy and other.status().state == "done")
+    assert ("is hung" in caplog.text, engine.pool.checkedout()) == (hangs, 0)
     assert (len(site.attempts), site.effects) == (1, [0])
     assert "exceeded its time_limit" in caplog.text
     report = site.report()
     assert report.overrunning == report.running == report.ready == report.retrying == 0
     assert not site.uploads
     assert site.stored_bytes() < 20_000
+
+
+@pytest.mark.parametrize("waits", [True, False], ids=["waits", "control"])
+def test_slow_jobs_hold_no_more_connections_than_slots(client, engine, monkeypatch, waits):
+    monkeypatch.setattr(worker_attempts, "MIN_HANG_TIME", 3600)
+    site = Site(client, time_limit=0.02, wait_on_timeout=waits)
+    proceed = threading.Event()
+    site.fault = lambda: hold_connection(engine, proceed)
+    site.queue.add_many([site.task.message(0) for _ in range(4)])
+    expected = 2 if waits else 5
+    with site.queue.worker(concurrency=2) as worker:
+        try:
+            until_sync(lambda: worker.abandoned == engine.pool.checkedout() == expected)
+            wait_for_polls(worker)
+            assert worker.counts["begun"] == expected
+        finally:
+            proceed.set()
+    until_sync(lambda: not engine.pool.checkedout())
+
+
+def test_thread_keeps_its_slot_through_an_outage_until_it_is_cancelled(client):
+    site = Site(client, time_limit=600, lease=3600)
+    proceed = threading.Event()
+    site.fault = lambda: proceed.wait(120)
+    with site.queue.worker(concurrency=1) as worker:
+        try:
+            until_sync(lambda: site.attempts)
+            other = site.healthy.send()
+            site.attempts[0].renewed_at -= 3600
+            until_sync(lambda: worker.counts["lost"])
+            wait_for_polls(worker)
+            assert other.status().state == "ready"
+            assert site.job.cancel(running=True)
+            site.attempts[0].due = 0
+            assert other.result(wait=60) == "ok"
+        finally:
+            proceed.set()
+
+
+def test_job_that_fails_until_its_deadline_reports_its_last_error(client, caplog):
+    site = Site(client, expires=2000)
+    site.advance(hours=1)
+    with pytest.raises(JobFailed, match=r"expired.*OSError: the provider is down$"):
+        site.job.result()
+    assert caplog.records[-1].levelname == "ERROR"
+    assert "expired" in caplog.messages[-1]
+    assert "in fail" in caplog.messages[-1]
+
+
+@pytest.mark.parametrize("expired", [True, False])
+def test_expired_dead_job_is_not_replayed(client, caplog, expired):
+    site = Site(client, expires=2000 if expired else 9000, retries=1)
+    site.advance(hours=1)
+    assert site.queue.dead.replay(site.job.id) == (not expired)
+    assert site.job.status().state == ("dead" if expired else "ready")
+    assert ("were not replayed" in caplog.text) == expired
 
 
 def test_handler_that_stops_when_asked_has_timed_out(client):

@@ -1,5 +1,8 @@
 """The log shows a failing job at once, and repeats cannot hide another failure."""
 
+from typing import Literal
+
+import pydantic
 import pytest
 
 from fencepost.jobs import Backoff, Retry, Snooze, this_job
@@ -60,3 +63,36 @@ def test_repeats_are_limited_per_task_and_error(client, caplog):
     queue.worker().run(burst=True)
     assert len(caplog.records) == REPEATS_PER_MINUTE + 2
     assert all(job.id in caplog.text for job in others)
+
+
+def test_second_bug_of_the_same_type_is_an_error(client, caplog):
+    queue = client.jobs("q")
+
+    @queue.job(backoff=AT_ONCE)
+    def charge(card):
+        if this_job().tries < 2:
+            typo()
+        if this_job().tries < 4:
+            raise KeyError(this_job().tries)
+
+    charge.send("private")
+    queue.worker().run(burst=True)
+    assert logged(caplog) == [("ERROR", True), ("WARNING", False)] * 2
+    assert "private" not in caplog.text
+
+
+class Card(pydantic.BaseModel):
+    number: int
+
+
+def test_rejected_argument_values_stay_out_of_the_log(client, caplog):
+    queue = client.jobs("q")
+    queue.task("charge").send({"number": "private"})
+    queue.task("charge").send({"number": 1}, "private")
+
+    @queue.job()
+    def charge(card: Card, kind: Literal["visa"] = "visa"): ...
+
+    queue.worker().run(burst=True)
+    assert caplog.text.count("invalid argument") == 2
+    assert "private" not in caplog.text

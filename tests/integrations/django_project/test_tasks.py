@@ -344,3 +344,70 @@ def test_limit_of_a_task_can_be_added_and_removed_while_jobs_wait(work, set_opti
     set_options(history=2)
     work()
     assert sorted(tasks.calls) == list("aaab")
+
+
+def stored_records():
+    client = queue().binding.client
+    return client.command("KEYS", details_key(client.namespace, "") + "*")
+
+
+@pytest.mark.parametrize(
+    ("options", "value"), [({}, 1), ({"unique": "pending"}, 1), ({"debounce": 60}, 2)]
+)
+def test_duplicate_returns_the_result_of_the_queued_task(options, value):
+    task_options(key=lambda value: "all", **options)(tasks.echo)
+    cron("@yearly", args=[0])(tasks.echo)
+    first = tasks.echo.enqueue(1)
+    second = tasks.echo.enqueue(value=2)
+    assert (second.id, [*second.args, *second.kwargs.values()]) == (first.id, [value])
+    DueJobs(queue()).advance(100)
+    assert (status(second), tasks.calls, len(stored_records())) == ("SUCCESSFUL", [value], 1)
+
+
+def test_key_belongs_to_one_task_and_can_outlast_it(work):
+    for task in (tasks.echo, tasks.fail_until):
+        task_options(key=lambda value: value, unique=600)(task)
+    assert tasks.echo.enqueue(1).id != tasks.fail_until.enqueue(1).id
+    work()
+    assert (status(tasks.echo.enqueue(1)), len(stored_records())) == (None, 2)
+
+
+def test_identical_task_does_not_replace_its_retry(work):
+    task_options(key=lambda attempt: "all", backoff=Backoff(3600))(tasks.fail_until)
+    first = tasks.fail_until.enqueue(9)
+    work()
+    assert tasks.fail_until.enqueue(attempt=9).id == first.id
+    assert tasks.fail_until.enqueue(1).id != first.id
+
+
+@sqlite_only
+def test_outbox_drops_duplicates(database, work):
+    task_options(key=lambda value: value)(tasks.echo)
+    with transaction.atomic():
+        first = tasks.echo.enqueue(1)
+        tasks.echo.enqueue(1)
+    assert status(first) == "READY"
+    work()
+    assert (status(first), tasks.calls, len(stored_records())) == ("SUCCESSFUL", [1], 1)
+
+
+@pytest.mark.parametrize("options", [{"key": "id"}, {"unique": 5}, {"debounce": 5}])
+def test_deduplication_needs_a_key_function(options):
+    with pytest.raises(Refused, match="key"):
+        task_options(**options)
+
+
+def test_task_that_fails_until_its_deadline_finishes():
+    task_options(expires=1000, backoff=Backoff(600, jitter=0))(tasks.fail_until)
+    seen = []
+
+    def receiver(task_result, **_):
+        seen.append((task_result.status, task_result.finished_at))
+
+    signals.task_finished.connect(receiver)
+    result = tasks.fail_until.enqueue(9)
+    DueJobs(queue()).advance(hours=1)
+    assert seen == [(status(result), result.finished_at)]
+    assert (result.status, result.errors[-1].exception_class) == ("FAILED", KeyError)
+    assert result.finished_at > result.last_attempted_at
+    assert queue().binding.client.command("TTL", *stored_records()) <= 86_400

@@ -11,16 +11,19 @@ from pathlib import Path
 
 import psutil
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, make_url, text
 
 from fencepost import Client
-from fencepost.jobs import JobFailed, outbox
+from fencepost._core.port import run_sync
+from fencepost.jobs import JobFailed, inspect, outbox
 from fencepost.jobs.protocol import WorkerIdentity
 from support.servers.valkey import ServerProcess, free_port
 from support.until import until_sync
 from support.worlds.jobs import QueueDriver
 
 APP = "support.programs.jobs_app"
+SLOW_APP = "support.programs.slow_jobs_app"
+OTHER_QUEUES = (f"{SLOW_APP}:second", f"{SLOW_APP}:third")
 WAIT = 120
 both_modes = pytest.mark.parametrize(
     "mode", [(), ("--processes", "1")], ids=["threads", "processes"]
@@ -32,10 +35,10 @@ def work(tmp_path, server_url, namespace, monkeypatch):
     monkeypatch.setattr("support.until.TIMEOUT", WAIT)  # Processes start slowly on a busy machine.
     processes = []
 
-    def start(*options, url=server_url):
+    def start(*options, url=server_url, app=APP):
         paths = os.pathsep.join([str(Path(__file__).parents[2]), *sys.path])
         env = {**os.environ, "FENCEPOST_URL": url, "NAMESPACE": namespace, "PYTHONPATH": paths}
-        command = [sys.executable, "-m", "fencepost.cli", "jobs", "work", f"{APP}:queue", *options]
+        command = [sys.executable, "-m", "fencepost.cli", "jobs", "work", f"{app}:queue", *options]
         processes.append(subprocess.Popen(command, cwd=tmp_path, env=env))
         return processes[-1]
 
@@ -296,3 +299,96 @@ def test_metrics_include_what_handlers_do(work, queue, mode):
     until_sync(lambda: total("fencepost_jobs_attempts_total") == 4, interval=0.1)
     assert total("fencepost_jobs_sent_total") == 2
     until_sync(lambda: total("fencepost_backlog_up") == 1, interval=0.1)
+
+
+@pytest.mark.extended
+def test_restart_ends_a_hung_thread_after_the_other_jobs(work, queue, client, marked, tmp_path):
+    other = client.jobs("second").task("waits").send()
+    worker = work(*OTHER_QUEUES, "--restart-on-hang", "--grace", "1h", app=SLOW_APP)
+    marked("second")
+    hung = queue.task("hangs_once", expires=3600).send()
+    until_sync(lambda: run_sync(inspect.hung(client.port, queue.binding.context)))
+    assert hung.status().state == other.status().state == "running"
+    (tmp_path / "go").touch()
+    assert hung.result(wait=WAIT) == [worker.pid, 1, 0, []]
+    assert other.result() is True
+    worker.terminate()
+    assert worker.wait(WAIT) == 0
+
+
+@pytest.mark.extended
+def test_queues_share_children_within_their_own_limit(work, client, marked, tmp_path):
+    queues = [client.jobs(name) for name in ("q", "second", "third")]
+    jobs = [queue.task("waits").send() for queue in queues for _ in range(3)]
+    flags = ("--processes", "1", "--total-concurrency", "2", "--burst")
+    supervisor = work(*OTHER_QUEUES, *flags, app=SLOW_APP)
+    until_sync(lambda: sorted(queue.count().running for queue in queues) == [0, 1, 1])
+    (tmp_path / "go").touch()
+    assert supervisor.wait(WAIT) == 0
+    assert all(job.result() for job in jobs)
+    assert len(marked("imported") - {supervisor.pid}) == 2
+
+
+@pytest.mark.extended
+def test_broken_hook_in_a_shared_child_costs_no_attempt(work, queue, client, marked, tmp_path):
+    flags = (*OTHER_QUEUES, "--processes", "1", "--total-concurrency", "1", "--max-jobs", "1")
+    (tmp_path / "go").touch()
+    work(*flags, app=SLOW_APP)
+    assert queue.task("waits").send().result(wait=WAIT)
+    (tmp_path / "broken_third").touch()
+    job = client.jobs("third").task("waits").send()
+    marked("failed")
+    assert queue.task("waits").send().result(wait=WAIT)
+    assert job.status().counts.tries == job.status().counts.crashes == 0
+    assert work(*flags, app=SLOW_APP).wait(WAIT) == 1
+
+
+RUNNING_UPDATES = {
+    "postgres": "SELECT count(*) FROM pg_stat_activity "
+    "WHERE datname = current_database() AND state = 'active' AND query LIKE 'UPDATE%'",
+    "mariadb": "SELECT count(*) FROM information_schema.processlist "
+    "WHERE db = database() AND info LIKE 'UPDATE%'",
+}
+
+
+@pytest.mark.parametrize(
+    ("driver", "task", "control"),
+    [
+        pytest.param("postgresql+psycopg", "update", False, marks=pytest.mark.extended),
+        pytest.param("postgresql+psycopg2", "update", False, marks=pytest.mark.robustness),
+        pytest.param("mariadb+pymysql", "update", False, marks=pytest.mark.robustness),
+        pytest.param("postgresql+psycopg", "unlimited", False, marks=pytest.mark.extended),
+        pytest.param("postgresql+psycopg", "unlimited", True, marks=pytest.mark.extended),
+        pytest.param("postgresql+psycopg", "update_in_thread", False, marks=pytest.mark.robustness),
+        pytest.param("postgresql+psycopg2", "update_on_loop", False, marks=pytest.mark.robustness),
+        pytest.param("postgresql+asyncpg", "update_async", False, marks=pytest.mark.robustness),
+    ],
+)
+def test_statement_ends_with_its_attempt(
+    work, queue, request, tmp_path, monkeypatch, driver, task, control
+):
+    vendor = "mariadb" if "mariadb" in driver else "postgres"
+    url = make_url(request.getfixturevalue(f"{vendor}_url"))
+    monkeypatch.setenv("SLOW_DATABASE", url.set(drivername=driver).render_as_string(False))
+    if control:
+        (tmp_path / "control").touch()
+    engine = create_engine(url)
+    request.addfinalizer(engine.dispose)
+
+    def read(query):
+        with engine.connect() as connection:
+            return connection.scalar(text(query))
+
+    with engine.begin() as connection:
+        connection.execute(text("CREATE TABLE accounts AS SELECT 0 AS payments"))
+    with engine.begin() as connection:
+        connection.execute(text("SELECT * FROM accounts FOR UPDATE"))
+        job = queue.task(task).send()
+        worker = work("--processes", "1", "--burst", "--grace", "0", app=SLOW_APP)
+        if task == "unlimited":
+            until_sync(lambda: read(RUNNING_UPDATES[vendor]))
+            worker.terminate()
+        assert worker.wait(WAIT) == 0
+    until_sync(lambda: not read(RUNNING_UPDATES[vendor]))
+    assert read("SELECT payments FROM accounts") == control
+    assert task == "unlimited" or job.status().counts.reason.startswith("TimeoutError")
