@@ -12,6 +12,7 @@ from fencepost import Client
 from fencepost.errors import ConfigMismatch, Refused
 from fencepost.journal.protocol import Incident
 from fencepost.likes import LikeStatus, SqlLikes
+from fencepost.likes.engine import fallback
 from fencepost.likes.scripts import SCRIPTS
 from support.defaults import original_defaults
 from support.servers.valkey import ServerProcess
@@ -111,6 +112,15 @@ async def test_restart_after_a_restore_discards_the_cache_and_keeps_the_journal(
     assert rows_of(engine, 1) == {"ann", "bob", "cy"}
     await open_likes().check()
     assert incidents(caplog) == [Incident.SOURCE_RESTORED]
+
+
+async def test_read_flushes_after_a_restore_although_a_slow_statement_used_up_its_wait(
+    open_likes, engine, monkeypatch
+):
+    await like_then_restore(open_likes(), engine)
+    monkeypatch.setattr(fallback, "_FLUSHER_WAIT", 0)
+    monkeypatch.setattr(fallback, "_LOCK_WAIT", 0)
+    assert await open_likes().status(1, "bob") == LikeStatus(False, 2)
 
 
 async def test_control_a_restore_goes_unnoticed_without_the_fencing_token(open_likes, engine):

@@ -121,6 +121,7 @@ class ReadFallback:
         flush_at = io.now() + _FLUSHER_WAIT
         deadline = io.now() + _LOCK_WAIT
         keys = [item.key for item in items]
+        has_flushed = False
         while not _hides_journal(error):
             if isinstance(error, ClientClosed | WouldBlock):
                 raise error
@@ -138,11 +139,15 @@ class ReadFallback:
                     return await self._from_sql(keys, user, _states(entries))
             if self._loads and _is_rejection(error):
                 break
-            if not isinstance(error, ItemLocked | ItemUnsaved) or io.now() >= deadline:
+            if not isinstance(error, ItemLocked | ItemUnsaved):
+                raise error
+            # One slow statement can outlast both times, and the read must still try its own flush.
+            if io.now() >= deadline and (has_flushed or isinstance(error, ItemLocked)):
                 raise error
             await io.sleep(_LOCK_POLL)
             try:
                 if isinstance(error, ItemUnsaved) and io.now() >= flush_at:
+                    has_flushed = True
                     await self._source.flush_uncached(items)
                 return (await read(items))[0]
             except FAILURES as failure:
