@@ -7,23 +7,34 @@ Result TTLs, absolute expiry times and schedules are not affected; test a schedu
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 from fencepost._core.port import run_sync
-from fencepost._core.script import load_script
+from fencepost._core.script import Script, load_script
 from fencepost._core.validate import Duration
 from fencepost.jobs import AsyncJobs, Jobs
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.options import total_delay
 from fencepost.jobs.protocol import ms
 
-_SHIFT = load_script(__package__, "shift_jobs", int)
+_SHIFT: Script[list[int]] = load_script(__package__, "shift_jobs", list)
 
 
-async def _shift(queue: QueueBinding, max_ms: int) -> int:
+async def _advance(
+    queue: QueueBinding, seconds: float, run_due: Callable[[], Awaitable[int]]
+) -> int:
+    """Alternate between ``run_due`` and a step to the next due job. Return the attempts."""
     keys = queue.context.keys
     names = (keys.due, keys.claimed, keys.remembered, keys.waiting, keys.sleeping, keys.expiries)
-    skipped_ms = await queue.client.port.run(_SHIFT(names, (max_ms,)))
-    queue.skipped_ms += skipped_ms
-    return skipped_ms
+    remaining_ms = ms(seconds)
+    _, now_ms = await queue.client.port.run(_SHIFT(names, (0, 0)))
+    attempts = await run_due()
+    while remaining_ms > 0:
+        skipped_ms, now_ms = await queue.client.port.run(_SHIFT(names, (remaining_ms, now_ms)))
+        queue.skipped_ms += skipped_ms
+        remaining_ms -= skipped_ms
+        attempts += await run_due()
+    return attempts
 
 
 class AsyncDueJobs:
@@ -48,12 +59,8 @@ class AsyncDueJobs:
         self, seconds: Duration = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
     ) -> int:
         """Advance the queue's time, run each job when it is due, and return the number of attempts."""
-        remaining_ms = ms(total_delay(seconds, minutes, hours, days))
-        attempts = await self.run_due()
-        while remaining_ms > 0:
-            remaining_ms -= await _shift(self._jobs.binding, remaining_ms)
-            attempts += await self.run_due()
-        return attempts
+        delay = total_delay(seconds, minutes, hours, days)
+        return await _advance(self._jobs.binding, delay, self.run_due)
 
 
 class DueJobs:
@@ -78,9 +85,9 @@ class DueJobs:
         self, seconds: Duration = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
     ) -> int:
         """Advance the queue's time, run each job when it is due, and return the number of attempts."""
-        remaining_ms = ms(total_delay(seconds, minutes, hours, days))
-        attempts = self.run_due()
-        while remaining_ms > 0:
-            remaining_ms -= run_sync(_shift(self._jobs.binding, remaining_ms))
-            attempts += self.run_due()
-        return attempts
+
+        async def run_due() -> int:
+            return self.run_due()
+
+        delay = total_delay(seconds, minutes, hours, days)
+        return run_sync(_advance(self._jobs.binding, delay, run_due))

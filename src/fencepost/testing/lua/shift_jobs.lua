@@ -1,18 +1,23 @@
 -- shift_jobs: advance a queue's time to its next due job, by at most max_ms.
 -- KEYS   due {ns:jobs:queue}:d, claimed :c, remembered :o, waiting :g, sleeping :z, expiries :i
--- ARGV   max_ms
--- ->     ms    The time that was skipped.
+-- ARGV   max_ms, last_ms
+-- ->     ms now_ms   The time that was skipped, and the `last_ms` of the next call.
 local due, claimed, remembered = KEYS[1], KEYS[2], KEYS[3]
 local waiting, sleeping, expiries = KEYS[4], KEYS[5], KEYS[6]
 local max_ms = tonumber(ARGV[1])
+local last_ms = tonumber(ARGV[2])
 
 local time = redis.call('TIME')
 local now_ms = tonumber(time[1]) * 1000 + math.floor(tonumber(time[2]) / 1000)
-local later = string.format('%.0f', now_ms + 1)
+-- A job can have become due since the worker's last poll. It must not be skipped.
+local later = string.format('%.0f', last_ms + 1)
 local step_ms = max_ms
 for _, key in ipairs({due, sleeping, expiries}) do
   local first = redis.call('ZRANGEBYSCORE', key, later, '+inf', 'WITHSCORES', 'LIMIT', 0, 1)[2]
-  if first then step_ms = math.min(step_ms, math.floor(tonumber(first)) - now_ms) end
+  if first then
+    local due_ms = math.floor(tonumber(first))
+    step_ms = math.min(step_ms, due_ms - (due_ms > now_ms and now_ms or last_ms))
+  end
 end
 for _, key in ipairs({due, claimed, remembered, sleeping, expiries}) do
   local all = redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
@@ -30,4 +35,4 @@ for _, member in ipairs(members) do
   local due_ms = math.max(rest:sub(1, 14) - step_ms, 0)
   redis.call('ZADD', waiting, 0, string.format('%s%014.0f%s', before, due_ms, rest:sub(15)))
 end
-return step_ms
+return {step_ms, now_ms}
