@@ -6,6 +6,7 @@ from django.core.cache import caches
 from django.db import connections, transaction
 
 from fencepost.integrations.django.likes import get_likes
+from support.option_pairs import behave
 
 from .models import Member
 
@@ -22,6 +23,11 @@ proceed = threading.Event()
 def echo(value=None):
     calls.append(value)
     return value
+
+
+@task
+def send_mail(behaviour):
+    return behave(behaviour, calls)
 
 
 @task(takes_context=True)
