@@ -24,7 +24,7 @@ marked = $(shell grep -rlsE --include='*.py' 'mark\.$(1)\b' tests)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help serve test test-extended test-all test-previous coverage docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
+.PHONY: help serve test test-quick test-extended test-all test-previous coverage docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
 
 help: ## show this
 	@echo "Everything below does its own set-up; nothing but Python 3.11 or newer is needed."
@@ -44,13 +44,16 @@ serve: setup-serve ## run campus on http://127.0.0.1:8000 (HOST= PORT= DATA=)
 test: lint ## lint, then test every feature (ARGS="-k likes" selects tests)
 	$(PYTEST) -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
 
+test-quick: setup-test ## test one folder without lint (ARGS=tests/lock)
+	$(PYTEST) -q -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
+
 test-extended: setup-test
 	$(PYTEST) -m "extended and not ($(DEEP))" $(PARALLEL) $(ARGS)
 
 test-all: test test-extended ## run make test and then the long tests
 
 test-previous: setup-test ## run the last release's own tests against this source
-	PYTHONPATH=tests $(BIN)/python tools/test_previous.py -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
+	PYTHONPATH=tests $(BIN)/python -m compat.previous -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
 
 coverage: setup-test ## report the code that make test does not run, in build/coverage/html
 	rm -rf build/coverage

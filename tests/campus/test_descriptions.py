@@ -9,7 +9,7 @@ from campus.running import Forms, open_app
 from campus.test_api import NEW
 from campus.test_pages import as_browser, sign_in
 from campus.test_seats import make
-from support.releases import PREVIOUS_RELEASE, release_env
+from support.releases import RELEASE_0_7, release_env
 from support.until import until
 
 
@@ -68,7 +68,7 @@ async def test_search_lasts_through_paging_and_liking(api, monkeypatch):
 @pytest.mark.extended
 async def test_previous_release_keeps_working_after_the_migration(serve, settings):
     options = ("--url", settings.url, "--namespace", settings.namespace)
-    service = serve(*options, PYTHONPATH=release_env(PREVIOUS_RELEASE)["PYTHONPATH"])
+    service = serve(*options, PYTHONPATH=release_env(RELEASE_0_7)["PYTHONPATH"])
     with service.client() as old:
         url = old.post("/api/activities", json=NEW).headers["Location"]
         before = old.get(url).json()

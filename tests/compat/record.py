@@ -1,7 +1,9 @@
-"""Write the compatibility fixtures. Run this on the code of a release, as README.md describes."""
+"""Write a release's compatibility fixtures with its own code. Usage: ``record VERSION``."""
 
 import contextlib
 import json
+import logging
+import os
 import re
 import shutil
 import sqlite3
@@ -14,6 +16,7 @@ from urllib.parse import quote
 
 from sqlalchemy import create_engine
 
+import fencepost
 from compat.application import (
     DECADE,
     HIGH_FENCE,
@@ -24,12 +27,16 @@ from compat.application import (
     campus,
     observable_names,
 )
-from compat.surface import describe_commands, describe_exports
+from compat.surface import describe_commands, describe_exports, set_up_django
 from fencepost import Client
+from fencepost._core import validate
 from fencepost.jobs import outbox
 from fencepost.server import start
 from fencepost.sql import guards
+from support.releases import ALL_RELEASES, ROOT, release_tree
 from support.servers.postgres import PostgresProcess
+
+SOURCE = Path(fencepost.__file__).parents[1]
 
 
 def populate_campus(http):
@@ -74,6 +81,18 @@ def populate_shop(shop, engine):
     lease.release()
 
 
+def populate_library(url, engine):
+    from compat.application_0_4 import Library
+
+    options = {}
+    with contextlib.suppress(ImportError):  # Release 0.4.0 has no defaults versions.
+        from support.defaults import NEWEST
+
+        options["defaults"] = NEWEST
+    with Client.from_url(url, namespace="library", budget=30, **options) as client:
+        Library(client, engine, ttl=5 * DECADE).populate()
+
+
 def record(target, data, database):
     """Populate an installation, copy the server's files, and return the observable names."""
     engine = create_engine(database)
@@ -85,6 +104,8 @@ def record(target, data, database):
         shop = Shop(client, engine, ttl=5 * DECADE)
         populate_campus(http)
         populate_shop(shop, engine)
+        if target.parent.name not in ("v0.1.0", "v0.2.0"):
+            populate_library(server.url, engine)
         if target.parent.name != "v0.1.0":
             from compat import application_0_2
             from fencepost.server.backup import backup
@@ -114,13 +135,33 @@ def main(target):
         # Drop comments, psql commands and session settings, which depend on pg_dump's version.
         dump = re.sub(r"(?m)^((--|\\|SET |SELECT pg_catalog.set_config).*)?\n", "", dump)
         (target / "postgres/database.sql").write_text(dump)
-    api = {"exports": describe_exports(), "commands": describe_commands()}
+    if target.name != "v0.1.0":
+        set_up_django()
+    api = {"exports": describe_exports(SOURCE.parent / "docs"), "commands": describe_commands()}
     for name, content in (("api", api), ("names", names)):
         (target / f"{name}.json").write_text(json.dumps(content, indent=1, sort_keys=True) + "\n")
 
 
+def lift_ttl_limit(version):
+    """Lift the one-year limit on TTLs, so that the stored cache entries do not expire."""
+    if version == "0.1.0":
+        mock.patch("fencepost.cache.options.seconds").start()
+        return
+
+    def unlimited(name, value, minimum=0, maximum=None):
+        return value.total_seconds() if hasattr(value, "total_seconds") else float(value)
+
+    # The option classes already hold a reference to this function.
+    validate.seconds.__code__ = unlimited.__code__
+
+
 if __name__ == "__main__":
-    # Lift the one-year limit on TTLs, so that the stored cache entries do not expire.
-    check = "seconds" if sys.argv[1].endswith("v0.1.0") else "_store_seconds"
-    with mock.patch(f"fencepost.cache.options.{check}"):
-        main(Path(sys.argv[1]))
+    (version,) = sys.argv[1:]
+    if SOURCE == ROOT / "src":
+        tree = release_tree(ALL_RELEASES[version])
+        (tree / "checkout").symlink_to(ROOT)  # Stored tracebacks then omit the checkout's path.
+        path = f"{tree / 'src'}{os.pathsep}{tree / 'checkout/tests'}"
+        sys.exit(subprocess.call(sys.orig_argv, env=os.environ | {"PYTHONPATH": path}))
+    logging.disable()  # Some jobs and saves are meant to fail.
+    lift_ttl_limit(version)
+    main(Path(__file__).with_name(f"v{version}"))

@@ -3,8 +3,11 @@
 import importlib
 import inspect
 import pkgutil
+import re
 
 import click
+import django
+from django.conf import settings
 
 import fencepost
 from fencepost.cli import main
@@ -25,7 +28,35 @@ DOCUMENTED = {
 Parameter = inspect.Parameter
 
 
-def describe_exports():
+def set_up_django():
+    """Let the modules that define models be imported. This cannot be undone in a process."""
+    if not settings.configured:
+        settings.configure(SECRET_KEY="compatibility")
+    settings.INSTALLED_APPS = ["fencepost.integrations.django"]
+    django.setup()
+
+
+def documented_names(docs):
+    """Yield the import paths that a manual imports or lists in its reference."""
+    manual = "\n".join(page.read_text(encoding="utf-8") for page in docs.rglob("*.md"))
+    for module, names in re.findall(r"(?m)^from (fencepost[\w.]*) import ([\w, ]+)", manual):
+        for name in names.split(","):
+            __import__(module, fromlist=name.split()[:1])
+            yield f"{module}:{name.split()[0]}"
+    for path in re.findall(r"(?m)^::: (fencepost\S+)", manual):
+        value = pkgutil.resolve_name(path)
+        if not inspect.ismodule(value):
+            yield ":".join(path.rsplit(".", 1))
+            continue
+        own = [name for name, item in vars(value).items() if inspect.getmodule(item) is value]
+        package = pkgutil.resolve_name(path.rpartition(".")[0])
+        for name in getattr(value, "__all__", [name for name in own if name[0] != "_"]):
+            yield f"{path}:{name}"
+            if vars(package).get(name) is getattr(value, name):
+                yield f"{package.__name__}:{name}"
+
+
+def describe_exports(docs):
     """Map the space-separated import paths of each public object to its members' signatures."""
     modules = [
         f"fencepost.{module.name}"
@@ -40,6 +71,7 @@ def describe_exports():
     paths, members = {}, {}
     for path in sorted(
         exported
+        | set(documented_names(docs))
         | {
             f"fencepost.{module}:{name}"
             for module, names in DOCUMENTED.items()
@@ -47,6 +79,8 @@ def describe_exports():
         }
     ):
         value = pkgutil.resolve_name(path)
+        if inspect.ismodule(value):
+            path = path.replace(":", ".")
         paths.setdefault(id(value), set()).add(path)
         members[id(value)] = _members(value)
         if path in exported and (inspect.isclass(value) or inspect.isfunction(value)):
@@ -66,7 +100,7 @@ def _members(value):
         if cls.__module__.startswith("fencepost"):
             for name in vars(cls):
                 if not name.startswith("_"):
-                    member = getattr(value, name)
+                    member = getattr(value, name, None)
                     members[name] = parameters(member) if inspect.isroutine(member) else None
     return members
 
@@ -83,7 +117,8 @@ def parameters(function):
     return " ".join(
         f"{name}{'/' if name == 'self' else marks[parameter.kind]}{'' if parameter.default is Parameter.empty else '?'}"
         for name, parameter in inspect.signature(function).parameters.items()
-        if parameter.kind in marks and not name.startswith("_")
+        if parameter.kind in marks
+        and (not name.startswith("_") or parameter.default is Parameter.empty)
     )
 
 

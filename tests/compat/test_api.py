@@ -13,35 +13,42 @@ from pathlib import Path
 
 import pytest
 
-from compat.surface import check_calls, describe_commands, parameters
+from compat.surface import check_calls, describe_commands, parameters, set_up_django
+from support.releases import ALL_RELEASES
 
 HERE = Path(__file__).parent
 
 
-@pytest.fixture(params=["v0.1.0", "v0.2.0"])
-def release(request):
-    return json.loads((HERE / request.param / "api.json").read_text())
+def recorded_api(version):
+    return json.loads((HERE / f"v{version}" / "api.json").read_text())
 
 
-def is_instance_attribute(cls, name):
+def has_attribute(cls, name):
+    if hasattr(cls, name) or name in dir(cls):
+        return True
     bases = (base for base in cls.__mro__ if base.__module__.startswith("fencepost"))
     return any(re.search(rf"self\.{name}\b", inspect.getsource(base)) for base in bases)
 
 
-def test_exported_names_accept_the_same_calls(release):
+def test_exported_names_accept_the_same_calls():
+    """Django's models need settings, and therefore a process of their own."""
+    subprocess.run([sys.executable, "-m", "compat.test_api"], cwd=HERE.parent, check=True)
+
+
+def check_exports(version):
     broken = []
-    for paths, members in release["exports"].items():
+    for paths, members in recorded_api(version)["exports"].items():
         value, *aliases = map(pkgutil.resolve_name, paths.split())
         assert all(alias is value for alias in aliases), paths
         for name, recorded in members.items():
-            if recorded is None and (hasattr(value, name) or is_instance_attribute(value, name)):
+            if recorded is None and has_attribute(value, name):
                 continue
             try:
                 member = getattr(value, name) if name else value
                 if recorded is not None:
                     check_calls(member, recorded)
             except (AttributeError, TypeError) as error:
-                broken.append(f"{paths.split()[0]}.{name}: {error}")
+                broken.append(f"{version}: {paths.split()[0]}.{name}: {error}")
     assert not broken, "\n".join(broken)
 
 
@@ -57,9 +64,10 @@ def test_control_incompatible_signatures_are_detected(changed):
         check_calls(changed, recorded)
 
 
-def test_commands_keep_their_options(release):
+@pytest.mark.parametrize("version", ALL_RELEASES)
+def test_commands_keep_their_options(version):
     current = describe_commands()
-    for command, offered in release["commands"].items():
+    for command, offered in recorded_api(version)["commands"].items():
         assert set(offered.split()) <= set(current[command].split()), command
 
 
@@ -97,3 +105,9 @@ def test_entry_points_and_loggers_keep_their_names():
     importlib.import_module("fencepost.campus.app")
     loggers = {f"fencepost.{name}" for name in ("cache", "campus", "jobs", "likes", "wire")}
     assert loggers <= set(logging.root.manager.loggerDict)
+
+
+if __name__ == "__main__":
+    set_up_django()
+    for released in ALL_RELEASES:
+        check_exports(released)

@@ -12,18 +12,30 @@ from sqlalchemy import create_engine, event, inspect
 from sqlalchemy.exc import PendingRollbackError
 
 from compat.application import DECADE, KEYS, ORDER, USERS, Shop, campus, observable_names
+from compat.application_0_4 import Library
 from fencepost import Client, FenceRefused
 from fencepost.doctor.schemas import SCHEMA_MODULES, load_schema
 from fencepost.jobs import outbox
+from fencepost.port import run_sync
 from fencepost.server import start
 from fencepost.sql import guards, migrations
+from fencepost.sql.leases import SqlLeases
 from fencepost.testing import DueJobs
+from support.defaults import NEWEST
+from support.releases import ALL_RELEASES
 from support.servers.databases import run_script, schema_differences
 
 HERE = Path(__file__).parent
 
 
-@pytest.fixture(params=["v0.1.0/sqlite", "v0.1.0/postgres", "v0.2.0/sqlite", "v0.2.0/postgres"])
+def folders(versions):
+    """Return the fixtures of these releases. ``make test`` opens only the first and the last."""
+    names = [f"v{version}/{kind}" for version in versions for kind in ("sqlite", "postgres")]
+    between = [pytest.param(name, marks=pytest.mark.extended) for name in names[1:-1]]
+    return [names[0], *between, names[-1]]
+
+
+@pytest.fixture(params=folders(ALL_RELEASES))
 def fixture_folder(request):
     return HERE / request.param
 
@@ -43,13 +55,27 @@ def engine(database_url, fixture_folder):
 
 
 @pytest.fixture
-def embedded(tmp_path, fixture_folder, monkeypatch):
+def embedded(tmp_path, fixture_folder, engine, monkeypatch):
     """An embedded server on the files that the release left."""
     monkeypatch.delenv("FENCEPOST_SERVER", raising=False)
     (tmp_path / "server").mkdir(mode=0o700)
     shutil.copytree(fixture_folder / "appendonlydir", tmp_path / "server" / "appendonlydir")
     with start(tmp_path / "server") as server:
+        rename_database(server.url, engine)
         yield server
+
+
+def rename_database(url, engine):
+    """Give the journals the address of the test's database, as if the fixture had not moved.
+
+    ``adopt`` would start a new epoch, after which the release's cached items are not read.
+    """
+    with Client.from_url(url, budget=30) as client:
+        names = run_sync(SqlLeases(engine, "", "").identify(client.port)).names
+        for key in client.command("KEYS", "*}:E"):
+            if owner := client.command("HGET", key, "owner"):
+                record = json.loads(owner) | {"names": names}
+                client.command("HSET", key, "owner", json.dumps(record))
 
 
 @pytest.fixture
@@ -96,6 +122,12 @@ def test_library_data_is_whole(client, engine):
             client.fenced_set("balance", "0", lease)
 
 
+@pytest.mark.parametrize("fixture_folder", folders(list(ALL_RELEASES)[2:]), indirect=True)
+def test_cached_likers_dead_letters_and_waiting_jobs_are_whole(embedded, engine):
+    with Client.from_url(embedded.url, namespace="library", budget=30, defaults=NEWEST) as client:
+        Library(client, engine).check()
+
+
 def test_campus_data_is_whole_and_observable_names_remain(
     client, embedded, engine, database_url, fixture_folder
 ):
@@ -124,9 +156,12 @@ def test_campus_data_is_whole_and_observable_names_remain(
         assert set(recorded) <= set(names[source]), source
 
 
-def test_backup_restores_with_its_typed_entries_and_django_keys(tmp_path, monkeypatch):
+@pytest.mark.extended
+@pytest.mark.parametrize("version", list(ALL_RELEASES)[1:])
+def test_backup_restores_with_its_typed_entries_and_django_keys(tmp_path, monkeypatch, version):
     monkeypatch.delenv("FENCEPOST_SERVER", raising=False)
-    archive, database = HERE / "v0.2.0" / "backup.zip", f"sqlite:///{tmp_path}/campus.sqlite3"
+    archive = HERE / f"v{version}" / "backup.zip"
+    database = f"sqlite:///{tmp_path}/campus.sqlite3"
     restore = [sys.executable, "-m", "fencepost", "restore", archive, f"--data={tmp_path}"]
     subprocess.run(restore, check=True)
     with start(tmp_path / "server") as server, campus(tmp_path, database) as http:

@@ -19,7 +19,7 @@ from fencepost.jobs.record import unpack
 from fencepost.jobs.scripts import SCRIPTS
 from fencepost.testing import AsyncDueJobs, DueJobs
 from support.explore import mutate
-from support.releases import PREVIOUS_RELEASE, release_env
+from support.releases import RELEASE_0_7, release_env
 from support.until import until_sync
 
 RELEASE_0_8_0 = "c73e3b2e"
@@ -299,7 +299,7 @@ with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     queue.job(name="credit")(lambda order: order)
     queue.worker().run(burst=True)
 """
-    subprocess.run([sys.executable, "-c", program], env=release_env(PREVIOUS_RELEASE), check=True)
+    subprocess.run([sys.executable, "-c", program], env=release_env(RELEASE_0_7), check=True)
     assert job.result() == 42
 
 

@@ -14,7 +14,7 @@ from fencepost._core.port import run_sync
 from fencepost.dashboard.queries.queues import read_queue
 from fencepost.jobs import Backoff, JobFailed, RateLimit, Snooze, TaskOptions, this_job
 from fencepost.testing import DueJobs
-from support.releases import PREVIOUS_RELEASE, release_env
+from support.releases import RELEASE_0_7, release_env
 from support.until import until_sync
 from support.worlds.jobs import keys_of
 
@@ -210,11 +210,11 @@ with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     queue.worker().run(burst=True)
 """
     command = [sys.executable, "-c", program]
-    subprocess.run(command, env=release_env(PREVIOUS_RELEASE), check=True)
+    subprocess.run(command, env=release_env(RELEASE_0_7), check=True)
     assert (retried.status().state, newest.result()) == ("cancelled", 1)
     site.advance(hours=1)
     assert site.queue.retry_now() == 1
-    subprocess.run(command, env=release_env(PREVIOUS_RELEASE), check=True)
+    subprocess.run(command, env=release_env(RELEASE_0_7), check=True)
     assert (failed.result(), site.report().retrying) == (0, 0)
 
 
@@ -228,6 +228,6 @@ with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     job = client.jobs("q").job(name="save", key=lambda version: "document", debounce=1)
     job(lambda version: None).send(1)
 """
-    subprocess.run([sys.executable, "-c", program], env=release_env(PREVIOUS_RELEASE), check=True)
+    subprocess.run([sys.executable, "-c", program], env=release_env(RELEASE_0_7), check=True)
     site.advance(hours=1)
     assert site.effects == [1]

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import create_engine, func, select
 
 from fencepost.jobs import outbox
-from support.releases import PREVIOUS_RELEASE, release_env
+from support.releases import RELEASE_0_7, release_env
 from support.until import until_sync
 from support.worlds.jobs import keys_of
 
@@ -69,7 +69,7 @@ import fencepost.jobs.outbox, sqlalchemy
 with fencepost.Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     fencepost.jobs.outbox.Relay(client, sqlalchemy.create_engine("{shop.engine.url}")).once()
 """
-    subprocess.run([sys.executable, "-c", program], env=release_env(PREVIOUS_RELEASE), check=True)
+    subprocess.run([sys.executable, "-c", program], env=release_env(RELEASE_0_7), check=True)
     assert (shop.rows(), shop.work()) == (0, [0, 1, 2])
 
 
