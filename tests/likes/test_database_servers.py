@@ -47,7 +47,7 @@ from fencepost.likes.store import Change, Committed, ItemBatch, ShardId, Snapsho
 from fencepost.sql import dialects, transactions
 from fencepost.sql.transactions import transact
 from support.forks import in_child
-from support.programs.likes_worker import NAME, OPTIONS, flushing
+from support.programs.likes_worker import KINDS, NAME, OPTIONS, flushing
 from support.require import require
 from support.servers.databases import async_url, wait_for_lock
 from support.servers.mariadb import MariaDbProcess, has_mariadb
@@ -735,16 +735,19 @@ def traffic(server_url: str, namespace: str, engine: Engine) -> Iterator[Traffic
 
 @pytest.mark.extended
 @on_both
+@pytest.mark.parametrize("kind", KINDS)
 def test_flushers_in_several_processes_keep_counts_exact(
-    traffic: Traffic, server_url: str, namespace: str, database_url: str, engine: Engine
+    kind, traffic: Traffic, server_url: str, namespace: str, database_url: str, engine: Engine
 ) -> None:
-    with flushing(server_url, namespace, database_url, processes=2):
+    with flushing(server_url, namespace, database_url, processes=2, kind=kind):
         traffic.run(800)
     traffic.assert_consistent(engine)
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("kind", KINDS)
 def test_killed_sessions_neither_lose_nor_duplicate_likes(
+    kind,
     traffic: Traffic,
     server_url: str,
     namespace: str,
@@ -766,7 +769,7 @@ def test_killed_sessions_neither_lose_nor_duplicate_likes(
                 (victim,) = rng.choice(sessions)
                 killed.extend(postgres.execute(f"SELECT pg_terminate_backend({victim})"))
 
-    with flushing(server_url, namespace, postgres_url, processes=2):
+    with flushing(server_url, namespace, postgres_url, processes=2, kind=kind):
         # Load the items first, so that only flushes are interrupted.
         for item in traffic.items:
             traffic.likes.preload([item])
@@ -840,7 +843,10 @@ def test_committed_likes_survive_killed_sessions(
     ("name", "installed", "process"),
     [("postgres", has_postgres, PostgresProcess), ("mariadb", has_mariadb, MariaDbProcess)],
 )
-def test_flushing_resumes_after_a_database_crash(server_url, namespace, name, installed, process):
+@pytest.mark.parametrize("kind", KINDS)
+def test_flushing_resumes_after_a_database_crash(
+    kind, server_url, namespace, name, installed, process
+):
     require(name, installed())
     with process() as database, Client.from_url(server_url, namespace=namespace) as client:
         url = database.create_database()
@@ -851,7 +857,7 @@ def test_flushing_resumes_after_a_database_crash(server_url, namespace, name, in
         traffic = Traffic(likes, 8, 24, seed=3)
         for item in traffic.items:
             likes.preload([item])
-        with flushing(server_url, namespace, url, processes=2):
+        with flushing(server_url, namespace, url, processes=2, kind=kind):
             for _ in range(2):
                 traffic.run(200)
                 database.kill()

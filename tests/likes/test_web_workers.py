@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from fencepost.likes import SqlLikes
 from support.defaults import NEWEST
 from support.programs import __file__ as programs
-from support.releases import PREVIOUS_RELEASE, release_env
+from support.releases import PREVIOUS_RELEASE, RELEASE_0_7, release_env
 from support.until import until_sync
 from support.worlds.likes import TABLES, add_item, drifted, likes_table, metadata
 
@@ -83,17 +83,19 @@ def recycle(worker):
         *(
             pytest.param(topology, old_worker, 4, marks=pytest.mark.robustness)
             for topology in ("server", "cluster")
-            for old_worker in (None, "without a flusher", "with a flusher")
+            for old_worker in (None, "without a flusher", "with a flusher", "of the last release")
         ),
     ],
 )
 def test_no_like_is_lost_under_kills_and_freezes(site, request, topology, old_worker, rounds):
     site.url = request.getfixturevalue(topology).url
-    workers = [site.start() for _ in range(4)]
+    workers = [site.start(NEWEST, "keep_warm") for _ in range(4)]
     old = []
-    if old_worker:
+    if old_worker == "of the last release":
+        old.append(site.start(NEWEST, "keep_warm", env=release_env(PREVIOUS_RELEASE)))
+    elif old_worker:
         flags = ["flusher"] if old_worker == "with a flusher" else []
-        old.append(site.start("0.5", *flags, env=release_env(PREVIOUS_RELEASE)))
+        old.append(site.start("0.5", *flags, env=release_env(RELEASE_0_7)))
     shuffle = random.Random(1).shuffle
     for _ in range(rounds):  # The first worker leads at first.
         site.like(workers + old)

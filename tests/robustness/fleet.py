@@ -38,13 +38,6 @@ from support.servers.valkey import ServerProcess, register_child, unregister_chi
 from support.until import until_sync
 
 TIMEOUT = 60.0
-# The validator expects every acknowledged change in each read, so reads must fail during an outage.
-STRICT_CAMPUS = """
-from fencepost._core.defaults import VERSIONS
-from fencepost.cli import main
-del VERSIONS["0.5"]["likes"]["on_down"]
-main()
-"""
 _POSTGRES_SETTINGS: Final = {"deadlock_timeout": "100ms"}
 _TESTS = Path(__file__).parent.parent
 
@@ -130,6 +123,7 @@ class Fleet:
         home: The directory for data and logs.
         services: The number of HTTP services.
         flushers: The number of flushers.
+        automatic: Let the services flush by themselves. ``flushers`` then lists the services.
         items: The number of activities.
         proxy: Whether services use the proxy, which limits throughput.
         broken_ack: Run flushers with a mutated script, as a negative control.
@@ -149,6 +143,7 @@ class Fleet:
         *,
         services: int = 2,
         flushers: int = 2,
+        automatic: bool = False,
         items: int = 6,
         proxy: bool = True,
         broken_ack: bool = False,
@@ -167,10 +162,12 @@ class Fleet:
         self.settings = Settings(data=home / "data", url=self.server.unix_url, samples=False)
         self._disk, self._behind_proxy, self._tls = disk, proxy, tls
         self._with_postgres = postgres
-        self._count = (services, flushers, items)
+        self._count = (services, 0 if automatic else flushers, items)
+        self._automatic = automatic
         self._mutant_args = ["broken-ack"] if broken_ack else []
         self.services: list[Worker] = []
         self.flushers: list[Worker] = []
+        self.workers: list[Worker] = []
         self.items: list[int] = []
 
     def __enter__(self) -> Self:
@@ -206,8 +203,9 @@ class Fleet:
     def _start(self) -> None:
         services, flushers, items = self._count
         settings = self.settings
-        serve = [sys.executable, "-c", STRICT_CAMPUS, "serve", "--port", "0", "--no-flusher"]
-        serve += ["--no-samples", "--data", str(settings.data)]
+        mode = (self._mutant_args or ["automatic"]) if self._automatic else ["dedicated"]
+        serve = [sys.executable, "-m", "robustness.service", *mode, "serve", "--port", "0"]
+        serve += ["--no-flusher", "--no-samples", "--data", str(settings.data)]
         url = self.proxy.url + (f"?ssl_ca_certs={self.home / 'ca.pem'}" if self._tls else "")
         serve += ["--url", url if self._behind_proxy else self.server.unix_url]
         database = self.cutter.database(settings.database) if settings.database else ""
@@ -234,7 +232,10 @@ class Fleet:
         for worker in self.flushers:
             self._stack.callback(worker.kill)
             worker.start()
-        for worker in (*self.services, *self.flushers):
+        self.workers = [*self.services, *self.flushers]
+        if self._automatic:
+            self.flushers = self.services
+        for worker in self.workers:
             worker.wait_ready()
         self._add(items)
 
@@ -281,7 +282,7 @@ class Fleet:
 
     def stop(self) -> None:
         """Send SIGTERM to each service and flusher, and assert a clean exit."""
-        for worker in (*self.services, *self.flushers):
+        for worker in self.workers:
             code = worker.stop()
             assert code == 0, f"exit code {code}: {worker.output()[-2000:]}"
 
@@ -289,7 +290,7 @@ class Fleet:
         """Return the logged errors and tracebacks that do not contain ``allowed``."""
         lines = [
             f"{worker.log.name}: {line}"
-            for worker in (*self.services, *self.flushers)
+            for worker in self.workers
             for line in worker.log.read_text(errors="replace").splitlines()
             if re.search(r"\bERROR\b|^Traceback", line)
         ]

@@ -22,6 +22,12 @@ from support.worlds.likes import without
 BROKEN_ACK = without("ack", "stored[n] == entries[first + n][2]", "true")
 
 
+def break_ack(likes):
+    flushing = likes._engine.flushing
+    for shard in (*flushing.shards, *flushing._waiting_shards):
+        object.__setattr__(shard, "scripts", BROKEN_ACK)
+
+
 async def main(data: str, url: str, namespace: str, database: str, broken_ack: str = "") -> None:
     settings = Settings(data=Path(data), url=url, namespace=namespace, database=database or None)
     engine = open_engine(settings)
@@ -30,9 +36,7 @@ async def main(data: str, url: str, namespace: str, database: str, broken_ack: s
     async with open_client(settings) as client:
         likes = open_likes(client, open_store(engine))
         if broken_ack:
-            flushing = likes._engine.flushing
-            for shard in (*flushing.shards, *flushing._waiting_shards):
-                object.__setattr__(shard, "scripts", BROKEN_ACK)
+            break_ack(likes)
         else:  # Sweep without end, so that every fault meets loads in progress.
             walk.PERIOD = 0
             walk._FRESH = 2

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import os
 import time
 from collections.abc import Sequence
@@ -13,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from fencepost.sql.leases import leases
 from robustness.faults import (
     APP_FAULTS,
     FAULTS,
@@ -22,8 +25,12 @@ from robustness.faults import (
     EmptyServer,
     FaultGroup,
     HoldReplies,
+    KillClients,
+    KillServer,
+    KillService,
     LockDatabase,
     LoseReply,
+    StopService,
     fault_pairs,
     plan,
 )
@@ -42,6 +49,7 @@ from robustness.validate import Validation, validate_run
 from support.require import require
 from support.servers.postgres import has_postgres
 from support.servers.valkey import find_binary
+from support.until import until_sync
 
 SEED = int(os.environ.get("ROBUSTNESS_SEED", "1"))
 LOSSY = (*SERVER_FAULTS, EmptyServer)
@@ -71,7 +79,9 @@ def inject_faults(fleet: Fleet, clients: Traffic, planned: Sequence[FaultGroup])
         clients.mark("recovered")
 
 
-def run(home: Path, seed: int, planned: Sequence[FaultGroup], **fleet_options: Any) -> Validation:
+def run_fleet(
+    home: Path, seed: int, planned: Sequence[FaultGroup], **fleet_options: Any
+) -> Validation:
     """Start a fleet, inject faults under traffic, drain it and validate the result."""
     require("valkey", find_binary("valkey") is not None)
     print(f"seed {seed}; logs in {home}")
@@ -103,32 +113,36 @@ def assert_consistent(result: Validation) -> None:
     assert result.exact > 0.9 * result.pairs  # Otherwise the validation would prove little.
 
 
+@pytest.fixture(params=["dedicated", "automatic"])
+def run(request, tmp_path):
+    """``run_fleet`` with each kind of flusher."""
+    return functools.partial(run_fleet, tmp_path, automatic=request.param == "automatic")
+
+
 @pytest.mark.extended
 @pytest.mark.timeout(600)
-def test_every_fault_once(tmp_path: Path) -> None:
+def test_every_fault_once(run):
     """Inject the application and server faults in pairs."""
-    assert_consistent(run(tmp_path, SEED, fault_pairs(SEED, len(APP_FAULTS))))
+    assert_consistent(run(SEED, fault_pairs(SEED, len(APP_FAULTS))))
 
 
 @pytest.mark.robustness
-def test_delayed_truncated_and_dropped_traffic(tmp_path: Path) -> None:
-    assert_consistent(
-        run(tmp_path, SEED, [(entry,) for entry in plan(SEED, len(NETWORK), NETWORK)])
-    )
+def test_delayed_truncated_and_dropped_traffic(run):
+    assert_consistent(run(SEED, [(entry,) for entry in plan(SEED, len(NETWORK), NETWORK)]))
 
 
 @pytest.mark.robustness
-def test_clocks_jump(tmp_path: Path) -> None:
+def test_clocks_jump(run):
     require_clocks()
     jumps = [(entry,) for entry in plan(SEED, 2 * len(CLOCKS), CLOCKS)]
-    assert_consistent(run(tmp_path, SEED, jumps, clocks=True))
+    assert_consistent(run(SEED, jumps, clocks=True))
 
 
 @pytest.mark.robustness
-def test_postgres_faults_with_network_faults_over_tls(tmp_path: Path) -> None:
+def test_postgres_faults_with_network_faults_over_tls(run):
     require("postgres", has_postgres())
     groups = fault_pairs(SEED, len(POSTGRES), (CutConnections, LoseReply, HoldReplies), POSTGRES)
-    assert_consistent(run(tmp_path, SEED, groups, postgres=True, tls=True))
+    assert_consistent(run(SEED, groups, postgres=True, tls=True))
 
 
 class FillDiskUntilLogged(FillDisk):
@@ -143,10 +157,10 @@ class FillDiskUntilLogged(FillDisk):
 
 
 @pytest.mark.robustness
-def test_the_disk_of_the_database_is_full(tmp_path: Path) -> None:
+def test_the_disk_of_the_database_is_full(run, tmp_path):
     full = [(entry,) for entry in (*plan(SEED, 1, [FillDiskUntilLogged]), *plan(SEED, 1, DISKS))]
-    assert_consistent(run(tmp_path, SEED, full, disk=True))
-    logs = "".join(log.read_text() for log in tmp_path.glob("flusher*.log"))
+    assert_consistent(run(SEED, full, disk=True))
+    logs = "".join(log.read_text() for log in tmp_path.glob("*.log"))
     assert "database or disk is full" in logs
     # A COMMIT that fails on a full disk is known not to have been applied.
     assert "OutcomeUnknown" not in logs
@@ -154,37 +168,60 @@ def test_the_disk_of_the_database_is_full(tmp_path: Path) -> None:
 
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(SEED, SEED + 2))
-def test_fault_pairs_with_clock_jumps_and_full_disk(tmp_path: Path, seed: int) -> None:
+def test_fault_pairs_with_clock_jumps_and_full_disk(run, seed):
     app_faults = (*APP_FAULTS, *NETWORK, *DISKS, JumpWorkerClocks)
     server_faults = (*SERVER_FAULTS, JumpServerClock)
     require_clocks()
     groups = fault_pairs(seed, 40, server_faults, app_faults)
-    assert_consistent(run(tmp_path, seed, groups, clocks=True, disk=True))
+    assert_consistent(run(seed, groups, clocks=True, disk=True))
 
 
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(SEED, SEED + 2))
-def test_fault_pairs_on_postgres(tmp_path: Path, seed: int) -> None:
+def test_fault_pairs_on_postgres(run, seed):
     require("postgres", has_postgres())
     groups = fault_pairs(seed, 40, (*FAULTS_OF_WORKERS, *SERVER_FAULTS, *NETWORK), POSTGRES)
-    assert_consistent(run(tmp_path, seed, groups, postgres=True, tls=True))
+    assert_consistent(run(seed, groups, postgres=True, tls=True))
 
 
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(SEED, SEED + 2))
-def test_many_faults(tmp_path: Path, seed: int) -> None:
+def test_many_faults(run, seed):
     """None of these faults may lose or reverse an acknowledged write."""
-    assert_consistent(run(tmp_path, seed, [(entry,) for entry in plan(seed, 4 * len(FAULTS))]))
+    assert_consistent(run(seed, [(entry,) for entry in plan(seed, 4 * len(FAULTS))]))
 
 
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(SEED, SEED + 3))
-def test_many_fault_pairs(tmp_path: Path, seed: int) -> None:
-    assert_consistent(run(tmp_path, seed, fault_pairs(seed, 56)))
+def test_many_fault_pairs(run, seed):
+    assert_consistent(run(seed, fault_pairs(seed, 56)))
 
 
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(SEED, SEED + 2))
-def test_fault_pairs_with_data_loss(tmp_path: Path, seed: int) -> None:
+def test_fault_pairs_with_data_loss(run, seed):
     """Writes after the last FLUSHALL must survive, and the cache must agree with SQL."""
-    assert_consistent(run(tmp_path, seed, fault_pairs(seed, 48, LOSSY)))
+    assert_consistent(run(seed, fault_pairs(seed, 48, LOSSY)))
+
+
+@pytest.mark.robustness
+def test_faults_meet_the_first_requests_after_a_quiet_night(tmp_path):
+    def has_paused():
+        with contextlib.closing(fleet.sql()) as connection:
+            (expiry,) = connection.execute(f"SELECT max(expires_ms) FROM {leases.name}").fetchone()
+        return expiry < time.time() * 1000
+
+    groups = fault_pairs(
+        SEED, 3, (KillServer, KillClients), (KillService, StopService, LockDatabase)
+    )
+    with Fleet(tmp_path, automatic=True) as fleet:
+        with traffic(fleet, SEED) as clients:
+            for group in groups:
+                clients.wait_for_progress(30)
+                with clients.asleep():
+                    until_sync(has_paused, "the journal's leases expire", timeout=180, interval=1)
+                inject_faults(fleet, clients, [group])
+            clients.stop()
+        fleet.drain()
+        fleet.stop()
+        assert_consistent(validate_fleet(fleet, clients, ""))

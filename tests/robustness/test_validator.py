@@ -135,10 +135,10 @@ def test_run_detects_dropped_journal_and_foreign_row(tmp_path: Path) -> None:
     assert "audit: rows" in report
 
 
-def click_behind_a_commit(home: Path, *, broken_ack: bool) -> list[str]:
+def click_behind_a_commit(home: Path, automatic: bool, *, broken_ack: bool) -> list[str]:
     """End the traffic while a commit waits, so that no later click can repair a lost one."""
     lock = LockDatabase(random.Random(0))
-    with Fleet(home, broken_ack=broken_ack) as fleet:
+    with Fleet(home, automatic=automatic, broken_ack=broken_ack) as fleet:
         with traffic(fleet, seed=1) as clients:
             clients.wait_for_progress(30)
             lock.inject(fleet)
@@ -152,11 +152,12 @@ def click_behind_a_commit(home: Path, *, broken_ack: bool) -> list[str]:
 
 
 @pytest.mark.robustness
-def test_run_detects_broken_ack_script(tmp_path: Path) -> None:
+@pytest.mark.parametrize("automatic", [False, True], ids=["dedicated", "automatic"])
+def test_run_detects_broken_ack_script(tmp_path: Path, automatic: bool) -> None:
     """The mutant loses clicks that arrive while a commit waits for the database."""
-    report = "\n".join(click_behind_a_commit(tmp_path, broken_ack=True))
+    report = "\n".join(click_behind_a_commit(tmp_path, automatic, broken_ack=True))
     assert re.search("an acknowledged like is not in SQL|an unliked like is in SQL", report), report
-    assert click_behind_a_commit(tmp_path / "careful", broken_ack=False) == []
+    assert click_behind_a_commit(tmp_path / "careful", automatic, broken_ack=False) == []
 
 
 def test_sleep_works_under_faketime(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import random
@@ -131,6 +132,8 @@ class Traffic:
         self.clients = clients
         self._changed = threading.Condition()
         self._stop = threading.Event()
+        self._awake = threading.Event()
+        self._awake.set()
         self._errors: list[BaseException] = []
         self._threads = [
             threading.Thread(target=self._run, args=(client,), daemon=True) for client in clients
@@ -146,6 +149,16 @@ class Traffic:
     def _answered(self) -> None:
         with self._changed:
             self._changed.notify_all()
+        self._awake.wait()
+
+    @contextlib.contextmanager
+    def asleep(self):
+        """Start no request during the block."""
+        self._awake.clear()
+        try:
+            yield
+        finally:
+            self._awake.set()
 
     def mark(self, kind: Any) -> None:
         """Append a mark to every client's history."""

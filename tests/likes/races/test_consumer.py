@@ -16,7 +16,7 @@ from fencepost.likes import SqlLikes
 from likes.races.common_design import CommonDesign
 from likes.races.common_variants import CommonVariant
 from likes.races.schedules import r24, unfenced, warmed
-from support.programs.likes_worker import NAME, OPTIONS, flushing
+from support.programs.likes_worker import KINDS, NAME, OPTIONS, flushing
 from support.servers.valkey import ServerProcess
 from support.until import until_sync
 from support.worlds.likes import (
@@ -337,7 +337,10 @@ def test_control_bad_row_blocks_the_queue(make_lab: LabMaker, strict: Engine) ->
 
 @pytest.mark.extended
 @pytest.mark.race(number=28)
-def test_deploy_in_the_middle_of_a_flush(server_url: str, namespace: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", KINDS)
+def test_deploy_in_the_middle_of_a_flush(
+    kind, server_url: str, namespace: str, tmp_path: Path
+) -> None:
     """A flusher is terminated while it waits for a lock. The next one finds all changes."""
     path = tmp_path / "deploy.db"
     engine = open_database(path)
@@ -351,7 +354,7 @@ def test_deploy_in_the_middle_of_a_flush(server_url: str, namespace: str, tmp_pa
 
         with (
             engine.connect() as lock,
-            flushing(server_url, namespace, f"sqlite:///{path}") as (worker,),
+            flushing(server_url, namespace, f"sqlite:///{path}", kind=kind) as (worker,),
         ):
             for item in items:
                 likes.like(item, "u2")
@@ -365,7 +368,7 @@ def test_deploy_in_the_middle_of_a_flush(server_url: str, namespace: str, tmp_pa
             assert worker.wait(30) == -signal.SIGTERM
             lock.exec_driver_sql("ROLLBACK")
         assert likes.backlog().items == len(items)
-        with flushing(server_url, namespace, f"sqlite:///{path}"):
+        with flushing(server_url, namespace, f"sqlite:///{path}", kind=kind):
             until_sync(lambda: likes.backlog().items == 0)
     for item in items:
         assert rows_of(engine, item) == {"u2"}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from fencepost import Client
 from fencepost.likes import LikeOptions, SqlLikes
 from support.worlds.likes import TABLES
 
+KINDS = ("dedicated", "automatic")
 NAME = "w"
 OPTIONS = LikeOptions(shards=2, flush_delay=0.0, claim_time=0.2, batch_items=3, batch_changes=7)
 """Use small batches, so that processes conflict frequently."""
@@ -22,7 +24,7 @@ OPTIONS = LikeOptions(shards=2, flush_delay=0.0, claim_time=0.2, batch_items=3, 
 
 @contextlib.contextmanager
 def flushing(
-    server_url: str, namespace: str, database: str, processes: int = 1
+    server_url: str, namespace: str, database: str, processes: int = 1, kind: str = "dedicated"
 ) -> Iterator[list[subprocess.Popen[str]]]:
     """Run flusher processes during the block."""
     with contextlib.ExitStack() as stack:
@@ -36,6 +38,7 @@ def flushing(
                     server_url,
                     namespace,
                     database,
+                    kind,
                 ],
                 cwd=Path(__file__).parents[2],
                 stdin=subprocess.PIPE,
@@ -62,12 +65,18 @@ def _stop(worker: subprocess.Popen[str]) -> None:
         worker.stdout.close()
 
 
-def main(server_url: str, namespace: str, database: str) -> None:
+def main(server_url: str, namespace: str, database: str, kind: str) -> None:
     logging.disable()
     engine = create_engine(database)
+    is_automatic = kind == "automatic"
+    options = dataclasses.replace(
+        OPTIONS, auto_flush=is_automatic, pause_when_idle=is_automatic, keep_warm=is_automatic
+    )
     with Client.from_url(server_url, namespace=namespace) as client:
-        likes = client.likes(NAME, store=SqlLikes(engine, **TABLES), options=OPTIONS)
-        with likes.flusher(drain=0.0):
+        likes = client.likes(NAME, store=SqlLikes(engine, **TABLES), options=options)
+        if is_automatic:
+            likes.unlike(1, "nobody")  # A write starts the flusher.
+        with contextlib.nullcontext() if is_automatic else likes.flusher(drain=0.0):
             print("flushing", flush=True)
             sys.stdin.read()
     engine.dispose()

@@ -1,6 +1,6 @@
 """A web worker that serves one request per line of its standard input, and has no flusher.
 
-Usage: web_worker.py SERVER_URL NAMESPACE DATABASE_URL DEFAULTS [flusher]
+Usage: web_worker.py SERVER_URL NAMESPACE DATABASE_URL DEFAULTS [flusher] [keep_warm]
 
 A line is ``like ITEM USER`` or ``status ITEM USER``. With ``fork`` in front, a child process serves it.
 """
@@ -12,9 +12,9 @@ import sys
 import sqlalchemy as sa
 
 from fencepost import Client, FencepostError
-from fencepost.likes import SqlLikes
+from fencepost.likes import LikeOptions, SqlLikes
 
-url, namespace, database, defaults, *flusher = sys.argv[1:]
+url, namespace, database, defaults, *flags = sys.argv[1:]
 engine = sa.create_engine(database)
 metadata = sa.MetaData()
 metadata.reflect(engine, only=["activities", "activities_likes"])
@@ -23,7 +23,8 @@ store = SqlLikes(
     engine, item=items.id, count=items.like_count, likes=metadata.tables["activities_likes"]
 )
 client = Client.from_url(url, namespace=namespace, defaults=defaults, timeout=30)
-likes = client.likes("posts", store=store)
+options = LikeOptions(keep_warm=True) if "keep_warm" in flags else LikeOptions()
+likes = client.likes("posts", store=store, options=options)
 
 
 def serve(method, item, user):
@@ -35,7 +36,7 @@ def serve(method, item, user):
         print("ok", flush=True)
 
 
-with likes.flusher() if flusher else contextlib.nullcontext():
+with likes.flusher() if "flusher" in flags else contextlib.nullcontext():
     for line in sys.stdin:
         words = line.split()
         if words[0] == "fork":
