@@ -362,6 +362,8 @@ RUNNING_UPDATES = {
         pytest.param("postgresql+psycopg", "update_in_thread", False, marks=pytest.mark.robustness),
         pytest.param("postgresql+psycopg2", "update_on_loop", False, marks=pytest.mark.robustness),
         pytest.param("postgresql+asyncpg", "update_async", False, marks=pytest.mark.robustness),
+        pytest.param("postgresql+pg8000", "update", False, marks=pytest.mark.robustness),
+        pytest.param("mariadb+aiomysql", "update_async", False, marks=pytest.mark.robustness),
     ],
 )
 def test_statement_ends_with_its_attempt(

@@ -57,7 +57,7 @@ if url := os.environ.get("SLOW_DATABASE"):
     from sqlalchemy import create_engine
     from sqlalchemy.ext.asyncio import create_async_engine
 
-    if "asyncpg" in url:
+    if "asyncpg" in url or "aiomysql" in url:
         engine = create_async_engine(url, isolation_level="AUTOCOMMIT")
     else:
         engine = create_engine(url, isolation_level="AUTOCOMMIT")

@@ -89,6 +89,7 @@ class _Child:
         self._executors: dict[int, LocalExecutor] = {}
         self._jobs = asyncio.Queue[tuple[int, Job] | StartQueue | None]()
         self._attempt: asyncio.Task[Report] | None = None
+        self._final_error: BaseException | None = None
         self._read_metrics: Callable[[], bytes] | None = None
         self._metrics_thread = BackgroundThread("fencepost-jobs-metrics", self._send_metrics)
         self._known_processes: set[int] = set()
@@ -163,6 +164,9 @@ class _Child:
         exiting = clock() >= deadline or self._main.interrupted or bool(executor.abandoned)
         if outcome.failed:
             await log_thread.wait_briefly(deadline)
+        if exiting:  # Its frames keep the connections that cancel_queries() must find.
+            self._final_error = outcome.error
+            outcome.error = None
         outcome.release_error()
         return Report(outcome, _resident_bytes(), exiting, self._count_new_processes())
 

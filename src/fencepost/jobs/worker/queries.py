@@ -10,17 +10,52 @@ from __future__ import annotations
 import contextlib
 import copy
 import gc
+import socket
+import struct
 import sys
 from typing import Any, Final
 
 from fencepost.jobs.log import log
 
 _ACTIVE: Final = 1  # This is libpq's PQTRANS_ACTIVE.
+_CANCEL_REQUEST: Final = 80877102  # The code of that message in the PostgreSQL protocol.
+_TIMEOUT: Final = 2
 
 
 def _cancel_psycopg(connection: Any) -> None:
     if not connection.closed and connection.info.transaction_status == _ACTIVE:
         getattr(connection, "cancel_safe", connection.cancel)()
+
+
+def _cancel_pg8000(connection: Any) -> None:
+    """Send PostgreSQL's cancel request, for which pg8000 has no method."""
+    state = vars(connection)
+    first = state.get("_usock")
+    key = state.get("_backend_key_data")
+    if first is None or key is None:
+        return
+    with socket.socket(first.family) as second:
+        second.settimeout(_TIMEOUT)
+        second.connect(first.getpeername())
+        second.sendall(struct.pack("!II", 8 + len(key), _CANCEL_REQUEST) + key)
+        second.recv(1)  # The server closes the connection when it has handled the request.
+
+
+def _cancel_aiomysql(connection: Any) -> None:
+    """Use PyMySQL, which aiomysql requires. A cancelled task only closes its connection."""
+    state = vars(connection)
+    if connection.closed and not state["_close_reason"]:
+        return
+    second = sys.modules["pymysql"].connect(
+        host=connection.host,
+        port=connection.port,
+        unix_socket=connection.unix_socket,
+        user=connection.user,
+        password=state["_password"],
+        ssl=state["_ssl_context"],
+        connect_timeout=_TIMEOUT,
+    )
+    _kill_query(connection, second)
 
 
 def _cancel_pymysql(connection: Any) -> None:
@@ -46,6 +81,8 @@ def _kill_query(connection: Any, second: Any) -> None:
 _DRIVERS: Final = (
     ("psycopg", "Connection", _cancel_psycopg),
     ("psycopg2.extensions", "connection", _cancel_psycopg),
+    ("pg8000.core", "CoreConnection", _cancel_pg8000),
+    ("aiomysql.connection", "Connection", _cancel_aiomysql),
     ("pymysql.connections", "Connection", _cancel_pymysql),
     ("django.db.backends.mysql.base", "DatabaseWrapper", _cancel_django_mysql),
 )
