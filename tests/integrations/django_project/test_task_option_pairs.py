@@ -3,6 +3,7 @@
 import pytest
 from django.conf import settings
 
+from fencepost import Refused
 from fencepost.integrations.django.tasks import backend, task_options
 from fencepost.integrations.django.tasks.framework import exceptions, signals, task_backends
 from fencepost.integrations.django.tasks.options import OwnOptions, declared
@@ -48,6 +49,10 @@ def run_and_check(options, defaults, finished):
 
 @pytest.mark.parametrize("options", covering_sets(OwnOptions.__optional_keys__))
 def test_options_of_a_task(options, defaults, finished):
+    if options.get("unique") and not options.get("key"):
+        with pytest.raises(Refused, match="key"):
+            task_options(**options)
+        options = {**options, "unique": None}
     task_options(**options)(tasks.send_mail)
     run_and_check(options, defaults, finished)
 
