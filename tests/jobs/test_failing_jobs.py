@@ -215,7 +215,7 @@ def test_job_that_fails_until_its_deadline_reports_its_last_error(client, caplog
     site.advance(hours=1)
     with pytest.raises(JobFailed, match=r"expired.*OSError: the provider is down$"):
         site.job.result()
-    assert caplog.records[-1].levelname == "ERROR"
+    assert [record.levelname for record in caplog.records].count("ERROR") == 1
     assert "expired" in caplog.messages[-1]
     assert "in fail" in caplog.messages[-1]
 

@@ -81,6 +81,22 @@ def test_second_bug_of_the_same_type_is_an_error(client, caplog):
     assert "private" not in caplog.text
 
 
+@pytest.mark.parametrize(("error", "errors"), [(ConnectionError, 2), (TimeoutError, 1)])
+def test_failures_that_alternate_between_two_places_are_repeats(client, caplog, error, errors):
+    queue = client.jobs("q")
+
+    @queue.job(backoff=AT_ONCE, retries=6)
+    def fetch():
+        if this_job().tries % 2:
+            raise error("download")
+        if this_job().tries < 6:
+            raise error("login")
+
+    fetch.send()
+    queue.worker().run(burst=True)
+    assert logged(caplog) == [("ERROR", True)] * errors + [("WARNING", False)] * (6 - errors)
+
+
 class Card(pydantic.BaseModel):
     number: int
 

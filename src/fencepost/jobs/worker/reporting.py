@@ -19,7 +19,7 @@ from fencepost.jobs.scripts import PollResult
 from fencepost.jobs.verdicts import (
     Verdict,
 )
-from fencepost.jobs.worker.outcome import EXPIRED, Outcome, format_traceback
+from fencepost.jobs.worker.outcome import Outcome, format_traceback
 from fencepost.observe import Event
 from fencepost.observe.jobs import JobFinished, JobsReclaimed, JobStarted
 
@@ -121,14 +121,15 @@ class Reporter:
 
     def _log_outcome(self, job: Job, outcome: Outcome) -> None:
         topic = (job.name, _fingerprint(outcome))
-        # Among very many retrying jobs, the server stores no traceback to compare with.
-        same_place = (
-            _same_frames(job, outcome) if job.last_traceback else topic in self._seen_errors
+        known_place = (
+            topic in self._seen_errors
+            or _same_frames(job, outcome)
+            or _error_type(outcome.reason) == "TimeoutError"  # The time can run out at any line.
         )
         if len(self._seen_errors) >= _MAX_ERRORS:
             self._seen_errors.clear()
         self._seen_errors.add(topic)
-        if (entry := _log_entry(job, outcome, same_place)) is None:
+        if (entry := _log_entry(job, outcome, known_place)) is None:
             return
         level, message = entry
         is_error = level == logging.ERROR
@@ -137,18 +138,18 @@ class Reporter:
             message,
             *(job.id, job.name or "an unknown task", outcome.reason),
             error=outcome.error if is_error else None,
-            traceback=outcome.traceback if is_error else "",
+            traceback=outcome.traceback if is_error or outcome.name == "expired" else "",
             topic=topic,
         )
 
 
-def _log_entry(job: Job, outcome: Outcome, same_place: bool) -> tuple[int, str] | None:
+def _log_entry(job: Job, outcome: Outcome, known_place: bool) -> tuple[int, str] | None:
     """Return the level and the message for an outcome that has a reason."""
     entry = None
     match outcome.name:
         case "retry" if outcome.requested:
             entry = logging.INFO, "job %s of %s requested a retry: %s"
-        case "retry" if same_place and _error_type(outcome.reason) == _error_type(job.last_reason):
+        case "retry" if known_place and _error_type(outcome.reason) == _error_type(job.last_reason):
             entry = logging.WARNING, "job %s of %s failed again: %s"
         case "retry":
             entry = logging.ERROR, "job %s of %s failed: %s"
@@ -158,8 +159,6 @@ def _log_entry(job: Job, outcome: Outcome, same_place: bool) -> tuple[int, str] 
             entry = logging.ERROR, "job %s of %s crashed: %s"
         case "dead":
             entry = logging.ERROR, "job %s of %s is dead: %s"
-        case "expired" if outcome is not EXPIRED and not job.last_reason.startswith("Retry:"):
-            entry = logging.ERROR, "job %s of %s was cancelled: %s"
         case "expired" | "cancelled" if outcome.verdict == Verdict.EXPIRED:
             entry = logging.WARNING, "job %s of %s was cancelled: %s"
         case "done":
@@ -169,6 +168,8 @@ def _log_entry(job: Job, outcome: Outcome, same_place: bool) -> tuple[int, str] 
 
 def _same_frames(job: Job, outcome: Outcome) -> bool:
     """Compare a traceback with the job's previous one, from the end, because both may be cut."""
+    if not job.last_traceback:  # Among very many retrying jobs, the server stores none.
+        return False
     old = reversed(_FRAME.findall(job.last_traceback))
     new = reversed(_FRAME.findall(outcome.traceback))
     return all(map(str.__eq__, old, new))
