@@ -191,6 +191,24 @@ def test_slow_jobs_hold_no_more_connections_than_slots(client, engine, monkeypat
     until_sync(lambda: not engine.pool.checkedout())
 
 
+@pytest.mark.parametrize("waiting", [0, 1])
+def test_burst_waits_for_the_slot_of_a_slow_thread_only_if_a_job_is_due(
+    client, monkeypatch, waiting
+):
+    monkeypatch.setattr(worker_attempts, "MIN_HANG_TIME", 0 if waiting else 3600)
+    site = Site(client, time_limit=0.02)
+    proceed = threading.Event()
+    site.fault = lambda: proceed.wait(120)
+    others = [site.healthy.send() for _ in range(waiting)]
+    try:
+        site.queue.worker(concurrency=1, grace=0).run(burst=True)
+        assert [job.status().state for job in others] == ["done"] * waiting
+        assert site.job.status().state == "running"
+    finally:
+        proceed.set()
+    until_sync(lambda: site.job.status().state != "running")
+
+
 def test_thread_keeps_its_slot_through_an_outage_until_it_is_cancelled(client):
     site = Site(client, time_limit=600, lease=3600)
     proceed = threading.Event()

@@ -300,10 +300,23 @@ class WorkerLoop:
             if not attempts.acks and not self._awaits_jobs():
                 if self.stop_requested:
                     return
-                if self.burst and wait != 0 and (slots or attempts.without_slot > MAX_ABANDONED):
+                if self.burst and wait != 0 and (slots or await self._may_end_without_slots()):
                     await self._run_once(self.maintenance.catch_up)
                     return
             await self._sleep(0 if not slots and self._may_claim() else wait)
+
+    async def _may_end_without_slots(self) -> bool:
+        """Return whether a burst is over, although its last poll could not claim a job."""
+        attempts = self.attempts
+        if attempts.without_slot > MAX_ABANDONED:
+            return True
+        if not attempts.overrunning:
+            return False
+        try:
+            counts = await protocol.count(self._port, self._queue.context)
+        except FencepostError:  # The next poll reports the outage.
+            return False
+        return not (counts.ready or counts.overdue or attempts.acks)
 
     def _awaits_jobs(self) -> bool:
         """Return whether jobs are running. A job past its time limit counts for the grace period."""
