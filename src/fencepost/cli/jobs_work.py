@@ -43,7 +43,10 @@ def _parse_size(_context: click.Context, _option: click.Parameter, value: str | 
     "--processes",
     type=click.IntRange(1, MAX_CONCURRENCY),
     help="Run jobs in this many supervised child processes per queue, one job in each. "
-    "With --total-concurrency, the queues share that many children.",
+    "With --total-concurrency, the queues share that many children, unless one has a start-up hook.",
+)
+@click.option(
+    "--share-children", is_flag=True, help="Share children even if queues have start-up hooks."
 )
 @click.option("--max-jobs", type=click.IntRange(1), help="Replace a child after this many jobs.")
 @click.option(

@@ -48,8 +48,11 @@ class ServiceOptions:
     name: str | None = None
     burst: bool = False
     restart_on_hang: bool = False
+    share_children: bool = False
 
     def __post_init__(self) -> None:
+        if self.share_children and not (self.processes and self.total_concurrency):
+            raise Refused("--share-children needs --processes and --total-concurrency")
         if (self.max_jobs or self.max_memory) and not self.processes:
             raise Refused("--max-jobs and --max-memory require --processes")
 
@@ -146,11 +149,14 @@ class WorkerService:
         processes = options.processes
         shared = SharedSlots(lambda: total) if total else None
         children = list(queues.values())
+        # A start-up hook may set state of its whole process, such as a tenant or a directory.
+        has_hooks = any(queue.binding.hooks.startup for queue in queues)
+        may_share = options.share_children or not has_hooks or len(queues) == 1
         executors: list[Executor]
         if not processes:
             threads = HandlerThreads()
             executors = [LocalExecutor(queue.binding, slots, threads) for queue in queues]
-        elif total and total < processes * len(queues):  # Otherwise sharing saves no child.
+        elif may_share and total and total < processes * len(queues):  # Sharing must save a child.
             pool = self._create_pool(children, total, metrics)
             shared = SharedSlots(lambda: pool.capacity)
             executors = [PoolExecutor(pool, index, processes) for index in range(len(queues))]

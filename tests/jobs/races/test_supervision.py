@@ -320,7 +320,7 @@ def test_restart_ends_a_hung_thread_after_the_other_jobs(work, queue, client, ma
 def test_queues_share_children_within_their_own_limit(work, client, marked, tmp_path):
     queues = [client.jobs(name) for name in ("q", "second", "third")]
     jobs = [queue.task("waits").send() for queue in queues for _ in range(3)]
-    flags = ("--processes", "1", "--total-concurrency", "2", "--burst")
+    flags = ("--processes", "1", "--total-concurrency", "2", "--share-children", "--burst")
     supervisor = work(*OTHER_QUEUES, *flags, app=SLOW_APP)
     until_sync(lambda: sorted(queue.count().running for queue in queues) == [0, 1, 1])
     (tmp_path / "go").touch()
@@ -330,8 +330,22 @@ def test_queues_share_children_within_their_own_limit(work, client, marked, tmp_
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("hooks", [True, False])
+def test_start_up_hooks_keep_queues_in_separate_children(work, client, marked, tmp_path, hooks):
+    (tmp_path / "go").touch()
+    if not hooks:
+        (tmp_path / "no_hooks").touch()
+    for name in ("q", "second"):
+        client.jobs(name).task("waits").send()
+    flags = ("--processes", "1", "--total-concurrency", "1", "--burst")
+    assert work(OTHER_QUEUES[0], *flags, app=SLOW_APP).wait(WAIT) == 0
+    assert (marked("q") != marked("second")) == hooks
+
+
+@pytest.mark.extended
 def test_broken_hook_in_a_shared_child_costs_no_attempt(work, queue, client, marked, tmp_path):
     flags = (*OTHER_QUEUES, "--processes", "1", "--total-concurrency", "1", "--max-jobs", "1")
+    flags += ("--share-children",)
     (tmp_path / "go").touch()
     work(*flags, app=SLOW_APP)
     assert queue.task("waits").send().result(wait=WAIT)

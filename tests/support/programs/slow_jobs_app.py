@@ -10,7 +10,7 @@ from fencepost.jobs import Backoff, this_job
 from fencepost.jobs.pool import child
 from fencepost.jobs.worker import attempts
 
-attempts.MIN_HANG_TIME = 0
+attempts.MIN_HANG_TIME = 3600 if Path("go").exists() else 0  # A slow retry must not count as hung.
 if Path("control").exists():
     child.cancel_queries = lambda: None
 client = Client.from_url(
@@ -41,7 +41,8 @@ def waits():
 
 mark("imported")
 for each in queues:
-    each.on_startup(lambda name=each.name: start(name))
+    if not Path("no_hooks").exists():
+        each.on_startup(lambda name=each.name: start(name))
     each.job()(waits)
 
 

@@ -52,6 +52,11 @@ class Command(BaseCommand):
         add(
             "--keep-subprocesses", action="store_true", help="Let a task's subprocesses outlive it."
         )
+        add(
+            "--share-children",
+            action="store_true",
+            help="Share children even if queues have start-up hooks.",
+        )
         add("--metrics-port", type=int, help="Serve Prometheus metrics on this port.")
         add("--metrics-host", default="127.0.0.1", help="Its address (default: 127.0.0.1).")
         add("--name", help="Name of the workers (default: host:pid).")
