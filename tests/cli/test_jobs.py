@@ -446,5 +446,7 @@ def test_replay_reports_an_expired_job(client, run, mail):
     record = with_metadata(client.command("HGET", bodies, job.id), expires="1")
     client.command("HSET", bodies, job.id, record)
     assert "expired" in run("retry", "ma:il", job.id).output
-    assert "expired" in run("dead", "ma:il", "--replay").output
+    assert "expired" in run("dead", "ma:il", "--replay", "--keep-expired").output
     assert job.status().state == "dead"
+    assert "will cancel it" in run("dead", "ma:il", "--replay").output
+    assert mail.jobs.count().dead == 0

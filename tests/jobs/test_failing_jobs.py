@@ -242,9 +242,17 @@ def test_job_that_fails_until_its_deadline_reports_its_last_error(client, caplog
 def test_expired_dead_job_is_not_replayed(client, caplog, expired):
     site = Site(client, expires=2000 if expired else 9000, retries=1)
     site.advance(hours=1)
-    assert site.queue.dead.replay(site.job.id) == (not expired)
+    assert site.queue.dead.replay(site.job.id, keep_expired=True) == (not expired)
     assert site.job.status().state == ("dead" if expired else "ready")
     assert ("were not replayed" in caplog.text) == expired
+
+
+def test_replay_empties_the_dead_set_and_reports_an_expired_job(client, caplog):
+    site = Site(client, expires=2000, retries=1)
+    site.advance(hours=1)
+    assert site.queue.dead.replay(site.job.id) == 1
+    assert site.queue.dead.list() == []
+    assert "will be cancelled" in caplog.text
 
 
 def test_handler_that_stops_when_asked_has_timed_out(client):

@@ -23,7 +23,7 @@ from fencepost.dashboard.queries.queues import QueueReport, format_call, read_qu
 from fencepost.dashboard.text import utc
 from fencepost.jobs import Jobs, JobStatus, inspect, protocol
 from fencepost.jobs.cron import registry
-from fencepost.jobs.dead import replay_unexpired
+from fencepost.jobs.dead import replay_dead
 from fencepost.jobs.inspect import STATES, HistoryEntry, JobSummary
 from fencepost.jobs.protocol import QueueContext
 from fencepost.jobs.record import Unreadable, unpack_value
@@ -309,7 +309,7 @@ def retry(target: Target, queue: str, ids: tuple[str, ...], every: bool, task: s
     results = {}
     lines = []
     for id in dict.fromkeys(ids):
-        replayed, expired = run_sync(replay_unexpired(opened.binding, [id]))
+        replayed, expired = run_sync(replay_dead(opened.binding, [id]))
         results[id] = bool(replayed) or opened.handle(id).move(seconds=0)
         failure = _EXPIRED if expired else problem
         lines.append(f"{id}: {'ready' if results[id] else failure}")
@@ -350,10 +350,21 @@ def move(target: Target, queue: str, id: str, at: str | None, seconds: float | N
 @click.option("--all", "every", is_flag=True, help="Act on all dead jobs, whatever --limit is.")
 @click.option("--replay", is_flag=True, help="Requeue the listed jobs.")
 @click.option("--discard", is_flag=True, help="Delete the listed jobs.")
-def dead(target: Target, queue: str, limit: int, every: bool, replay: bool, discard: bool) -> None:
+@click.option("--keep-expired", is_flag=True, help="With --replay, leave expired jobs dead.")
+def dead(
+    target: Target,
+    queue: str,
+    limit: int,
+    every: bool,
+    replay: bool,
+    discard: bool,
+    keep_expired: bool,
+) -> None:
     """List the dead jobs of QUEUE, newest first."""
     if replay and discard:
         raise click.UsageError("pass either --replay or --discard")
+    if keep_expired and not replay:
+        raise click.UsageError("--keep-expired needs --replay")
     opened = _open(target, queue)
     # All pages are read first, so a job that dies again is not replayed twice.
     found = opened.dead.list(limit=_PAGE if every else limit)
@@ -361,10 +372,10 @@ def dead(target: Target, queue: str, limit: int, every: bool, replay: bool, disc
         found += page
     found = list({job.id: job for job in found}.values())
     ids = [job.id for job in reversed(found)]
-    count, expired = run_sync(replay_unexpired(opened.binding, ids if replay else []))
+    count, expired = run_sync(replay_dead(opened.binding, ids if replay else [], keep_expired))
     if discard:
         count = opened.dead.discard(*ids)
-    left = opened.count().dead - len(expired)
+    left = opened.count().dead - (len(expired) if keep_expired else 0)
     lines = [
         f"{quote(job.id)} {format_call(job.task, job.args)} dead since {utc(job.at)}, "
         f"{job.tries} failed, {job.crashes} crashed: {job.reason}"
@@ -373,8 +384,9 @@ def dead(target: Target, queue: str, limit: int, every: bool, replay: bool, disc
     if replay or discard:
         lines.append(f"{count} {'replayed' if replay else 'discarded'}")
     target.print(found, lines)
+    effect = _EXPIRED if keep_expired else "expired, so a worker will cancel it; send it again"
     for id in expired:
-        echo(f"{quote(id)}: {_EXPIRED}", err=True)
+        echo(f"{quote(id)}: {effect}", err=True)
     if (others := left if replay or discard else left - len(found)) > 0:
         hint = "" if every else "; pass --all to include them"
         click.echo(f"{others} other jobs are dead{hint}", err=True)

@@ -21,7 +21,7 @@ from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.jobs import QueueOptions, protocol
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.cron import registry
-from fencepost.jobs.dead import replay_unexpired
+from fencepost.jobs.dead import replay_dead
 from fencepost.jobs.task import stored_id
 from fencepost.likes.protocol.remote_replay import Action, send
 
@@ -77,7 +77,7 @@ async def _change_dead_job(request: Request, monitor: Monitor, action: str) -> s
     page = requested_page(request)
     queue = QueueBinding(client, name, QueueOptions())
     if action == "retry":
-        changed, expired = await monitor.run(replay_unexpired, queue, [id])
+        changed, expired = await monitor.run(replay_dead, queue, [id])
     else:
         changed = await monitor.run(protocol.discard, client.port, queue.context, [stored_id(id)])
         expired = []

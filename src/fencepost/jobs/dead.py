@@ -84,10 +84,13 @@ async def _read_page(queue: QueueBinding, offset: int, limit: int) -> list[DeadJ
     return [decode_dead(record) for record in records]
 
 
-async def replay_unexpired(queue: QueueBinding, ids: Sequence[Key]) -> tuple[int, list[str]]:
-    """Requeue dead jobs. Return their number, and the ids of the expired ones, which stay dead.
+async def replay_dead(
+    queue: QueueBinding, ids: Sequence[Key], keep_expired: bool = True
+) -> tuple[int, list[str]]:
+    """Requeue dead jobs. Return their number, and the ids of the expired ones.
 
-    A worker would cancel an expired job, and its arguments and traceback would be lost.
+    A worker cancels an expired job, which deletes its arguments and its traceback. With
+    ``keep_expired``, the job stays dead instead, and is not counted.
     """
     io = queue.client.port
     keys = queue.context.keys
@@ -106,7 +109,8 @@ async def replay_unexpired(queue: QueueBinding, ids: Sequence[Key]) -> tuple[int
             for id, score, record in zip(batch, scores, records, strict=True)
             if score and record and _has_expired(record, now_ms, queue.skipped_ms)
         ]
-        replayed += await protocol.replay(io, queue.context, [id for id in batch if id not in late])
+        chosen = [id for id in batch if not (keep_expired and id in late)]
+        replayed += await protocol.replay(io, queue.context, chosen)
         expired += map(unescape, late)
     return replayed, expired
 
@@ -120,11 +124,12 @@ def _has_expired(record: bytes, now_ms: int, skipped_ms: int) -> bool:
     return metadata.expires.isdigit() and int(metadata.expires) < now_ms  # A duration restarts.
 
 
-async def _replay(queue: QueueBinding, ids: Sequence[Key]) -> int:
-    replayed, expired = await replay_unexpired(queue, ids)
+async def _replay(queue: QueueBinding, ids: Sequence[Key], keep_expired: bool) -> int:
+    replayed, expired = await replay_dead(queue, ids, keep_expired)
     if expired:
-        message = "%d dead jobs of queue %r have expired, and were not replayed; the first is %r"
-        log.warning(message, len(expired), queue.name, expired[0])
+        message = "%d dead jobs of queue %r have expired, and %s; the first is %r"
+        effect = "were not replayed" if keep_expired else "will be cancelled instead of running"
+        log.warning(message, len(expired), queue.name, effect, expired[0])
     return replayed
 
 
@@ -146,12 +151,13 @@ class AsyncDeadJobs:
         """
         return await _read_page(self._queue, first, limit if most is None else most)
 
-    async def replay(self, *ids: Key) -> int:
+    async def replay(self, *ids: Key, keep_expired: bool = False) -> int:
         """Requeue dead jobs with their failure counts reset, and return their number.
 
-        A job whose deadline has passed stays dead and is not counted. A warning reports it.
+        A job whose deadline has passed causes a warning, and a worker cancels it. With
+        ``keep_expired``, it stays dead and is not counted.
         """
-        return await _replay(self._queue, ids)
+        return await _replay(self._queue, ids, keep_expired)
 
     async def discard(self, *ids: Key) -> int:
         """Delete dead jobs permanently, and return how many were found."""
@@ -175,12 +181,13 @@ class DeadJobs:
         """
         return run_sync(_read_page(self._queue, first, limit if most is None else most))
 
-    def replay(self, *ids: Key) -> int:
+    def replay(self, *ids: Key, keep_expired: bool = False) -> int:
         """Requeue dead jobs with their failure counts reset, and return their number.
 
-        A job whose deadline has passed stays dead and is not counted. A warning reports it.
+        A job whose deadline has passed causes a warning, and a worker cancels it. With
+        ``keep_expired``, it stays dead and is not counted.
         """
-        return run_sync(_replay(self._queue, ids))
+        return run_sync(_replay(self._queue, ids, keep_expired))
 
     def discard(self, *ids: Key) -> int:
         """Delete dead jobs permanently, and return how many were found."""
