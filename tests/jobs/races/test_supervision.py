@@ -385,7 +385,10 @@ def test_statement_ends_with_its_attempt(
 ):
     vendor = "mariadb" if "mariadb" in driver else "postgres"
     url = make_url(request.getfixturevalue(f"{vendor}_url"))
-    monkeypatch.setenv("SLOW_DATABASE", url.set(drivername=driver).render_as_string(False))
+    job_url = url.set(drivername=driver)
+    if driver.endswith("pg8000"):
+        job_url = job_url.set(query={"unix_sock": f"{url.query['host']}/.s.PGSQL.5432"})
+    monkeypatch.setenv("SLOW_DATABASE", job_url.render_as_string(False))
     if control:
         (tmp_path / "control").touch()
     engine = create_engine(url)
