@@ -24,7 +24,7 @@ marked = $(shell grep -rlsE --include='*.py' 'mark\.$(1)\b' tests)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help serve test test-extended test-all test-previous coverage docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
+.PHONY: help serve test test-extended test-all test-previous rehearse coverage docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
 
 help: ## show this
 	@echo "Everything below does its own set-up; nothing but Python 3.11 or newer is needed."
@@ -51,6 +51,9 @@ test-all: test test-extended ## run make test and then the long tests
 
 test-previous: setup-test ## run the last release's own tests against this source
 	PYTHONPATH=tests $(BIN)/python tools/test_previous.py -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
+
+rehearse: setup-test ## compare the same sites on the last release and on this source
+	PYTHONPATH=tests $(BIN)/python -m rehearsal $(ARGS)
 
 coverage: setup-test ## report the code that make test does not run, in build/coverage/html
 	rm -rf build/coverage

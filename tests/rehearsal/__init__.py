@@ -1,0 +1,1 @@
+"""Runs the same sites on two releases, and compares them. See README.md."""

@@ -1,0 +1,154 @@
+"""One site on one release, with its own servers, web processes and workers."""
+
+import contextlib
+import itertools
+import json
+import sys
+from pathlib import Path
+
+from rehearsal.processes import START_TIMEOUT, Console, Process, WebServer
+from rehearsal.servers import Servers
+from support.until import until_sync
+
+PYTHON = [sys.executable, "-m"]
+FENCEPOST = str(Path(sys.executable).with_name("fencepost"))
+FLASK = "rehearsal.sites.flask_site"
+SITES = {
+    "django": [
+        *PYTHON,
+        "gunicorn",
+        "rehearsal.sites.django_site.wsgi",
+        "--bind=fd://{fd}",
+        "--workers=2",
+        "--preload",
+        "--max-requests=200",
+        "--timeout=120",
+        "--no-control-socket",
+    ],
+    "fastapi": [
+        *PYTHON,
+        "uvicorn",
+        "rehearsal.sites.fastapi_site:app",
+        "--fd={fd}",
+        "--no-access-log",
+    ],
+    "flask": [
+        f"uwsgi_python3{sys.version_info.minor}",
+        f"--module={FLASK}:app",
+        f"--virtualenv={sys.prefix}",
+        "--http-socket=fd://{fd}",
+        "--master",
+        "--processes=2",
+        "--enable-threads",
+        "--die-on-term",
+        "--max-requests=200",
+        "--min-worker-lifetime=0",
+        "--forkbomb-delay=0",
+        "--need-app",
+        "--disable-logging",
+    ],
+}
+
+
+def worker_commands(site, defaults):
+    if site == "django":
+        yield [*PYTHON, "django", "fencepost_worker", "--concurrency=3"]
+    if site == "flask":
+        yield [FENCEPOST, "jobs", "work", f"{FLASK}:queue", f"--relay={FLASK}:relay"]
+        if defaults in (None, "0.5"):  # Later versions have automatic flushers.
+            yield [FENCEPOST, "likes", "flush", f"--app={FLASK}:likes"]
+
+
+class Deployment:
+    """A site that ends with the ExitStack ``stack``.
+
+    Attributes:
+        release: The release under observation.
+        previous: The older release of the comparison, which is the target of a rollback.
+        settings: Additional ``CONFIG`` entries for the processes that start from now on.
+    """
+
+    def __init__(self, site, defaults, release, previous, postgres, folder, stack):
+        self.site = site
+        self.defaults = defaults
+        self.release = release
+        self.previous = previous
+        self.folder = folder
+        self.settings = {}
+        self.processes = []
+        self.markers = itertools.count(-1, -1)
+        folder.mkdir(parents=True)
+        for name in ("effects", "log", "output"):
+            (folder / name).touch()
+        self.servers = Servers(postgres, stack)
+        stack.callback(self.kill)
+
+    def config(self, release):
+        own = {"folder": str(self.folder), "defaults": release.defaults(self.defaults)}
+        return self.servers.config | own | self.settings
+
+    def console(self, release=None, **settings):
+        release = release or self.release
+        return Console(f"{self.site}_site", release, self.config(release) | settings)
+
+    def migrate(self):
+        """Create fencepost's tables with the older release, and upgrade them."""
+        for release in dict.fromkeys((self.previous, self.release)):
+            with self.console(release) as console:
+                console.require("migrate")
+
+    def start(self, release=None):
+        """Start a set of processes, in addition to those that are running."""
+        release = release or self.release
+        config = self.config(release)
+        for command in worker_commands(self.site, config["defaults"]):
+            self.processes.append(Process(command, release, config))
+        web = WebServer(SITES[self.site], release, config)
+        web.wait_until_ready()
+        self.processes.append(web)
+
+    def wait_for_worker(self):
+        """Send a job that no scenario observes, and wait until it runs."""
+        marker = next(self.markers)
+        self.web_servers[0].require("send", "mail", marker)
+        until_sync(
+            lambda: ["mail", marker] in self.records("effects"),
+            "the worker runs a job",
+            timeout=START_TIMEOUT,
+            interval=0.25,
+        )
+
+    def withdraw(self, processes):
+        """Send no more requests to some processes."""
+        self.processes = [process for process in self.processes if process not in processes]
+
+    def stop(self, processes):
+        """Send SIGTERM, and return whether all of the processes then exited."""
+        self.withdraw(processes)
+        for process in processes:
+            process.popen.terminate()
+        exited = [process.wait() for process in processes]
+        return all(exited)
+
+    def kill(self):
+        while self.processes:
+            self.processes.pop().kill()
+
+    @property
+    def web_servers(self):
+        return [process for process in self.processes if isinstance(process, WebServer)]
+
+    def records(self, name):
+        """Return the complete lines of the file ``effects`` or ``log``."""
+        lines = (self.folder / name).read_text().split("\n")[:-1]
+        return json.loads(f"[{','.join(lines)}]")
+
+    @contextlib.contextmanager
+    def service(self, name, state):
+        """Make an external service "slow", "hanging" or "down"."""
+        path = self.folder / f"{name}.state"
+        path.write_text(state)
+        try:
+            yield
+        finally:
+            path.unlink()

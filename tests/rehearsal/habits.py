@@ -1,0 +1,253 @@
+"""What ordinary applications do while their servers are healthy."""
+
+import time
+
+from sqlalchemy import make_url
+
+from campus.proxies import pgbouncer
+from rehearsal.scenario import concurrently, scenario
+
+WAIT_FOR_A_BLOCKED_STATEMENT = """DO $$ BEGIN
+    FOR i IN 1..1000 LOOP
+        EXIT WHEN EXISTS (
+            SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))
+        );
+        PERFORM pg_sleep(0.01);
+    END LOOP;
+    PERFORM pg_sleep(0.1);
+END $$"""
+
+
+def browse(run, users):
+    def visit(user):
+        for post in run.posts[:10]:
+            run.call("title", post, expect=f"Post {post}")
+            run.call("like", post, user, expect=True)
+
+    concurrently(visit, range(1, users + 1))
+    run.call("page", run.posts[:10], 1, expect=[[users, True]] * 10)
+
+
+@scenario()
+def browsing(run):
+    """Visitors make enough requests for a web process to be recycled."""
+    browse(run, users=21)
+    run.settle()
+    run.call("like", run.post, 1, False)
+    run.call("page", run.posts, 1)
+    run.call("order", run.post)
+    run.attempt("like", 999_999, 1)
+
+
+@scenario()
+def editing(run):
+    """A loader uses the request's transaction, which commits or rolls back."""
+    run.call("detail", run.post, 1)
+    run.call("rename", run.post, "Saved")
+    run.call("title", run.post, expect="Saved")
+    run.call("rename", run.post, "Rolled back", False)
+    run.call("title", run.post, expect="Saved")
+
+
+@scenario()
+def ids_as_text(run):
+    run.call("title", str(run.post))
+    run.call("rename", run.post, "Saved")
+    run.call("title", str(run.post))
+    run.attempt("like", str(run.post), "1")
+    run.call("like", run.post, 1)
+    run.call("page", [run.post], 1)
+
+
+@scenario()
+def shared_pool(run):
+    """Each request holds its SQL connection while it misses the cache."""
+    concurrently(
+        lambda post: run.call("detail", post, 1, expect=[f"Post {post}"] * 2 + [0]), run.posts
+    )
+
+
+@scenario()
+def concurrent_misses(run):
+    concurrently(lambda _: run.call("report", run.post), range(8))
+
+
+@scenario()
+def locking(run):
+    concurrently(lambda _: run.call("append_under_lock", run.post), range(8))
+
+
+@scenario("django")
+def sessions_and_rate_limits(run):
+    run.call("sign_in", 7, expect=7)
+    concurrently(lambda _: run.attempt("count_request", run.post), range(20))
+    run.call("count_request", run.post, expect=21)
+    for timeout in (None, 0):
+        run.call("fill_basket", run.post, timeout)
+        run.call("basket", run.post)
+
+
+@scenario("django")
+def likes_through_the_orm(run):
+    """A double click meets the unique key, a like is deleted, and a user leaves."""
+    run.call("page", [run.post], 1)
+    for user in (1, 1, 2, 100):
+        run.call("create_like", run.post, user)
+    run.call("delete_like", run.post, 2)
+    run.call("delete_user", 100)
+    run.call("page", [run.post], 1, expect=[[1, True]])
+
+
+@scenario()
+def other_code_writes_likes(run):
+    """It locks the user and then the post, while a like of both is pending."""
+    with run.servers.transaction("SELECT FROM users WHERE id = 1 FOR UPDATE") as other:
+        other.execute("UPDATE posts SET like_count = like_count + 1 WHERE id = %s", [run.post])
+        other.execute("INSERT INTO likes (post_id, user_id) VALUES (%s, 2)", [run.post])
+        run.call("like", run.post, 1)
+        time.sleep(1)
+    run.settle()
+    run.call("reload_likes", run.post)
+    run.call("page", [run.post], 2, expect=[[2, True]])
+
+
+@scenario()
+def hook_catches_its_errors(run):
+    """Another transaction briefly holds a row that the hook updates."""
+    with run.servers.transaction("SELECT FROM scores FOR UPDATE") as other:
+        run.call("like", run.post, 1)
+        other.execute(WAIT_FOR_A_BLOCKED_STATEMENT)
+
+
+@scenario("django")
+def slow_signal_receiver(run):
+    with run.service("mail", "slow"):
+        run.call("import_like", run.post, 1)
+
+
+@scenario("fastapi")
+def slow_hook(run):
+    with run.service("search", "slow"):
+        run.call("like", run.post, 1)
+        run.settle()
+
+
+@scenario("flask")
+def slow_save_in_a_script(run):
+    with run.service("search", "slow"), run.deployment.console() as script:
+        run.call("draft", run.post, "Hello", to=script)
+        run.call("save_drafts", to=script)
+
+
+@scenario("flask", "fastapi")
+def repeated_webhook(run):
+    """The same job is sent again while it waits for a retry."""
+    with run.service("receipt", "down"):
+        run.call("send", "credit", run.post)
+        run.wait_for_effect("receipt refused", run.post)
+    run.wait_for_worker()
+    run.call("send", "credit", run.post)
+    run.wait_for_effect("receipt", run.post)
+
+
+@scenario("flask", "fastapi")
+def overrunning_task(run):
+    with run.service("export", "hanging"):
+        run.call("send", "export", run.post)
+        run.wait_for_effect("export", run.post)
+        time.sleep(5)
+        run.wait_for_worker()
+
+
+@scenario()
+def script_without_close(run):
+    run.call("title", run.post)
+    with run.deployment.console() as script:
+        run.call("rename", run.post, "Saved", to=script)
+        run.call("order", run.post, to=script)
+        run.call("like", run.post, 1, to=script)
+        if run.deployment.site != "fastapi":
+            run.call("like_in_child", run.post, 2, expect=0, to=script)
+            run.until("the child's like is saved", lambda: [run.post, 2] in run.rows("likes"))
+    run.observed["answers: exit status"] = script.popen.returncode
+    run.call("title", run.post, expect="Saved")
+
+
+@scenario("flask", "fastapi")
+def console_with_older_code(run):
+    """A console that has only read, and lacks the flush hook, stays open during a restart."""
+    with run.deployment.console(older_code=True) as console:
+        run.call("page", run.posts, 1, to=console)
+        run.restart()
+        for post in run.posts[:5]:
+            run.call("like", post, 1)
+            run.settle()
+
+
+@scenario()
+def faulty_tasks(run):
+    """One task fails every time, and another returns something that cannot be stored."""
+    if run.deployment.site == "django":
+        run.restart(task_options={"retries": 2})
+    dead_before = run.request("dead_jobs")["value"]
+    run.call("send", "unstorable", run.post)
+    run.call("send", "buggy", run.post)
+    run.wait_for_effect("unstorable", run.post)
+    run.wait_for_effect("buggy", run.post, times=3)
+    time.sleep(3)
+    run.observed["answers: dead jobs"] = run.request("dead_jobs")["value"] - dead_before
+
+
+@scenario("django", "fastapi")
+def options_turned_off(run):
+    run.restart(task_options={"result_ttl": 0, "time_limit": None, "retries": 1})
+    run.call("order", run.post)
+    run.settle()
+    time.sleep(3)  # A retry would come within this time.
+
+
+@scenario("django")
+def blocking_log_handler(run):
+    run.restart(alerts=run.post, task_options={"retries": 1})
+    with run.service("alert", "hanging"):
+        run.call("send", "buggy", run.post)
+        run.wait_for_effect("buggy", run.post)
+        time.sleep(1)
+        run.call("send", "mail", run.post)
+        run.wait_for_effect("mail", run.post, timeout=15)
+    run.wait_for_effect("buggy", run.post, times=2)
+    time.sleep(2)
+
+
+@scenario("fastapi")
+def tenant_per_transaction(run):
+    run.servers.sql("UPDATE posts SET tenant = 'shop' WHERE id = ANY(%s)", run.posts)
+    run.servers.sql("ALTER TABLE posts ENABLE ROW LEVEL SECURITY")
+    run.restart(tenants=True)
+    browse(run, users=2)
+    run.settle()
+    run.servers.sql("ALTER TABLE posts DISABLE ROW LEVEL SECURITY")
+
+
+@scenario("django", "flask")
+def call_before_the_fork(run):
+    run.restart(call_at_import=True)
+    concurrently(lambda post: run.call("title", post, expect=f"Post {post}"), run.posts * 10)
+
+
+@scenario("django")
+def behind_pgbouncer(run):
+    with pgbouncer(run.servers.database_url) as url:
+        run.restart(database_port=make_url(url).port)
+        browse(run, users=2)
+        run.call("order", run.post)
+        run.settle()
+        run.stop()
+
+
+@scenario("flask")
+def large_outbox_batch(run):
+    """A newsletter fills a relay's batch, which is ten times the default."""
+    run.call("order", run.post, 600)
+    run.wait_for_effect("mail", run.post, timeout=20)
+    run.wait_for_effect("mail", run.post, times=600)

@@ -1,0 +1,3 @@
+"""The intended differences, by the commit of the older release."""
+
+INTENDED = {}

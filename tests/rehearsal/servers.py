@@ -1,0 +1,110 @@
+"""A site's Redis and database, behind proxies that count its traffic and can interrupt it."""
+
+import asyncio
+import contextlib
+from pathlib import Path
+
+import psycopg
+import redis
+from sqlalchemy import make_url
+
+from fencepost.wire.resp import pack
+from support.servers.hosted import HostedServer
+from support.servers.proxy import LoopThread
+from support.servers.valkey import ServerProcess
+
+MAX_CONNECTIONS = 20
+MAX_ARGUMENTS = 3999
+MEMORY = "25mb"
+SCHEMA = Path(__file__).parent / "sites" / "schema.sql"
+READY_FOR_QUERY = b"Z\0\0\0\5"
+
+
+class RedisProxy(HostedServer):
+    """A hosted plan on a TCP port, which limits connections and arguments."""
+
+    def __init__(self, server):
+        super().__init__(server, MAX_CONNECTIONS)
+        self._tcp = True
+        self.commands = 0
+
+    def _rewrite(self, frame):
+        self.commands += 1
+        if int(frame[1 : frame.index(b"\r")]) > MAX_ARGUMENTS:
+            return pack(("EVAL", "return {err='ERR too many arguments'}", 0))
+        return super()._rewrite(frame)
+
+
+class DatabaseProxy(LoopThread):
+    """Counts round trips. Its ``state`` is "up", "hanging", or "down" for new connections."""
+
+    def __init__(self, postgres):
+        super().__init__(tcp=True)
+        self._upstream = postgres.home / ".s.PGSQL.5432"
+        self.state = "up"
+        self.statements = 0
+
+    async def _serve(self, reader, writer):
+        if self.state != "down":
+            replies, upstream = await asyncio.open_unix_connection(self._upstream)
+            await asyncio.gather(self._copy(reader, upstream), self._copy(replies, writer))
+
+    async def _copy(self, reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while data := await reader.read(1 << 16):
+                while self.state == "hanging":  # noqa: ASYNC110 (another thread sets the state)
+                    await asyncio.sleep(0.1)
+                self.statements += data.count(READY_FOR_QUERY)
+                writer.write(data)
+
+
+class Servers:
+    """A private Redis server and a private database, which end with the ExitStack ``stack``."""
+
+    def __init__(self, postgres, stack):
+        options = ("--maxmemory", MEMORY, "--rename-command", "CONFIG", "OWNER-CONFIG")
+        self.redis = stack.enter_context(ServerProcess("valkey", *options, port=0, aof="no"))
+        self.redis_proxy = stack.enter_context(RedisProxy(self.redis))
+        self.database_url = postgres.create_database()
+        self.database = make_url(self.database_url).database
+        self.database_proxy = stack.enter_context(DatabaseProxy(postgres))
+        self._dsn = postgres.dsn(self.database)
+        self._owner = stack.enter_context(psycopg.connect(self._dsn, autocommit=True))
+        self.sql("SET statement_timeout = '60s'")
+        self.sql(SCHEMA.read_text())
+        self.sql(f"ALTER DATABASE {self.database} CONNECTION LIMIT {MAX_CONNECTIONS}")
+
+    @property
+    def config(self):
+        """The addresses that a site uses."""
+        return {
+            "redis": f"redis://127.0.0.1:{self.redis_proxy.port}",
+            "database": self.database,
+            "database_port": self.database_proxy.port,
+        }
+
+    def sql(self, statement, *parameters):
+        """Run a statement as the database's owner, and return its rows."""
+        cursor = self._owner.execute(statement, parameters or None)
+        return [list(row) for row in cursor] if cursor.description else []
+
+    def add_posts(self, posts):
+        self.sql("INSERT INTO posts SELECT id, 'Post ' || id FROM unnest(%s::int[]) id", posts)
+        self.sql("INSERT INTO scores SELECT unnest(%s::int[])", posts)
+
+    @contextlib.contextmanager
+    def transaction(self, statement, *parameters):
+        """Run a statement, and keep its locks until the block ends."""
+        with psycopg.connect(self._dsn, options="-c statement_timeout=60s") as connection:
+            connection.execute(statement, parameters or None)
+            yield connection
+
+    def end_database_sessions(self):
+        self.sql(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND usename = 'web'"
+        )
+
+    def set_memory(self, size):
+        with redis.Redis.from_url(self.redis.url) as connection:
+            connection.execute_command("OWNER-CONFIG", "SET", "maxmemory", size)

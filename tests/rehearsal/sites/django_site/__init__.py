@@ -1,0 +1,1 @@
+"""A Django site with the cache backend, sessions, likes, tasks and the outbox."""

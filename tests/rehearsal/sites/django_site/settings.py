@@ -1,0 +1,55 @@
+"""The settings that the manual recommends."""
+
+from rehearsal.sites.common import CONFIG, TIMEOUT
+
+SECRET_KEY = "rehearsal"
+ALLOWED_HOSTS = ["127.0.0.1"]
+ROOT_URLCONF = f"{__package__}.views"
+INSTALLED_APPS = [__package__, "django_tasks", "fencepost.integrations.django"]
+DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": CONFIG["database"],
+        "USER": "web",
+        "HOST": "127.0.0.1",
+        "PORT": CONFIG["database_port"],
+        "CONN_MAX_AGE": 60,
+        "CONN_HEALTH_CHECKS": True,
+    }
+}
+CACHES = {
+    "default": {
+        "BACKEND": "fencepost.integrations.django.FencepostCache",
+        "TIMEOUT": 1800,
+        "OPTIONS": {"IGNORE_EXCEPTIONS": True, "timeout": TIMEOUT},
+    }
+}
+TASKS = {
+    "default": {
+        "BACKEND": "fencepost.integrations.django.tasks.FencepostBackend",
+        "OPTIONS": CONFIG.get("task_options", {}),
+    }
+}
+FENCEPOST = {
+    "LOCATION": CONFIG["redis"],
+    "OPTIONS": {"timeout": TIMEOUT},
+    "OUTBOX": "default",
+    "LIKES": {
+        "posts": {
+            "MODEL": "django_site.Like",
+            "ITEM": "post",
+            "ON_FLUSH": f"{__package__}.models.on_flush",
+        }
+    },
+}
+if CONFIG["defaults"]:
+    FENCEPOST["DEFAULTS"] = CONFIG["defaults"]
+
+if CONFIG.get("alerts"):
+    LOGGING = {
+        "version": 1,
+        "disable_existing_loggers": False,
+        "handlers": {"alerts": {"class": f"{__package__}.alerts.AlertHandler", "level": "ERROR"}},
+        "loggers": {"fencepost.jobs": {"handlers": ["alerts"]}},
+    }

@@ -1,0 +1,181 @@
+"""The site's actions."""
+
+import json
+import multiprocessing
+import time
+
+from django.contrib.sessions.backends.cache import SessionStore
+from django.core.cache import cache
+from django.core.management import call_command
+from django.db import IntegrityError, connection, connections, transaction
+from django.http import JsonResponse
+from django.urls import path
+from django_tasks import default_task_backend
+
+from fencepost.integrations.django.likes import get_likes
+from rehearsal.sites.common import CONFIG, action, answer, call_service
+from rehearsal.sites.django_site import tasks
+from rehearsal.sites.django_site.models import Like, Order, Post, User
+
+likes = get_likes("posts")
+
+
+def view(request, name):
+    return JsonResponse(answer(name, json.loads(request.body)))
+
+
+urlpatterns = [path("<name>", view)]
+
+
+@action
+def migrate():
+    call_command("migrate", verbosity=0)
+
+
+@action
+def title(post):
+    return cache.get_or_set(f"title:{post}", lambda: Post.objects.get(pk=post).title)
+
+
+@action
+@transaction.atomic
+def detail(post, user):
+    [row] = likes.attach(Post.objects.filter(pk=post), user)
+    return [row.title, title(post), row.like_status.count]
+
+
+@action
+@transaction.atomic
+def rename(post, text, commit=True):
+    row = Post.objects.get(pk=post)
+    row.title = text
+    row.save()
+    cache.delete(f"title:{post}")
+    if not commit:
+        title(post)
+        transaction.set_rollback(True)
+
+
+@action
+def report(post):
+    return cache.get_or_set(f"report:{post}", lambda: call_service("report", post) or post)
+
+
+@action
+def fill_basket(post, timeout=1800):
+    cache.set(f"basket:{post}", ["lamp"], timeout)
+
+
+@action
+def keep_basket(post):
+    cache.touch(f"basket:{post}", 1800)
+
+
+@action
+def basket(post):
+    return cache.get(f"basket:{post}")
+
+
+@action
+def count_request(post):
+    return 1 if cache.add(f"rate:{post}", 1) else cache.incr(f"rate:{post}")
+
+
+@action
+def sign_in(user):
+    session = SessionStore()
+    session["user"] = user
+    session.cycle_key()
+    session.save()
+    return SessionStore(session.session_key).get("user")
+
+
+@action
+def page(posts, user):
+    return [[status.count, status.liked] for status in likes.status_many(posts, user).values()]
+
+
+@action
+def like(post, user, liked=True):
+    return likes.set(post, user, liked=liked).liked
+
+
+@action
+def like_in_child(post, user):
+    connections.close_all()
+    child = multiprocessing.get_context("fork").Process(target=like, args=(post, user))
+    child.start()
+    child.join()
+    return child.exitcode
+
+
+@action
+def reload_likes(post):
+    likes.invalidate(post)
+
+
+@action
+def create_like(post, user):
+    try:
+        Like.objects.create(post_id=post, user_id=user)
+    except IntegrityError:
+        return False
+    return True
+
+
+@action
+def import_like(post, user):
+    """Save a like under an advisory lock and an open cursor, and return what is left of both."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_lock(1)")
+    users = User.objects.filter(pk__lte=3).iterator(chunk_size=1)
+    next(users)
+    create_like(post, user)
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT name FROM pg_settings WHERE source = 'session' ORDER BY 1")
+        settings = cursor.fetchall()
+        cursor.execute("SELECT pg_advisory_unlock(1)")
+        return [len(list(users)), cursor.fetchone(), settings]
+
+
+@action
+def delete_like(post, user):
+    Like.objects.get(post_id=post, user_id=user).delete()
+
+
+@action
+def delete_user(user):
+    User.objects.get(pk=user).delete()
+
+
+@action
+def send(task, post):
+    getattr(tasks, task).enqueue(post)
+
+
+@action
+@transaction.atomic
+def order(post):
+    _, created = Order.objects.get_or_create(pk=post)
+    if created:
+        tasks.mail.enqueue(post)
+
+
+@action
+def dead_jobs():
+    return default_task_backend.queue().count().dead
+
+
+@action
+def append_under_lock(post):
+    with cache.lock(f"post:{post}"):
+        row = Post.objects.get(pk=post)
+        time.sleep(0.02)
+        row.title += "!"
+        row.save()
+
+
+if CONFIG.get("call_at_import"):
+    likes.check()
+    basket(0)
+    connections.close_all()

@@ -1,0 +1,194 @@
+"""A FastAPI site on asyncpg. Its lifespan runs the flushers, the relay and the worker."""
+
+import asyncio
+import time
+
+import sqlalchemy as sa
+from fastapi import FastAPI, Request
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+from fencepost import AsyncClient
+from fencepost.integrations.alembic import create_tables
+from fencepost.integrations.fastapi import lifespan
+from fencepost.integrations.sqlalchemy import invalidate_on_commit
+from fencepost.jobs import Backoff, outbox
+from fencepost.likes import AsyncSqlLikes
+from fencepost.sql.gate import AsyncSqlGate
+from rehearsal.sites import tables
+from rehearsal.sites.common import (
+    CONFIG,
+    TIMEOUT,
+    action,
+    async_answer,
+    async_console,
+    call_service,
+)
+from rehearsal.sites.tables import Post
+
+engine = create_async_engine(tables.database_url("asyncpg"), **tables.POOL)
+if CONFIG.get("tenants"):
+    sa.event.listen(engine.sync_engine, "begin", tables.choose_tenant)
+
+client = AsyncClient.from_url(CONFIG["redis"], defaults=CONFIG["defaults"], timeout=TIMEOUT)
+cache = client.cache("posts", ttl=1800)
+likes = client.likes("posts", store=AsyncSqlLikes(engine, **tables.STORE, on_flush=tables.on_flush))
+queue = client.jobs("default")
+relay = outbox.AsyncRelay(client, engine)
+gate = AsyncSqlGate(engine)
+
+
+async def save_many(batch):
+    async with engine.begin() as connection:
+        await connection.run_sync(tables.save_drafts, await gate.admit(connection, batch))
+
+
+drafts = client.cache("drafts", shards=2, on_down="raise").behind(save_many, gate=gate)
+app = FastAPI(lifespan=lifespan(client, likes, drafts, relay, queue))
+
+
+@app.post("/{name}")
+async def view(name: str, request: Request):
+    return await async_answer(name, await request.json())
+
+
+@queue.job(**CONFIG.get("task_options", {}))
+async def mail(post: int) -> None:
+    await asyncio.to_thread(call_service, "mail", post)
+
+
+@queue.job(key=lambda post: f"credit:{post}", unique=3600, backoff=Backoff(8))
+async def credit(post: int) -> None:
+    async with engine.begin() as connection:
+        await connection.run_sync(tables.credit_once, post)
+    call_service("receipt", post)
+
+
+@queue.job(retries=2, backoff=Backoff(0.2))
+async def buggy(post: int) -> None:
+    call_service("buggy", post)
+    raise KeyError("price")
+
+
+@queue.job()
+async def unstorable(post: int):
+    call_service("unstorable", post)
+    return object()
+
+
+@queue.job(time_limit=1, retries=1, backoff=Backoff(0.2))
+async def export(post: int) -> None:
+    await asyncio.to_thread(call_service, "export", post)
+
+
+@cache.cached("title:{post}")
+async def cached_title(session: AsyncSession, post: int) -> str:
+    return (await session.get_one(Post, int(post))).title
+
+
+@action
+async def migrate():
+    async with engine.begin() as connection:
+        await connection.run_sync(create_tables)
+
+
+@action
+async def title(post):
+    async with AsyncSession(engine) as session:
+        return await cached_title(session, post)
+
+
+@action
+async def detail(post, user):
+    async with AsyncSession(engine) as session:
+        row = await session.get_one(Post, post)
+        status = await likes.status(post, user)
+        return [row.title, await cached_title(session, post), status.count]
+
+
+@action
+async def rename(post, text, commit=True):
+    async with AsyncSession(engine) as session:
+        row = await session.get_one(Post, post)
+        row.title = text
+        invalidate_on_commit(session, cache, cached_title.key(post=post))
+        if commit:
+            await session.commit()
+        else:
+            await cached_title(session, post)
+
+
+@action
+async def report(post):
+    async def load():
+        call_service("report", post)
+        time.sleep(1)  # The loader blocks its event loop.
+        return post
+
+    return await cache.get(f"report:{post}", load)
+
+
+@action
+async def fill_basket(post):
+    await cache.set(f"basket:{post}", ["lamp"])
+
+
+@action
+async def keep_basket(post):
+    await cache.touch(f"basket:{post}", ttl=1800)
+
+
+@action
+async def basket(post):
+    entry = await cache.peek(f"basket:{post}")
+    return entry and entry.value
+
+
+@action
+async def page(posts, user):
+    statuses = await likes.status_many(posts, user)
+    return [[status.count, status.liked] for status in statuses.values()]
+
+
+@action
+async def like(post, user, liked=True):
+    return (await likes.set(post, user, liked=liked)).liked
+
+
+@action
+async def reload_likes(post):
+    await likes.invalidate(post)
+
+
+@action
+async def send(task, post):
+    await globals()[task].send(post)
+
+
+@action
+async def order(post):
+    async with AsyncSession(engine) as session, session.begin():
+        if (await session.execute(tables.ADD_ORDER, {"post": post})).rowcount:
+            await session.run_sync(outbox.add, mail, post)
+
+
+@action
+async def dead_jobs():
+    return (await queue.count()).dead
+
+
+@action
+async def append_under_lock(post):
+    async with client.lock(f"post:{post}", wait=30), AsyncSession(engine) as session:
+        row = await session.get_one(Post, post)
+        await asyncio.sleep(0.02)
+        row.title += "!"
+        await session.commit()
+
+
+@action
+async def draft(post, body):
+    await drafts.set(post, body)
+
+
+if __name__ == "__main__":
+    asyncio.run(async_console())

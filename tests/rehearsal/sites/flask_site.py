@@ -1,0 +1,202 @@
+"""A Flask site with a scoped session. Its jobs run in a worker, and a script saves its drafts."""
+
+import multiprocessing
+import time
+
+import sqlalchemy as sa
+from flask import Flask, request
+from sqlalchemy.orm import scoped_session, sessionmaker
+
+from fencepost.integrations.alembic import create_tables
+from fencepost.integrations.flask import FlaskClient
+from fencepost.integrations.sqlalchemy import invalidate_on_commit
+from fencepost.jobs import Backoff, outbox
+from fencepost.likes import SqlLikes
+from fencepost.sql.gate import SqlGate
+from rehearsal.sites import tables
+from rehearsal.sites.common import CONFIG, TIMEOUT, action, answer, call_service, console
+from rehearsal.sites.tables import Post
+
+app = Flask("site")
+app.config["FENCEPOST_URL"] = CONFIG["redis"]
+app.config["FENCEPOST_OPTIONS"] = {"timeout": TIMEOUT}
+client = FlaskClient(namespace="site", defaults=CONFIG["defaults"])
+client.init_app(app)
+
+engine = sa.create_engine(tables.database_url("psycopg"), **tables.POOL)
+if CONFIG.get("tenants"):
+    sa.event.listen(engine, "begin", tables.choose_tenant)
+session = scoped_session(sessionmaker(engine))
+app.teardown_appcontext(lambda error: session.remove())
+
+cache = client.cache("posts", ttl=1800)
+likes = client.likes("posts", store=SqlLikes(engine, **tables.STORE, on_flush=tables.on_flush))
+queue = client.jobs("default")
+relay = outbox.Relay(client, engine, batch=1000)
+gate = SqlGate(engine)
+
+
+def save_many(batch):
+    with engine.begin() as connection:
+        tables.save_drafts(connection, gate.admit(connection, batch))
+
+
+drafts = client.cache("drafts", shards=2, on_down="raise").behind(save_many, gate=gate)
+
+
+@app.post("/<name>")
+def view(name):
+    return answer(name, request.json)
+
+
+@queue.job(**CONFIG.get("task_options", {}))
+def mail(post: int) -> None:
+    call_service("mail", post)
+
+
+@queue.job(key=lambda post: f"credit:{post}", unique=3600, backoff=Backoff(8))
+def credit(post: int) -> None:
+    with engine.begin() as connection:
+        tables.credit_once(connection, post)
+    call_service("receipt", post)
+
+
+@queue.job(retries=2, backoff=Backoff(0.2))
+def buggy(post: int) -> None:
+    call_service("buggy", post)
+    raise KeyError("price")
+
+
+@queue.job()
+def unstorable(post: int):
+    call_service("unstorable", post)
+    return object()
+
+
+@queue.job(time_limit=1, retries=1, backoff=Backoff(0.2))
+def export(post: int) -> None:
+    call_service("export", post)
+
+
+@cache.cached("title:{post}", session=session)
+def cached_title(post: int) -> str:
+    return session.get_one(Post, int(post)).title
+
+
+@action
+def migrate():
+    with engine.begin() as connection:
+        create_tables(connection)
+
+
+@action
+def title(post):
+    return cached_title(post)
+
+
+@action
+def detail(post, user):
+    row = session.get_one(Post, post)
+    return [row.title, cached_title(post), likes.status(post, user).count]
+
+
+@action
+def rename(post, text, commit=True):
+    session.get_one(Post, post).title = text
+    invalidate_on_commit(session, cache, cached_title.key(post))
+    if commit:
+        session.commit()
+    else:
+        cached_title(post)
+        session.rollback()
+
+
+@action
+def report(post):
+    return cache.get(f"report:{post}", lambda: call_service("report", post) or post)
+
+
+@action
+def fill_basket(post):
+    cache.set(f"basket:{post}", ["lamp"])
+
+
+@action
+def keep_basket(post):
+    cache.touch(f"basket:{post}", ttl=1800)
+
+
+@action
+def basket(post):
+    entry = cache.peek(f"basket:{post}")
+    return entry and entry.value
+
+
+@action
+def page(posts, user):
+    return [[status.count, status.liked] for status in likes.status_many(posts, user).values()]
+
+
+@action
+def like(post, user, liked=True):
+    return likes.set(post, user, liked=liked).liked
+
+
+@action
+def like_in_child(post, user):
+    child = multiprocessing.get_context("fork").Process(target=like, args=(post, user))
+    child.start()
+    child.join()
+    return child.exitcode
+
+
+@action
+def reload_likes(post):
+    likes.invalidate(post)
+
+
+@action
+def send(task, post):
+    globals()[task].send(post)
+
+
+@action
+def order(post, mails=1):
+    if session.execute(tables.ADD_ORDER, {"post": post}).rowcount:
+        for _ in range(mails):
+            outbox.add(session, mail, post)
+    session.commit()
+
+
+@action
+def dead_jobs():
+    return queue.count().dead
+
+
+@action
+def append_under_lock(post):
+    with client.lock(f"post:{post}", wait=30):
+        row = session.get_one(Post, post)
+        time.sleep(0.02)
+        row.title += "!"
+        session.commit()
+
+
+@action
+def draft(post, body):
+    drafts.set(post, body)
+
+
+@action
+def save_drafts():
+    drafts.drain()
+
+
+if CONFIG.get("call_at_import"):
+    likes.check()
+    basket(0)
+    engine.dispose()
+
+if __name__ == "__main__":
+    with app.app_context():
+        console()
