@@ -2,7 +2,6 @@
 
 import argparse
 import json
-import os
 import resource
 import shutil
 import signal
@@ -15,7 +14,8 @@ from rehearsal import cpu, events, habits  # noqa: F401 (the imports register th
 from rehearsal.comparison import report
 from rehearsal.deployment import SITES
 from rehearsal.intended import INTENDED
-from rehearsal.processes import CHECKOUT, Release, kill_all
+from rehearsal.launcher import Launcher
+from rehearsal.processes import CHECKOUT, ENV, Release
 from rehearsal.runner import Runner
 from rehearsal.scenario import SCENARIOS
 from support.releases import PREVIOUS_RELEASE, ROOT
@@ -81,12 +81,6 @@ def intended_since(old):
     return [entry for prefix in INTENDED if old.startswith(prefix) for entry in INTENDED[prefix]]
 
 
-def abort(*_):
-    """Exit without waiting for the scenarios. The reaper of ``support.servers`` ends the servers."""
-    kill_all()
-    os._exit(1)
-
-
 def rehearse(options):
     folder = options.output.resolve()
     for name in ("logs", "sources"):
@@ -102,20 +96,19 @@ def rehearse(options):
             draft.replace(options.file)
 
     save()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, abort)
+    # Ctrl-C exits at once. The launcher and the servers' reaper then end all other processes.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(max_files, 8192), max_files))
+    launcher = Launcher(ENV)
     releases = [
-        Release.install(results[side], folder / "sources" / side) for side in ("old", "new")
+        Release.install(results[side], folder / "sources" / side, launcher)
+        for side in ("old", "new")
     ]
     with PostgresProcess(max_connections="600", fsync="off", autovacuum="off") as postgres:
         postgres.execute("CREATE ROLE web LOGIN")
         runner = Runner(releases, postgres, folder / "logs", results["cases"], save)
-        try:
-            runner.run(intended_since(options.old), options.runs)
-        finally:
-            kill_all()
+        runner.run(intended_since(options.old), options.runs)
 
 
 def main():

@@ -4,21 +4,19 @@ import contextlib
 import itertools
 import json
 import sys
-from pathlib import Path
 
 from rehearsal.processes import START_TIMEOUT, Console, Process, WebServer
 from rehearsal.servers import Servers
 from support.until import until_sync
 
-PYTHON = [sys.executable, "-m"]
-FENCEPOST = str(Path(sys.executable).with_name("fencepost"))
 FLASK = "rehearsal.sites.flask_site"
+#: The command of each site's web server. Descriptor 3 is its listening socket.
 SITES = {
     "django": [
-        *PYTHON,
+        "-m",
         "gunicorn",
         "rehearsal.sites.django_site.wsgi",
-        "--bind=fd://{fd}",
+        "--bind=fd://3",
         "--workers=2",
         "--preload",
         "--max-requests=200",
@@ -26,17 +24,17 @@ SITES = {
         "--no-control-socket",
     ],
     "fastapi": [
-        *PYTHON,
+        "-m",
         "uvicorn",
         "rehearsal.sites.fastapi_site:app",
-        "--fd={fd}",
+        "--fd=3",
         "--no-access-log",
     ],
     "flask": [
         f"uwsgi_python3{sys.version_info.minor}",
         f"--module={FLASK}:app",
         f"--virtualenv={sys.prefix}",
-        "--http-socket=fd://{fd}",
+        "--http-socket=fd://3",
         "--master",
         "--processes=2",
         "--enable-threads",
@@ -52,11 +50,11 @@ SITES = {
 
 def worker_commands(site, defaults):
     if site == "django":
-        yield [*PYTHON, "django", "fencepost_worker", "--concurrency=3"]
+        yield ["-m", "django", "fencepost_worker", "--concurrency=3"]
     if site == "flask":
-        yield [FENCEPOST, "jobs", "work", f"{FLASK}:queue", f"--relay={FLASK}:relay"]
+        yield ["-m", "fencepost", "jobs", "work", f"{FLASK}:queue", f"--relay={FLASK}:relay"]
         if defaults in (None, "0.5"):  # Later versions have automatic flushers.
-            yield [FENCEPOST, "likes", "flush", f"--app={FLASK}:likes"]
+            yield ["-m", "fencepost", "likes", "flush", f"--app={FLASK}:likes"]
 
 
 class Deployment:
@@ -126,7 +124,7 @@ class Deployment:
         """Send SIGTERM, and return whether all of the processes then exited."""
         self.withdraw(processes)
         for process in processes:
-            process.popen.terminate()
+            process.terminate()
         exited = [process.wait() for process in processes]
         return all(exited)
 

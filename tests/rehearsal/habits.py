@@ -31,7 +31,8 @@ def browse(run, users):
 @scenario()
 def browsing(run):
     """Visitors make enough requests for a web process to be recycled."""
-    browse(run, users=21)
+    browse(run, users=4)
+    concurrently(lambda post: run.call("title", post, expect=f"Post {post}"), run.posts * 16)
     run.settle()
     run.call("like", run.post, 1, False)
     run.call("page", run.posts, 1)
@@ -169,7 +170,7 @@ def script_without_close(run):
         if run.deployment.site != "fastapi":
             run.call("like_in_child", run.post, 2, expect=0, to=script)
             run.until("the child's like is saved", lambda: [run.post, 2] in run.rows("likes"))
-    run.observed["answers: exit status"] = script.popen.returncode
+    run.observed["answers: exit status"] = script.exit_status()
     run.call("title", run.post, expect="Saved")
 
 

@@ -180,7 +180,7 @@ class Run:
     def observations(self):
         """Return what the site's owner could have seen since the scenario began."""
         processes = self.deployment.processes
-        if any(process.popen.poll() is not None for process in processes):
+        if any(process.exit_status() is not None for process in processes):
             self.fail("a process has exited")
         observed = dict(self.observed)
         for name, answers in self._answers.items():

@@ -12,11 +12,12 @@ from fencepost.integrations.alembic import create_tables
 from fencepost.integrations.fastapi import lifespan
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from fencepost.jobs import Backoff, outbox
-from fencepost.likes import AsyncSqlLikes
+from fencepost.likes import AsyncSqlLikes, LikeOptions
 from fencepost.sql.gate import AsyncSqlGate
 from rehearsal.sites import tables
 from rehearsal.sites.common import (
     CONFIG,
+    SHARDS,
     TIMEOUT,
     action,
     async_answer,
@@ -31,7 +32,8 @@ if CONFIG.get("tenants"):
 
 client = AsyncClient.from_url(CONFIG["redis"], defaults=CONFIG["defaults"], timeout=TIMEOUT)
 cache = client.cache("posts", ttl=1800)
-likes = client.likes("posts", store=AsyncSqlLikes(engine, **tables.STORE, on_flush=tables.on_flush))
+store = AsyncSqlLikes(engine, **tables.STORE, on_flush=tables.on_flush)
+likes = client.likes("posts", store=store, options=LikeOptions(shards=SHARDS))
 queue = client.jobs("default")
 relay = outbox.AsyncRelay(client, engine)
 gate = AsyncSqlGate(engine)
@@ -42,7 +44,7 @@ async def save_many(batch):
         await connection.run_sync(tables.save_drafts, await gate.admit(connection, batch))
 
 
-drafts = client.cache("drafts", shards=2, on_down="raise").behind(save_many, gate=gate)
+drafts = client.cache("drafts", shards=SHARDS, on_down="raise").behind(save_many, gate=gate)
 app = FastAPI(lifespan=lifespan(client, likes, drafts, relay, queue))
 
 

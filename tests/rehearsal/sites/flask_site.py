@@ -1,5 +1,6 @@
 """A Flask site with a scoped session. Its jobs run in a worker, and a script saves its drafts."""
 
+import gc
 import multiprocessing
 import time
 
@@ -11,10 +12,10 @@ from fencepost.integrations.alembic import create_tables
 from fencepost.integrations.flask import FlaskClient
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from fencepost.jobs import Backoff, outbox
-from fencepost.likes import SqlLikes
+from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.sql.gate import SqlGate
 from rehearsal.sites import tables
-from rehearsal.sites.common import CONFIG, TIMEOUT, action, answer, call_service, console
+from rehearsal.sites.common import CONFIG, SHARDS, TIMEOUT, action, answer, call_service, console
 from rehearsal.sites.tables import Post
 
 app = Flask("site")
@@ -30,7 +31,8 @@ session = scoped_session(sessionmaker(engine))
 app.teardown_appcontext(lambda error: session.remove())
 
 cache = client.cache("posts", ttl=1800)
-likes = client.likes("posts", store=SqlLikes(engine, **tables.STORE, on_flush=tables.on_flush))
+store = SqlLikes(engine, **tables.STORE, on_flush=tables.on_flush)
+likes = client.likes("posts", store=store, options=LikeOptions(shards=SHARDS))
 queue = client.jobs("default")
 relay = outbox.Relay(client, engine, batch=1000)
 gate = SqlGate(engine)
@@ -41,7 +43,7 @@ def save_many(batch):
         tables.save_drafts(connection, gate.admit(connection, batch))
 
 
-drafts = client.cache("drafts", shards=2, on_down="raise").behind(save_many, gate=gate)
+drafts = client.cache("drafts", shards=SHARDS, on_down="raise").behind(save_many, gate=gate)
 
 
 @app.post("/<name>")
@@ -196,6 +198,8 @@ if CONFIG.get("call_at_import"):
     likes.check()
     basket(0)
     engine.dispose()
+
+gc.freeze()  # Forked workers then exit quickly.
 
 if __name__ == "__main__":
     with app.app_context():

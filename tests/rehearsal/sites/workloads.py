@@ -2,9 +2,10 @@
 
 import asyncio
 import itertools
+from collections import defaultdict
 
 import sqlalchemy as sa
-from benches.clients import Stopwatch
+from benches.clients import Stopwatch, for_each
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost import AsyncClient, Client
@@ -26,7 +27,7 @@ cache = client.cache("posts", ttl=1800)
 # With a short delay, the number of flushes in a round would depend on the machine's load.
 likes = client.likes("posts", store=store, options=LikeOptions(flush_delay=10))
 queue = client.jobs("default")
-numbers = itertools.count()
+numbers = defaultdict(itertools.count)
 
 
 def sync_load():
@@ -61,26 +62,25 @@ def migrate():
     return store.create_tables()
 
 
-def steps(name):
-    calls, call, final_steps = WORKLOADS[name]
-    yield from map(call, itertools.islice(numbers, calls))
-    for step in final_steps:
-        yield step()
-
-
 @action
 def sync_round(name):
+    calls, call, final_steps = WORKLOADS[name]
     watch = Stopwatch()
-    list(steps(name))
-    return vars(watch.stop(WORKLOADS[name][0]))
+    for number in itertools.islice(numbers[name], calls):
+        call(number)
+    for step in final_steps:
+        step()
+    return vars(watch.stop(calls))
 
 
 @action
 async def async_round(name):
+    calls, call, final_steps = WORKLOADS[name]
     watch = Stopwatch()
-    for step in steps(name):
-        await step
-    return vars(watch.stop(WORKLOADS[name][0]))
+    await for_each(itertools.islice(numbers[name], calls), call)
+    for step in final_steps:
+        await step()
+    return vars(watch.stop(calls))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """The settings that the manual recommends."""
 
-from rehearsal.sites.common import CONFIG, TIMEOUT
+from rehearsal.sites.common import CONFIG, SHARDS, TIMEOUT
 
 SECRET_KEY = "rehearsal"
 ALLOWED_HOSTS = ["127.0.0.1"]
@@ -39,6 +39,7 @@ FENCEPOST = {
         "posts": {
             "MODEL": "django_site.Like",
             "ITEM": "post",
+            "OPTIONS": {"shards": SHARDS},
             "ON_FLUSH": f"{__package__}.models.on_flush",
         }
     },
