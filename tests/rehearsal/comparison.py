@@ -77,6 +77,10 @@ def is_failure(observation, value):
     return kind(observation) == "failure" and bool(value)
 
 
+def has_failed(observations):
+    return any(is_failure(*item) for item in observations.items())
+
+
 def differs(observation, olds, new):
     """Return whether a value is unlike all of the older release's values."""
     if kind(observation) in TOLERANCES:
@@ -95,7 +99,11 @@ def compare(case, runs, intended=()):
     if broken := [run for run in runs if run not in complete]:
         old, new = (side.get(NOT_RUN) for side in broken[0])
         differences.append(Difference(case, NOT_RUN, old, new, len(broken), len(runs)))
-    for name in sorted({name for run in complete for side in run for name in side}):
+    names = {name for run in complete for side in run for name in side}
+    if all(has_failed(old) for old, _ in complete):
+        # The older release has done only part of the work, so its costs are no baseline.
+        names = {name for name in names if kind(name) not in NOISY}
+    for name in sorted(names):
         olds = [old.get(name) for old, _ in complete]
         by_entry = defaultdict(list)
         for old, new in complete:
@@ -109,7 +117,7 @@ def compare(case, runs, intended=()):
         for index, pairs in by_entry.items():
             entry = None if index is None else intended[index]
             differences.append(Difference(case, name, *pairs[0], len(pairs), len(complete), entry))
-    failed = [any(is_failure(*item) for item in new.items()) for _, new in complete]
+    failed = [has_failed(new) for _, new in complete]
     if sum(failed) > 1 and not any(difference.fails for difference in differences):
         name = "failure: a different one in each run"
         differences.append(Difference(case, name, None, True, sum(failed), len(complete)))

@@ -101,7 +101,11 @@ class Deployment:
         config = self.config(release)
         for command in worker_commands(self.site, config["defaults"]):
             self.processes.append(Process(command, release, config))
-        web = WebServer(SITES[self.site], release, config)
+        command = SITES[self.site]
+        if self.site == "flask" and not config.get("call_at_import"):
+            # Without the hooks, releases before 0.8.1 lose jobs at random in every scenario.
+            command = [*command, "--py-call-uwsgi-fork-hooks"]
+        web = WebServer(command, release, config)
         web.wait_until_ready()
         self.processes.append(web)
 

@@ -206,9 +206,9 @@ def processes_freeze(run):
     run.settle()
     for process in frozen:
         process.signal(signal.SIGCONT)
+    check_recovery(run)
     run.stop(frozen)
     run.servers.redis_proxy.limit = MAX_CONNECTIONS
-    check_recovery(run)
 
 
 @scenario()

@@ -138,6 +138,7 @@ def slow_save_in_a_script(run):
     with run.service("search", "slow"), run.deployment.console() as script:
         run.call("draft", run.post, "Hello", to=script)
         run.call("save_drafts", to=script)
+    run.until("drafts are saved", lambda: run.rows("drafts"), timeout=0)
 
 
 @scenario("flask", "fastapi")
@@ -234,6 +235,8 @@ def tenant_per_transaction(run):
 def call_before_the_fork(run):
     run.restart(call_at_import=True)
     concurrently(lambda post: run.call("title", post, expect=f"Post {post}"), run.posts * 10)
+    concurrently(lambda post: run.call("order", post, expect=None), run.posts[:8])
+    browse(run, users=2)
 
 
 @scenario("django")

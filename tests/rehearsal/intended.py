@@ -1,3 +1,85 @@
 """The intended differences, by the commit of the older release."""
 
-INTENDED = {}
+from rehearsal.comparison import ANY, Intended
+
+
+def because(reason, case, observations):
+    """Return one entry per observation, each with the value that the newer release must show."""
+    return [Intended(case, name, reason, new) for name, new in observations.items()]
+
+
+SINCE_0_8_0 = [
+    *because(
+        "Workers of uWSGI do not share their parent's connections and job ids.",
+        "call_before_the_fork flask/*",
+        {"failure: *": None, "log: *": None, "effects: mail": [1] * 8, "rows: *": ANY},
+    ),
+    *because(
+        "Django saves a like once, and keeps its connection, however slow a receiver is.",
+        "slow_signal_receiver django/*",
+        {
+            "failure: import_like *": None,
+            "effects: mail": [1],
+            "answers: import_like": ["[2, [True], [['TimeZone']]]"],
+        },
+    ),
+    *because(
+        "A script's drain() repeats a slow save with more time, instead of saving nothing.",
+        "slow_save_in_a_script flask/*",
+        {
+            "failure: * drafts are saved": None,
+            "effects: search": [2],
+            "rows: drafts": [[0, "Hello"]],
+        },
+    ),
+    *because(
+        "A flush logs a warning when it repeats slow code with more time.",
+        "slow_hook *",
+        {"log: highest level": "WARNING"},
+    ),
+    *because(
+        "A process that has only read does not save the site's likes without their hook.",
+        "console_with_older_code */newest",
+        {
+            "rows: notifications": [[post, 1] for post in range(5)],
+            "rows: scores": [[post, 1] for post in range(5)],
+        },
+    ),
+    *because(
+        "An identical send does not replace a retrying job, so an order is credited once.",
+        "repeated_webhook */newest",
+        {"rows: credits": [[0]]},
+    ),
+    *because(
+        "A log handler that blocks or uses the ORM works, and does not stop the worker.",
+        "blocking_log_handler django/*",
+        {"failure: * mail happens": None, "rows: posts": ANY},
+    ),
+    *because(
+        "A Django task with result_ttl=0 runs once.",
+        "options_turned_off django/*",
+        {"effects: mail": [1], "log: highest level": None},
+    ),
+    *because(
+        "Reads on asyncpg see the tenant that a begin listener sets.",
+        "tenant_per_transaction fastapi/*",
+        {"failure: *": None, "rows: *": ANY},
+    ),
+    *because(
+        "A hook that catches a lock timeout does not lose its write.",
+        "hook_catches_its_errors *",
+        {"rows: scores": [[0, 1]]},
+    ),
+    *because(
+        "A touch() that fails in an outage keeps its entry.",
+        "* f*/newest",
+        {"answers: basket": ["['lamp']"]},
+    ),
+    *because(
+        "Outbox batches stay within 3,999 arguments.",
+        "large_outbox_batch flask/*",
+        {"failure: * mail happens": None, "effects: mail": [600]},
+    ),
+]
+
+INTENDED = {"c73e3b2": SINCE_0_8_0}

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
+from rehearsal.comparison import has_failed
 from rehearsal.deployment import SITES
 
 POSTS = 20
@@ -69,6 +70,7 @@ class Run:
         self._answers = defaultdict(list)
         self._durations = []
         self._likes = {}
+        self._drafts = {}
         self._turns = itertools.count()
         self._log_start = len(deployment.records("log"))
         self._totals_before = self.totals()
@@ -83,6 +85,8 @@ class Run:
         self._durations.append(time.monotonic() - started)
         if name == "like" and "value" in answer:
             self._likes[int(arguments[0]), int(arguments[1])] = answer["value"]
+        if name == "draft" and "value" in answer:
+            self._drafts[arguments[0]] = arguments[1]
         return answer
 
     def call(self, name, *arguments, expect=ANY, to=None):
@@ -116,7 +120,7 @@ class Run:
 
     @property
     def failed(self):
-        return any(name.startswith("failure:") for name in self.observed)
+        return has_failed(self.observed)
 
     def until(self, description, condition, timeout=WAIT_TIMEOUT):
         """Wait for a condition. After one failure, later waits are short."""
@@ -145,7 +149,7 @@ class Run:
         return sorted(self.servers.sql(query, self.posts))
 
     def settle(self):
-        """Wait until each acknowledged like is in SQL, and each order has had its mail."""
+        """Wait until each acknowledged write is in SQL, and each order has had its mail."""
 
         def likes_are_saved():
             saved = set(map(tuple, self.rows("likes")))
@@ -153,6 +157,9 @@ class Run:
 
         self.until("likes are saved", likes_are_saved)
         self._likes.clear()
+        self.until(
+            "drafts are saved", lambda: self._drafts.items() <= dict(self.rows("drafts")).items()
+        )
         for [post] in self.rows("orders"):
             self.wait_for_effect("mail", post)
 

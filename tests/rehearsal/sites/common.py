@@ -37,7 +37,9 @@ def error_answer(error):
     if isinstance(error, UnknownItem):
         return {"error": "404"}
     logging.getLogger("site").error("The request failed", exc_info=error)
-    return {"error": f"500 {type(error).__name__}"}
+    # Timing decides whether a connection is reset or closed.
+    kind = ConnectionError if type(error) is ConnectionResetError else type(error)
+    return {"error": f"500 {kind.__name__}"}
 
 
 def answer(name, arguments):

@@ -41,7 +41,8 @@ gate = AsyncSqlGate(engine)
 
 async def save_many(batch):
     async with engine.begin() as connection:
-        await connection.run_sync(tables.save_drafts, await gate.admit(connection, batch))
+        entries = await connection.run_sync(gate.admit, batch)
+        await connection.run_sync(tables.save_drafts, entries)
 
 
 drafts = client.cache("drafts", shards=SHARDS, on_down="raise").behind(save_many, gate=gate)
