@@ -2,12 +2,10 @@
 
 import argparse
 import json
-import resource
 import shutil
 import signal
 import subprocess
 import sys
-import threading
 from pathlib import Path
 
 from rehearsal import cpu, events, habits  # noqa: F401 (the imports register the scenarios)
@@ -16,7 +14,7 @@ from rehearsal.deployment import SITES
 from rehearsal.intended import INTENDED
 from rehearsal.launcher import Launcher
 from rehearsal.processes import CHECKOUT, ENV, Release
-from rehearsal.runner import Runner
+from rehearsal.runner import Setup, run_cases
 from rehearsal.scenario import SCENARIOS
 from support.releases import PREVIOUS_RELEASE, ROOT
 from support.servers.postgres import PostgresProcess
@@ -53,6 +51,7 @@ def parse_options():
         help="the most runs of a case that differs",
     )
     add("--output", type=Path, default=ROOT / "build" / "rehearsal", help="the folder for results")
+    add("--jobs", type=int, choices=range(1, 13), default=6, help="pairs of sites at a time (6)")
     add("--saved", action="store_true", help="compare the saved observations, without a new run")
     options = parser.parse_args()
     options.file = options.output / "observations.json"
@@ -87,19 +86,15 @@ def rehearse(options):
         shutil.rmtree(folder / name, ignore_errors=True)
     folder.mkdir(parents=True, exist_ok=True)
     results = {"old": options.old, "new": options.new, "cases": selected_cases(options)}
-    lock = threading.Lock()
 
     def save():
-        with lock:
-            draft = options.file.with_suffix(".tmp")
-            draft.write_text(json.dumps(results))
-            draft.replace(options.file)
+        draft = options.file.with_suffix(".tmp")
+        draft.write_text(json.dumps(results))
+        draft.replace(options.file)
 
     save()
     # Ctrl-C exits at once. The launcher and the servers' reaper then end all other processes.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(max_files, 8192), max_files))
     launcher = Launcher(ENV)
     releases = [
         Release.install(results[side], folder / "sources" / side, launcher)
@@ -107,8 +102,12 @@ def rehearse(options):
     ]
     with PostgresProcess(max_connections="600", fsync="off", autovacuum="off") as postgres:
         postgres.execute("CREATE ROLE web LOGIN")
-        runner = Runner(releases, postgres, folder / "logs", results["cases"], save)
-        runner.run(intended_since(options.old), options.runs)
+        setup = Setup(
+            releases, postgres, folder / "logs", intended_since(options.old), options.runs
+        )
+        for case, run in run_cases(results["cases"], setup, options.jobs):
+            results["cases"][case].append(run)
+            save()
 
 
 def main():

@@ -81,6 +81,16 @@ def has_failed(observations):
     return any(is_failure(*item) for item in observations.items())
 
 
+def both_failed(run):
+    old, new = run
+    return has_failed({name: new.get(name) for name in old if old[name]})
+
+
+def usable_runs(runs):
+    """Leave out runs in which both sides had the same failure, as in an overload, if others exist."""
+    return [run for run in runs if not both_failed(run)] or runs
+
+
 def differs(observation, olds, new):
     """Return whether a value is unlike all of the older release's values."""
     if kind(observation) in TOLERANCES:
@@ -94,6 +104,7 @@ def compare(case, runs, intended=()):
     """Return the differences of one case."""
     if not runs:
         return [Difference(case, NOT_RUN, None, None, 0, 0)]
+    runs = usable_runs(runs)
     differences = []
     complete = [run for run in runs if all(side and NOT_RUN not in side for side in run)]
     if broken := [run for run in runs if run not in complete]:
@@ -124,7 +135,11 @@ def compare(case, runs, intended=()):
     return differences
 
 
-def needs_another_run(case, runs, intended):
+def needs_another_run(case, runs, intended, max_runs=3):
+    if len(usable_runs(runs)) >= max_runs or len(runs) >= 2 * max_runs:
+        return False
+    if all(map(both_failed, runs)):
+        return True
     differences = compare(case, runs, intended)
     is_confirmed = any(item.fails and not item.undecided for item in differences)
     return not is_confirmed and any(item.undecided for item in differences)

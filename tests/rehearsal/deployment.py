@@ -6,7 +6,6 @@ import json
 import sys
 
 from rehearsal.processes import START_TIMEOUT, Console, Process, WebServer
-from rehearsal.servers import Servers
 from support.until import until_sync
 
 FLASK = "rehearsal.sites.flask_site"
@@ -58,7 +57,7 @@ def worker_commands(site, defaults):
 
 
 class Deployment:
-    """A site that ends with the ExitStack ``stack``.
+    """The processes of a site, which write their logs and side effects to ``folder``.
 
     Attributes:
         release: The release under observation.
@@ -66,23 +65,27 @@ class Deployment:
         settings: Additional ``CONFIG`` entries for the processes that start from now on.
     """
 
-    def __init__(self, site, defaults, release, previous, postgres, folder, stack):
+    def __init__(self, site, defaults, release, previous, servers, folder, timeout):
         self.site = site
         self.defaults = defaults
         self.release = release
         self.previous = previous
+        self.servers = servers
         self.folder = folder
+        self.timeout = timeout
         self.settings = {}
         self.processes = []
         self.markers = itertools.count(-1, -1)
         folder.mkdir(parents=True)
         for name in ("effects", "log", "output"):
             (folder / name).touch()
-        self.servers = Servers(postgres, stack)
-        stack.callback(self.kill)
 
     def config(self, release):
-        own = {"folder": str(self.folder), "defaults": release.defaults(self.defaults)}
+        own = {
+            "timeout": self.timeout,
+            "folder": str(self.folder),
+            "defaults": release.defaults(self.defaults),
+        }
         return self.servers.config | own | self.settings
 
     def console(self, release=None, **settings):

@@ -2,10 +2,15 @@
 
 import contextlib
 import itertools
+import multiprocessing.connection
+import os
 import sys
+import threading
 import time
 import traceback
 from collections import defaultdict
+from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +18,22 @@ from rehearsal import cpu
 from rehearsal.comparison import NOT_RUN, needs_another_run
 from rehearsal.deployment import Deployment
 from rehearsal.scenario import SCENARIOS, Run, concurrently
+from rehearsal.servers import Servers
+from support.servers.postgres import PostgresProcess
+
+#: A long timeout survives a busy machine, but an outage makes calls wait for all of it.
+CLIENT_TIMEOUTS = {"events": 5, "habits": 15, "cpu": 30}
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What all scenarios share. ``releases`` holds the older release, and then the newer one."""
+
+    releases: list
+    postgres: PostgresProcess
+    logs: Path
+    intended: list
+    max_runs: int
 
 
 def guarded(function):
@@ -60,67 +81,100 @@ def play(deployments, scenario):
     return observations, not any(run.failed for run in runs)
 
 
-class Runner:
-    """Appends runs to the lists in ``cases``, and calls ``save`` after each."""
+class Series(multiprocessing.get_context("fork").Process):
+    """A process that runs one group of scenarios on one site, and sends each run to ``results``.
 
-    def __init__(self, releases, postgres, folder, cases, save):
-        self._releases = releases
-        self._postgres = postgres
-        self._folder = folder
-        self._cases = cases
-        self._save = save
+    In a single process, the proxies of all sites would wait for each other's turn with the GIL.
+    """
+
+    def __init__(self, variant, group, names, setup):
+        super().__init__(daemon=True)
+        self._variant = variant
+        self._group = group
+        self._runs = {name: [] for name in names}
+        self._setup = setup
         self._numbers = itertools.count(1)
 
-    def run(self, intended, max_runs):
-        """Run the sites together, and then the CPU workloads alone."""
-        groups = defaultdict(list)
-        for case in self._cases:
-            name, variant = case.split()
-            groups[variant, SCENARIOS[name].group if name in SCENARIOS else "cpu"].append(name)
+    def start(self):
+        self.results, self._sender = multiprocessing.Pipe(duplex=False)
+        with self._sender:
+            super().start()
 
-        def is_due(case):
-            runs = self._cases[case]
-            return len(runs) < max_runs and needs_another_run(case, runs, intended)
+    def run(self):
+        os.setsid()  # Linux schedules by session, and the proxies must keep up with their sites.
+        threading.Thread(target=exit_with_parent, daemon=True).start()
+        run_once = self._measure if self._group == "cpu" else self._play
+        while names := list(filter(self._is_due, self._runs)):
+            run_once(names)
 
-        @guarded
-        def run_group(key):
-            variant, group = key
-            run_once = self._measure if group == "cpu" else self._play
-            while names := [name for name in groups[key] if is_due(f"{name} {variant}")]:
-                run_once(variant, names)
-
-        concurrently(run_group, [key for key in groups if key[1] != "cpu"], len(groups))
-        concurrently(run_group, [key for key in groups if key[1] == "cpu"], 1)
+    def _is_due(self, name):
+        case = f"{name} {self._variant}"
+        return needs_another_run(case, self._runs[name], self._setup.intended, self._setup.max_runs)
 
     @contextlib.contextmanager
-    def _deployments(self, variant):
-        site, defaults = variant.split("/")
-        folder = self._folder / f"{next(self._numbers)}-{site}-{defaults}"
-        previous = self._releases[0]
+    def _deployments(self):
+        site, defaults = self._variant.split("/")
+        folder = self._setup.logs / f"{site}-{defaults}-{self._group}-{next(self._numbers)}"
+        releases = self._setup.releases
+        timeout = CLIENT_TIMEOUTS[self._group]
         with contextlib.ExitStack() as stack:
-            yield [
-                Deployment(site, defaults, release, previous, self._postgres, folder / side, stack)
-                for side, release in zip(("old", "new"), self._releases, strict=True)
-            ]
+            deployments = []
+            for side, release in zip(("old", "new"), releases, strict=True):
+                servers = Servers(self._setup.postgres, stack)
+                deployment = Deployment(
+                    site, defaults, release, releases[0], servers, folder / side, timeout
+                )
+                stack.callback(deployment.kill)
+                deployments.append(deployment)
+            yield deployments
 
-    def _play(self, variant, names):
+    def _play(self, names):
         while names:
-            with self._deployments(variant) as deployments:
+            with self._deployments() as deployments:
                 is_usable = True
                 while names and is_usable:
                     name = names.pop(0)
                     observations, is_usable = play(deployments, SCENARIOS[name])
-                    self._record(f"{name} {variant}", observations, deployments)
+                    self._record(name, observations, deployments)
 
-    def _measure(self, variant, names):
-        with self._deployments(variant) as deployments:
+    def _measure(self, names):
+        with self._deployments() as deployments:
             for name, observations in cpu.measure(deployments, names):
-                self._record(f"{name} {variant}", observations, deployments)
+                self._record(name, observations, deployments)
 
-    def _record(self, case, observations, deployments):
-        self._cases[case].append(observations)
-        self._save()
+    def _record(self, name, observations, deployments):
+        self._runs[name].append(observations)
+        self._sender.send((f"{name} {self._variant}", observations))
         logs = deployments[0].folder.parent.name
-        sys.stderr.write(
-            f"{time.strftime('%X')} {case}, run {len(self._cases[case])}, logs/{logs}\n"
-        )
+        sys.stderr.write(f"{time.strftime('%X')} {logs}: {name}, run {len(self._runs[name])}\n")
+
+
+def exit_with_parent():
+    multiprocessing.parent_process().join()
+    os._exit(1)
+
+
+def run_cases(cases, setup, jobs):
+    """Yield each run with its case. A case whose process crashes yields no further runs."""
+    groups = defaultdict(list)
+    for case in cases:
+        name, variant = case.split()
+        groups[variant, SCENARIOS[name].group if name in SCENARIOS else "cpu"].append(name)
+    sites = [Series(*key, names, setup) for key, names in groups.items() if key[1] != "cpu"]
+    workloads = [Series(*key, names, setup) for key, names in groups.items() if key[1] == "cpu"]
+    yield from run_together(sites, jobs)
+    yield from run_together(workloads, 2)
+
+
+def run_together(waiting, jobs):
+    running = []
+    while waiting or running:
+        while waiting and len(running) < jobs:
+            series = waiting.pop(0)
+            series.start()
+            running.append(series.results)
+        for results in multiprocessing.connection.wait(running):
+            try:
+                yield results.recv()
+            except EOFError:
+                running.remove(results)

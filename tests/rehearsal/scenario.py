@@ -124,7 +124,7 @@ class Run:
 
     def until(self, description, condition, timeout=WAIT_TIMEOUT):
         """Wait for a condition. After one failure, later waits are short."""
-        deadline = time.monotonic() + (5 if self.failed else timeout)
+        deadline = time.monotonic() + (min(5, timeout) if self.failed else timeout)
         while not condition():
             if time.monotonic() > deadline:
                 self.fail(f"timed out until {description}")

@@ -66,6 +66,13 @@ def test_scenario_that_did_not_work_cannot_pass(runs):
     assert not passes(runs, EVERYTHING)
 
 
+def test_overload_of_both_sides_is_run_again():
+    overloaded = runs_of(FAILURE, (True, True))
+    assert needs_another_run(CASE, overloaded * 2, ())
+    assert not needs_another_run(CASE, overloaded * 3, ())
+    assert passes([*overloaded * 2, [ONE_MAIL, ONE_MAIL]])
+
+
 def test_rehearsal_without_cases_fails():
     assert not report({}, (), ("old", "new"))[1]
 

@@ -14,7 +14,7 @@ from fencepost import OutcomeUnknown, Overloaded, Unavailable, UnknownItem
 
 CONFIG = json.loads(os.environ["REHEARSAL"])
 FOLDER = Path(CONFIG["folder"])
-TIMEOUT = 3
+TIMEOUT = CONFIG["timeout"]
 SHARDS = 2  # The default number would multiply the CPU time of flushes and polls.
 ACTIONS = {}
 

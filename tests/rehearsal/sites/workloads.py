@@ -11,17 +11,17 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from fencepost import AsyncClient, Client
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from rehearsal.sites import tables
-from rehearsal.sites.common import CONFIG, action, async_console, console
+from rehearsal.sites.common import CONFIG, TIMEOUT, action, async_console, console
 
 IS_ASYNC = CONFIG["api"] == "async"
 VALUE = {"id": 7, "title": "A lamp", "tags": ["home", "light"]}
 PAGE = list(range(20))
 
 if IS_ASYNC:
-    client = AsyncClient.from_url(CONFIG["redis"], defaults=CONFIG["defaults"], timeout=30)
+    client = AsyncClient.from_url(CONFIG["redis"], defaults=CONFIG["defaults"], timeout=TIMEOUT)
     store = AsyncSqlLikes(create_async_engine(tables.database_url("asyncpg")), **tables.STORE)
 else:
-    client = Client.from_url(CONFIG["redis"], defaults=CONFIG["defaults"], timeout=30)
+    client = Client.from_url(CONFIG["redis"], defaults=CONFIG["defaults"], timeout=TIMEOUT)
     store = SqlLikes(sa.create_engine(tables.database_url("psycopg")), **tables.STORE)
 cache = client.cache("posts", ttl=1800)
 # With a short delay, the number of flushes in a round would depend on the machine's load.
