@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import os
 
 from benches import rounds
 from benches.clients import Round
@@ -10,16 +11,18 @@ from rehearsal.processes import Console
 
 APIS = ("sync", "async")
 WORKLOADS = ("hit", "miss", "set", "like", "page_of_likes", "job")
-SETTINGS = rounds.Settings(rounds=30, seconds=0)  # A round has a fixed number of calls.
+ROUNDS = 30
 
 
-def measure(deployments, names):
+def measure(deployments, names, is_repeat):
     """Yield each workload's name and observations, in percent of the older release's CPU time."""
+    # A repeat decides the verdict, so it is more precise. A round has a fixed number of calls.
+    settings = rounds.Settings(rounds=3 * ROUNDS if is_repeat else ROUNDS, seconds=0)
     with contextlib.ExitStack() as stack:
         sides = [(deployment, start(deployment, stack)) for deployment in deployments]
         for name in names:
             old, new = (functools.partial(run_round, *side, name) for side in sides)
-            row = rounds.compare(name, {"old": old, "fencepost": new}, SETTINGS)
+            row = rounds.compare(name, {"old": old, "fencepost": new}, settings)
             ratios = row["ratios"]["old"]
             observed = {
                 "cpu: client, %": round(100 / ratios["client_us"][1]),
@@ -33,6 +36,11 @@ def start(deployment, stack):
     settings = {"api": deployment.site, "redis": deployment.servers.redis.url}
     config = deployment.config(deployment.release) | settings
     console = stack.enter_context(Console("workloads", deployment.release, config))
+    # A reply from another core costs more, so the scheduler's choice would favour one side.
+    cores = sorted(os.sched_getaffinity(0))
+    core = cores[0] if deployment.defaults == "none" else cores[-1]
+    for pid in (console.pid, deployment.servers.redis.pid):
+        os.sched_setaffinity(pid, {core})
     console.require("migrate")
     return console
 

@@ -138,8 +138,9 @@ class Series(multiprocessing.get_context("fork").Process):
                     self._record(name, observations, deployments)
 
     def _measure(self, names):
+        is_repeat = any(self._runs.values())
         with self._deployments() as deployments:
-            for name, observations in cpu.measure(deployments, names):
+            for name, observations in cpu.measure(deployments, names, is_repeat):
                 self._record(name, observations, deployments)
 
     def _record(self, name, observations, deployments):

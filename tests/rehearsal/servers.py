@@ -66,6 +66,7 @@ class Servers:
         self.redis = stack.enter_context(ServerProcess("valkey", *options, port=0, aof="no"))
         self.redis_proxy = stack.enter_context(RedisProxy(self.redis))
         self.database_url = postgres.create_database()
+        stack.callback(postgres.drop_database, self.database_url)
         self.database = make_url(self.database_url).database
         self.database_proxy = stack.enter_context(DatabaseProxy(postgres))
         self._dsn = postgres.dsn(self.database)

@@ -83,6 +83,14 @@ def test_failure_of_only_the_older_release_must_be_listed():
     assert passes(runs, EVERYTHING)
 
 
+def test_costs_are_not_compared_with_a_release_that_failed():
+    fixed = Intended(CASE, FAILURE, "Likes work.")
+    old = {"open: threads": 5}
+    new = {"open: threads": 20}
+    assert passes([[old | {FAILURE: True}, new]], fixed)
+    assert not passes([[old, new]], fixed)
+
+
 def test_entry_covers_only_its_cases_and_its_value():
     entry = Intended("browsing *", MAIL, "A mail is sent once.", new=[1])
     assert passes(runs_of(MAIL, ([2], [1])), entry)
