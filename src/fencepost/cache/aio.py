@@ -65,7 +65,7 @@ class AsyncCache(BulkReads[T], Writes[T]):
             limiter=limiter,
             make_flights=AsyncFlights,
             make_waiter=lambda channel, token: AsyncWaiter(client.subscriber, channel, token),
-            renewal_port=lambda: renewal_port(client.health, options.lease),
+            renewal_port=partial(renewal_port, client.health, options.lease),
         )
         self._runner = AsyncLoadRunner(name, options, limiter)
 

@@ -31,6 +31,7 @@ from fencepost.cache.protocol.context import (
     CacheContext,
     CacheRecorder,
     Limiter,
+    PipelinedCheck,
 )
 from fencepost.cache.protocol.lease import release_leases
 from fencepost.cache.sessions import track_sessions
@@ -66,7 +67,7 @@ class CacheBase(ABC, Generic[T]):
         limiter: Limiter,
         make_flights: Callable[[Release], AsyncFlights | SyncFlights],
         make_waiter: Callable[[str, str], Waiter],
-        renewal_port: Callable[[], Port] | None = None,
+        renewal_port: Callable[[], Callable[[], Port]] | None = None,
     ) -> None:
         track_sessions()
         self.name = name
@@ -158,27 +159,40 @@ class CacheBase(ABC, Generic[T]):
 
         Caches without shards check too, since omitting the option is the most likely mistake.
         """
-        if not self._shard_check_due():
-            return
-        io, now = io or self._io, self._io.now()
-        shards, name = self.options.shards, keys.cache_shards(self._context.prefix)
-        if shards:
-            await io.run(commands.read("SET", name, shards, "NX"))  # Safe to resend.
+        if self._shard_check_due():
+            check = self._shard_check(optional=False)
+            check.verify(await (io or self._io).all(check.calls, True))
+
+    def _shard_check(self, *, optional: bool) -> PipelinedCheck:
+        """Prepare the check of the shard count. An ``optional`` one ignores a server failure."""
+        now = self._io.now()
+        prefix = self._context.prefix
+        shards = self.options.shards
+        name = keys.cache_shards(prefix)
+        calls = [commands.read("SET", name, shards, "NX")] if shards else []  # Safe to resend.
         # The call has its own name, so that traces do not record it as a cache read.
-        stored = int(
-            await io.run(Call("shards", ("GET", name), commands.unchanged, (name,), resend=True))
-            or 0
-        )
-        if stored != shards:
-            raise ConfigMismatch(
-                f"cache {self.name!r} was set up with shards={stored}, but this process uses "
-                f"shards={shards}; pass shards={stored}"
-            )
+        calls.append(Call("shards", ("GET", name), commands.unchanged, (name,), resend=True))
+        position = len(calls) - 1
         if self.options.remember > DEFAULT_REMEMBER:  # The command line must keep changes as long.
-            name = keys.cache_remember(self._context.prefix)
-            with contextlib.suppress(ServerError):  # A full server must still accept invalidations.
-                await io.run(commands.read("SET", name, self.options.remember))
-        self._shards_checked_at = now
+            calls.append(commands.read("SET", keys.cache_remember(prefix), self.options.remember))
+        for call in calls:
+            call.fallback = optional
+
+        def verify(replies: list[Any]) -> None:
+            # The last SET may fail, because a full server must still accept invalidations.
+            for reply in replies[: position + 1]:
+                if optional and isinstance(reply, SERVER_FAILURES):
+                    return
+                if isinstance(reply, Exception):
+                    raise reply
+            if (stored := int(replies[position] or 0)) != shards:
+                raise ConfigMismatch(
+                    f"cache {self.name!r} was set up with shards={stored}, but this process uses "
+                    f"shards={shards}; pass shards={stored}"
+                )
+            self._shards_checked_at = now
+
+        return PipelinedCheck(calls, verify)
 
     async def _check_shards_if_reachable(self, io: Port) -> None:
         """Check the shard count, unless its server fails. It may be on another cluster node."""

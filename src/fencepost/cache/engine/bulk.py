@@ -8,12 +8,13 @@ from collections.abc import Awaitable, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
+from fencepost._core import commands
 from fencepost._core.validate import Key
 from fencepost.cache.arguments import ReadOptions, cache_key
 from fencepost.cache.engine.base import SERVER_FAILURES
 from fencepost.cache.engine.reads import Reads, is_wrong_type, refreshes_in_background
 from fencepost.cache.entry import Missing
-from fencepost.cache.protocol.context import Loader
+from fencepost.cache.protocol.context import Loader, raise_errors
 from fencepost.cache.protocol.lookup import FRESH, NOT_FOUND, Lookup, evaluate, lookup, still_usable
 from fencepost.errors import Refused
 
@@ -86,10 +87,12 @@ class BulkReads(Reads[T]):
         headers = [local.header(key) for key in keys]
         reservations = {key: local.reserve(key, read) for key in keys} if local.near else {}
         found, unparsed = {}, {}
+        calls = [header.call for header in headers]
+        calls += [ctx.for_read(commands.get_text(ctx.tag_key(tag))) for tag in read.tags]
         try:
-            replies = await io.all([header.call for header in headers], True) if keys else []
+            replies = await io.all(calls, True) if keys else []
             now_ms = io.server_ms()
-            for key, header, reply in zip(keys, headers, replies, strict=True):
+            for key, header, reply in zip(keys, headers, replies, strict=False):
                 if isinstance(reply, Exception):
                     if is_wrong_type(reply):
                         found[key] = await lookup(io, ctx, key, read)  # Deletes the foreign key.
@@ -103,7 +106,10 @@ class BulkReads(Reads[T]):
                     unparsed[key] = reply
                 else:
                     values[key] = value
-            found |= await evaluate(io, ctx, unparsed, read, sent)
+            if unparsed:
+                versions = dict(zip(read.tags, raise_errors(replies[len(keys) :]), strict=True))
+                with self._with_fallback():
+                    found |= await evaluate(io, ctx, unparsed, read, sent, versions)
         except SERVER_FAILURES as error:
             failure = error
         for key, entry in found.items():

@@ -284,7 +284,7 @@ class Reads(CacheBase[T]):
             if failure is None:
                 try:
                     if self._shard_check_due():
-                        await self._check_shards_for_read()
+                        state.check = self._shard_check(optional=self.options.on_down == "load")
                     results = await refresh_keys(io, ctx, found, load, read, state)
                 except SERVER_FAILURES as error:
                     if state.raised_by_loader(error) or isinstance(error, TooManyLoads):

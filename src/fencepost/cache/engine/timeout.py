@@ -106,9 +106,12 @@ class AsyncLoadRunner(PerProcess):
             threads.shutdown(wait=False, cancel_futures=True)
 
 
-def renewal_port(health: Health, lease: float) -> Port:
-    """Return a port that renews leases in a thread, because a loader may block the running loop."""
-    loop = asyncio.get_running_loop()
+def renewal_port(health: Health, lease: float) -> Callable[[], Port]:
+    """Return a factory of ports that renew in a thread, since a loader may block the running loop."""
+    return partial(_thread_port, health, lease, asyncio.get_running_loop())
+
+
+def _thread_port(health: Health, lease: float, loop: asyncio.AbstractEventLoop) -> Port:
     # The loop can block just after it has lent its connection, so leave time for another attempt.
     timeout = max(lease / 4, _MIN_RENEWAL_TIMEOUT)
 

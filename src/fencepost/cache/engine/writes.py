@@ -75,24 +75,34 @@ class Writes(CacheBase[T]):
         self, names: Collection[str], operation: Callable[..., Awaitable[R]], *args: Any
     ) -> R:
         """Run a write protocol, and drop the local state of its keys before and after."""
-        with self._dropping(names):
-            if self.options.retry_invalidations:
-                await self._check_shards_if_reachable(self._io)
-            elif self._shard_check_due():
-                await self._check_shards()
+        self._before_change(names)
+        try:
+            if self._shard_check_due():
+                if self.options.retry_invalidations:
+                    await self._check_shards_if_reachable(self._io)
+                else:
+                    await self._check_shards()
             return await operation(self._io, self._context, *args)
+        finally:
+            self._after_change(names)
 
-    @contextlib.contextmanager
-    def _dropping(self, names: Collection[str]) -> Iterator[None]:
+    def _before_change(self, names: Collection[str]) -> None:
         for name in names:
             self._function_keys.check_key(name)
             self._sample(name, write=True)
             self._drop_local(name)
+
+    def _after_change(self, names: Collection[str]) -> None:
+        for name in names:  # A concurrent read may have seen the old value.
+            self._drop_local(name)
+
+    @contextlib.contextmanager
+    def _dropping(self, names: Collection[str]) -> Iterator[None]:
+        self._before_change(names)
         try:
             yield
         finally:
-            for name in names:  # A concurrent read may have seen the old value.
-                self._drop_local(name)
+            self._after_change(names)
 
     def _forbid_write_behind(self) -> None:
         if self.options.shards:
@@ -143,23 +153,26 @@ class Writes(CacheBase[T]):
         self, values: Mapping[str, Any], operation: Callable[..., Awaitable[R]], *args: Any
     ) -> R | None:
         """Run a write protocol, or return None if it fails and ``writes_on_down`` allows that."""
-        rule = self._outage_rule
-
-        def owe_unchecked(error: FencepostError) -> None:
-            for name in values:
-                rule.owe(name, None, error)  # The revisions may not have been validated yet.
-
         try:
-            with rule.waiting(), self._health.if_interrupted(owe_unchecked):
-                return await self._change(values, operation, *args)
+            if self.options.retry_invalidations and self.options.writes_on_down == "invalidate":
+                with deferrable():
+                    return await self._change(values, operation, *args)
+            return await self._change(values, operation, *args)
         except FencepostError as error:
             if not is_temporary(error):
                 raise
+            rule = self._outage_rule
             for name, value in values.items():
                 rule.owe(name, revision_of(value), error)
             if not rule.proceeds:
                 raise
             return None
+        except BaseException:
+            if not self.options.retry_invalidations:
+                raise
+            # The revisions are left out, because they may not have been validated yet.
+            with self._health.if_interrupted(partial(self._owe, dict.fromkeys(values))):
+                raise
 
     async def _replace(self, key: Key, refresh: Awaitable[Entry[T]]) -> Entry[T]:
         """Await a forced refresh, and invalidate the old entry if the server has kept it."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import astuple
@@ -174,7 +174,8 @@ class CacheContext:
         limiter: Limits concurrent loads. None applies no limit.
         make_waiter: Creates a pub/sub waiter from a channel and an id. With None, waiters poll.
         call_later: Schedules the start of lease renewal. With None, leases are not renewed.
-        renewal_port: Returns the port on which a load renews its leases, if that is not its own.
+        renewal_port: Called as a load starts, if it cannot renew its leases on its own port. The
+            result creates another port, and is called only when a renewal is due.
         implicit_tags: Tags whose versions are read before every load. It gains ``TAG_EPOCH`` when a
             loader first returns a tag that its caller did not pass.
         own_tokens: Recent lease tokens of this process, for ``coalesce="process"``.
@@ -195,7 +196,7 @@ class CacheContext:
     implicit_tags: set[str] = field(default_factory=set, compare=False)
     own_tokens: OrderedDict[str, None] = field(default_factory=OrderedDict, compare=False)
     function_codec: Callable[[str], Codec[Any] | None] | None = field(default=None, compare=False)
-    renewal_port: Callable[[], Port] | None = field(default=None, compare=False)
+    renewal_port: Callable[[], Callable[[], Port]] | None = field(default=None, compare=False)
     borrowers: dict[Any, SourceView] = field(default_factory=dict, compare=False)
 
     @property
@@ -213,6 +214,11 @@ class CacheContext:
     def waits_for(self, owner: str) -> bool:
         """Return whether callers wait for the load that has the lease token ``owner``."""
         return self.options.coalesce == "fleet" or owner in self.own_tokens
+
+    def for_read(self, call: Call[T]) -> Call[T]:
+        """Keep a call from waiting for a server that is down, if its read can load instead."""
+        call.fallback = self.options.on_down == "load"
+        return call
 
     def entry(self, key: str) -> str:
         """Return the Redis key that stores the entry."""
@@ -234,6 +240,27 @@ class CacheContext:
 def new_token(io: Port) -> str:
     """Return a token of the stored width. A simulated port produces shorter ones."""
     return io.token().ljust(TOKEN_CHARS, "_")
+
+
+class PipelinedCheck(NamedTuple):
+    """Calls that can share a round trip. ``verify`` takes their replies or errors, and may raise."""
+
+    calls: list[Call[Any]]
+    verify: Callable[[list[Any]], None]
+
+    async def run_with(self, io: Port, calls: Sequence[Call[T]]) -> list[T]:
+        """Run the check in one pipeline with ``calls``, and return their replies."""
+        replies = await io.all([*calls, *self.calls], True)
+        self.verify(replies[len(calls) :])
+        return raise_errors(replies[: len(calls)])
+
+
+def raise_errors(replies: list[T]) -> list[T]:
+    """Return the replies of a pipeline, or raise the first error among them."""
+    for reply in replies:
+        if isinstance(reply, Exception):
+            raise reply
+    return replies
 
 
 async def run_all(io: Port, calls: Sequence[Call[T]]) -> list[T]:

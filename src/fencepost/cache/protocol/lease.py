@@ -20,6 +20,7 @@ from fencepost.cache.protocol.context import (
     CallLater,
     Limiter,
     Loader,
+    PipelinedCheck,
     run_all,
 )
 from fencepost.cache.protocol.view_check import Arrival
@@ -207,6 +208,7 @@ def await_nested(read: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
 SHARED_LOADS: Final = 2
 """A caller waits for at most this many loads that are not stored. It then runs its own."""
 _RENEWALS_PER_LEASE: Final = 3
+_NO_RENEWAL: Final = nullcontext()
 
 
 class LoadLease(Struct, frozen=True, gc=False):
@@ -244,6 +246,8 @@ class RefreshState(Struct):
         wasted: Number of loads that the refresh had started when it became private.
         closed: Whether its load has no lease, and so cannot serve a caller that arrives now.
         arrival: The proof that the view was current before the caller first waited or loaded.
+        check: A check that the next claim must carry.
+        versions: The tag versions that were read with the last claim, until a load uses them.
     """
 
     leases: tuple[LoadLease, ...] = ()
@@ -265,6 +269,8 @@ class RefreshState(Struct):
     wasted: int = 0
     closed: bool = False
     arrival: Arrival | None = None
+    check: PipelinedCheck | None = None
+    versions: dict[str, str] | None = None
 
     def make_private(self) -> None:
         """Let the callers that share this refresh continue without it."""
@@ -304,8 +310,12 @@ async def admit(io: Port, ctx: CacheContext, read: ReadOptions, state: RefreshSt
     limiter = limiter_for(ctx, read)
     if limiter is None or state.limiter is not None:
         return True
-    # Only a limit for all processes needs a round trip, in which a loader can block the loop.
-    with renewing(io, ctx, state.leases if ctx.options.max_loads_total else ()):
+    if (
+        ctx.options.max_loads_total
+    ):  # This needs a round trip, in which a loader can block the loop.
+        with renewing(io, ctx, state.leases):
+            acquired = bool(await io.call(limiter.acquire, False))
+    else:
         acquired = bool(await io.call(limiter.acquire, False))
     if not acquired:
         if not read.optional and skips_queue(ctx, read):
@@ -354,7 +364,7 @@ def renewing(
 ) -> AbstractContextManager[None]:
     """Renew leases during a block, without aborting anything if they are lost or not yet granted."""
     if not leases or ctx.call_later is None:
-        return nullcontext()
+        return _NO_RENEWAL
     return Renewal(io, ctx, RefreshState(leases), ctx.call_later)
 
 
@@ -368,7 +378,8 @@ class Renewal:
     def __init__(
         self, io: Port, ctx: CacheContext, state: RefreshState, call_later: CallLater
     ) -> None:
-        self._io = io if ctx.renewal_port is None else ctx.renewal_port()
+        self._io = io
+        self._make_port = None if ctx.renewal_port is None else ctx.renewal_port()
         self._ctx = ctx
         self._state = state
         self._leases = state.leases
@@ -390,6 +401,8 @@ class Renewal:
             self._task.cancel()
 
     def _start(self) -> None:
+        if self._make_port is not None:
+            self._io = self._make_port()
         self._task = self._io.spawn(self._run())
 
     async def _run(self) -> None:

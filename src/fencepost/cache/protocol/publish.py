@@ -16,6 +16,7 @@ from msgspec import Struct
 from fencepost._core import commands
 from fencepost._core.codec import Undecodable
 from fencepost._core.port import Port
+from fencepost._core.script import Call
 from fencepost._core.values import rows_in
 from fencepost.cache.arguments import ReadOptions, check_header_size, read_options
 from fencepost.cache.entry import Loaded, Missing, NotModified, Status
@@ -228,7 +229,7 @@ async def _load_under_lease(
     state: RefreshState,
 ) -> Outcomes:
     tokens = {lease.key: lease.token for lease in state.leases}
-    tags = (*read.tags, *(previous.header.tag_versions if previous is not None else ()))
+    tags = known_tags(ctx, read, previous)
     candidates: dict[str, Candidate] = {}
     private: dict[str, str] = {}
     if state.load is not None:
@@ -236,8 +237,11 @@ async def _load_under_lease(
     try:
         # The second pass reads the versions of the loader's tags in advance.
         for repeated in (False, True):
-            tags = (*tags, *ctx.implicit_tags)
-            versions = await tag_versions(io, ctx, tags) if tags else {}
+            if repeated:
+                tags = (*tags, *ctx.implicit_tags)
+            versions, state.versions = state.versions or {}, None
+            if tags and versions.keys() != set(tags):
+                versions = await tag_versions(io, ctx, tags)
             check = None if state.view is None else ViewCheck(io, ctx, state.view)
             if check is not None and (private := private | await check.private_keys(tokens, tags)):
                 await release_keys(io, ctx, state, private)
@@ -359,6 +363,14 @@ async def _unconfirmed(
 def previous_entry(pending: Mapping[str, Lookup], read: ReadOptions) -> StoredEntry[Any] | None:
     """Return the entry that a single-key load replaces. Bulk loads do not use previous entries."""
     return None if read.bulk else next(iter(pending.values())).stored
+
+
+def known_tags(
+    ctx: CacheContext, read: ReadOptions, previous: StoredEntry[Any] | None
+) -> tuple[str, ...]:
+    """Return the tags whose versions are read before a load."""
+    earlier = () if previous is None else previous.header.tag_versions
+    return (*read.tags, *earlier, *ctx.implicit_tags)
 
 
 async def call_loader(
@@ -488,12 +500,19 @@ async def tag_versions(
     """
     if not tags:
         return {}
-    names, ttl_ms = tuple(dict.fromkeys(tags)), max(_default_ttl_ms(ctx), 2 * entry_ms)
-    calls = [
-        ctx.scripts.stamp((ctx.tag_key(tag), ctx.tag_meta(tag)), (new_token(io), ttl_ms))
-        for tag in names
-    ]
-    return dict(zip(names, await io.all(calls), strict=True))
+    calls = stamp_calls(io, ctx, tags, entry_ms)
+    return dict(zip(calls, await io.all([*calls.values()]), strict=True))
+
+
+def stamp_calls(
+    io: Port, ctx: CacheContext, tags: Collection[str], entry_ms: int = 0
+) -> dict[str, Call[str]]:
+    """Return the call that reads or creates the version of each tag."""
+    ttl_ms = max(_default_ttl_ms(ctx), 2 * entry_ms)
+    return {
+        tag: ctx.scripts.stamp((ctx.tag_key(tag), ctx.tag_meta(tag)), (new_token(io), ttl_ms))
+        for tag in dict.fromkeys(tags)
+    }
 
 
 async def extend_tags(io: Port, ctx: CacheContext, tags: Collection[str], entry_ms: int) -> None:

@@ -28,6 +28,7 @@ from typing import Any, Final
 from fencepost._core import commands
 from fencepost._core.backoff import Backoff
 from fencepost._core.port import Port
+from fencepost._core.script import Call
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.entry import Status
 from fencepost.cache.format import TOKEN_CHARS, TOKEN_RANGE, UNSAVED, is_unsaved
@@ -52,7 +53,13 @@ from fencepost.cache.protocol.lookup import (
     still_usable,
 )
 from fencepost.cache.protocol.outdated import is_outdated, load_outdated
-from fencepost.cache.protocol.publish import load_and_publish, load_uncached, previous_entry
+from fencepost.cache.protocol.publish import (
+    known_tags,
+    load_and_publish,
+    load_uncached,
+    previous_entry,
+    stamp_calls,
+)
 from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, ViewCheck
 from fencepost.cache.scripts import Wait, Won
 from fencepost.errors import FencepostError, Overloaded, RefreshRejected, Refused, WaitTimeout
@@ -245,8 +252,11 @@ async def _claim(
     """Request the lease of every pending key, and return the keys that others are loading.
 
     Granted leases are left in ``state``. Keys that have become fresh move to ``results``.
+    Tag versions only have to be read before the load, so they share the round trip in any order.
     """
-    leases, calls, lease_ms = [], [], int(ctx.options.lease * 1000)
+    leases = []
+    calls: list[Call[Any]] = []
+    lease_ms = int(ctx.options.lease * 1000)
     for key, found in pending.items():
         # A new token per claim lets the server recognize a resent request.
         keys, token = ctx.keys(key), new_token(io)
@@ -258,14 +268,21 @@ async def _claim(
                 (keys.entry, keys.lease, keys.intents, keys.journal), (token, seen, lease_ms)
             )
         )
+    tags = known_tags(ctx, read, previous_entry(pending, read))
+    stamps = None
+    if tags and status == "hit" and not read.optional:  # Other claims rarely lead to a load.
+        stamps = stamp_calls(io, ctx, tags)
+        calls += map(ctx.for_read, stamps.values())
+    check, state.check = state.check, None
     # Record the leases before sending, so that a cancelled claim is released too.
     state.leases = tuple(leases)
     state.claimed_at = state.renewed_at = io.now()
     # If the last reply was slow, other loaders may block the event loop during this one too.
     with renewing(io, ctx, state.leases if state.reclaimed else ()):
-        replies = await run_all(io, calls)
+        replies = await (run_all(io, calls) if check is None else check.run_with(io, calls))
+    state.versions = dict(zip(stamps, replies[len(leases) :], strict=True)) if stamps else None
     granted, busy, changed = [], {}, {}
-    for lease, reply in zip(leases, replies, strict=True):
+    for lease, reply in zip(leases, replies, strict=False):
         if isinstance(reply, Won):
             granted.append(lease)
         elif isinstance(reply, Wait):
