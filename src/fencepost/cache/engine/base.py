@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 from fencepost._context import ClientContext
 from fencepost._core import commands, keys
 from fencepost._core.codec import Codec
+from fencepost._core.outage import deferrable
 from fencepost._core.port import Port, Waiter
 from fencepost._core.sampling import Sampler
 from fencepost._core.script import Call
@@ -98,6 +99,8 @@ class CacheBase(ABC, Generic[T]):
         self._flights = make_flights(partial(release_leases, self._io, ctx))
         self._health = client.health
         self._owed = Owed(f"cache {name!r}", log, self._apply, self._redis_key_of, CLEAR_ALL)
+        defers = options.retry_invalidations and options.writes_on_down == "invalidate"
+        self._waiting = deferrable if defers else nullcontext  # How a write waits for its server.
         self._failures = RecentFailures(options.error_ttl)
         self._bypass_warning = OnceAMinute()
         self._refresh_warning = OnceAMinute()

@@ -394,8 +394,9 @@ class SyncFlights(PerProcess):
 
     def detach(self, name: Hashable) -> None:
         """Stop new callers from joining a flight. Its current callers keep waiting."""
-        with self._lock:
-            self._by_name.pop(name, None)
+        if name in self._by_name:
+            with self._lock:
+                self._by_name.pop(name, None)
 
     def detach_all(self) -> None:
         """Stop new callers from joining any existing flight."""

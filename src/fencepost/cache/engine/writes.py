@@ -114,8 +114,11 @@ class Writes(CacheBase[T]):
     async def _set(self, key: Key, value: Any, read: ReadOptions) -> Entry[T]:
         name = cache_key(key)
         self._forbid_write_behind()
-        result = await self._store({name: value}, write.set_value, name, value, read)
-        if result is None:
+        try:
+            with self._waiting():
+                result = await self._change((name,), write.set_value, name, value, read)
+        except BaseException as error:
+            self._owe_or_raise({name: value}, error)
             candidate = Candidate.now(self._io, read).fill(self._context, name, value)
             result = candidate.result("loaded_unpublished", reason="unreachable")
         return result.to_entry(validate.key("key", key))
@@ -127,7 +130,11 @@ class Writes(CacheBase[T]):
             )
         self._forbid_write_behind()
         if by_name := {cache_key(key): value for key, value in values.items()}:
-            await self._store(by_name, write.set_values, by_name, read)
+            try:
+                with self._waiting():
+                    await self._change(by_name, write.set_values, by_name, read)
+            except BaseException as error:
+                self._owe_or_raise(by_name, error)
 
     async def _touch(self, key: Key, read: ReadOptions) -> bool:
         name = cache_key(key)
@@ -149,30 +156,17 @@ class Writes(CacheBase[T]):
                 raise
             return False
 
-    async def _store(
-        self, values: Mapping[str, Any], operation: Callable[..., Awaitable[R]], *args: Any
-    ) -> R | None:
-        """Run a write protocol, or return None if it fails and ``writes_on_down`` allows that."""
-        try:
-            if self.options.retry_invalidations and self.options.writes_on_down == "invalidate":
-                with deferrable():
-                    return await self._change(values, operation, *args)
-            return await self._change(values, operation, *args)
-        except FencepostError as error:
-            if not is_temporary(error):
-                raise
-            rule = self._outage_rule
-            for name, value in values.items():
-                rule.owe(name, revision_of(value), error)
-            if not rule.proceeds:
-                raise
-            return None
-        except BaseException:
-            if not self.options.retry_invalidations:
-                raise
+    def _owe_or_raise(self, values: Mapping[str, Any], error: BaseException) -> None:
+        """Owe the removal of what a failed write has outdated, and apply ``writes_on_down``."""
+        if not self.options.retry_invalidations:
+            raise error
+        if not (isinstance(error, FencepostError) and is_temporary(error)):
             # The revisions are left out, because they may not have been validated yet.
             with self._health.if_interrupted(partial(self._owe, dict.fromkeys(values))):
-                raise
+                raise error
+        self._owe({name: revision_of(value) for name, value in values.items()}, error)
+        if self.options.writes_on_down == "raise":
+            raise error
 
     async def _replace(self, key: Key, refresh: Awaitable[Entry[T]]) -> Entry[T]:
         """Await a forced refresh, and invalidate the old entry if the server has kept it."""

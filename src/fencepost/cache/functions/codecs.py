@@ -68,7 +68,7 @@ class FunctionCodecs:
                 for keys, codec_of in list(self._by_prefix[prefix].values()):
                     if keys.matches(key):
                         return codec_of()
-        recorded = self._by_key.get(hash(key))
+        recorded = self._by_key.get(hash(key)) if self._by_key else None
         return None if recorded is None else recorded()
 
 
