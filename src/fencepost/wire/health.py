@@ -195,7 +195,7 @@ class Health(forks.PerProcess):
             self._owed.add(owed)
             _owing.add(self)
         if new:
-            owed.log.warning("%s: an invalidation failed; retrying: %s", owed.subject, error)
+            owed.log_retry(error)
         if new or not self._thread.running:
             self._start()  # If that fails, reads of these keys stay blocked until the next attempt.
 
@@ -307,7 +307,7 @@ class Health(forks.PerProcess):
                 if owed.by_server or owed not in self._owed:
                     continue
                 self._owed.remove(owed)
-            owed.log.info("%s: the retried invalidations have been applied", owed.subject)
+            owed.log_applied()
 
     def _end_outage(self, server: Endpoint) -> None:
         with self._lock:

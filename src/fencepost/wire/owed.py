@@ -13,9 +13,10 @@ from collections.abc import Awaitable, Callable, Hashable, Mapping
 from itertools import count, islice
 from typing import Any, Final
 
+from fencepost._core.aio import clock
 from fencepost._core.forks import PerProcess
 from fencepost._core.port import Port, run_sync
-from fencepost.errors import FencepostError, Refused
+from fencepost.errors import FencepostError, Overloaded, Refused, ServerError
 from fencepost.observe import OnceAMinute
 
 MAX_OWED: Final = 100_000
@@ -39,6 +40,7 @@ class Owed(PerProcess):
 
     Attributes:
         by_server: The entries of each server. Those that concern many keys are under None.
+        refusal_warning: Limits the feature's warnings about a server that refuses its calls.
     """
 
     def __init__(
@@ -52,6 +54,8 @@ class Owed(PerProcess):
         self.subject, self.log = subject, log
         self._apply, self._key_of, self._everything = apply, key_of, everything
         self._serials = count()
+        self.refusal_warning = OnceAMinute()
+        self._announced = False
         self._overflow_warning = OnceAMinute()
         super().__init__()
 
@@ -108,6 +112,21 @@ class Owed(PerProcess):
                         del group[entry]
                 if not group:
                     self.by_server.pop(server, None)
+
+    def log_retry(self, error: Exception) -> None:
+        """Report that the queue is no longer empty.
+
+        A full server refuses each write but accepts its invalidation, so this can happen per call.
+        """
+        if not isinstance(error, Overloaded | ServerError) or self.refusal_warning.due(clock()):
+            self._announced = True
+            self.log.warning("%s: an invalidation failed; retrying: %s", self.subject, error)
+
+    def log_applied(self) -> None:
+        """Report that the queue is empty again, unless its failure was not logged."""
+        if self._announced:
+            self._announced = False
+            self.log.info("%s: the retried invalidations have been applied", self.subject)
 
     def log_loss(self, reason: object) -> None:
         """Report that an invalidation will never be applied."""
