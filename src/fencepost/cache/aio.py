@@ -23,7 +23,7 @@ from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.behind import Batch
 from fencepost.cache.protocol.context import Loader
-from fencepost.cache.protocol.explain import Explanation, explain
+from fencepost.cache.protocol.explain import Explanation
 from fencepost.cache.protocol.lease import LoadContext, await_nested, this_load
 from fencepost.cache.protocol.lookup import NOT_FOUND
 from fencepost.cache.protocol.write import WriteResult
@@ -411,7 +411,7 @@ class AsyncCache(BulkReads[T], Writes[T]):
 
     async def explain(self, key: Key) -> Explanation:
         """Return a key's stored state and its recent refreshes in this process, for debugging."""
-        return await explain(self._io, self._context, cache_key(key))
+        return await self._explain(key)
 
     def _fetch(self, call: Call[bytes | None], large: bool) -> Awaitable[bytes | None]:
         transport = self._client.transport()

@@ -24,7 +24,7 @@ from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.behind import Batch
 from fencepost.cache.protocol.context import Loader
-from fencepost.cache.protocol.explain import Explanation, explain
+from fencepost.cache.protocol.explain import Explanation
 from fencepost.cache.protocol.lease import LoadContext, run_nested, this_load
 from fencepost.cache.protocol.lookup import NOT_FOUND
 from fencepost.cache.protocol.write import WriteResult
@@ -417,7 +417,7 @@ class Cache(BulkReads[T], Writes[T]):
 
     def explain(self, key: Key) -> Explanation:
         """Return a key's stored state and its recent refreshes in this process, for debugging."""
-        return run_sync(explain(self._io, self._context, cache_key(key)))
+        return run_sync(self._explain(key))
 
     async def _fetch(self, call: Call[bytes | None], large: bool) -> bytes | None:
         transport = self._client.transport()

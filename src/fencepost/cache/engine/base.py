@@ -102,7 +102,7 @@ class CacheBase(ABC, Generic[T]):
         defers = options.retry_invalidations and options.writes_on_down == "invalidate"
         self._waiting = deferrable if defers else nullcontext  # How a write waits for its server.
         self._failures = RecentFailures(options.error_ttl)
-        self._bypass_warning = OnceAMinute()
+        self._bypass_warning = self._owed.refusal_warning
         self._refresh_warning = OnceAMinute()
         self._shards_checked_at = -math.inf
         self._original = self  # A view from _with_codec() inherits this reference.

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from fencepost._core import commands, validate
 from fencepost._core.codec import Undecodable
+from fencepost._core.outage import deferrable
 from fencepost._core.script import Call
 from fencepost._core.validate import Key
 from fencepost.cache.arguments import ReadOptions, cache_key, check_header_size
@@ -24,6 +25,7 @@ from fencepost.cache.entry import Entry
 from fencepost.cache.format import TOKEN_CHARS, decode_metadata
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.context import Loader
+from fencepost.cache.protocol.explain import Explanation, explain
 from fencepost.cache.protocol.lease import LoadContext, RefreshState, limiter_for, starves_a_loader
 from fencepost.cache.protocol.lookup import (
     EARLY,
@@ -251,6 +253,11 @@ class Reads(CacheBase[T]):
     async def _bypass(self, keys: list[str], load: Loader, read: ReadOptions) -> dict[str, Result]:
         """Load for a session that has written, so that it reads its own changes."""
         self._counts["misses"] += len(keys)
+        if self.options.shards and self._health.failing:  # Only the server has the unsaved values.
+            for key in keys:
+                outage = self._health.outage(self._context.entry(key))
+                if outage is not None and outage.confirmed:
+                    raise outage.rejection()
         load = self._prepare(load, read, RefreshState())
         return await load_uncommitted(self._io, self._context, keys, load, read)
 
@@ -487,14 +494,20 @@ class Reads(CacheBase[T]):
         result = self._near_result(name, read)
         if result is None:
             reservation, owed = self._local.reserve(name, read), self._owes(name)
-            found = await lookup(self._io, self._context, name, read)
+            with deferrable():  # It outlasts a restart, but does not wait in a longer outage.
+                found = await lookup(self._io, self._context, name, read)
             if not owed:
                 self._remember(found, reservation)
                 result = found.result()
         if result is None:
-            await self._check_shards_for_read()
+            with deferrable():
+                await self._check_shards_for_read()
             return None
         return result.to_entry(validate.key("key", key))
+
+    async def _explain(self, key: Key) -> Explanation:
+        with deferrable():
+            return await explain(self._io, self._context, cache_key(key))
 
 
 def refreshes_in_background(found: Lookup, read: ReadOptions) -> bool:

@@ -32,6 +32,7 @@ _HISTORY_PER_KEY: Final = 16
 _HISTORY: Final = 4096
 _LOAD_TIMES: Final = 256
 _REPEATED_REJECTIONS: Final = 3
+_SHORTEST_TTL_MS: Final = 1  # A loader chooses this TTL for a value that it does not want cached.
 _COUNTERS: Final = (
     *("hits", "misses", "early", "stale", "loads", "published", "unpublished", "unreachable"),
     *("failed", "rejected_invalidated", "rejected_expired", "rejected_successor"),
@@ -84,6 +85,28 @@ class CacheRecorder:
         self._old_session_warning = OnceAMinute()
         self._unexplained = dict(_ADVICE)
         self._rejections: dict[str, int] = {}  # By key, since its last published load.
+        self._late_loads: list[str] = []  # Their keys, except those that were loaded in time since.
+        self._warned: set[str] = set()
+
+    def warn_once(self, message: str, *args: object) -> None:
+        """Log a warning, unless this cache has logged it before with any arguments."""
+        if message not in self._warned:
+            self._warned.add(message)
+            log.warning(message, *args)
+
+    def check_load_time(self, cache: str, key: str, load_ms: float, ttl_ms: float) -> None:
+        """Warn once if values keep expiring before their loads finish."""
+        if load_ms < ttl_ms:
+            if key in self._late_loads:
+                self._late_loads = [other for other in self._late_loads if other != key]
+        elif ttl_ms > _SHORTEST_TTL_MS:
+            self._late_loads = [*self._late_loads, key][-_REPEATED_REJECTIONS:]
+            if len(self._late_loads) == _REPEATED_REJECTIONS:
+                message = (
+                    "cache %r keeps loading values that have already expired: %r took %.3g s, and "
+                    "its TTL of %.3g s counts from the start of the load; increase ttl"
+                )
+                self.warn_once(message, cache, key, load_ms / 1000, ttl_ms / 1000)
 
     def explain_once(self, cache: str, key: str, reason: str) -> None:
         """Log the first value that is not stored for a reason which the application can remove."""

@@ -304,6 +304,10 @@ async def _publish(
         expiry = candidate.expiry(io, ctx, read)
         arguments = candidate.script_arguments(ctx, lease.key, lease.token, expiry, versions)
         calls.append(ctx.scripts.publish(lease.script_keys(), (*arguments, lease.seen)))
+        if not expiries and candidate.value is not None:  # A bulk load counts once.
+            load_ms = candidate.ended_ms - candidate.began_ms
+            ttl_ms = expiry.fresh_until - candidate.began_ms
+            ctx.recorder.check_load_time(ctx.name, lease.key, load_ms, ttl_ms)
         expiries.append(expiry)
     sent = io.now()
     try:

@@ -119,7 +119,7 @@ class ViewCheck:
                 return
             calls = [ctx.scripts.unchanged_for((name,), (ctx.remember_ms,)) for name in names]
             sent = io.now()
-            ages = dict(zip(names, await io.all(calls), strict=True))
+            ages = dict(zip(names, await io.all([*map(ctx.for_read, calls)]), strict=True))
             received = io.now()
             self._changed.update((name, received - age) for name, age in ages.items())
             names = [name for name, age in ages.items() if sent < self.began + age <= received]
