@@ -5,22 +5,35 @@ Durations are accepted as seconds or ``timedelta`` and stored as seconds.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import field
 from typing import Final, Literal, TypedDict, get_args
 
-from fencepost._core import option
+from fencepost._core import option, validate
 from fencepost._core.option import OptionalSeconds, Seconds
 from fencepost._core.validate import Duration
 from fencepost.cache.arguments import MAX_SECONDS
 from fencepost.errors import Refused
 from fencepost.local.cache import POLICIES, PolicyName
+from fencepost.observe import log
 
 DEFAULT_REMEMBER: Final = 60.0
+_COPIES_TTL: Final = 3.0
 OnTimeout = Literal["raise", "stale", "load"]
 OnRejected = Literal["reread", "stale", "raise"]
 Coalesce = Literal["fleet", "process", "none"]
 WritesOnDown = Literal["raise", "invalidate"]
 OnDown = Literal["load", "raise"]
+
+
+class _DefaultSeconds(float):
+    """A duration that the caller did not pass. ``dataclasses.replace()`` keeps the distinction."""
+
+
+def _check_negative_ttl(name: str, value: Duration | None) -> float | None:
+    if value is None or isinstance(value, _DefaultSeconds):
+        return value
+    return validate.seconds(name, value, 0.001, MAX_SECONDS)
 
 
 class CacheKwargs(TypedDict, total=False):
@@ -67,6 +80,7 @@ class CacheOptions:
         stale: How long after ``ttl`` an entry may be served while it is refreshed in the background.
             A failed refresh does not extend this deadline.
         negative_ttl: How long the absence of a value is cached. None disables negative caching.
+            If you leave it out, a shorter ``ttl`` of the cache, function or call applies instead.
         jitter: Largest fraction by which each TTL is shortened at random, to spread out expiries.
         beta: How eagerly entries are refreshed before they expire, in multiples of the load time.
             0 disables early refresh. The algorithm is XFetch (Vattani, Chierichetti and Lowenstein,
@@ -115,9 +129,7 @@ class CacheOptions:
 
     ttl: Seconds = option.seconds(60.0, minimum=0.001, maximum=MAX_SECONDS)
     stale: Seconds = option.seconds(0.0, minimum=0, maximum=MAX_SECONDS)
-    negative_ttl: OptionalSeconds = option.seconds(
-        5.0, minimum=0.001, maximum=MAX_SECONDS, optional=True
-    )
+    negative_ttl: OptionalSeconds = option.checked(_DefaultSeconds(5.0), _check_negative_ttl)
     jitter: float = option.number(0.0, minimum=0, maximum=1)
     beta: float = option.number(1.0, minimum=0, maximum=100)
     lease: Seconds = option.seconds(5.0, minimum=0.001, maximum=MAX_SECONDS)
@@ -176,6 +188,35 @@ class CacheOptions:
         return self.load_timeout if self.wait is None else self.wait
 
 
+def negative_ttl_for(options: CacheOptions, ttl: float) -> float:
+    """Return the lifetime of a negative entry, given the ``ttl`` that a value would have had."""
+    if isinstance(options.negative_ttl, _DefaultSeconds):
+        return min(options.negative_ttl, ttl)
+    return options.negative_ttl or 0.0
+
+
+def option_needing_stale(options: CacheOptions) -> str | None:
+    """Return an option of a cache that applies only to entries with a stale period, if it has one."""
+    if options.soft_limit:
+        return "soft_limit"
+    if options.on_timeout == "stale":
+        return "on_timeout='stale'"
+    return "on_rejected='stale'" if options.on_rejected == "stale" else None
+
+
+def warn_about_unused(name: str, options: CacheOptions, given: Collection[str]) -> None:
+    """Log the options that a new cache was ``given``, but that its other options disable."""
+    message = "cache %r: %s has no effect with %s"
+    if (
+        "writes_on_down" in given
+        and options.writes_on_down == "invalidate"
+        and not options.retry_invalidations
+    ):
+        log.warning(message, name, "writes_on_down='invalidate'", "retry_invalidations=False")
+    if (hot := options.hot) and not hot.copies and hot.copies_ttl != _COPIES_TTL:
+        log.warning(message, name, "copies_ttl", "copies=0")
+
+
 @option.group
 class NearOptions:
     """Options of a near cache, which keeps entries in the memory of each process.
@@ -224,7 +265,7 @@ class HotOptions:
 
     near: NearOptions | None = field(default_factory=lambda: NearOptions(maxsize=1_000))
     copies: int = option.integer(0, minimum=0, maximum=64)
-    copies_ttl: Seconds = option.seconds(3.0, minimum=0.1, maximum=3600)
+    copies_ttl: Seconds = option.seconds(_COPIES_TTL, minimum=0.1, maximum=3600)
     replica_lag: OptionalSeconds = option.seconds(None, minimum=0.1, maximum=3600)
     read_share: float = option.number(0.8, minimum=0, maximum=1)
 

@@ -199,15 +199,19 @@ class AsyncClient(BaseClient, AsyncLockMethods):
             Refused: An option is invalid, or values of this type cannot be stored.
         """
         from fencepost.cache import AsyncCache, CacheOptions, Codec
+        from fencepost.cache.options import warn_about_unused
 
         cache_options = CacheOptions(**{**self.defaults.of("cache"), **options})
 
         def create() -> AsyncCache[T]:
+            warn_about_unused(name, cache_options, options)
             cache = AsyncCache(self, name, codec=codec or Codec(type), options=cache_options)
             self._caches.add(cache)
             return cache
 
-        return self._get_or_create_cache((name, type, codec, cache_options), create)
+        # An explicit negative_ttl differs from an equal default, which follows a shorter ttl.
+        settings = (name, type, codec, cache_options, "negative_ttl" in options)
+        return self._get_or_create_cache(settings, create)
 
     def jobs(self, name: str, **options: Unpack[QueueKwargs]) -> AsyncJobs:
         """Return a job queue. This does no I/O.

@@ -146,12 +146,17 @@ class Client(BaseClient, LockMethods):
             Refused: An option is invalid, or values of this type cannot be stored.
         """
         from fencepost.cache import Cache, CacheOptions, Codec
+        from fencepost.cache.options import warn_about_unused
 
         cache_options = CacheOptions(**{**self.defaults.of("cache"), **options})
-        cache = self._get_or_create_cache(
-            (name, type, codec, cache_options),
-            lambda: Cache(self, name, codec=codec or Codec(type), options=cache_options),
-        )
+
+        def create() -> Cache[T]:
+            warn_about_unused(name, cache_options, options)
+            return Cache(self, name, codec=codec or Codec(type), options=cache_options)
+
+        # An explicit negative_ttl differs from an equal default, which follows a shorter ttl.
+        settings = (name, type, codec, cache_options, "negative_ttl" in options)
+        cache = self._get_or_create_cache(settings, create)
         self._caches.add(cache)
         return cache
 

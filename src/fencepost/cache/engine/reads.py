@@ -496,6 +496,10 @@ class Reads(CacheBase[T]):
             reservation, owed = self._local.reserve(name, read), self._owes(name)
             with deferrable():  # It outlasts a restart, but does not wait in a longer outage.
                 found = await lookup(self._io, self._context, name, read)
+            if read.stale and found.stored is not None and not found.stored.header.negative:
+                stale = max(found.stored.header.stale_ms / 1000, self.options.stale)
+                if read.stale > stale:
+                    self._context.recorder.warn_longer_stale(self.name, name, read.stale, stale)
             if not owed:
                 self._remember(found, reservation)
                 result = found.result()

@@ -94,6 +94,14 @@ class CacheRecorder:
             self._warned.add(message)
             log.warning(message, *args)
 
+    def warn_longer_stale(self, cache: str, key: str, asked: float, stale: float) -> None:
+        """Warn once about a read that asks for a longer stale period than its entry has."""
+        message = (
+            "cache %r: stale=%g has no effect on %r, because a call or function can only shorten "
+            "the entry's stale period of %g s; pass stale to client.cache()"
+        )
+        self.warn_once(message, cache, asked, key, stale)
+
     def check_load_time(self, cache: str, key: str, load_ms: float, ttl_ms: float) -> None:
         """Warn once if values keep expiring before their loads finish."""
         if load_ms < ttl_ms:

@@ -21,6 +21,7 @@ from fencepost._core.values import rows_in
 from fencepost.cache.arguments import ReadOptions, check_header_size, read_options
 from fencepost.cache.entry import Loaded, Missing, NotModified, Status
 from fencepost.cache.format import NO_PAYLOAD, Header, Payload, StoredEntry, encode, revision_text
+from fencepost.cache.options import negative_ttl_for, option_needing_stale
 from fencepost.cache.protocol.context import (
     TAG_EPOCH,
     UNREACHABLE,
@@ -180,13 +181,14 @@ class Candidate(Struct):
     def expiry(self, io: Port, ctx: CacheContext, read: ReadOptions) -> Expiry:
         """Return the entry's deadlines. They count from the start of the load, like its age."""
         options = ctx.options
+        ttl = self.ttl or read.ttl or options.ttl
         if self.value is None:
             # Without negative caching, the entry replaces its predecessor and expires immediately.
-            ttl, stale = options.negative_ttl or 0.0, 0.0
+            ttl = negative_ttl_for(options, ttl)
+            stale = 0.0
             if self.ttl is not None:
                 ttl = min(ttl, self.ttl)
         else:
-            ttl = self.ttl or read.ttl or options.ttl
             stale = options.stale if self.stale is None else self.stale
         if options.jitter:
             ttl *= 1.0 - options.jitter * io.chance()
@@ -305,9 +307,7 @@ async def _publish(
         arguments = candidate.script_arguments(ctx, lease.key, lease.token, expiry, versions)
         calls.append(ctx.scripts.publish(lease.script_keys(), (*arguments, lease.seen)))
         if not expiries and candidate.value is not None:  # A bulk load counts once.
-            load_ms = candidate.ended_ms - candidate.began_ms
-            ttl_ms = expiry.fresh_until - candidate.began_ms
-            ctx.recorder.check_load_time(ctx.name, lease.key, load_ms, ttl_ms)
+            _warn_about_options(ctx, lease.key, candidate, read, expiry)
         expiries.append(expiry)
     sent = io.now()
     try:
@@ -334,6 +334,25 @@ async def _publish(
             outcomes[key] = reply
             record(ctx, key, candidate, "rejected", token, reply.reason)
     return outcomes
+
+
+def _warn_about_options(
+    ctx: CacheContext, key: str, candidate: Candidate, read: ReadOptions, expiry: Expiry
+) -> None:
+    """Report options that do nothing. Only a load shows that, since it can override the periods."""
+    load_ms = candidate.ended_ms - candidate.began_ms
+    ctx.recorder.check_load_time(ctx.name, key, load_ms, expiry.fresh_until - candidate.began_ms)
+    if candidate.stale is not None:
+        return
+    options = ctx.options
+    if read.stale is not None and read.stale > options.stale:
+        ctx.recorder.warn_longer_stale(ctx.name, key, read.stale, options.stale)
+    if not options.stale and (name := option_needing_stale(options)):
+        message = (
+            "cache %r: %s has no effect on %r, which has no stale period; "
+            "pass stale to client.cache()"
+        )
+        ctx.recorder.warn_once(message, ctx.name, name, key)
 
 
 async def _unconfirmed(
