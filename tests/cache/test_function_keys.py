@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 from fencepost import Refused
+from fencepost.integrations.sqlalchemy import invalidate_on_commit
 
 
 class Shade(enum.StrEnum):
@@ -182,27 +183,86 @@ def test_invalidation_also_reaches_the_annotated_type(cache, key, called, given,
     assert "may miss" in caplog.text
 
 
-def test_invalidation_keeps_other_arguments_that_the_annotation_allows(cache, caplog):
+def test_invalidation_keeps_arguments_that_print_differently(cache, caplog):
     @cache.cached()
     def price(product: int | str, shop: int) -> int:
         return 1
 
     price(42, 7)
-    price.invalidate("42", 7)
+    price.invalidate(42.0, 7)
     price.invalidate(42, "007")
     price.invalidate(42, "seven")
     assert cache.peek(price.key(42, 7))
     assert not caplog.messages
 
 
-def test_invalidation_warns_once_if_only_the_calls_show_another_type(cache, caplog):
+def test_key_warns_once_if_only_the_calls_show_another_type(cache, caplog):
     @cache.cached()
     def price(product):
         return 1
 
     price(42)
-    price.invalidate("42")
-    price.invalidate("43")
-    assert cache.peek(price.key(42))
+    assert cache.peek(price.key("42")) is cache.peek(price.key("43")) is None
     [message] = caplog.messages
     assert "product is str here, but int in its calls" in message
+
+
+@pytest.mark.parametrize("key", [None, "price:{product}:{shop}"])
+@pytest.mark.parametrize("route", ["function", "key", "commit"])
+def test_invalidation_removes_every_form_that_prints_alike(open_client, key, route):
+    def process():
+        cache = open_client().cache("app", beta=0)
+
+        @cache.cached(key)
+        def price(product: int, shop) -> int:
+            return 1
+
+        return cache, price
+
+    def invalidate(product):
+        if route == "function":
+            admin.invalidate(product, 7)
+        elif route == "key":
+            cache.invalidate(admin.key(product, 7))
+        else:
+            with Session() as session, session.begin():
+                invalidate_on_commit(session, cache, admin.key(product, 7), "another")
+
+    cache, admin = process()
+    _, web = process()
+    web(43, "7")
+    moment = datetime.datetime(2020, 1, 2, 3, tzinfo=datetime.UTC)
+    values = [
+        42,
+        -1,
+        1.5,
+        None,
+        True,
+        Shade.RED,
+        uuid.UUID(int=5),
+        Decimal(3),
+        moment,
+        moment.date(),
+    ]
+    for value in values:
+        for called, given in ((str(value), value), (value, str(value))):
+            web(called, "7")
+            assert cache.peek(web.key(called, "7"))
+            invalidate(given)
+            assert cache.peek(web.key(called, "7")) is None, repr(called)
+    assert cache.peek(web.key(43, "7"))
+
+
+@pytest.mark.parametrize("count", [2, 7, 30])
+def test_forms_of_variadic_arguments_are_bounded(cache, caplog, count):
+    @cache.cached()
+    def total(*ids, **filters) -> int:
+        return 1
+
+    texts = [str(number) for number in range(count)]
+    total(*texts, shop="7")
+    total(*texts, shop=7)
+    total.invalidate(*range(count), shop=7)
+    assert cache.peek(total.key(*texts, shop="7")) is None
+    is_missed = cache.peek(total.key(*texts, shop=7)) is not None
+    assert is_missed == ("too many arguments" in caplog.text) == (count == 30)

@@ -161,7 +161,13 @@ class _Cache(Protocol):
     _function_keys: KeyRegistry
     _function_codecs: FunctionCodecs
 
-    async def _invalidate(self, keys: Iterable[str], hard: bool, revision: int | None) -> None: ...
+    async def _invalidate(
+        self,
+        keys: Iterable[str],
+        hard: bool,
+        revision: int | None,
+        forms: Iterable[str] | None = None,
+    ) -> None: ...
     async def _invalidate_read_tags(self, tags: Iterable[str]) -> None: ...
     def _with_codec(self, codec: Codec[Any]) -> Any: ...
     async def _clear(self, match: Callable[[str], bool], prefix: str = "") -> Any: ...
@@ -211,14 +217,12 @@ class _CachedFunction:
     def key(self, /, *args: Any, **kwargs: Any) -> str:
         args, kwargs = self.keys.declared.complete(args, kwargs, self._registry.warn_once)
         key = self._issue(args, kwargs)
-        self._check_types(args, kwargs)
-        return key
-
-    def _check_types(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if self.keys.typed:
             self.keys.declared.check_types(args, kwargs, self._registry.warn_once)
+        return key
 
     def _issue(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        self.keys.declared.observe_enums(args, kwargs)
         try:
             return self._registry.issue(self._key(*args, **kwargs))
         except TypeError as error:
@@ -254,14 +258,11 @@ class _CachedFunction:
     async def invalidate(self, /, *args: Any, **kwargs: Any) -> None:
         revision = None if self.keys.declared.takes("revision") else kwargs.pop("revision", None)
         call = self.keys.declared.complete(args, kwargs, self._registry.warn_once)
-        keys = [self._issue(*call)]
-        if self.keys.typed and (converted := self.keys.declared.as_annotated(*call)):
-            keys.append(self._issue(*converted))
-        else:
-            self._check_types(*call)
-        names = [name for key in keys for name in self.keys.aliases(key)]
-        tags = [tag for key in keys for tag in self.keys.private_tags(key)]
-        await self._base._invalidate(names, True, revision)  # noqa: SLF001
+        key = self._issue(*call)
+        forms = self.keys.forms(key)
+        names = [name for form in forms for name in self.keys.aliases(form)]
+        tags = [tag for form in forms for tag in self.keys.private_tags(form)]
+        await self._base._invalidate(self.keys.aliases(key), True, revision, names)  # noqa: SLF001
         await self._base._invalidate_read_tags(tags)  # noqa: SLF001
 
     async def clear(self) -> None:

@@ -97,12 +97,13 @@ class Writes(CacheBase[T]):
             self._drop_local(name)
 
     @contextlib.contextmanager
-    def _dropping(self, names: Collection[str]) -> Iterator[None]:
+    def _dropping(self, names: Collection[str], forms: Collection[str]) -> Iterator[None]:
+        """Surround an invalidation of ``forms``, among which the caller has passed ``names``."""
         self._before_change(names)
         try:
             yield
         finally:
-            self._after_change(names)
+            self._after_change(forms)
 
     def _forbid_write_behind(self) -> None:
         if self.options.shards:
@@ -197,16 +198,37 @@ class Writes(CacheBase[T]):
         self._health.owe(self._owed, entries, error)
         self._drop_entries(entries)
 
-    async def _invalidate(self, keys: Iterable[Key], hard: bool, revision: int | None) -> None:
-        if names := self._function_keys.with_meanings(map(cache_key, keys)):
-            entries = dict.fromkeys(names, revision)
-            with self._retrying(entries), self._dropping(names):
-                group = entries if hard and len(entries) > 1 else {}
-                async with self._hedged(group), self._grouped(self._io, group):
-                    await write.invalidate(
-                        self._io, self._context, names, hard=hard, revision=revision
-                    )
-                await self._check_shards_if_reachable(self._io)
+    async def _invalidate(
+        self,
+        keys: Iterable[Key],
+        hard: bool,
+        revision: int | None,
+        forms: Iterable[str] | None = None,
+    ) -> None:
+        """Invalidate keys and their other ``forms``, which are looked up unless they are given."""
+        if not (names := self._function_keys.with_meanings(map(cache_key, keys))):
+            return
+        entries = dict.fromkeys(names, revision)
+        if forms is None:
+            entries = self._with_forms(entries)
+        else:
+            entries |= dict.fromkeys(map(cache_key, forms), revision)
+        # The forms of one key are not built from each other, so they need no block.
+        group = entries if hard and len(names) > 1 else {}
+        with self._retrying(entries), self._dropping(names, entries):
+            async with self._hedged(group), self._grouped(self._io, group):
+                await write.invalidate(
+                    self._io, self._context, entries, hard=hard, revision=revision
+                )
+            await self._check_shards_if_reachable(self._io)
+
+    def _with_forms(self, revisions: dict[str, int | None]) -> dict[str, int | None]:
+        """Add the keys of the calls to cached functions whose arguments print alike."""
+        forms = self._function_keys.with_forms
+        return {form: revisions[key] for key in revisions for form in forms(key)} | revisions
+
+    def _extended(self, invalidation: Invalidation) -> Invalidation:
+        return Invalidation(self._with_forms(invalidation.keys), invalidation.tags)
 
     async def _invalidate_tags(self, tags: Iterable[str]) -> None:
         names = tag_names(tags)
@@ -257,7 +279,7 @@ class Writes(CacheBase[T]):
     @contextlib.asynccontextmanager
     async def _in_group(self, invalidation: Invalidation) -> AsyncIterator[None]:
         """Protect an invalidation while it waits for the other steps and caches of its group."""
-        entries = invalidation.entries()
+        entries = self._extended(invalidation).entries()
         with self._health.if_interrupted(partial(self._owe, entries)):
             async with self._hedged(entries):
                 yield
@@ -285,21 +307,26 @@ class Writes(CacheBase[T]):
     async def _block(self, invalidation: Invalidation) -> None:
         """Begin an invalidation that may be grouped with those of other caches."""
         with contextlib.suppress(FencepostError), deferrable():  # The next step reports it.
-            keys, tags = invalidation.keys, invalidation.tags
+            keys, tags = self._with_forms(invalidation.keys), invalidation.tags
             invalidation.block = await write.block(self._io, self._context, keys, tags)
 
     async def _unblock(self, invalidation: Invalidation) -> None:
         if invalidation.block:
             with contextlib.suppress(FencepostError), deferrable():  # The block expires.
-                keys, tags = invalidation.keys, invalidation.tags
+                keys, tags = self._with_forms(invalidation.keys), invalidation.tags
                 await write.unblock(self._io, self._context, keys, tags, invalidation.block)
 
     async def _send_invalidation(self, invalidation: Invalidation) -> None:
         """Apply an invalidation now or later. A failure is logged instead of raised."""
-        entries = invalidation.entries()
+        extended = self._extended(invalidation)
+        entries = extended.entries()
         owe = partial(self._owe, entries)
         try:
-            with deferrable(), self._health.if_interrupted(owe), self._dropping(invalidation.keys):
+            with (
+                deferrable(),
+                self._health.if_interrupted(owe),
+                self._dropping(invalidation.keys, extended.keys),
+            ):
                 await self._remove(self._io, entries)
         except (ClientClosed, Refused) as error:
             self._owed.log_loss(error)

@@ -42,6 +42,7 @@ class _Names(dict[str, FunctionIdentity]):
 
     def __init__(self) -> None:
         self.shapes: dict[Hashable, KeyShape] = {}
+        self.default_shapes: dict[str, KeyShape] = {}
         self.prefixes: tuple[str, ...] = ()
         self.issued: set[int] = set()
 
@@ -76,11 +77,29 @@ class KeyRegistry:
         return _claim(self._keys, hash(key), identity)
 
     def add_shape(self, shape: KeyShape) -> None:
-        """Register a template, so that ``check_key`` covers it."""
+        """Register a template, so that ``check_key`` and ``with_forms`` cover it."""
         names, literals = self._names, tuple(shape.literals)
         if literals not in names.shapes and len(names.shapes) < _MAX_SHAPES:
             names.shapes[literals] = shape
             names.prefixes += literals[:1]
+
+    def add_default_shape(self, shape: KeyShape) -> None:
+        """Register the keys of a function without a template, so that ``with_forms`` covers them."""
+        self._names.default_shapes.setdefault(shape.name, shape)
+
+    def with_forms(self, key: str) -> list[str]:
+        """Return a key, and the keys of the calls whose arguments print like those in it."""
+        names = self._names
+        found = [key]
+        if len(key) > _MAX_MATCHED_LENGTH:
+            return found
+        if shape := names.default_shapes.get(key.partition("(")[0]):
+            call, mark, suffix = key.partition("#")
+            found += [form + mark + suffix for form in shape.forms(call, self.warn_once)]
+        elif key.startswith(names.prefixes):
+            for shape in [*names.shapes.values()]:
+                found += shape.forms(key, self.warn_once)
+        return list(dict.fromkeys(found))
 
     def issue(self, key: str) -> str:
         """Record and return a key that a function built."""
@@ -180,6 +199,7 @@ class FunctionKeys:
         self.build: Callable[..., str]
         self.prefix = self._suffix = ""
         self._pattern = ".*"
+        self._shape: KeyShape | None = None
         self._registry = registry
         self._explicit = key is not None
         self._owner = self.identity
@@ -215,6 +235,10 @@ class FunctionKeys:
             self._suffix = f"#{identity.digest}"
         self.prefix = f"{identity.name}("
         self.build = self._default_key
+        if fields := list(self.signature.parameters):
+            literals = [f"{self.prefix}{fields[0]}=", *(f",{name}=" for name in fields[1:]), ")"]
+            self._shape = KeyShape(identity.name, literals, fields, self.declared)
+            self._registry.add_default_shape(self._shape)
 
     def _default_key(self, /, *args: Any, **kwargs: Any) -> str:
         arguments = self.signature.arguments(args, kwargs).items()
@@ -241,8 +265,8 @@ class FunctionKeys:
             )
         self.prefix = template.literals[0]
         if template.fields:
-            shape = KeyShape(identity.name, template.literals, template.fields, self.declared)
-            self._registry.add_shape(shape)
+            self._shape = KeyShape(identity.name, template.literals, template.fields, self.declared)
+            self._registry.add_shape(self._shape)
         # An encoded argument never contains these separators.
         self._pattern = "[^:/|; ]*".join(map(re.escape, template.literals))
 
@@ -278,6 +302,13 @@ class FunctionKeys:
             "pass complete_key=True if the captured values do not affect the result"
         )
         return False
+
+    def forms(self, key: str) -> list[str]:
+        """Return the keys of all calls whose arguments print like those of the call with ``key``."""
+        if self._shape is None:
+            return [key]
+        forms = self._shape.forms(key.removesuffix(self._suffix), self._registry.warn_once)
+        return [form + self._suffix for form in forms]
 
     def aliases(self, key: str) -> set[str]:
         """Return the keys under which any process may have stored the call that has ``key`` here."""

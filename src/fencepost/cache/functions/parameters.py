@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import decimal
+import enum
 import functools
 import inspect
 import types
@@ -41,6 +42,7 @@ class Parameters:
     ) -> None:
         self._function, self._signature, self._in_key = function, signature, in_key
         self._seen: dict[str, set[type]] = {name: set() for name in signature.parameters}
+        self.enums: frozenset[type] = frozenset()
 
     @functools.cached_property
     def _declared(self) -> dict[str, set[type]]:
@@ -55,6 +57,16 @@ class Parameters:
         for name, value in (*zip(self._seen, args, strict=False), *kwargs.items()):
             if (seen := self._seen.get(name)) is not None and len(seen) < _MAX_CLASSES:
                 seen.add(type(value))
+
+    def observe_enums(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+        """Record the enums among some arguments. A key alone does not show how a member prints."""
+        self.enums |= {
+            type(each) for each in (*args, *kwargs.values()) if isinstance(each, enum.Enum)
+        }
+
+    def is_variadic(self, name: str) -> bool:
+        """Return whether a parameter collects several arguments."""
+        return self._signature.parameters[name].kind in _VARIADIC
 
     def is_session(self, name: str) -> bool:
         """Return whether a parameter is known to receive a database session."""
@@ -99,18 +111,6 @@ class Parameters:
         bound.arguments.update(dict.fromkeys(unused - bound.arguments.keys()) | given)
         return bound.args, bound.kwargs
 
-    def as_annotated(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
-        """Convert a call such as ``f("42")`` to its annotated types, or return None if it has them."""
-        converted = {}
-        for name, value in self._scalars(args, kwargs):
-            if others := _other_forms(value, self._declared.get(name, ())):
-                converted[name] = others[0]
-        if not converted:
-            return None
-        bound = self._signature.bind(args, kwargs)
-        bound.arguments.update(converted)
-        return bound.args, bound.kwargs
-
     def check_types(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], warn: Callable[[str], None]
     ) -> None:
@@ -120,7 +120,7 @@ class Parameters:
             seen = self._seen[name].copy()
             if others := _other_forms(value, declared if seen <= declared else seen):
                 warn(
-                    f"key() or invalidate() of {self._signature.name} may miss its entry, because "
+                    f"key() of {self._signature.name} may miss its entry in a read or write, because "
                     f"{name} is {type(value).__name__} here, but {type(others[0]).__name__} in its "
                     "calls; pass the same type"
                 )

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from fencepost._core.call_keys import CallSignature, encode_argument
 from fencepost.cache.arguments import MAX_TAG_CHARS
+from fencepost.cache.functions.forms import Part, keys_alike
 from fencepost.cache.functions.parameters import PARSERS, Parameters, printing_as
 
 _TAG_FIELD: Final = re.compile(r"(?<!\{)\{([^\W\d]\w*)(?:[.\[!:][^{}]*)?\}")
@@ -22,6 +23,7 @@ _STRING: Final = re.compile(
     r"(?!(?:None|True|False)$|'[A-Za-z_])['A-Za-z_](?:[A-Za-z0-9_.]|%[0-9A-F]+\.)*"
 )
 _OTHER_TYPE: Final = re.compile(r"[!~(\[<@*][^ ]*")
+_BETWEEN_ARGUMENTS: Final = re.compile(r"([(),]|\w+=)")
 _MAX_MEANINGS: Final = 256
 
 
@@ -82,6 +84,22 @@ class KeyShape(NamedTuple):
             forms = _encodings(text, self.parameters.classes(name))
             keys = [start + form + literal for start in keys for form in forms][:_MAX_MEANINGS]
         return keys
+
+    def forms(self, key: str, warn: Callable[[str], None]) -> list[str]:
+        """Return the keys of the calls whose arguments print like those in ``key``."""
+        if (values := self._split(key, False)) is None:
+            return []
+        parts: list[Part] = [(self.literals[0], None)]
+        for name, text, literal in zip(self.fields, values, self.literals[1:], strict=True):
+            classes = self.parameters.classes(name) | self.parameters.enums
+            pieces = _BETWEEN_ARGUMENTS.split(text) if self.parameters.is_variadic(name) else [text]
+            parts += [(piece, classes) for piece in pieces]
+            parts.append((literal, None))
+        message = (
+            f"an invalidation of {self.name} may miss calls that mix strings and numbers, because "
+            "its key has too many arguments; always pass the same types, or use a tag"
+        )
+        return keys_alike(parts, lambda: warn(message))
 
     def _split(self, key: str, prefix: bool) -> list[str] | None:
         if not key.startswith(self.literals[0]):
