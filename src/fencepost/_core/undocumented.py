@@ -6,6 +6,7 @@ Check this module when one of them is updated. Each function says what it does w
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 # SQLAlchemy
@@ -14,6 +15,12 @@ from typing import Any
 def engine_isolation_level(dialect: Any) -> str | None:
     """Return the level that was passed to ``create_engine``, or None if it is unknown."""
     return getattr(dialect, "_on_connect_isolation_level", None)
+
+
+def session_serial() -> int:
+    """Return a number between the ``hash_key`` of existing sessions and of later ones, or else 0."""
+    counter = getattr(sys.modules.get("sqlalchemy.orm.session"), "_new_sessionid", None)
+    return 0 if counter is None else int(counter())
 
 
 def invalidate_pool(connection: Any, error: Exception) -> None:

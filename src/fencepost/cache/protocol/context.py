@@ -40,7 +40,8 @@ _COUNTERS: Final = (
     *("release_failed", "ends_lost"),
 )
 _ADVICE: Final = {
-    "uncommitted": "its loader's transaction had written; read the cache before the first write",
+    "uncommitted": "its loader's transaction had written; read the cache before the first write, "
+    "and pass a session that the loader shares with its caller as session=",
     "request_state": "its session already held one of its rows, with attributes or relationships "
     "that may belong to that request; read the cache before you load the row in another way",
     "expired": "its loads keep losing their lease; the process is paused, holds the GIL or cannot "

@@ -52,14 +52,19 @@ from fencepost.errors import FencepostError, Refused
 Outcomes = dict[str, Result | Rejected]
 """The outcome for each key. A rejection has no value, so a rejected value cannot be returned."""
 _NO_ROWS: Final = contextlib.nullcontext()
+_LEFT_CONNECTION: Final = (
+    "cache %r: the load of %r left a database connection checked out, which can empty the pool; "
+    "pass a scoped session as session=, or close the loader's own session or connection"
+)
 
 
 class Candidate(Struct):
     """A loaded or written value that the server has not accepted yet.
 
     ``value`` is decoded from ``payload``, so a miss returns the same value as a later hit. ``began``
-    is the local start time of the load. ``began_ms`` and ``ended_ms`` are server times. A ``private``
-    value has rows that carry the state of its caller's request, and is returned as it was loaded.
+    is the local start time of the load. ``began_ms`` and ``ended_ms`` are server times. ``private`` is the
+    reason why only its own caller may receive the value, if there is one. A value whose rows carry the
+    state of that caller's request is returned as it was loaded.
     """
 
     began: float
@@ -72,7 +77,7 @@ class Candidate(Struct):
     value: Any = None
     payload: Payload = NO_PAYLOAD
     fields: bytes = b""
-    private: bool = False
+    private: str = ""
 
     @classmethod
     def now(cls, io: Port, read: ReadOptions) -> Candidate:
@@ -90,7 +95,7 @@ class Candidate(Struct):
     ) -> Candidate:
         """Validate and encode a plain value, a ``Loaded`` or a ``NotModified``. Returns ``self``.
 
-        ``rows`` is the ``EarlierRows`` of the load that produced the value.
+        ``rows`` is the ``LoadObserver`` of the load that produced the value.
         """
         if value is NotModified:
             value = NotModified()
@@ -114,7 +119,8 @@ class Candidate(Struct):
         if value is not None:
             self._encode(ctx, key, value)
             if rows and ctx.codec.may_hold_rows(*self.payload) and rows.found_in(value):
-                self.private, self.value = True, value if rows_in(self.value) else self.value
+                self.private = REQUEST_STATE
+                self.value = value if rows_in(self.value) else self.value
         return self
 
     def _encode(self, ctx: CacheContext, key: str, value: Any) -> None:
@@ -253,7 +259,7 @@ async def _load_under_lease(
                 state.arrival = await check.arrival(tokens, read)  # This needs no round trip.
             state.loads += not repeated
             candidates = await call_loader(io, ctx, tokens, load, read, previous)
-            if marked := {key: REQUEST_STATE for key in candidates if candidates[key].private}:
+            if marked := {key: each.private for key, each in candidates.items() if each.private}:
                 await release_keys(io, ctx, state, private := private | marked)
             tags = next(iter(candidates.values())).tags  # The same for every key of a bulk load.
             trusted = not (tags and state.leases) or await add_loader_tags(io, ctx, tags, versions)
@@ -420,14 +426,18 @@ async def call_loader(
                     value = None
                 values = dict.fromkeys(tokens, value)
         ended_ms, candidates = io.server_ms(), {}
+        private = UNCOMMITTED if rows and rows.saw_uncommitted() else ""
         for key in tokens:
-            candidate = Candidate(began, began_ms, ended_ms, read.tags)
+            candidate = Candidate(began, began_ms, ended_ms, read.tags, private=private)
             candidates[key] = candidate.fill(ctx, key, values.get(key), previous, rows)
             if read.bulk and candidate.tags != read.tags:
                 raise Refused(f"load_many added tags to {key!r}; pass all tags to get_many instead")
     except Exception as error:
         _record_error(io, ctx, tokens, began_ms, error)
         raise
+    finally:
+        if rows and rows.left_connection():
+            ctx.recorder.warn_once(_LEFT_CONNECTION, ctx.name, next(iter(tokens)))
     return candidates
 
 
@@ -470,7 +480,7 @@ async def load_uncached(
         results[key] = candidate.result(
             "loaded_unpublished" if reason == "unreachable" else "loaded", reason=reason
         )
-        results[key].private = private or candidate.private
+        results[key].private = private or bool(candidate.private)
     return results
 
 

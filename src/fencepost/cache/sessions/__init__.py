@@ -36,12 +36,12 @@ def view_factory(kind: type) -> Callable[[Any], SourceView] | None:
 
 
 def earlier_rows(view: SourceView | None) -> Any:
-    """Return the ``EarlierRows`` for a load that starts now, or None without SQLAlchemy."""
+    """Return the ``LoadObserver`` for a load that starts now, or None without SQLAlchemy."""
     if _ADAPTER not in sys.modules and not ("sqlalchemy" in sys.modules and track_sessions()):
         return None
-    from fencepost.cache.sessions.sqlalchemy import EarlierRows
+    from fencepost.cache.sessions.sqlalchemy import LoadObserver
 
-    return EarlierRows(view)
+    return LoadObserver(view)
 
 
 def is_session(value: object) -> bool:

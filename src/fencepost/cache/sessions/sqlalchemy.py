@@ -22,6 +22,7 @@ from weakref import WeakKeyDictionary, ref
 from sqlalchemy import Connection, Engine, event, inspect
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
+from fencepost._core import undocumented
 from fencepost._core.aio import clock
 from fencepost._core.orm_rows import is_pristine
 from fencepost._core.values import rows_in
@@ -35,7 +36,7 @@ _MAX_SCANNED: Final = 100
 _MAX_INSPECTED: Final = 1_000
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Transaction:
     """The time of a transaction's first statement, and whether any statement may have written.
 
@@ -72,6 +73,18 @@ def _transaction_of(connection: Connection | None) -> _Transaction:
     )
 
 
+def _autocommits(connection: Connection) -> bool:
+    """Ask the driver, because an application can also set this mode without SQLAlchemy."""
+    if connection.invalidated:
+        return False
+    pooled = connection.connection
+    if connection.dialect.name == "sqlite":
+        return not getattr(pooled.driver_connection, "in_transaction", True)
+    if is_on := getattr(pooled.driver_connection, "get_autocommit", None):  # MySQL's drivers.
+        return bool(is_on())
+    return getattr(pooled.dbapi_connection, "autocommit", False) is True
+
+
 def _state_of(session: Session) -> _SessionState:
     return _sessions.get(session) or _sessions.setdefault(session, _SessionState(_UNKNOWN))
 
@@ -91,8 +104,8 @@ def _keeps_rows(session: Session) -> bool:
     return len(rows) > limit or not all(row.expired for row in _row_states(session))
 
 
-class EarlierRows:
-    """The rows that a request had prepared for itself before a loader ran.
+class LoadObserver:
+    """What a loader does with sessions and connections, whether or not its read has declared them.
 
     A session returns the object that it already holds, with the attributes and filtered relationships
     that the request gave it. Nothing shows whether the loader would have set the same ones, so a value
@@ -101,7 +114,11 @@ class EarlierRows:
     """
 
     def __init__(self, view: SourceView | None) -> None:
-        self.started = clock()
+        self._active = False
+        self._first_session = undocumented.session_serial()
+        self._opened: list[ref[Connection]] = []
+        self._queried: dict[_Transaction, ref[Connection]] = {}
+        self._unflushed: set[int] = set()  # The sessions that had modified rows when inspected.
         self._inspected: set[int] = set()
         self._suspects: list[Any] = []
         if view is not None:
@@ -110,15 +127,53 @@ class EarlierRows:
 
     def __enter__(self) -> None:
         self._outer = _loading.get()
+        self._active = True
         _loading.set(self)
 
     def __exit__(self, *_: object) -> None:
+        self._active = False  # A task that the loader has started keeps its context.
         _loading.set(self._outer)
+
+    def opened(self, connection: Connection) -> None:
+        """Record that the loader has taken a connection from a pool."""
+        if self._active:
+            self._opened.append(ref(connection))
+
+    def queried(self, connection: Connection, transaction: _Transaction) -> None:
+        """Record a statement, also for the loads whose values will be built from this one."""
+        load: LoadObserver | None = self
+        while load is not None and load._active:  # noqa: SLF001
+            load._queried[transaction] = ref(connection)  # noqa: SLF001
+            load = load._outer  # noqa: SLF001
+
+    def saw_uncommitted(self) -> bool:
+        """Return whether the loader has queried a transaction whose writes can still be undone."""
+        for transaction, reference in self._queried.copy().items():
+            connection = reference()
+            if connection is None or _transaction_of(connection) is not transaction:
+                continue
+            session = transaction.session and transaction.session()
+            unflushed = session is not None and session.hash_key in self._unflushed
+            if unflushed or (transaction.written and not _autocommits(connection)):
+                return True
+        return False
+
+    def left_connection(self) -> bool:
+        """Return whether the loader has kept a connection, other than in a session of its caller."""
+        for reference in self._opened:
+            if (connection := reference()) is not None and not connection.closed:
+                transaction = _transaction_of(connection)
+                session = transaction.session and transaction.session()
+                if session is None or session.hash_key > self._first_session > 0:
+                    return True
+        return False
 
     def inspect(self, session: Session) -> None:
         """Record the rows of a session that are not pristine, once per load."""
         if session.hash_key not in self._inspected:
             self._inspected.add(session.hash_key)
+            if not session.autoflush and session.identity_map.check_modified():
+                self._unflushed.add(session.hash_key)
             rows = _row_states(session)
             if len(rows) <= _MAX_INSPECTED:
                 # The options of the request's query also filter the row's later lazy loads.
@@ -132,7 +187,7 @@ class EarlierRows:
         return unseen or (bool(rows) and not rows.isdisjoint(self._suspects))
 
 
-_loading: Final[ContextVar[EarlierRows | None]] = ContextVar("fencepost_rows", default=None)
+_loading: Final[ContextVar[LoadObserver | None]] = ContextVar("fencepost_rows", default=None)
 _tracking_failed: Final = threading.Event()
 
 
@@ -152,6 +207,12 @@ def _fail_safe(listener: Callable[..., None]) -> Callable[..., None]:
     return guarded
 
 
+@event.listens_for(Engine, "engine_connect")
+def _on_checkout(connection: Connection) -> None:
+    if (load := _loading.get()) is not None:
+        load.opened(connection)
+
+
 @event.listens_for(Engine, "begin")
 @event.listens_for(Engine, "begin_twophase")
 @_fail_safe
@@ -166,11 +227,13 @@ def _on_statement(connection: Connection, cursor: object, statement: str, *_: ob
         return
     transaction.began = min(transaction.began, clock())
     transaction.written = transaction.written or may_write(statement)
+    if (load := _loading.get()) is not None:
+        load.queried(connection, transaction)
     if session := transaction.session and transaction.session():
         if not session.identity_map:
             _state_of(session).rows_read = _NOT_YET
-        if (rows := _loading.get()) is not None:
-            rows.inspect(session)
+        if load is not None:
+            load.inspect(session)
 
 
 @event.listens_for(Engine, "rollback")
