@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from fencepost.cache.requests import EarlierReads
 from fencepost.cache.statements import may_write as may_write
 
 
@@ -41,6 +42,10 @@ class SourceView(ABC):
         """Return the ORM sessions whose rows the loader may return."""
         return []
 
+    def _earlier_reads(self) -> EarlierReads | None:
+        """Return the reads of the loader's request, which may have had no transaction."""
+        return None
+
 
 class _Combined(SourceView):
     def __init__(self, views: list[SourceView]) -> None:
@@ -48,6 +53,9 @@ class _Combined(SourceView):
 
     def _sessions(self) -> list[Any]:
         return [session for view in self._views for session in view._sessions()]  # noqa: SLF001
+
+    def _earlier_reads(self) -> EarlierReads | None:
+        return next(filter(None, (view._earlier_reads() for view in self._views)), None)  # noqa: SLF001
 
     def age(self) -> float | None:
         return max((age for view in self._views if (age := view.age()) is not None), default=None)

@@ -27,11 +27,13 @@ from fencepost._core.aio import clock
 from fencepost._core.outage import IndependentSteps, deferrable, is_temporary
 from fencepost._core.port import Port
 from fencepost._core.validate import Key
+from fencepost.cache import requests
 from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
 from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.entry import Entry
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.clear import clear
+from fencepost.cache.protocol.context import TAG_EPOCH
 from fencepost.cache.protocol.publish import Candidate
 from fencepost.cache.protocol.write import OutageRule, WriteResult, revision_of
 from fencepost.errors import (
@@ -95,6 +97,8 @@ class Writes(CacheBase[T]):
     def _after_change(self, names: Collection[str]) -> None:
         for name in names:  # A concurrent read may have seen the old value.
             self._drop_local(name)
+        if requests.tracked:
+            requests.note_changes(self._context.keys(name).meta for name in names)
 
     @contextlib.contextmanager
     def _dropping(self, names: Collection[str], forms: Collection[str]) -> Iterator[None]:
@@ -255,6 +259,7 @@ class Writes(CacheBase[T]):
                     await self._apply(self._io, entries)
             finally:
                 self._drop_entries(entries)
+                requests.note_changes([self._context.tag_meta(TAG_EPOCH)])
 
     @contextlib.contextmanager
     def _retrying(self, entries: Entries) -> Iterator[None]:

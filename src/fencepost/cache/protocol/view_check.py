@@ -33,7 +33,7 @@ class Arrival(NamedTuple):
     Attributes:
         at: When the check started.
         changed: The latest possible time of the last change before then.
-        began: When the view began, which is after ``changed``.
+        began: When the view began. Only a request's own change can be later than that.
         tags: The tags whose changes were checked, in addition to those of the caller's keys.
     """
 
@@ -51,30 +51,40 @@ class ViewCheck:
         self._ctx = ctx
         self._view = view
         self.started = io.now()
-        self.began = math.inf
+        self._snapshot_began = math.inf
+        self._reads = view._earlier_reads()  # noqa: SLF001
+        self._missed_by_reads: dict[str, bool] = {}
         self._written = False
         self._changed: dict[str, float] = {}  # The latest possible local time of each last change.
         self._observe()
 
+    @property
+    def began(self) -> float:
+        """The local time of the oldest read that the loader can use."""
+        return min(self._snapshot_began, self._reads.began if self._reads else math.inf)
+
+    def _predates(self, name: str) -> bool:
+        return self._changed[name] >= self._snapshot_began or self._missed_by_reads.get(name, False)
+
     def _observe(self) -> None:
         now, age = self._io.now(), self._view.age()
         if age is not None:
-            self.began = min(self.began, now - age)
+            self._snapshot_began = min(self._snapshot_began, now - age)
         self._written = self._written or self._view.has_written()
 
     def needs_proof(self) -> bool:
-        """Return whether the view has written or predates this check."""
+        """Return whether the view's transaction has written or predates this check."""
         self._observe()
-        return self._written or self.began <= self.started
+        return self._written or self._snapshot_began <= self.started
 
     async def private_keys(self, keys: Collection[str], tags: Iterable[str]) -> dict[str, str]:
         """Return the keys whose load is private, each with the reason."""
-        if not self.needs_proof():
+        if not (self.needs_proof() or self._reads):
             return {}
         if self._written:
             return dict.fromkeys(keys, UNCOMMITTED)
         ctx = self._ctx
-        if self.started - self.began >= ctx.options.remember:
+        if self.started - self._snapshot_began >= ctx.options.remember:
             ctx.recorder.warn_old_session(ctx.name, self.started)
             return dict.fromkeys(keys, OLD_SNAPSHOT)
         own = {key: ctx.keys(key).meta for key in keys}
@@ -82,19 +92,16 @@ class ViewCheck:
         await self._measure(
             [name for name in (*own.values(), *common) if name not in self._changed]
         )
-        latest = max(self._changed[name] for name in common)
-        return {
-            key: OLD_SNAPSHOT
-            for key, name in own.items()
-            if max(latest, self._changed[name]) >= self.began
-        }
+        if any(map(self._predates, common)):
+            return dict.fromkeys(keys, OLD_SNAPSHOT)
+        return {key: OLD_SNAPSHOT for key, name in own.items() if self._predates(name)}
 
     async def arrival(self, keys: Collection[str], read: ReadOptions) -> Arrival | None:
         """Return the proof that lets a caller share a load if its view becomes outdated later."""
         if read.optional or read.newer_than or self._ctx.options.coalesce == "none":
             return None
         # The waiters could hold every connection of the pool, so a loader must have its own.
-        if not (self.needs_proof() and self._view.has_connection()):
+        if not (self._reads or (self.needs_proof() and self._view.has_connection())):
             return None
         if await self.private_keys(keys, read.tags):
             return None
@@ -122,4 +129,9 @@ class ViewCheck:
             ages = dict(zip(names, await io.all([*map(ctx.for_read, calls)]), strict=True))
             received = io.now()
             self._changed.update((name, received - age) for name, age in ages.items())
+            if self._reads is not None:
+                for name, age in ages.items():
+                    is_recorded = age < ctx.remember_ms / 1000
+                    is_missed = self._reads.predate(name, sent - age, received - age)
+                    self._missed_by_reads[name] = is_recorded and is_missed
             names = [name for name, age in ages.items() if sent < self.began + age <= received]

@@ -26,6 +26,7 @@ from fencepost._core.keys import CacheKeys
 from fencepost._core.outage import IndependentSteps, deferrable, is_temporary
 from fencepost._core.port import Port
 from fencepost._core.script import Call
+from fencepost.cache import requests
 from fencepost.cache.arguments import DEFAULT_READ, ReadOptions, check_header_size
 from fencepost.cache.entry import Loaded
 from fencepost.cache.format import (
@@ -204,7 +205,7 @@ async def invalidate_tags(io: Port, ctx: CacheContext, tags: tuple[str, ...]) ->
             await expire_tags(io, ctx, tags)
 
 
-async def expire_tags(io: Port, ctx: CacheContext, tags: Iterable[str]) -> None:
+async def expire_tags(io: Port, ctx: CacheContext, tags: Collection[str]) -> None:
     """Invalidate tags without changing the epoch, which only tags that loaders return need."""
     await io.all(
         [
@@ -212,6 +213,8 @@ async def expire_tags(io: Port, ctx: CacheContext, tags: Iterable[str]) -> None:
             for tag in tags
         ]
     )
+    if requests.tracked:
+        requests.note_changes(map(ctx.tag_meta, tags))
 
 
 async def block(io: Port, ctx: CacheContext, keys: Iterable[str], tags: Iterable[str]) -> str:

@@ -1,4 +1,4 @@
-"""Report to the caches which Django transactions a loader has queried.
+"""Report to the caches which transactions a loader has queried, and when its request first queried.
 
 Django records neither when a transaction began nor whether it has written, so an execute wrapper on
 each connection does. A context variable leads it to the loads in progress, even from the thread of
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import re
+import threading
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -18,10 +19,12 @@ from functools import partial
 from typing import Any, Final
 
 from django.conf import settings
+from django.core.signals import request_finished, request_started
 from django.db import connections
 from django.db.backends.signals import connection_created
 
 from fencepost._core.aio import clock
+from fencepost.cache import requests
 from fencepost.cache.statements import may_write
 from fencepost.cache.view import SourceView, add_view_provider
 from fencepost.integrations.django import undocumented
@@ -34,6 +37,8 @@ minute, so without it a long import could cache nothing, not even the replies of
 _views: Final[ContextVar[tuple[weakref.ref[LoaderView], ...]]] = ContextVar(
     "fencepost_django_views", default=()
 )
+_asgi_thread: Final = threading.local()
+"""Under ASGI, ``request_started`` has a context of its own, but the thread of the request's queries."""
 
 
 @dataclass(eq=False)
@@ -68,6 +73,10 @@ class LoaderView(SourceView):
         opened = [transaction for transaction in found if transaction is not None]
         self.writing = any(transaction.written for transaction in opened)
         self._opened_at = [max(each.began, clock() - _LOOK_BACK) for each in opened]
+        self._reads = requests.earlier_reads()
+
+    def _earlier_reads(self) -> requests.EarlierReads | None:
+        return self._reads
 
     def age(self) -> float | None:
         """Return the seconds since the first statement of the oldest transaction."""
@@ -91,6 +100,8 @@ class _Tracker:
         connection.rollback = partial(self._end, connection.rollback, False)
 
     def __call__(self, execute: Any, sql: Any, params: Any, many: bool, context: Any) -> Any:
+        if (request := _current_request()) is not None and request.first_query == math.inf:
+            request.first_query = clock()
         if _in_transaction(context["connection"]):
             current = self.current = self.current or Transaction(clock())
             current.written = current.written or may_write(str(sql))
@@ -135,16 +146,42 @@ def _on_connect(connection: Any, **_: object) -> None:
     _tracker(connection).current = None
 
 
+def _current_request() -> requests.Request | None:
+    request = requests.current.get()
+    if request is None or request.finished:
+        request = getattr(_asgi_thread, "request", None)
+        if request is None or request.finished:
+            return None
+        requests.current.set(request)  # sync_to_async copies this to the task that awaits it.
+    return request
+
+
+def _on_request(**details: object) -> None:
+    requests.current.set(request := requests.Request())
+    _asgi_thread.request = request if "scope" in details else None
+    for connection in connections.all(initialized_only=True):
+        _tracker(connection)  # It may have connected before this module was imported.
+
+
+def _on_response(**_: object) -> None:
+    if (request := _current_request()) is not None:
+        request.finished = True
+
+
 def _provide_view() -> LoaderView | None:
     if not settings.configured:
         return None
     try:
         asyncio.get_running_loop()  # An async loader may use the transaction of another thread.
     except RuntimeError:
-        if not any(map(_in_transaction, connections.all(initialized_only=True))):
+        found = connections.all(initialized_only=True)
+        if not (requests.earlier_reads() or any(map(_in_transaction, found))):
             return None
     return LoaderView()
 
 
 connection_created.connect(_on_connect)
+request_started.connect(_on_request)
+request_finished.connect(_on_response)
 add_view_provider(_provide_view)
+requests.tracked = True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import pickle
 from collections.abc import Callable, Coroutine, Iterable, Mapping
@@ -13,13 +14,15 @@ from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.core.exceptions import SynchronousOnlyOperation
 
-from fencepost.cache.protocol.context import Loader
+from fencepost._core.aio import clock
+from fencepost.cache.protocol.context import CacheRecorder, Loader, RefreshRecord
 from fencepost.errors import Refused
 from fencepost.integrations.django import errors, transactions, undocumented
 from fencepost.integrations.django.cache import missed, protocol, serializer, sessions
 from fencepost.integrations.django.cache.base import SERVER_FAILURES, Timeout
 from fencepost.integrations.django.cache.extras import ContainerMethods, ExtraMethods
 from fencepost.integrations.django.cache.protocol import MISSING, Expiry
+from fencepost.integrations.django.outages import Guard
 from fencepost.port import Cancelled, Port, run_sync
 
 # Any other default may contain a lazy queryset, so storing it counts as a load.
@@ -71,6 +74,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
         Concurrent callers in all processes wait for one call of ``default``, which runs in its
         caller's thread. The result is not stored if the key is set or deleted during the call.
+        The caller then gets the value that was set, or else its own result.
         """
         if isinstance(default, _CONSTANTS) or (expiry := self._expiry(timeout)) == 0:
             return super().get_or_set(key, default, timeout, version)
@@ -78,7 +82,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
             return value
         name, load = self._key(key, version), _Load(default)
         try:
-            return run_sync(self._get_or_load(self._io, name, load.run, expiry, Cancelled))
+            return run_sync(self._get_or_load(self._io, name, load, load.run, expiry, Cancelled))
         except SERVER_FAILURES as error:
             if load.failed or not self._ignores(error):
                 raise
@@ -91,6 +95,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
         Concurrent callers in all processes wait for one call of ``default``, which runs on the event
         loop and may be async. The result is not stored if the key is set or deleted during the call.
+        The caller then gets the value that was set, or else its own result.
         """
         if isinstance(default, _CONSTANTS):
             return await super().aget_or_set(key, default, timeout, version)
@@ -101,7 +106,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
             return await load.arun()
         try:
             return await self._get_or_load(
-                self._aio, name, load.arun, expiry, asyncio.CancelledError
+                self._aio, name, load, load.arun, expiry, asyncio.CancelledError
             )
         except SERVER_FAILURES as error:
             if load.failed or not self._ignores(error):
@@ -282,11 +287,37 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         """Delete all Django cache entries in the namespace. Jobs, locks and other data are kept."""
         await self._arun(0, protocol.delete_matching, f"{self._prefix}*")
 
+    def stats(self) -> dict[str, int]:
+        """Return what happened to the values that ``get_or_set`` has loaded in this process.
+
+        The counters are ``published``, ``rejected_invalidated`` (the key changed during the load) and
+        ``unpublished`` (the rows may have been outdated or uncommitted, or another load was faster).
+        Aliases that share a client also share their counters.
+        """
+        counts = _recorder(self._options.guard).counts
+        return {name: counts[name] for name in ("published", "rejected_invalidated", "unpublished")}
+
     def _get_or_load(
-        self, io: Port, name: str, load: Loader, expiry: Expiry, cancelled: type[BaseException]
+        self,
+        io: Port,
+        name: str,
+        load: _Load,
+        run: Loader,
+        expiry: Expiry,
+        cancelled: type[BaseException],
     ) -> Coroutine[Any, Any, Any]:
+        def report(outcome: str, reason: str) -> None:
+            if load.began is not None:  # A waiter may have received another caller's value.
+                ended = io.server_ms() / 1000
+                began = ended - (clock() - load.began)
+                key = name.removeprefix(self._prefix)
+                refresh = RefreshRecord("django", key, began, ended, outcome, reason, None, "")
+                _recorder(self._options.guard).record(refresh)
+
         lease, view, compressor = self._options.lease, transactions.LoaderView(), self._compressor
-        return protocol.get_or_load(io, name, load, expiry, lease, cancelled, view, compressor)
+        return protocol.get_or_load(
+            io, name, run, expiry, lease, cancelled, view, compressor, report
+        )
 
     def _set_operation(
         self, key: Any, value: Any, version: int | None, nx: bool, xx: bool
@@ -333,6 +364,11 @@ class _Revocation(partial[None]):
     """The commit hook for the keys that a transaction has deleted on one server."""
 
 
+@functools.cache
+def _recorder(guard: Guard) -> CacheRecorder:
+    return CacheRecorder(guard.client.hook)
+
+
 def _add_operation(key: object) -> Callable[..., Coroutine[Any, Any, bool]]:
     return sessions.create_session if sessions.is_session(key) else protocol.add
 
@@ -351,23 +387,23 @@ class _Load:
 
     def __init__(self, default: Any) -> None:
         self._function: Callable[[], Any] = default if callable(default) else lambda: default
-        self._called = False
+        self.began: float | None = None
         self._value: Any = MISSING
 
     @property
     def failed(self) -> bool:
         """Whether the function raised. Its errors must not be mistaken for the cache's."""
-        return self._called and self._value is MISSING
+        return self.began is not None and self._value is MISSING
 
     def run(self) -> Any:
-        if not self._called:
-            self._called = True
+        if self.began is None:
+            self.began = clock()
             self._value = self._function()
         return self._value
 
     async def arun(self) -> Any:
-        if not self._called:
-            self._called = True
+        if self.began is None:
+            self.began = clock()
             result = self._function()
             value = await result if inspect.isawaitable(result) else result
             try:

@@ -11,9 +11,10 @@ began before such a change thus cannot store its result, however long its proces
 The first part of a marker's TTL is a lease, during which other callers wait. The lease only limits
 duplicate work, so it needs no renewal and no background thread.
 
-A loader in a transaction can read rows from before its marker. Each deletion therefore leaves a
-change record, and a load is not published if its transaction is older than that record. Waiters
-that a change has outdated in this way share one load through ``fencepost.cache.protocol.handoff``.
+A loader can use rows from before its marker, which its transaction or its request has read. Each
+deletion therefore leaves a change record, and a load is not published if those reads are older than
+that record. Waiters that a change has outdated in this way share one load through
+``fencepost.cache.protocol.handoff``.
 
 As in ``fencepost.cache``, a caller waits for at most two loads that are not stored.
 """
@@ -30,7 +31,8 @@ from fencepost._core.iterables import batches
 from fencepost._core.outage import IndependentSteps, with_fallback
 from fencepost.cache.protocol.handoff import Handoff
 from fencepost.cache.protocol.lease import SHARED_LOADS
-from fencepost.cache.protocol.view_check import Arrival
+from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, UNCOMMITTED, Arrival
+from fencepost.cache.requests import note_changes
 from fencepost.cache.view import SourceView
 from fencepost.errors import FencepostError, OutcomeUnknown, Refused, ServerError, Unavailable
 from fencepost.integrations.django.cache import changes, serializer
@@ -50,6 +52,7 @@ MISSING: Final = object()
 _GRACE_MS: Final = 3_600_000  # A load can still publish for this long after its lease.
 _FIRST_POLL: Final = 0.005
 _LONGEST_POLL: Final = 0.1
+_TTL_STEP: Final = 0.001  # The server rounds a TTL to this many seconds.
 _SCAN_PAGE: Final = 500
 _MAX_UNSTORED: Final = 1024
 _unstored: Final[set[str]] = set()
@@ -106,8 +109,11 @@ async def set_many(
         command("SET", key, serializer.dumps(key, values[key], compressor), *ttl) for key in values
     ]
     if expiry != "never" and expiry < REMEMBER_MS:  # The value may expire before an older load.
-        calls += [_record_change(changes.of_entry(key)) for key in values]
-    await _run_all(io, calls)
+        records = [changes.of_entry(key) for key in values]
+        await _run_all(io, [*calls, *map(_record_change, records)])
+        note_changes(records)
+    else:
+        await _run_all(io, calls)
     return True
 
 
@@ -148,7 +154,7 @@ async def increment(io: Port, key: str, delta: Any) -> Any:
 async def touch(io: Port, key: str, expiry: Expiry) -> bool:
     """Change a value's TTL, and return whether there was a value."""
     # Expiring a key at once is an invalidation, so it must remove a marker too.
-    return bool(await io.run(EXPIRE((key,), (expiry,)) if expiry else _remove(key)))
+    return bool(await (io.run(EXPIRE((key,), (expiry,))) if expiry else delete(io, [key])))
 
 
 async def time_to_live(io: Port, key: str, unit_ms: int = 1000) -> int | None:
@@ -182,6 +188,7 @@ async def delete(io: Port, keys: Sequence[str], only_loaded: bool = False) -> in
         raise
     if len(calls) > 1:  # Revoke what was loaded between two scripts.
         await _run_all(io, [_remove(key, only_loaded=True) for key in keys])
+    note_changes(map(changes.of_entry, keys))
     return deleted
 
 
@@ -199,6 +206,7 @@ async def delete_matching(io: Port, pattern: str, page_size: int | None = None) 
     with IndependentSteps() as steps:
         with steps.step():
             await io.run(_record_change(changes.of_namespace(pattern)))
+            note_changes([changes.of_namespace(pattern)])
         await steps.scan(io, pattern, page_size or _SCAN_PAGE, remove)
     return deleted
 
@@ -225,12 +233,14 @@ async def get_or_load(
     cancelled: type[BaseException] = Cancelled,
     view: SourceView | None = None,
     compressor: Any = None,
+    report: Callable[[str, str], None] = lambda outcome, reason: None,
 ) -> Any:
     """Return a key's value, and call ``load`` at most once if it has none.
 
     A caller waits for at most two leases, which lets one successor replace a failed loader. If its
     own result is rejected, it returns the newer value or, without one, its result uncached.
-    ``cancelled`` is the exception with which the caller's runtime cancels a load.
+    ``cancelled`` is the exception with which the caller's runtime cancels a load. ``report``
+    receives the verdict and reason of a ``Refresh`` event.
     """
     if key in _unstored and getattr(view, "writing", False):
         lease = 0  # This load will not be stored either, so it neither waits nor makes others wait.
@@ -262,7 +272,9 @@ async def get_or_load(
 
     if view is not None and arrival is not None and not await _check_age(io, key, view):
         await release()
-        return await _load_outdated(io, key, load, lease, cancelled, view, arrival, compressor)
+        value = await _load_outdated(io, key, load, lease, cancelled, view, arrival, compressor)
+        report("unpublished", OLD_SNAPSHOT)
+        return value
     try:
         value = await io.call(load)
         data = serializer.dumps(key, value, compressor)  # This evaluates a lazy queryset.
@@ -272,9 +284,17 @@ async def get_or_load(
         raise
     if view is not None and not await _is_current(io, key, view):
         await release()
+        report("unpublished", UNCOMMITTED if view.has_written() else OLD_SNAPSHOT)
         return value
     _unstored.discard(key)
-    return serializer.loads(key, await _swap(io, key, stored, data, expiry, loaded=True), value)
+    conflict = await _swap(io, key, stored, data, expiry, loaded=True)
+    if conflict is None:
+        report("published", "")
+    elif state == b"LOAD" and stored == marker:
+        report("rejected", "invalidated")
+    else:  # Several loads had the same marker, and only one can replace it.
+        report("unpublished", "contended")
+    return serializer.loads(key, conflict, value)
 
 
 async def _load_outdated(
@@ -321,21 +341,36 @@ async def _is_current(io: Port, key: str, view: SourceView) -> bool:
         _unstored.add(key)
         _warn_uncommitted()
         return False
-    return view.age() is None or await _check_age(io, key, view) is not None
+    return not _has_read(view) or await _check_age(io, key, view) is not None
+
+
+def _has_read(view: SourceView) -> bool:
+    return view.age() is not None or view._earlier_reads() is not None  # noqa: SLF001
 
 
 async def _check_age(io: Port, key: str, view: SourceView) -> Arrival | None:
-    """Return the proof that a transaction is open and began after the key's last change."""
-    if view.age() is None:
+    """Return the proof that a transaction or request has read, but missed no change of the key."""
+    if not _has_read(view):
         return None
     records = changes.of_entry(key), changes.of_namespace(key)
     sent = io.now()
     ttls: list[int] = await io.all([command("PTTL", name, resend=True) for name in records])
     # Both times count back from the reply, so that a delay can only reject the load.
     received = io.now()
-    began = received - (view.age() or 0)
+    age = view.age()
+    began = received - (age or 0)
     changed = received - (REMEMBER_MS - max(0, *ttls) - 1) / 1000
-    return Arrival(sent, changed, began) if began > changed else None
+    if age is not None and began <= changed:
+        return None
+    if (reads := view._earlier_reads()) is not None:  # noqa: SLF001
+        began = min(began, reads.began)
+        for record, ttl in zip(records, ttls, strict=True):
+            since = (REMEMBER_MS - ttl) / 1000
+            if ttl > 0 and reads.predate(
+                record, sent - since - _TTL_STEP, received - since + _TTL_STEP
+            ):
+                return None
+    return Arrival(sent, changed, began)
 
 
 async def mirror(

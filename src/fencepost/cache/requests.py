@@ -1,0 +1,74 @@
+"""The age of the rows that a web request holds, even without a transaction.
+
+A loader can use a row that its request read earlier, so its value is not stored if the key has changed
+since the request's first query. Unlike a snapshot, that is only a suspicion. It does not apply to the
+request's own changes, or to a key without a record of a change.
+
+The server stores when a key changed, but not who changed it. This process therefore notes when its own
+changes finished. A change that is certainly later than that note came from another process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections import OrderedDict
+from collections.abc import Iterable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from fencepost._core.aio import clock
+
+_MAX_NOTES: Final = 4096
+_LOOK_BACK: Final = 30.0
+"""Earlier changes do not count, so that a long request can still cache a key that changes at times."""
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """One request. A framework's integration sets the ``clock()`` time of its first query."""
+
+    first_query: float = math.inf
+    finished: bool = False
+
+
+current: Final[ContextVar[Request | None]] = ContextVar("fencepost_request", default=None)
+tracked = False
+"""Whether an integration reports requests. Otherwise changes need no notes."""
+_notes: Final[OrderedDict[int, tuple[float, Request | None]]] = OrderedDict()
+
+
+def note_changes(records: Iterable[str]) -> None:
+    """Note that the current context has just updated these change records on the server."""
+    with contextlib.suppress(KeyError):  # Other threads remove notes too.
+        while len(_notes) > _MAX_NOTES:
+            _notes.popitem(last=False)
+    note = clock(), current.get()
+    for record in map(hash, records):
+        _notes.pop(record, None)
+        _notes[record] = note
+
+
+class EarlierReads(NamedTuple):
+    """The queries that a request ran before a load. The first ran at the local time ``began``."""
+
+    request: Request
+    began: float
+
+    def predate(self, record: str, earliest: float, latest: float) -> bool:
+        """Return whether they may have missed a change that happened between two local times."""
+        if latest < self.began:
+            return False
+        finished, author = _notes.get(hash(record), (-math.inf, None))
+        if earliest > finished:
+            return True
+        return author is not self.request and finished >= self.began
+
+
+def earlier_reads() -> EarlierReads | None:
+    """Return the reads of the current request, or None if there is no request or it has none."""
+    request = current.get()
+    if request is None or request.finished or request.first_query == math.inf:
+        return None
+    return EarlierReads(request, max(request.first_query, clock() - _LOOK_BACK))
