@@ -26,7 +26,6 @@ MAX_ID_BYTES: Final = 200
 """The maximum escaped length, in bytes, of an id that must be recoverable from its key."""
 
 _UNSAFE: Final = re.compile(r"[{}#\x00-\x20\x7f~]")
-_is_plain: Final = re.compile(r"[\w:.,=()/-]+", re.ASCII).fullmatch  # Only a colon needs an escape.
 
 
 def _percent(match: re.Match[str]) -> str:
@@ -69,10 +68,8 @@ def shorten(part: str, limit: int = MAX_ID_BYTES) -> str:
 
     The prefix ends in ``~``, which ``escape`` never outputs, so the result cannot equal a short id.
     """
-    if type(part) is str and len(part) <= limit and _is_plain(part):
-        escaped = part.replace(":", "%3A")
-        if len(escaped) <= limit:
-            return escaped
+    if type(part) is str and len(part) * 4 <= limit:  # No character takes more than four bytes.
+        return escape(part)
     # Escaping never shortens a part, so its start is enough to find that it is too long.
     escaped = escape(part[: limit + 40] if isinstance(part, str) else part)
     if len(escaped.encode()) <= limit:

@@ -37,6 +37,7 @@ _LEAVES: Final = _SCALARS | {float, decimal.Decimal, datetime.datetime}
 _BUILTIN: Final = _LEAVES - {uuid.UUID} | {*CONTAINERS}
 _STRINGS: Final = (str, bytes, bytearray, memoryview)
 _MAX_DEPTH: Final = 200
+_FEW_PARTS: Final = 24
 _MAX_PARTS: Final = 4_000_000
 _TO_STANDARD: Final[dict[Any, Callable[[Any], Any]]] = {
     uuid.UUID: lambda value: uuid.UUID(int=value.int),
@@ -77,6 +78,8 @@ def measure(value: Any, *, keeps_references: bool = False) -> tuple[int, bool]:
     Each level of builtin data is measured at C speed. ``keeps_references`` is for a format such as
     pickle, which stores a shared container only once.
     """
+    if (size := _small_plain_size(value)) is not None and not keeps_references:
+        return size, True
     size = 0
     key_size = 0
     parts = 0
@@ -103,6 +106,26 @@ def measure(value: Any, *, keeps_references: bool = False) -> tuple[int, bool]:
             # The referents of a dict include its keys only sometimes, so a sum could be too large.
             return max(size, key_size), plain
     return size if keeps_references else max(size, _expanded_size(value)), False
+
+
+def _small_plain_size(value: Any) -> int | None:
+    """Return ``minimum_size`` for a few items of plain data, where a simple loop is fastest."""
+    size = 0
+    parts = [value]
+    for part in parts:
+        kind = type(part)
+        if kind is str or kind is bytes:
+            size += len(part)
+        elif kind is dict or kind is list:
+            if len(parts) + len(part) > _FEW_PARTS:
+                return None
+            size += len(part)
+            parts += part
+            if kind is dict:
+                parts += part.values()
+        elif kind not in PLAIN_TYPES:
+            return None
+    return size
 
 
 def _expanded_size(value: Any) -> int:

@@ -331,8 +331,10 @@ class Reads(CacheBase[T]):
                 self._failures.discard(key)
             elif state.loads and not state.private:
                 self._failures.add(key, self._io.now())
-        if any(result.reason == "unreachable" for result in results.values()):
-            self._server_failed(Unavailable("a loaded value could not be stored"))
+        for result in results.values():
+            if result.reason == "unreachable":
+                self._server_failed(Unavailable("a loaded value could not be stored"))
+                break
 
     def _log_refresh_failure(self, key: str, error: Exception) -> None:
         if not isinstance(error, RefreshRejected) and self._refresh_warning.due(self._io.now()):

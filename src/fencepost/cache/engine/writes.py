@@ -77,22 +77,24 @@ class Writes(CacheBase[T]):
         self, names: Collection[str], operation: Callable[..., Awaitable[R]], *args: Any
     ) -> R:
         """Run a write protocol, and drop the local state of its keys before and after."""
-        self._before_change(names)
+        for name in names:
+            self._before_change(name)
         try:
             if self._shard_check_due():
-                if self.options.retry_invalidations:
-                    await self._check_shards_if_reachable(self._io)
-                else:
-                    await self._check_shards()
+                await self._check_shards_for_write()
             return await operation(self._io, self._context, *args)
         finally:
             self._after_change(names)
 
-    def _before_change(self, names: Collection[str]) -> None:
-        for name in names:
-            self._function_keys.check_key(name)
-            self._sample(name, write=True)
-            self._drop_local(name)
+    def _check_shards_for_write(self) -> Awaitable[None]:
+        if self.options.retry_invalidations:
+            return self._check_shards_if_reachable(self._io)
+        return self._check_shards()
+
+    def _before_change(self, name: str) -> None:
+        self._function_keys.check_key(name)
+        self._sample(name, write=True)
+        self._drop_local(name)
 
     def _after_change(self, names: Collection[str]) -> None:
         for name in names:  # A concurrent read may have seen the old value.
@@ -103,7 +105,8 @@ class Writes(CacheBase[T]):
     @contextlib.contextmanager
     def _dropping(self, names: Collection[str], forms: Collection[str]) -> Iterator[None]:
         """Surround an invalidation of ``forms``, among which the caller has passed ``names``."""
-        self._before_change(names)
+        for name in names:
+            self._before_change(name)
         try:
             yield
         finally:
@@ -119,13 +122,18 @@ class Writes(CacheBase[T]):
     async def _set(self, key: Key, value: Any, read: ReadOptions) -> Entry[T]:
         name = cache_key(key)
         self._forbid_write_behind()
-        try:
+        self._before_change(name)
+        try:  # This repeats _change(), since a further coroutine adds noticeably to the cost.
             with self._waiting():
-                result = await self._change((name,), write.set_value, name, value, read)
+                if self._shard_check_due():
+                    await self._check_shards_for_write()
+                result = await write.set_value(self._io, self._context, name, value, read)
         except BaseException as error:
             self._owe_or_raise({name: value}, error)
             candidate = Candidate.now(self._io, read).fill(self._context, name, value)
             result = candidate.result("loaded_unpublished", reason="unreachable")
+        finally:
+            self._after_change((name,))
         return result.to_entry(validate.key("key", key))
 
     async def _set_many(self, values: Mapping[Any, Any], read: ReadOptions) -> None:
@@ -219,8 +227,9 @@ class Writes(CacheBase[T]):
             entries |= dict.fromkeys(map(cache_key, forms), revision)
         # The forms of one key are not built from each other, so they need no block.
         group = entries if hard and len(names) > 1 else {}
+        several = entries if hard and len(entries) > 1 else {}
         with self._retrying(entries), self._dropping(names, entries):
-            async with self._hedged(group), self._grouped(self._io, group):
+            async with self._hedged(several), self._grouped(self._io, group):
                 await write.invalidate(
                     self._io, self._context, entries, hard=hard, revision=revision
                 )

@@ -25,10 +25,8 @@ from fencepost.cache.functions.parameters import PARSERS, printing_as
 Part = tuple[str, Collection[type] | None]
 """An encoded argument and the known classes of its parameter, or fixed text and None."""
 
-_SCALAR: Final = re.compile(
-    r"(?:['~]|!(?:UUID|Decimal|date|time|datetime|timedelta|PosixPath)\.|!(?=\w+$))?([\w.%-]*)",
-    re.ASCII,
-)
+_MARKER: Final = r"['~]|!(?:UUID|Decimal|date|time|datetime|timedelta|PosixPath)\.|!(?=\w+$)"
+_SCALAR: Final = re.compile(rf"(?:{_MARKER})?([\w.%-]*)", re.ASCII)
 _ESCAPE: Final = re.compile(r"%([0-9A-F]{1,6})\.")
 _CLASSES_BY_LIMIT: Final = {27: set(PARSERS), 256: set(PARSERS) - {decimal.Decimal}}
 """The classes to try, up to a number of keys. Every number prints like a Decimal, but few are one."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Mapping
+from operator import attrgetter
 from typing import Any, Final
 
 from msgspec import Struct
@@ -33,7 +34,6 @@ from fencepost.cache.protocol.context import (
 )
 from fencepost.cache.protocol.lease import (
     RefreshState,
-    Renewal,
     Stopped,
     call_outside,
     limiter_for,
@@ -52,6 +52,7 @@ from fencepost.errors import FencepostError, Refused
 Outcomes = dict[str, Result | Rejected]
 """The outcome for each key. A rejection has no value, so a rejected value cannot be returned."""
 _NO_ROWS: Final = contextlib.nullcontext()
+_private_reason: Final = attrgetter("private")
 _LEFT_CONNECTION: Final = (
     "cache %r: the load of %r left a database connection checked out, which can empty the pool; "
     "pass a scoped session as session=, or close the loader's own session or connection"
@@ -219,23 +220,6 @@ async def load_and_publish(
     state: RefreshState,
 ) -> Outcomes:
     """Load and publish the keys of ``state.leases``, and release the limiter slot."""
-    # Renewal covers the publication too, because another loader may block the event loop first.
-    renewal = None if ctx.call_later is None else Renewal(io, ctx, state, ctx.call_later)
-    try:
-        return await _load_under_lease(io, ctx, load, read, previous, state)
-    finally:
-        if renewal is not None:
-            renewal.cancel()
-
-
-async def _load_under_lease(
-    io: Port,
-    ctx: CacheContext,
-    load: Loader,
-    read: ReadOptions,
-    previous: StoredEntry[Any] | None,
-    state: RefreshState,
-) -> Outcomes:
     tokens = {lease.key: lease.token for lease in state.leases}
     tags = known_tags(ctx, read, previous)
     candidates: dict[str, Candidate] = {}
@@ -259,7 +243,8 @@ async def _load_under_lease(
                 state.arrival = await check.arrival(tokens, read)  # This needs no round trip.
             state.loads += not repeated
             candidates = await call_loader(io, ctx, tokens, load, read, previous)
-            if marked := {key: each.private for key, each in candidates.items() if each.private}:
+            if any(map(_private_reason, candidates.values())):
+                marked = {key: each.private for key, each in candidates.items() if each.private}
                 await release_keys(io, ctx, state, private := private | marked)
             tags = next(iter(candidates.values())).tags  # The same for every key of a bulk load.
             trusted = not (tags and state.leases) or await add_loader_tags(io, ctx, tags, versions)

@@ -38,6 +38,7 @@ from fencepost.cache.protocol.lease import (
     SHARED_LOADS,
     LoadLease,
     RefreshState,
+    Renewal,
     admit,
     release_after,
     renewing,
@@ -268,10 +269,10 @@ async def _claim(
                 (keys.entry, keys.lease, keys.intents, keys.journal), (token, seen, lease_ms)
             )
         )
-    tags = known_tags(ctx, read, previous_entry(pending, read))
     stamps = None
-    if tags and status == "hit" and not read.optional:  # Other claims rarely lead to a load.
-        stamps = stamp_calls(io, ctx, tags)
+    is_first = status == "hit" and not read.optional  # Other claims rarely lead to a load.
+    if is_first and (read.tags or ctx.implicit_tags):
+        stamps = stamp_calls(io, ctx, known_tags(ctx, read, previous_entry(pending, read)))
         calls += map(ctx.for_read, stamps.values())
     check, state.check = state.check, None
     # Record the leases before sending, so that a cancelled claim is released too.
@@ -319,7 +320,13 @@ async def _load(
     Returns whether the next attempt should wait, because the source is behind the cache.
     """
     options = ctx.options
-    outcomes = await load_and_publish(io, ctx, load, read, previous_entry(pending, read), state)
+    # Renewal covers the publication too, because another loader may block the event loop first.
+    renewal = None if ctx.call_later is None else Renewal(io, ctx, state, ctx.call_later)
+    try:
+        outcomes = await load_and_publish(io, ctx, load, read, previous_entry(pending, read), state)
+    finally:
+        if renewal is not None:
+            renewal.cancel()
     state.leases = ()
     exhausted = {}
     outdated = {}

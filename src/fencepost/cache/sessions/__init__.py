@@ -39,9 +39,14 @@ def earlier_rows(view: SourceView | None) -> Any:
     """Return the ``LoadObserver`` for a load that starts now, or None without SQLAlchemy."""
     if _ADAPTER not in sys.modules and not ("sqlalchemy" in sys.modules and track_sessions()):
         return None
+    return _observer_class()(view)
+
+
+@functools.cache
+def _observer_class() -> Callable[[SourceView | None], Any]:
     from fencepost.cache.sessions.sqlalchemy import LoadObserver
 
-    return LoadObserver(view)
+    return LoadObserver
 
 
 def is_session(value: object) -> bool:
