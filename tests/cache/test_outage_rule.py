@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from fencepost import FencepostError, ServerError
+from fencepost import FencepostError, ServerError, Unavailable
 from fencepost._core.keys import cache_shards
 from fencepost.cache.protocol.context import TAG_EPOCH
 from fencepost.wire import owed
@@ -176,3 +176,26 @@ async def test_failed_node_with_the_bookkeeping_holds_back_no_removal(kind):
                 assert await api.command("EXISTS", removed)
                 await change()
                 assert not await api.command("EXISTS", removed)
+
+
+@pytest.mark.parametrize("on_down", ["load", "raise"])
+async def test_peek_and_explain_send_nothing_in_a_known_outage(kind, hosted, on_down):
+    async with connect(kind, hosted.url, on_down=on_down) as api:
+        await api.set("k", "old")
+        hosted.error = DOWN
+        await api.invalidate("other")
+        for read in (api.peek, api.explain):
+            with pytest.raises(Unavailable, match="the server is down, so nothing was sent"):
+                await read("k")
+        assert await value_after_recovery(api, hosted) == "old"
+
+
+async def test_full_server_logs_one_warning(kind, caplog):
+    with ServerProcess("valkey") as server:
+        async with connect(kind, server.url) as api:
+            await api.command("CONFIG", "SET", "maxmemory", "100kb")
+            for key in range(3):
+                assert not (await api.set(key, "new")).published
+                await until(lambda: not api.client.health.failing)
+                assert await api.get(key, lambda: "loaded") == "loaded"
+    assert [record.levelname for record in caplog.records] == ["WARNING"]

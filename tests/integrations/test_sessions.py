@@ -366,3 +366,94 @@ def test_earlier_release_respects_the_block_of_a_key(client, server, namespace, 
     for step, published in ((cache._block, b"False\n"), (cache._unblock, b"True\n")):
         run_sync(step(group))
         assert subprocess.check_output(command, env=release_env(commit)) == published
+
+
+CREDIT = select(User.credit).where(User.id == 1)
+
+
+@pytest.mark.parametrize("engine", ["sqlite", "postgres", "mariadb"], indirect=True)
+@pytest.mark.parametrize("mode", ["transaction", "autocommit", "control"])
+def test_undeclared_session_caches_no_uncommitted_write(engine, cache, caplog, monkeypatch, mode):
+    if mode == "control":
+        monkeypatch.setattr(tracking.LoadObserver, "saw_uncommitted", lambda self: False)
+    if mode == "autocommit":
+        engine = engine.execution_options(isolation_level="AUTOCOMMIT")
+    with Session(engine) as session:
+        session.execute(update(User).values(credit=7))
+        assert cache.get("outer", lambda: cache.get("inner", lambda: session.scalar(CREDIT))) == 7
+        assert cache.get_many(["bulk"], lambda keys: {"bulk": session.scalar(CREDIT)}) == {
+            "bulk": 7
+        }
+        absent = cache.entry("absent", lambda: session.scalar(CREDIT.where(User.credit == 49)))
+        assert cache.entry("no query", lambda: 1).published
+    is_stored = mode != "transaction"
+    assert {absent.published, *(bool(cache.peek(key)) for key in ("outer", "inner", "bulk"))} == {
+        is_stored
+    }
+    assert caplog.text.count("session=") == (not is_stored)
+
+
+def test_undeclared_session_caches_no_unflushed_change(engine, cache):
+    with Session(engine, autoflush=False) as session:
+        session.get(User, 1).credit = 7
+        entry = cache.entry("k", lambda: session.scalar(select(User).filter_by(id=1)).credit)
+    assert (entry.value, entry.reason) == (7, "uncommitted")
+
+
+def test_own_and_read_only_sessions_are_cached_silently(engine, cache, caplog):
+    def write_and_commit():
+        with Session(engine) as own, own.begin():
+            own.execute(update(User).values(credit=7))
+            return own.scalar(CREDIT)
+
+    assert cache.entry("own", write_and_commit).published
+    with Session(engine) as session:
+        assert cache.entry("reader", lambda: session.scalar(CREDIT)).published
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("engine", ["sqlite", "postgres", "mariadb"], indirect=True)
+@pytest.mark.parametrize("autocommit", [False, True])
+async def test_waiter_gets_no_uncommitted_write_of_an_undeclared_session(
+    engine, server_url, namespace, autocommit
+):
+    options = {"isolation_level": "AUTOCOMMIT"} if autocommit else {}
+    source = create_async_engine(async_url(engine.url.render_as_string(False)), **options)
+    async with (
+        AsyncClient.from_url(server_url, namespace=namespace) as client,
+        AsyncSession(source) as session,
+    ):
+        cache = client.cache("users")
+        waiters = []
+
+        async def load():
+            waiters.append(asyncio.create_task(cache.get("k", lambda: "its own")))
+            await until(lambda: cache._flights.find("k").callers == 2)
+            return await session.scalar(CREDIT)
+
+        await session.execute(update(User).values(credit=7))
+        assert await cache.get("k", load) == 7
+        assert await waiters[0] == (7 if autocommit else "its own")
+    await source.dispose()
+
+
+@pytest.mark.parametrize("declared", [False, True])
+async def test_load_that_keeps_a_connection_is_reported_once(
+    engine, server_url, namespace, caplog, declared
+):
+    source = create_async_engine(async_url(str(engine.url)))
+    scoped = async_scoped_session(lambda: AsyncSession(source), asyncio.current_task)
+
+    async def load():
+        return await scoped.scalar(CREDIT)
+
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
+        for key in range(2):
+            assert (
+                await client.cache("users").get(key, load, session=scoped if declared else None)
+                == 49
+            )
+    for session in scoped.registry.registry.values():
+        await session.close()
+    await source.dispose()
+    assert caplog.text.count("left a database connection") == (not declared)
