@@ -280,12 +280,6 @@ class PipelinedCheck(NamedTuple):
     calls: list[Call[Any]]
     verify: Callable[[list[Any]], None]
 
-    async def run_with(self, io: Port, calls: Sequence[Call[T]]) -> list[T]:
-        """Run the check in one pipeline with ``calls``, and return their replies."""
-        replies = await io.all([*calls, *self.calls], True)
-        self.verify(replies[len(calls) :])
-        return raise_errors(replies[: len(calls)])
-
 
 def raise_errors(replies: list[T]) -> list[T]:
     """Return the replies of a pipeline, or raise the first error among them."""

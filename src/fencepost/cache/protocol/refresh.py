@@ -33,7 +33,7 @@ from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.entry import Status
 from fencepost.cache.format import TOKEN_CHARS, TOKEN_RANGE, UNSAVED, is_unsaved
 from fencepost.cache.options import CacheOptions
-from fencepost.cache.protocol.context import CacheContext, Loader, new_token, run_all
+from fencepost.cache.protocol.context import CacheContext, Loader, new_token, raise_errors, run_all
 from fencepost.cache.protocol.lease import (
     SHARED_LOADS,
     LoadLease,
@@ -274,13 +274,15 @@ async def _claim(
     if is_first and (read.tags or ctx.implicit_tags):
         stamps = stamp_calls(io, ctx, known_tags(ctx, read, previous_entry(pending, read)))
         calls += map(ctx.for_read, stamps.values())
-    check, state.check = state.check, None
     # Record the leases before sending, so that a cancelled claim is released too.
     state.leases = tuple(leases)
     state.claimed_at = state.renewed_at = io.now()
     # If the last reply was slow, other loaders may block the event loop during this one too.
     with renewing(io, ctx, state.leases if state.reclaimed else ()):
-        replies = await (run_all(io, calls) if check is None else check.run_with(io, calls))
+        if stamps or state.check:
+            replies = await _run_with_check(io, calls, state)
+        else:
+            replies = await run_all(io, calls)
     state.versions = dict(zip(stamps, replies[len(leases) :], strict=True)) if stamps else None
     granted, busy, changed = [], {}, {}
     for lease, reply in zip(leases, replies, strict=False):
@@ -303,6 +305,15 @@ async def _claim(
             results[key] = result
             del pending[key]
     return busy
+
+
+async def _run_with_check(io: Port, calls: list[Call[Any]], state: RefreshState) -> list[Any]:
+    """Run independent calls in one pipeline with any pending check, whose error comes first."""
+    check, state.check = state.check, None
+    replies = await io.all(calls + check.calls if check else calls, True)
+    if check:
+        check.verify(replies[len(calls) :])
+    return raise_errors(replies[: len(calls)])
 
 
 async def _load(
