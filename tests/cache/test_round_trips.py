@@ -7,7 +7,7 @@ from support.adapters.cache import both_apis
 
 @pytest.fixture
 def api(make):
-    return make(beta=0, lease=600)
+    return make(beta=0, lease=60)
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 from contextlib import suppress
+from contextvars import Context
 
 import pytest
 from sqlalchemy import create_engine, select, text, update
@@ -427,7 +428,8 @@ async def test_waiter_gets_no_uncommitted_write_of_an_undeclared_session(
         waiters = []
 
         async def load():
-            waiters.append(asyncio.create_task(cache.get("k", lambda: "its own")))
+            another_request = cache.get("k", lambda: "its own")
+            waiters.append(asyncio.create_task(another_request, context=Context()))
             await until(lambda: cache._flights.find("k").callers == 2)
             return await session.scalar(CREDIT)
 

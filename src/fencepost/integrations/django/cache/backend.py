@@ -22,7 +22,7 @@ from fencepost.integrations.django.cache import missed, protocol, serializer, se
 from fencepost.integrations.django.cache.base import SERVER_FAILURES, Timeout
 from fencepost.integrations.django.cache.extras import ContainerMethods, ExtraMethods
 from fencepost.integrations.django.cache.protocol import MISSING, Expiry
-from fencepost.integrations.django.outages import Guard
+from fencepost.observe import Hook
 from fencepost.port import Cancelled, Port, run_sync
 
 # Any other default may contain a lazy queryset, so storing it counts as a load.
@@ -294,7 +294,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         ``unpublished`` (the rows may have been outdated or uncommitted, or another load was faster).
         Aliases that share a client also share their counters.
         """
-        counts = _recorder(self._options.guard).counts
+        counts = _recorder(self._client.hook).counts
         return {name: counts[name] for name in ("published", "rejected_invalidated", "unpublished")}
 
     def _get_or_load(
@@ -312,7 +312,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
                 began = ended - (clock() - load.began)
                 key = name.removeprefix(self._prefix)
                 refresh = RefreshRecord("django", key, began, ended, outcome, reason, None, "")
-                _recorder(self._options.guard).record(refresh)
+                _recorder(self._client.hook).record(refresh)
 
         lease, view, compressor = self._options.lease, transactions.LoaderView(), self._compressor
         return protocol.get_or_load(
@@ -365,8 +365,8 @@ class _Revocation(partial[None]):
 
 
 @functools.cache
-def _recorder(guard: Guard) -> CacheRecorder:
-    return CacheRecorder(guard.client.hook)
+def _recorder(hook: Hook) -> CacheRecorder:
+    return CacheRecorder(hook)
 
 
 def _add_operation(key: object) -> Callable[..., Coroutine[Any, Any, bool]]:
