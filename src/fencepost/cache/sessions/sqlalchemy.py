@@ -152,7 +152,7 @@ class LoadObserver:
             connection = reference()
             if connection is None or _transaction_of(connection) is not transaction:
                 continue
-            session = transaction.session and transaction.session()
+            session = transaction.session() if transaction.session else None
             unflushed = session is not None and session.hash_key in self._unflushed
             if unflushed or (transaction.written and not _autocommits(connection)):
                 return True
@@ -163,7 +163,7 @@ class LoadObserver:
         for reference in self._opened:
             if (connection := reference()) is not None and not connection.closed:
                 transaction = _transaction_of(connection)
-                session = transaction.session and transaction.session()
+                session = transaction.session() if transaction.session else None
                 if session is None or session.hash_key > self._first_session > 0:
                     return True
         return False
