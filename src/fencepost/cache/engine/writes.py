@@ -220,7 +220,7 @@ class Writes(CacheBase[T]):
         """Invalidate keys and their other ``forms``, which are looked up unless they are given."""
         if not (names := self._function_keys.with_meanings(map(cache_key, keys))):
             return
-        entries = dict.fromkeys(names, revision)
+        entries: dict[str, int | None] = dict.fromkeys(names, revision)
         if forms is None:
             entries = self._with_forms(entries)
         else:

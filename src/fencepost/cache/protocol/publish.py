@@ -291,7 +291,8 @@ async def _publish(
     versions: dict[str, str],
     state: RefreshState,
 ) -> Outcomes:
-    calls, expiries = [], []
+    calls = []
+    expiries: list[Expiry] = []
     for lease in state.leases:
         candidate = candidates[lease.key]
         expiry = candidate.expiry(io, ctx, read)
