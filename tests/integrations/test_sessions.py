@@ -459,3 +459,48 @@ async def test_load_that_keeps_a_connection_is_reported_once(
         await session.close()
     await source.dispose()
     assert caplog.text.count("left a database connection") == (not declared)
+
+
+@pytest.mark.parametrize("engine", ["postgres"], indirect=True)
+@pytest.mark.parametrize("mode", ["conditional_savepoint", "create_savepoint"])
+def test_suite_in_one_transaction_caches_what_its_sessions_commit(engine, cache, caplog, mode):
+    def load():
+        with Session(connection, join_transaction_mode=mode) as own:
+            return own.scalar(CREDIT)
+
+    with engine.connect() as connection:
+        connection.execute(update(User).values(credit=6))
+        assert cache.entry("own", load).published
+        with Session(connection, join_transaction_mode=mode) as session:
+            session.execute(update(User).values(credit=7))
+            session.commit()
+            assert cache.entry("committed", lambda: session.scalar(CREDIT)).published
+            assert not caplog.messages
+            session.execute(update(User).values(credit=8))
+            assert not cache.entry("uncommitted", lambda: session.scalar(CREDIT)).published
+
+
+@pytest.mark.parametrize("engine", ["postgres"], indirect=True)
+def test_undeclared_session_is_cached_unless_a_statement_changes_rows(engine, cache):
+    reads = [
+        "SET LOCAL statement_timeout = 0",
+        "SAVEPOINT before",
+        "SELECT * FROM users FOR UPDATE",
+        "WITH locked AS (SELECT * FROM users FOR NO KEY UPDATE) SELECT * FROM locked",
+        "LOCK TABLE users IN SHARE MODE",
+        "DECLARE page CURSOR FOR SELECT * FROM users; FETCH 1 FROM page",
+        "CREATE TEMP TABLE report ON COMMIT DROP AS SELECT * FROM users",
+    ]
+    writes = [
+        "WITH gone AS (DELETE FROM users RETURNING id) SELECT * FROM gone",
+        "/* app */ update users set credit = 1",
+        "TRUNCATE users",
+    ]
+    stored = []
+    with Session(engine) as session:
+        for statement in reads + writes:
+            session.execute(text(statement))
+            if cache.entry(statement, lambda: session.scalar(CREDIT)).published:
+                stored.append(statement)
+            session.rollback()
+    assert stored == reads

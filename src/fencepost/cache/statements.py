@@ -1,4 +1,4 @@
-"""Decide from the text of a SQL statement whether it may write. In doubt, it does."""
+"""Decide from the text of a SQL statement whether it writes."""
 
 from __future__ import annotations
 
@@ -29,6 +29,15 @@ _READ: Final = re.compile(
         (?!.*[^A-Z_](?:INTO|INSERT|UPDATE|DELETE|MERGE|CREATE|CALL|EXECUTE|ATOMIC)\b) )""",
     _FLAGS,
 )
+_ROW_LOCK: Final = re.compile(r"\bFOR \s+ (?:NO\s+KEY\s+)? UPDATE\b", _FLAGS)
+_CHANGE: Final = re.compile(r"\b(?:INSERT|UPDATE|DELETE|MERGE|TRUNCATE|REPLACE(?!\s*\())\b", _FLAGS)
+
+
+def changes_rows(sql: str) -> bool:
+    """Return whether ``sql`` visibly changes rows, unlike a lock, a cursor or a procedure call."""
+    if sql.startswith(("INSERT ", "UPDATE ", "DELETE ")):
+        return True
+    return may_write(sql) and _CHANGE.search(_ROW_LOCK.sub(" ", sql)) is not None
 
 
 def may_write(sql: str) -> bool:

@@ -26,7 +26,7 @@ from fencepost._core import undocumented
 from fencepost._core.aio import clock
 from fencepost._core.orm_rows import is_pristine
 from fencepost._core.values import rows_in
-from fencepost.cache.statements import may_write
+from fencepost.cache.statements import changes_rows, may_write
 from fencepost.cache.view import SourceView
 from fencepost.observe import log
 
@@ -45,6 +45,7 @@ class _Transaction:
 
     began: float = _NOT_YET
     written: bool = False
+    changed: bool = False  # It has visibly changed rows since a session last left it.
     undone: bool = False  # It has written and was rolled back.
     session: ref[Session] | None = None
 
@@ -154,7 +155,7 @@ class LoadObserver:
                 continue
             session = transaction.session() if transaction.session else None
             unflushed = session is not None and session.hash_key in self._unflushed
-            if unflushed or (transaction.written and not _autocommits(connection)):
+            if unflushed or (transaction.changed and not _autocommits(connection)):
                 return True
         return False
 
@@ -227,6 +228,8 @@ def _on_statement(connection: Connection, cursor: object, statement: str, *_: ob
         return
     transaction.began = min(transaction.began, clock())
     transaction.written = transaction.written or may_write(statement)
+    if transaction.written and not transaction.changed:
+        transaction.changed = changes_rows(statement)
     if (load := _loading.get()) is not None:
         load.queried(connection, transaction)
     if session := transaction.session and transaction.session():
@@ -269,6 +272,10 @@ def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
         state.rows_read = min([state.rows_read, *(ended.began for ended in state.transactions)])
         if any(ended.undone for ended in state.transactions):
             _undone_at[session] = clock()
+        # Only a transaction that the session had joined goes on. A test suite rolls that one back
+        # at its end, and expects the cache to work until then.
+        for ended in state.transactions:
+            ended.changed = False
         state.transactions, state.expired = [], session.expire_on_commit
 
 
