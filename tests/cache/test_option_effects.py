@@ -3,6 +3,7 @@
 import dataclasses
 import time
 
+import msgspec
 import pytest
 
 from fencepost.cache import CacheOptions, HotOptions, Loaded, NotModified
@@ -87,6 +88,11 @@ def test_unset_negative_ttl_follows_a_shorter_ttl(client, monkeypatch, level):
 
 def test_copy_of_the_options_keeps_negative_ttl_unset():
     assert negative_ttl_for(dataclasses.replace(CacheOptions(), jitter=0.1), 1) == 1
+    assert negative_ttl_for(CacheOptions(negative_ttl=5.0), 1) == 5
+
+
+def test_unset_negative_ttl_can_be_serialized():
+    assert msgspec.json.encode(CacheOptions().negative_ttl) == b"5.0"
 
 
 @pytest.mark.parametrize("level", READS)

@@ -19,6 +19,8 @@ from fencepost.observe import log
 
 DEFAULT_REMEMBER: Final = 60.0
 _COPIES_TTL: Final = 3.0
+_UNSET_NEGATIVE_TTL: Final = float("5")
+"""Its identity differs from that of an explicit 5.0, also after ``dataclasses.replace()``."""
 OnTimeout = Literal["raise", "stale", "load"]
 OnRejected = Literal["reread", "stale", "raise"]
 Coalesce = Literal["fleet", "process", "none"]
@@ -26,13 +28,11 @@ WritesOnDown = Literal["raise", "invalidate"]
 OnDown = Literal["load", "raise"]
 
 
-class _DefaultSeconds(float):
-    """A duration that the caller did not pass. ``dataclasses.replace()`` keeps the distinction."""
-
-
 def _check_negative_ttl(name: str, value: Duration | None) -> float | None:
-    if value is None or isinstance(value, _DefaultSeconds):
-        return value
+    if value is None:
+        return None
+    if value is _UNSET_NEGATIVE_TTL:
+        return _UNSET_NEGATIVE_TTL
     return validate.seconds(name, value, 0.001, MAX_SECONDS)
 
 
@@ -129,7 +129,7 @@ class CacheOptions:
 
     ttl: Seconds = option.seconds(60.0, minimum=0.001, maximum=MAX_SECONDS)
     stale: Seconds = option.seconds(0.0, minimum=0, maximum=MAX_SECONDS)
-    negative_ttl: OptionalSeconds = option.checked(_DefaultSeconds(5.0), _check_negative_ttl)
+    negative_ttl: OptionalSeconds = option.checked(_UNSET_NEGATIVE_TTL, _check_negative_ttl)
     jitter: float = option.number(0.0, minimum=0, maximum=1)
     beta: float = option.number(1.0, minimum=0, maximum=100)
     lease: Seconds = option.seconds(5.0, minimum=0.001, maximum=MAX_SECONDS)
@@ -190,8 +190,8 @@ class CacheOptions:
 
 def negative_ttl_for(options: CacheOptions, ttl: float) -> float:
     """Return the lifetime of a negative entry, given the ``ttl`` that a value would have had."""
-    if isinstance(options.negative_ttl, _DefaultSeconds):
-        return min(options.negative_ttl, ttl)
+    if options.negative_ttl is _UNSET_NEGATIVE_TTL:
+        return min(_UNSET_NEGATIVE_TTL, ttl)
     return options.negative_ttl or 0.0
 
 
