@@ -8,7 +8,8 @@ from decimal import Decimal
 import pytest
 from sqlalchemy.orm import Session
 
-from fencepost import Refused
+from fencepost import RefreshRejected, Refused
+from fencepost.cache import Loaded
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 
 
@@ -240,7 +241,7 @@ def test_invalidation_removes_every_form_that_prints_alike(open_client, key, rou
         True,
         Shade.RED,
         uuid.UUID(int=5),
-        Decimal(3),
+        Decimal("3.50"),
         moment,
         moment.date(),
     ]
@@ -253,7 +254,7 @@ def test_invalidation_removes_every_form_that_prints_alike(open_client, key, rou
     assert cache.peek(web.key(43, "7"))
 
 
-@pytest.mark.parametrize("count", [2, 7, 30])
+@pytest.mark.parametrize("count", [2, 4, 30])
 def test_forms_of_variadic_arguments_are_bounded(cache, caplog, count):
     @cache.cached()
     def total(*ids, **filters) -> int:
@@ -266,3 +267,53 @@ def test_forms_of_variadic_arguments_are_bounded(cache, caplog, count):
     assert cache.peek(total.key(*texts, shop="7")) is None
     is_missed = cache.peek(total.key(*texts, shop=7)) is not None
     assert is_missed == ("too many arguments" in caplog.text) == (count == 30)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "commands"),
+    [
+        ((1,), 3),
+        ((1, 2), 4),
+        ((1, 2, 3), 8),
+        ((1, 20, None, None, False, None, True), 4),
+        (range(8), 2),
+    ],
+)
+def test_commands_of_an_invalidation(client, cache, monkeypatch, arguments, commands):
+    @cache.cached()
+    def search(*filters) -> int:
+        return 1
+
+    def record(calls, *args):
+        verbs.extend(call.verb for call in calls)
+        return run_all(calls, *args)
+
+    verbs = []
+    run_all = client.port.all
+    monkeypatch.setattr(client.port, "all", record)
+    search.invalidate(*arguments)
+    assert verbs.count("invalidate") == commands
+
+
+@pytest.mark.parametrize("route", ["function", "key", "commit"])
+@pytest.mark.parametrize("annotation", [int, int | str, object])
+def test_revision_applies_only_to_forms_that_mean_the_same_row(client, route, annotation):
+    cache = client.cache("app", on_rejected="raise")
+
+    @cache.cached("user:{id_or_name}")
+    def user(id_or_name: annotation):
+        return Loaded("row", revision=1)
+
+    user("42")
+    if route == "function":
+        user.invalidate(42, revision=9)
+    elif route == "key":
+        cache.invalidate(user.key(42), revision=9)
+    else:
+        with Session() as session, session.begin():
+            invalidate_on_commit(session, cache, user.key(42), revision=9)
+    assert cache.peek(user.key("42")) is None
+    with pytest.raises(RefreshRejected):
+        user("42" if annotation is int else 42)
+    if annotation is not int:
+        assert user("42") == "row"

@@ -166,7 +166,7 @@ class _Cache(Protocol):
         keys: Iterable[str],
         hard: bool,
         revision: int | None,
-        forms: Iterable[str] | None = None,
+        forms: dict[str, int | None] | None = None,
     ) -> None: ...
     async def _invalidate_read_tags(self, tags: Iterable[str]) -> None: ...
     def _with_codec(self, codec: Codec[Any]) -> Any: ...
@@ -260,7 +260,10 @@ class _CachedFunction:
         call = self.keys.declared.complete(args, kwargs, self._registry.warn_once)
         key = self._issue(*call)
         forms = self.keys.forms(key)
-        names = [name for form in forms for name in self.keys.aliases(form)]
+        revisions: dict[str, int | None] = dict.fromkeys(forms)
+        if revision is not None:
+            revisions |= dict.fromkeys(self.keys.forms(key, same_row=True), revision)
+        names = {name: revisions[form] for form in revisions for name in self.keys.aliases(form)}
         tags = [tag for form in forms for tag in self.keys.private_tags(form)]
         await self._base._invalidate(self.keys.aliases(key), True, revision, names)  # noqa: SLF001
         await self._base._invalidate_read_tags(tags)  # noqa: SLF001

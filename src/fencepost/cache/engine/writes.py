@@ -215,7 +215,7 @@ class Writes(CacheBase[T]):
         keys: Iterable[Key],
         hard: bool,
         revision: int | None,
-        forms: Iterable[str] | None = None,
+        forms: dict[str, int | None] | None = None,
     ) -> None:
         """Invalidate keys and their other ``forms``, which are looked up unless they are given."""
         if not (names := self._function_keys.with_meanings(map(cache_key, keys))):
@@ -224,21 +224,23 @@ class Writes(CacheBase[T]):
         if forms is None:
             entries = self._with_forms(entries)
         else:
-            entries |= dict.fromkeys(map(cache_key, forms), revision)
-        # The forms of one key are not built from each other, so they need no block.
+            entries = {cache_key(form): forms[form] for form in forms} | entries
+        # The forms of one key are rarely built from each other, so they get no block.
         group = entries if hard and len(names) > 1 else {}
         several = entries if hard and len(entries) > 1 else {}
         with self._retrying(entries), self._dropping(names, entries):
             async with self._hedged(several), self._grouped(self._io, group):
-                await write.invalidate(
-                    self._io, self._context, entries, hard=hard, revision=revision
-                )
+                await write.invalidate_each(self._io, self._context, entries, hard=hard)
             await self._check_shards_if_reachable(self._io)
 
     def _with_forms(self, revisions: dict[str, int | None]) -> dict[str, int | None]:
         """Add the keys of the calls to cached functions whose arguments print alike."""
         forms = self._function_keys.with_forms
-        return {form: revisions[key] for key in revisions for form in forms(key)} | revisions
+        found: dict[str, int | None] = {form: None for key in revisions for form in forms(key)}
+        for key, revision in revisions.items():
+            if revision is not None:
+                found |= dict.fromkeys(forms(key, same_row=True), revision)
+        return found | revisions
 
     def _extended(self, invalidation: Invalidation) -> Invalidation:
         return Invalidation(self._with_forms(invalidation.keys), invalidation.tags)

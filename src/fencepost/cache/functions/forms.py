@@ -28,23 +28,38 @@ Part = tuple[str, Collection[type] | None]
 _MARKER: Final = r"['~]|!(?:UUID|Decimal|date|time|datetime|timedelta|PosixPath)\.|!(?=\w+$)"
 _SCALAR: Final = re.compile(rf"(?:{_MARKER})?([\w.%-]*)", re.ASCII)
 _ESCAPE: Final = re.compile(r"%([0-9A-F]{1,6})\.")
-_CLASSES_BY_LIMIT: Final = {27: set(PARSERS), 256: set(PARSERS) - {decimal.Decimal}}
-"""The classes to try, up to a number of keys. Every number prints like a Decimal, but few are one."""
+_INTEGER: Final = re.compile(r"'?-?[0-9]+")
+_CONSTANTS: Final = frozenset(map(encode_argument, (None, True, False)))
+# Each key costs a command and a change record, so rare forms are left out beyond these counts.
+_MAX_WITH_DECIMALS: Final = 3
+_MAX_WITH_CONSTANTS: Final = 16
+_MAX_KEYS: Final = 32
 
 
 def keys_alike(parts: Sequence[Part], on_limit: Callable[[], None]) -> list[str]:
     """Return the keys for all forms of the arguments. Call ``on_limit`` if there are too many."""
-    for limit, guessed in _CLASSES_BY_LIMIT.items():
-        choices = [
-            [text] if known is None else _forms(text, {*guessed, *known}) for text, known in parts
-        ]
+    for limit in (_MAX_WITH_DECIMALS, _MAX_WITH_CONSTANTS, _MAX_KEYS):
+        choices = [_likely_forms(text, known, limit) for text, known in parts]
         if math.prod(map(len, choices)) <= limit:
             return ["".join(each) for each in product(*choices)]
     on_limit()
     as_given = [text for text, _ in parts]
-    as_text = [text if known is None else _forms(text, {str})[0] for text, known in parts]
-    as_known = [text if known is None else _forms(text, known)[0] for text, known in parts]
-    return ["".join(each) for each in (as_given, as_text, as_known)]
+    as_text = [forms[0] for forms in choices]
+    as_typed = [
+        text if known is None else _forms(text, {*known} - {str} or known or {int})[0]
+        for text, known in parts
+    ]
+    return ["".join(each) for each in (as_given, as_text, as_typed)]
+
+
+def _likely_forms(encoded: str, known: Collection[type] | None, limit: int) -> list[str]:
+    """Return the forms of a part that an invalidation of up to ``limit`` keys includes."""
+    if known is None or (limit > _MAX_WITH_CONSTANTS and encoded in _CONSTANTS):
+        return [encoded]
+    guessed = set(PARSERS)
+    if limit > _MAX_WITH_DECIMALS and _INTEGER.fullmatch(encoded):
+        guessed.remove(decimal.Decimal)
+    return _forms(encoded, {*guessed, *known})
 
 
 def _forms(encoded: str, classes: Collection[type]) -> list[str]:

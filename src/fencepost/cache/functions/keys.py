@@ -87,7 +87,7 @@ class KeyRegistry:
         """Register the keys of a function without a template, so that ``with_forms`` covers them."""
         self._names.default_shapes.setdefault(shape.name, shape)
 
-    def with_forms(self, key: str) -> list[str]:
+    def with_forms(self, key: str, same_row: bool = False) -> list[str]:
         """Return a key, and the keys of the calls whose arguments print like those in it."""
         names = self._names
         found = [key]
@@ -95,10 +95,11 @@ class KeyRegistry:
             return found
         if shape := names.default_shapes.get(key.partition("(")[0]):
             call, mark, suffix = key.partition("#")
-            found += [form + mark + suffix for form in shape.forms(call, self.warn_once)]
+            forms = shape.forms(call, self.warn_once, same_row)
+            found += [form + mark + suffix for form in forms]
         elif key.startswith(names.prefixes):
             for shape in [*names.shapes.values()]:
-                found += shape.forms(key, self.warn_once)
+                found += shape.forms(key, self.warn_once, same_row)
         return list(dict.fromkeys(found))
 
     def issue(self, key: str) -> str:
@@ -303,11 +304,12 @@ class FunctionKeys:
         )
         return False
 
-    def forms(self, key: str) -> list[str]:
+    def forms(self, key: str, same_row: bool = False) -> list[str]:
         """Return the keys of all calls whose arguments print like those of the call with ``key``."""
         if self._shape is None:
             return [key]
-        forms = self._shape.forms(key.removesuffix(self._suffix), self._registry.warn_once)
+        call = key.removesuffix(self._suffix)
+        forms = self._shape.forms(call, self._registry.warn_once, same_row)
         return [form + self._suffix for form in forms]
 
     def aliases(self, key: str) -> set[str]:

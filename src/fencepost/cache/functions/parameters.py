@@ -64,6 +64,11 @@ class Parameters:
             type(each) for each in (*args, *kwargs.values()) if isinstance(each, enum.Enum)
         }
 
+    def has_one_meaning(self, name: str) -> bool:
+        """Return whether the annotation rules out that 42 is an id while "42" is a name."""
+        declared = self._declared.get(name, set()) - {types.NoneType}
+        return bool(declared) and not declared > {str}
+
     def is_variadic(self, name: str) -> bool:
         """Return whether a parameter collects several arguments."""
         return self._signature.parameters[name].kind in _VARIADIC

@@ -85,15 +85,19 @@ class KeyShape(NamedTuple):
             keys = [start + form + literal for start in keys for form in forms][:_MAX_MEANINGS]
         return keys
 
-    def forms(self, key: str, warn: Callable[[str], None]) -> list[str]:
-        """Return the keys of the calls whose arguments print like those in ``key``."""
+    def forms(self, key: str, warn: Callable[[str], None], same_row: bool = False) -> list[str]:
+        """Return the keys of the calls whose arguments print like those in ``key``.
+
+        ``same_row`` leaves out the calls that may mean another row, which has its own revisions.
+        """
         if (values := self._split(key, False)) is None:
             return []
         parts: list[Part] = [(self.literals[0], None)]
         for name, text, literal in zip(self.fields, values, self.literals[1:], strict=True):
             classes = self.parameters.classes(name) | self.parameters.enums
             pieces = _BETWEEN_ARGUMENTS.split(text) if self.parameters.is_variadic(name) else [text]
-            parts += [(piece, classes) for piece in pieces]
+            varies = not same_row or self.parameters.has_one_meaning(name)
+            parts += [(piece, classes if varies else None) for piece in pieces]
             parts.append((literal, None))
         message = (
             f"an invalidation of {self.name} may miss calls that mix strings and numbers, because "

@@ -176,8 +176,15 @@ async def invalidate(
     io: Port, ctx: CacheContext, keys: Iterable[str], *, hard: bool, revision: int | None
 ) -> None:
     """Remove entries, or mark them stale, and revoke the leases of loads in progress."""
-    floor = revision_text(revision)
-    await io.all([invalidation(io, ctx, ctx.keys(key), hard, floor) for key in keys])
+    await invalidate_each(io, ctx, dict.fromkeys(keys, revision), hard=hard)
+
+
+async def invalidate_each(
+    io: Port, ctx: CacheContext, revisions: dict[str, int | None], *, hard: bool
+) -> None:
+    """Invalidate keys in one round trip, each with its own revision."""
+    floors = {key: revision_text(revision) for key, revision in revisions.items()}
+    await io.all([invalidation(io, ctx, ctx.keys(key), hard, floors[key]) for key in floors])
 
 
 def invalidation(
