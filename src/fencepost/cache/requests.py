@@ -15,21 +15,30 @@ import math
 from collections import OrderedDict
 from collections.abc import Iterable
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from fencepost._core.aio import clock
 
 _MAX_NOTES: Final = 4096
+_MAX_REJECTIONS: Final = 3
 _LOOK_BACK: Final = 30.0
 """Earlier changes do not count, so that a long request can still cache a key that changes at times."""
 
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """One request. A framework's integration sets the ``clock()`` time of its first query."""
+    """One request. A framework's integration reports its queries.
+
+    Attributes:
+        first_query: The ``clock()`` time of its first query.
+        queries: The number of its queries.
+        rejected: For each entry, the values of ``queries`` before its rejected loads.
+    """
 
     first_query: float = math.inf
+    queries: int = 0
+    rejected: dict[int, set[int]] = field(default_factory=dict)
     finished: bool = False
 
 
@@ -55,6 +64,21 @@ class EarlierReads(NamedTuple):
 
     request: Request
     began: float
+    queries: int
+
+    def reject(self, entry: str) -> bool:
+        """Count a load that may have missed a change, and return whether to reject it.
+
+        A request that keeps querying and loading one entry is a loop, such as a stream or an export.
+        It would otherwise run its loader in every pass, so only its first passes are rejected.
+        """
+        rejected = self.request.rejected
+        if len(rejected) > _MAX_NOTES:
+            rejected.clear()
+        passes = rejected.setdefault(hash(entry), set())
+        if len(passes) < _MAX_REJECTIONS:
+            passes.add(self.queries)
+        return self.queries in passes
 
     def predate(self, record: str, earliest: float, latest: float) -> bool:
         """Return whether they may have missed a change that happened between two local times."""
@@ -71,4 +95,4 @@ def earlier_reads() -> EarlierReads | None:
     request = current.get()
     if request is None or request.finished or request.first_query == math.inf:
         return None
-    return EarlierReads(request, max(request.first_query, clock() - _LOOK_BACK))
+    return EarlierReads(request, max(request.first_query, clock() - _LOOK_BACK), request.queries)

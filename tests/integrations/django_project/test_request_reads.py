@@ -11,10 +11,13 @@ from django.test import AsyncClient, Client
 from django.urls import path
 
 from fencepost.cache import requests
+from fencepost.cache.protocol.context import TAG_EPOCH
 from fencepost.integrations.django import get_async_client, get_client
-from fencepost.integrations.django.cache import protocol
+from fencepost.integrations.django.cache import changes, protocol
 from fencepost.observe import Refresh
+from fencepost.wire.cluster.slots import slot_of
 from integrations.django_project.forum.models import Member
+from support.servers.cluster import ClusterProcess
 from support.until import until_sync
 
 pytestmark = [
@@ -51,7 +54,7 @@ def elsewhere(function, *args):
 
 def stored(cache, native):
     """Load through both caches, and return whether each has stored the value."""
-    until_sync(lambda: not cache.has_key("k"))
+    until_sync(lambda: not cache.has_key("k") and native.peek("k") is None)
     assert cache.get_or_set("k", lambda: 1) == native.get("k", lambda: 1, tags=["t"]) == 1
     return cache.has_key("k"), native.peek("k") is not None
 
@@ -85,6 +88,39 @@ def test_control_outside_a_request(cache, native):
     Member.objects.count()
     elsewhere(CHANGES["delete"], cache, native)
     assert stored(cache, native) == (True, True)
+
+
+@pytest.mark.parametrize("change", ["delete", "clear"])
+def test_only_a_loop_that_keeps_querying_caches_again(cache, native, change):
+    with request_that_has_read():
+        elsewhere(CHANGES[change], cache, native)
+        for _ in range(3):
+            assert stored(cache, native) == stored(cache, native) == (False, False)
+            Member.objects.count()
+        assert stored(cache, native) == (True, True)
+
+
+@pytest.mark.extended
+def test_failed_node_does_not_stop_the_caching_on_another(configure, make_cache):
+    with ClusterProcess(2, timeout=3_600_000) as cluster:  # The other node keeps serving.
+        configure(FENCEPOST={"LOCATION": cluster.url})
+        cache = make_cache()
+        failed = cluster.owner(slot_of(changes.of_namespace(cache._key("k", None))))
+
+        def fails(*names):
+            return any(cluster.owner(slot_of(name)) == failed for name in names)
+
+        names = [*map(str, range(100))]
+        caches = (get_client().cache(name, on_down="load") for name in names)
+        native = next(each for each in caches if fails(each._context.tag_meta(TAG_EPOCH)))
+        key = next(
+            name for name in names if not fails(cache._key(name, None), native._context.entry(name))
+        )
+        cache.get(key)
+        cluster.nodes[failed].kill()
+        with request_that_has_read():
+            assert cache.get_or_set(key, lambda: 1) == cache.get(key) == 1
+            assert native.entry(key, lambda: 1).published
 
 
 def test_long_request_caches_unchanged_keys(cache):

@@ -17,8 +17,9 @@ from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from fencepost._core.port import Port
+from fencepost._core.script import Call
 from fencepost.cache.arguments import ReadOptions
-from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext
+from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext, raise_errors
 from fencepost.cache.view import SourceView
 
 UNCOMMITTED: Final = "uncommitted"
@@ -63,8 +64,13 @@ class ViewCheck:
         """The local time of the oldest read that the loader can use."""
         return min(self._snapshot_began, self._reads.began if self._reads else math.inf)
 
-    def _predates(self, name: str) -> bool:
-        return self._changed[name] >= self._snapshot_began or self._missed_by_reads.get(name, False)
+    def _predates(self, own: str, common: list[str]) -> bool:
+        names = (own, *common)
+        if any(self._changed[name] >= self._snapshot_began for name in names):
+            return True
+        if self._reads is None or not any(map(self._missed_by_reads.get, names)):
+            return False
+        return self._reads.reject(own)
 
     def _observe(self) -> None:
         now, age = self._io.now(), self._view.age()
@@ -92,9 +98,7 @@ class ViewCheck:
         await self._measure(
             [name for name in (*own.values(), *common) if name not in self._changed]
         )
-        if any(map(self._predates, common)):
-            return dict.fromkeys(keys, OLD_SNAPSHOT)
-        return {key: OLD_SNAPSHOT for key, name in own.items() if self._predates(name)}
+        return {key: OLD_SNAPSHOT for key, name in own.items() if self._predates(name, common)}
 
     async def arrival(self, keys: Collection[str], read: ReadOptions) -> Arrival | None:
         """Return the proof that lets a caller share a load if its view becomes outdated later."""
@@ -118,6 +122,21 @@ class ViewCheck:
         await self._measure(names)
         return all(self._changed[name] < self.began for name in names)
 
+    async def _read_ages(self, calls: dict[str, Call[float]]) -> dict[str, float]:
+        """Read change records. Without a snapshot, that of ``clear()`` is left out if it fails.
+
+        It is on one node of a cluster, whose failure must not stop the caching on the others.
+        """
+        cleared = self._ctx.tag_meta(TAG_EPOCH)
+        if self._snapshot_began < math.inf or cleared not in calls:
+            return dict(zip(calls, await self._io.all([*calls.values()]), strict=True))
+        calls[cleared].fallback = True
+        ages = dict(zip(calls, await self._io.all([*calls.values()], True), strict=True))
+        if isinstance(ages[cleared], Exception):
+            del ages[cleared]
+        raise_errors([*ages.values()])
+        return ages
+
     async def _measure(self, names: list[str]) -> None:
         """Read the times of the last changes, again if a slow reply leaves the order in doubt."""
         io, ctx = self._io, self._ctx
@@ -126,8 +145,9 @@ class ViewCheck:
                 return
             calls = [ctx.scripts.unchanged_for((name,), (ctx.remember_ms,)) for name in names]
             sent = io.now()
-            ages = dict(zip(names, await io.all([*map(ctx.for_read, calls)]), strict=True))
+            ages = await self._read_ages(dict(zip(names, map(ctx.for_read, calls), strict=True)))
             received = io.now()
+            self._changed.update(dict.fromkeys(names, received))  # For a record that was left out.
             self._changed.update((name, received - age) for name, age in ages.items())
             if self._reads is not None:
                 for name, age in ages.items():

@@ -100,8 +100,10 @@ class _Tracker:
         connection.rollback = partial(self._end, connection.rollback, False)
 
     def __call__(self, execute: Any, sql: Any, params: Any, many: bool, context: Any) -> Any:
-        if (request := _current_request()) is not None and request.first_query == math.inf:
-            request.first_query = clock()
+        if (request := _current_request()) is not None:
+            if not request.queries:
+                request.first_query = clock()
+            request.queries += 1
         if _in_transaction(context["connection"]):
             current = self.current = self.current or Transaction(clock())
             current.written = current.written or may_write(str(sql))

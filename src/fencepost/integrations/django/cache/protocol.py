@@ -29,6 +29,7 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 from fencepost._core.iterables import batches
 from fencepost._core.outage import IndependentSteps, with_fallback
+from fencepost.cache.protocol.context import raise_errors
 from fencepost.cache.protocol.handoff import Handoff
 from fencepost.cache.protocol.lease import SHARED_LOADS
 from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, UNCOMMITTED, Arrival
@@ -353,8 +354,13 @@ async def _check_age(io: Port, key: str, view: SourceView) -> Arrival | None:
     if not _has_read(view):
         return None
     records = changes.of_entry(key), changes.of_namespace(key)
+    calls = [command("PTTL", name, resend=True) for name in records]
+    # The namespace's record is on one node of a cluster. Only a transaction fails with that node.
+    calls[-1].fallback = is_optional = view.age() is None
     sent = io.now()
-    ttls: list[int] = await io.all([command("PTTL", name, resend=True) for name in records])
+    ttls = await io.all(calls, True)
+    is_partial = is_optional and isinstance(ttls[-1], Exception)
+    ttls = raise_errors(ttls[:-1] if is_partial else ttls)
     # Both times count back from the reply, so that a delay can only reject the load.
     received = io.now()
     age = view.age()
@@ -364,13 +370,13 @@ async def _check_age(io: Port, key: str, view: SourceView) -> Arrival | None:
         return None
     if (reads := view._earlier_reads()) is not None:  # noqa: SLF001
         began = min(began, reads.began)
-        for record, ttl in zip(records, ttls, strict=True):
+        for record, ttl in zip(records, ttls, strict=False):
             since = (REMEMBER_MS - ttl) / 1000
-            if ttl > 0 and reads.predate(
-                record, sent - since - _TTL_STEP, received - since + _TTL_STEP
-            ):
+            earliest = sent - since - _TTL_STEP
+            latest = received - since + _TTL_STEP
+            if ttl > 0 and reads.predate(record, earliest, latest) and reads.reject(key):
                 return None
-    return Arrival(sent, changed, began)
+    return Arrival(sent, received if is_partial else changed, began)
 
 
 async def mirror(
