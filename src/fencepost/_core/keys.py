@@ -68,6 +68,8 @@ def shorten(part: str, limit: int = MAX_ID_BYTES) -> str:
 
     The prefix ends in ``~``, which ``escape`` never outputs, so the result cannot equal a short id.
     """
+    if type(part) is str and len(part) * 4 <= limit:  # No character takes more than four bytes.
+        return escape(part)
     # Escaping never shortens a part, so its start is enough to find that it is too long.
     escaped = escape(part[: limit + 40] if isinstance(part, str) else part)
     if len(escaped.encode()) <= limit:

@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 from fencepost._context import ClientContext
 from fencepost._core import commands, keys
 from fencepost._core.codec import Codec
+from fencepost._core.outage import deferrable
 from fencepost._core.port import Port, Waiter
 from fencepost._core.sampling import Sampler
 from fencepost._core.script import Call
@@ -31,6 +32,7 @@ from fencepost.cache.protocol.context import (
     CacheContext,
     CacheRecorder,
     Limiter,
+    PipelinedCheck,
 )
 from fencepost.cache.protocol.lease import release_leases
 from fencepost.cache.sessions import track_sessions
@@ -66,7 +68,7 @@ class CacheBase(ABC, Generic[T]):
         limiter: Limiter,
         make_flights: Callable[[Release], AsyncFlights | SyncFlights],
         make_waiter: Callable[[str, str], Waiter],
-        renewal_port: Callable[[], Port] | None = None,
+        renewal_port: Callable[[], Callable[[], Port]] | None = None,
     ) -> None:
         track_sessions()
         self.name = name
@@ -97,8 +99,10 @@ class CacheBase(ABC, Generic[T]):
         self._flights = make_flights(partial(release_leases, self._io, ctx))
         self._health = client.health
         self._owed = Owed(f"cache {name!r}", log, self._apply, self._redis_key_of, CLEAR_ALL)
+        defers = options.retry_invalidations and options.writes_on_down == "invalidate"
+        self._waiting = deferrable if defers else nullcontext  # How a write waits for its server.
         self._failures = RecentFailures(options.error_ttl)
-        self._bypass_warning = OnceAMinute()
+        self._bypass_warning = self._owed.refusal_warning
         self._refresh_warning = OnceAMinute()
         self._shards_checked_at = -math.inf
         self._original = self  # A view from _with_codec() inherits this reference.
@@ -158,27 +162,40 @@ class CacheBase(ABC, Generic[T]):
 
         Caches without shards check too, since omitting the option is the most likely mistake.
         """
-        if not self._shard_check_due():
-            return
-        io, now = io or self._io, self._io.now()
-        shards, name = self.options.shards, keys.cache_shards(self._context.prefix)
-        if shards:
-            await io.run(commands.read("SET", name, shards, "NX"))  # Safe to resend.
+        if self._shard_check_due():
+            check = self._shard_check(optional=False)
+            check.verify(await (io or self._io).all(check.calls, True))
+
+    def _shard_check(self, *, optional: bool) -> PipelinedCheck:
+        """Prepare the check of the shard count. An ``optional`` one ignores a server failure."""
+        now = self._io.now()
+        prefix = self._context.prefix
+        shards = self.options.shards
+        name = keys.cache_shards(prefix)
+        calls = [commands.read("SET", name, shards, "NX")] if shards else []  # Safe to resend.
         # The call has its own name, so that traces do not record it as a cache read.
-        stored = int(
-            await io.run(Call("shards", ("GET", name), commands.unchanged, (name,), resend=True))
-            or 0
-        )
-        if stored != shards:
-            raise ConfigMismatch(
-                f"cache {self.name!r} was set up with shards={stored}, but this process uses "
-                f"shards={shards}; pass shards={stored}"
-            )
+        calls.append(Call("shards", ("GET", name), commands.unchanged, (name,), resend=True))
+        position = len(calls) - 1
         if self.options.remember > DEFAULT_REMEMBER:  # The command line must keep changes as long.
-            name = keys.cache_remember(self._context.prefix)
-            with contextlib.suppress(ServerError):  # A full server must still accept invalidations.
-                await io.run(commands.read("SET", name, self.options.remember))
-        self._shards_checked_at = now
+            calls.append(commands.read("SET", keys.cache_remember(prefix), self.options.remember))
+        for call in calls:
+            call.fallback = optional
+
+        def verify(replies: list[Any]) -> None:
+            # The last SET may fail, because a full server must still accept invalidations.
+            for reply in replies[: position + 1]:
+                if optional and isinstance(reply, SERVER_FAILURES):
+                    return
+                if isinstance(reply, Exception):
+                    raise reply
+            if (stored := int(replies[position] or 0)) != shards:
+                raise ConfigMismatch(
+                    f"cache {self.name!r} was set up with shards={stored}, but this process uses "
+                    f"shards={shards}; pass shards={stored}"
+                )
+            self._shards_checked_at = now
+
+        return PipelinedCheck(calls, verify)
 
     async def _check_shards_if_reachable(self, io: Port) -> None:
         """Check the shard count, unless its server fails. It may be on another cluster node."""

@@ -27,11 +27,13 @@ from fencepost._core.aio import clock
 from fencepost._core.outage import IndependentSteps, deferrable, is_temporary
 from fencepost._core.port import Port
 from fencepost._core.validate import Key
+from fencepost.cache import requests
 from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
 from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.entry import Entry
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.clear import clear
+from fencepost.cache.protocol.context import TAG_EPOCH
 from fencepost.cache.protocol.publish import Candidate
 from fencepost.cache.protocol.write import OutageRule, WriteResult, revision_of
 from fencepost.errors import (
@@ -75,24 +77,40 @@ class Writes(CacheBase[T]):
         self, names: Collection[str], operation: Callable[..., Awaitable[R]], *args: Any
     ) -> R:
         """Run a write protocol, and drop the local state of its keys before and after."""
-        with self._dropping(names):
-            if self.options.retry_invalidations:
-                await self._check_shards_if_reachable(self._io)
-            elif self._shard_check_due():
-                await self._check_shards()
+        for name in names:
+            self._before_change(name)
+        try:
+            if self._shard_check_due():
+                await self._check_shards_for_write()
             return await operation(self._io, self._context, *args)
+        finally:
+            self._after_change(names)
+
+    def _check_shards_for_write(self) -> Awaitable[None]:
+        if self.options.retry_invalidations:
+            return self._check_shards_if_reachable(self._io)
+        return self._check_shards()
+
+    def _before_change(self, name: str) -> None:
+        self._function_keys.check_key(name)
+        self._sample(name, write=True)
+        self._drop_local(name)
+
+    def _after_change(self, names: Collection[str]) -> None:
+        for name in names:  # A concurrent read may have seen the old value.
+            self._drop_local(name)
+        if requests.tracked:
+            requests.note_changes(self._context.keys(name).meta for name in names)
 
     @contextlib.contextmanager
-    def _dropping(self, names: Collection[str]) -> Iterator[None]:
+    def _dropping(self, names: Collection[str], forms: Collection[str]) -> Iterator[None]:
+        """Surround an invalidation of ``forms``, among which the caller has passed ``names``."""
         for name in names:
-            self._function_keys.check_key(name)
-            self._sample(name, write=True)
-            self._drop_local(name)
+            self._before_change(name)
         try:
             yield
         finally:
-            for name in names:  # A concurrent read may have seen the old value.
-                self._drop_local(name)
+            self._after_change(forms)
 
     def _forbid_write_behind(self) -> None:
         if self.options.shards:
@@ -104,10 +122,18 @@ class Writes(CacheBase[T]):
     async def _set(self, key: Key, value: Any, read: ReadOptions) -> Entry[T]:
         name = cache_key(key)
         self._forbid_write_behind()
-        result = await self._store({name: value}, write.set_value, name, value, read)
-        if result is None:
+        self._before_change(name)
+        try:  # This repeats _change(), since a further coroutine adds noticeably to the cost.
+            with self._waiting():
+                if self._shard_check_due():
+                    await self._check_shards_for_write()
+                result = await write.set_value(self._io, self._context, name, value, read)
+        except BaseException as error:
+            self._owe_or_raise({name: value}, error)
             candidate = Candidate.now(self._io, read).fill(self._context, name, value)
             result = candidate.result("loaded_unpublished", reason="unreachable")
+        finally:
+            self._after_change((name,))
         return result.to_entry(validate.key("key", key))
 
     async def _set_many(self, values: Mapping[Any, Any], read: ReadOptions) -> None:
@@ -117,7 +143,11 @@ class Writes(CacheBase[T]):
             )
         self._forbid_write_behind()
         if by_name := {cache_key(key): value for key, value in values.items()}:
-            await self._store(by_name, write.set_values, by_name, read)
+            try:
+                with self._waiting():
+                    await self._change(by_name, write.set_values, by_name, read)
+            except BaseException as error:
+                self._owe_or_raise(by_name, error)
 
     async def _touch(self, key: Key, read: ReadOptions) -> bool:
         name = cache_key(key)
@@ -139,27 +169,17 @@ class Writes(CacheBase[T]):
                 raise
             return False
 
-    async def _store(
-        self, values: Mapping[str, Any], operation: Callable[..., Awaitable[R]], *args: Any
-    ) -> R | None:
-        """Run a write protocol, or return None if it fails and ``writes_on_down`` allows that."""
-        rule = self._outage_rule
-
-        def owe_unchecked(error: FencepostError) -> None:
-            for name in values:
-                rule.owe(name, None, error)  # The revisions may not have been validated yet.
-
-        try:
-            with rule.waiting(), self._health.if_interrupted(owe_unchecked):
-                return await self._change(values, operation, *args)
-        except FencepostError as error:
-            if not is_temporary(error):
-                raise
-            for name, value in values.items():
-                rule.owe(name, revision_of(value), error)
-            if not rule.proceeds:
-                raise
-            return None
+    def _owe_or_raise(self, values: Mapping[str, Any], error: BaseException) -> None:
+        """Owe the removal of what a failed write has outdated, and apply ``writes_on_down``."""
+        if not self.options.retry_invalidations:
+            raise error
+        if not (isinstance(error, FencepostError) and is_temporary(error)):
+            # The revisions are left out, because they may not have been validated yet.
+            with self._health.if_interrupted(partial(self._owe, dict.fromkeys(values))):
+                raise error
+        self._owe({name: revision_of(value) for name, value in values.items()}, error)
+        if self.options.writes_on_down == "raise":
+            raise error
 
     async def _replace(self, key: Key, refresh: Awaitable[Entry[T]]) -> Entry[T]:
         """Await a forced refresh, and invalidate the old entry if the server has kept it."""
@@ -190,16 +210,40 @@ class Writes(CacheBase[T]):
         self._health.owe(self._owed, entries, error)
         self._drop_entries(entries)
 
-    async def _invalidate(self, keys: Iterable[Key], hard: bool, revision: int | None) -> None:
-        if names := self._function_keys.with_meanings(map(cache_key, keys)):
-            entries = dict.fromkeys(names, revision)
-            with self._retrying(entries), self._dropping(names):
-                group = entries if hard and len(entries) > 1 else {}
-                async with self._hedged(group), self._grouped(self._io, group):
-                    await write.invalidate(
-                        self._io, self._context, names, hard=hard, revision=revision
-                    )
-                await self._check_shards_if_reachable(self._io)
+    async def _invalidate(
+        self,
+        keys: Iterable[Key],
+        hard: bool,
+        revision: int | None,
+        forms: dict[str, int | None] | None = None,
+    ) -> None:
+        """Invalidate keys and their other ``forms``, which are looked up unless they are given."""
+        if not (names := self._function_keys.with_meanings(map(cache_key, keys))):
+            return
+        entries: dict[str, int | None] = dict.fromkeys(names, revision)
+        if forms is None:
+            entries = self._with_forms(entries)
+        else:
+            entries = {cache_key(form): forms[form] for form in forms} | entries
+        # The forms of one key are rarely built from each other, so they get no block.
+        group = entries if hard and len(names) > 1 else {}
+        several = entries if hard and len(entries) > 1 else {}
+        with self._retrying(entries), self._dropping(names, entries):
+            async with self._hedged(several), self._grouped(self._io, group):
+                await write.invalidate_each(self._io, self._context, entries, hard=hard)
+            await self._check_shards_if_reachable(self._io)
+
+    def _with_forms(self, revisions: dict[str, int | None]) -> dict[str, int | None]:
+        """Add the keys of the calls to cached functions whose arguments print alike."""
+        forms = self._function_keys.with_forms
+        found: dict[str, int | None] = {form: None for key in revisions for form in forms(key)}
+        for key, revision in revisions.items():
+            if revision is not None:
+                found |= dict.fromkeys(forms(key, same_row=True), revision)
+        return found | revisions
+
+    def _extended(self, invalidation: Invalidation) -> Invalidation:
+        return Invalidation(self._with_forms(invalidation.keys), invalidation.tags)
 
     async def _invalidate_tags(self, tags: Iterable[str]) -> None:
         names = tag_names(tags)
@@ -226,6 +270,7 @@ class Writes(CacheBase[T]):
                     await self._apply(self._io, entries)
             finally:
                 self._drop_entries(entries)
+                requests.note_changes([self._context.tag_meta(TAG_EPOCH)])
 
     @contextlib.contextmanager
     def _retrying(self, entries: Entries) -> Iterator[None]:
@@ -250,7 +295,7 @@ class Writes(CacheBase[T]):
     @contextlib.asynccontextmanager
     async def _in_group(self, invalidation: Invalidation) -> AsyncIterator[None]:
         """Protect an invalidation while it waits for the other steps and caches of its group."""
-        entries = invalidation.entries()
+        entries = self._extended(invalidation).entries()
         with self._health.if_interrupted(partial(self._owe, entries)):
             async with self._hedged(entries):
                 yield
@@ -278,21 +323,26 @@ class Writes(CacheBase[T]):
     async def _block(self, invalidation: Invalidation) -> None:
         """Begin an invalidation that may be grouped with those of other caches."""
         with contextlib.suppress(FencepostError), deferrable():  # The next step reports it.
-            keys, tags = invalidation.keys, invalidation.tags
+            keys, tags = self._with_forms(invalidation.keys), invalidation.tags
             invalidation.block = await write.block(self._io, self._context, keys, tags)
 
     async def _unblock(self, invalidation: Invalidation) -> None:
         if invalidation.block:
             with contextlib.suppress(FencepostError), deferrable():  # The block expires.
-                keys, tags = invalidation.keys, invalidation.tags
+                keys, tags = self._with_forms(invalidation.keys), invalidation.tags
                 await write.unblock(self._io, self._context, keys, tags, invalidation.block)
 
     async def _send_invalidation(self, invalidation: Invalidation) -> None:
         """Apply an invalidation now or later. A failure is logged instead of raised."""
-        entries = invalidation.entries()
+        extended = self._extended(invalidation)
+        entries = extended.entries()
         owe = partial(self._owe, entries)
         try:
-            with deferrable(), self._health.if_interrupted(owe), self._dropping(invalidation.keys):
+            with (
+                deferrable(),
+                self._health.if_interrupted(owe),
+                self._dropping(invalidation.keys, extended.keys),
+            ):
                 await self._remove(self._io, entries)
         except (ClientClosed, Refused) as error:
             self._owed.log_loss(error)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import astuple
@@ -32,6 +32,7 @@ _HISTORY_PER_KEY: Final = 16
 _HISTORY: Final = 4096
 _LOAD_TIMES: Final = 256
 _REPEATED_REJECTIONS: Final = 3
+_SHORTEST_TTL_MS: Final = 1  # A loader chooses this TTL for a value that it does not want cached.
 _COUNTERS: Final = (
     *("hits", "misses", "early", "stale", "loads", "published", "unpublished", "unreachable"),
     *("failed", "rejected_invalidated", "rejected_expired", "rejected_successor"),
@@ -39,7 +40,8 @@ _COUNTERS: Final = (
     *("release_failed", "ends_lost"),
 )
 _ADVICE: Final = {
-    "uncommitted": "its loader's transaction had written; read the cache before the first write",
+    "uncommitted": "its loader's transaction had written; read the cache before the first write, "
+    "and pass a session that the loader shares with its caller as session=",
     "request_state": "its session already held one of its rows, with attributes or relationships "
     "that may belong to that request; read the cache before you load the row in another way",
     "expired": "its loads keep losing their lease; the process is paused, holds the GIL or cannot "
@@ -84,6 +86,36 @@ class CacheRecorder:
         self._old_session_warning = OnceAMinute()
         self._unexplained = dict(_ADVICE)
         self._rejections: dict[str, int] = {}  # By key, since its last published load.
+        self._late_loads: list[str] = []  # Their keys, except those that were loaded in time since.
+        self._warned: set[str] = set()
+
+    def warn_once(self, message: str, *args: object) -> None:
+        """Log a warning, unless this cache has logged it before with any arguments."""
+        if message not in self._warned:
+            self._warned.add(message)
+            log.warning(message, *args)
+
+    def warn_longer_stale(self, cache: str, key: str, asked: float, stale: float) -> None:
+        """Warn once about a read that asks for a longer stale period than its entry has."""
+        message = (
+            "cache %r: stale=%g has no effect on %r, because a call or function can only shorten "
+            "the entry's stale period of %g s; pass stale to client.cache()"
+        )
+        self.warn_once(message, cache, asked, key, stale)
+
+    def check_load_time(self, cache: str, key: str, load_ms: float, ttl_ms: float) -> None:
+        """Warn once if values keep expiring before their loads finish."""
+        if load_ms < ttl_ms:
+            if key in self._late_loads:
+                self._late_loads = [other for other in self._late_loads if other != key]
+        elif ttl_ms > _SHORTEST_TTL_MS:
+            self._late_loads = [*self._late_loads, key][-_REPEATED_REJECTIONS:]
+            if len(self._late_loads) == _REPEATED_REJECTIONS:
+                message = (
+                    "cache %r keeps loading values that have already expired: %r took %.3g s, and "
+                    "its TTL of %.3g s counts from the start of the load; increase ttl"
+                )
+                self.warn_once(message, cache, key, load_ms / 1000, ttl_ms / 1000)
 
     def explain_once(self, cache: str, key: str, reason: str) -> None:
         """Log the first value that is not stored for a reason which the application can remove."""
@@ -174,7 +206,8 @@ class CacheContext:
         limiter: Limits concurrent loads. None applies no limit.
         make_waiter: Creates a pub/sub waiter from a channel and an id. With None, waiters poll.
         call_later: Schedules the start of lease renewal. With None, leases are not renewed.
-        renewal_port: Returns the port on which a load renews its leases, if that is not its own.
+        renewal_port: Called as a load starts, if it cannot renew its leases on its own port. The
+            result creates another port, and is called only when a renewal is due.
         implicit_tags: Tags whose versions are read before every load. It gains ``TAG_EPOCH`` when a
             loader first returns a tag that its caller did not pass.
         own_tokens: Recent lease tokens of this process, for ``coalesce="process"``.
@@ -195,7 +228,7 @@ class CacheContext:
     implicit_tags: set[str] = field(default_factory=set, compare=False)
     own_tokens: OrderedDict[str, None] = field(default_factory=OrderedDict, compare=False)
     function_codec: Callable[[str], Codec[Any] | None] | None = field(default=None, compare=False)
-    renewal_port: Callable[[], Port] | None = field(default=None, compare=False)
+    renewal_port: Callable[[], Callable[[], Port]] | None = field(default=None, compare=False)
     borrowers: dict[Any, SourceView] = field(default_factory=dict, compare=False)
 
     @property
@@ -213,6 +246,11 @@ class CacheContext:
     def waits_for(self, owner: str) -> bool:
         """Return whether callers wait for the load that has the lease token ``owner``."""
         return self.options.coalesce == "fleet" or owner in self.own_tokens
+
+    def for_read(self, call: Call[T]) -> Call[T]:
+        """Keep a call from waiting for a server that is down, if its read can load instead."""
+        call.fallback = self.options.on_down == "load"
+        return call
 
     def entry(self, key: str) -> str:
         """Return the Redis key that stores the entry."""
@@ -234,6 +272,21 @@ class CacheContext:
 def new_token(io: Port) -> str:
     """Return a token of the stored width. A simulated port produces shorter ones."""
     return io.token().ljust(TOKEN_CHARS, "_")
+
+
+class PipelinedCheck(NamedTuple):
+    """Calls that can share a round trip. ``verify`` takes their replies or errors, and may raise."""
+
+    calls: list[Call[Any]]
+    verify: Callable[[list[Any]], None]
+
+
+def raise_errors(replies: list[T]) -> list[T]:
+    """Return the replies of a pipeline, or raise the first error among them."""
+    for reply in replies:
+        if isinstance(reply, Exception):
+            raise reply
+    return replies
 
 
 async def run_all(io: Port, calls: Sequence[Call[T]]) -> list[T]:

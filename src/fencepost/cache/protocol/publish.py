@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Mapping
+from operator import attrgetter
 from typing import Any, Final
 
 from msgspec import Struct
@@ -16,10 +17,12 @@ from msgspec import Struct
 from fencepost._core import commands
 from fencepost._core.codec import Undecodable
 from fencepost._core.port import Port
+from fencepost._core.script import Call
 from fencepost._core.values import rows_in
 from fencepost.cache.arguments import ReadOptions, check_header_size, read_options
 from fencepost.cache.entry import Loaded, Missing, NotModified, Status
 from fencepost.cache.format import NO_PAYLOAD, Header, Payload, StoredEntry, encode, revision_text
+from fencepost.cache.options import negative_ttl_for, option_needing_stale
 from fencepost.cache.protocol.context import (
     TAG_EPOCH,
     UNREACHABLE,
@@ -31,7 +34,6 @@ from fencepost.cache.protocol.context import (
 )
 from fencepost.cache.protocol.lease import (
     RefreshState,
-    Renewal,
     Stopped,
     call_outside,
     limiter_for,
@@ -50,14 +52,20 @@ from fencepost.errors import FencepostError, Refused
 Outcomes = dict[str, Result | Rejected]
 """The outcome for each key. A rejection has no value, so a rejected value cannot be returned."""
 _NO_ROWS: Final = contextlib.nullcontext()
+_private_reason: Final = attrgetter("private")
+_LEFT_CONNECTION: Final = (
+    "cache %r: the load of %r left a database connection checked out, which can empty the pool; "
+    "pass a scoped session as session=, or close the loader's own session or connection"
+)
 
 
 class Candidate(Struct):
     """A loaded or written value that the server has not accepted yet.
 
     ``value`` is decoded from ``payload``, so a miss returns the same value as a later hit. ``began``
-    is the local start time of the load. ``began_ms`` and ``ended_ms`` are server times. A ``private``
-    value has rows that carry the state of its caller's request, and is returned as it was loaded.
+    is the local start time of the load. ``began_ms`` and ``ended_ms`` are server times. ``private`` is the
+    reason why only its own caller may receive the value, if there is one. A value whose rows carry the
+    state of that caller's request is returned as it was loaded.
     """
 
     began: float
@@ -70,7 +78,7 @@ class Candidate(Struct):
     value: Any = None
     payload: Payload = NO_PAYLOAD
     fields: bytes = b""
-    private: bool = False
+    private: str = ""
 
     @classmethod
     def now(cls, io: Port, read: ReadOptions) -> Candidate:
@@ -88,7 +96,7 @@ class Candidate(Struct):
     ) -> Candidate:
         """Validate and encode a plain value, a ``Loaded`` or a ``NotModified``. Returns ``self``.
 
-        ``rows`` is the ``EarlierRows`` of the load that produced the value.
+        ``rows`` is the ``LoadObserver`` of the load that produced the value.
         """
         if value is NotModified:
             value = NotModified()
@@ -112,7 +120,8 @@ class Candidate(Struct):
         if value is not None:
             self._encode(ctx, key, value)
             if rows and ctx.codec.may_hold_rows(*self.payload) and rows.found_in(value):
-                self.private, self.value = True, value if rows_in(self.value) else self.value
+                self.private = REQUEST_STATE
+                self.value = value if rows_in(self.value) else self.value
         return self
 
     def _encode(self, ctx: CacheContext, key: str, value: Any) -> None:
@@ -179,13 +188,14 @@ class Candidate(Struct):
     def expiry(self, io: Port, ctx: CacheContext, read: ReadOptions) -> Expiry:
         """Return the entry's deadlines. They count from the start of the load, like its age."""
         options = ctx.options
+        ttl = self.ttl or read.ttl or options.ttl
         if self.value is None:
             # Without negative caching, the entry replaces its predecessor and expires immediately.
-            ttl, stale = options.negative_ttl or 0.0, 0.0
+            ttl = negative_ttl_for(options, ttl)
+            stale = 0.0
             if self.ttl is not None:
                 ttl = min(ttl, self.ttl)
         else:
-            ttl = self.ttl or read.ttl or options.ttl
             stale = options.stale if self.stale is None else self.stale
         if options.jitter:
             ttl *= 1.0 - options.jitter * io.chance()
@@ -210,25 +220,8 @@ async def load_and_publish(
     state: RefreshState,
 ) -> Outcomes:
     """Load and publish the keys of ``state.leases``, and release the limiter slot."""
-    # Renewal covers the publication too, because another loader may block the event loop first.
-    renewal = None if ctx.call_later is None else Renewal(io, ctx, state, ctx.call_later)
-    try:
-        return await _load_under_lease(io, ctx, load, read, previous, state)
-    finally:
-        if renewal is not None:
-            renewal.cancel()
-
-
-async def _load_under_lease(
-    io: Port,
-    ctx: CacheContext,
-    load: Loader,
-    read: ReadOptions,
-    previous: StoredEntry[Any] | None,
-    state: RefreshState,
-) -> Outcomes:
     tokens = {lease.key: lease.token for lease in state.leases}
-    tags = (*read.tags, *(previous.header.tag_versions if previous is not None else ()))
+    tags = known_tags(ctx, read, previous)
     candidates: dict[str, Candidate] = {}
     private: dict[str, str] = {}
     if state.load is not None:
@@ -236,8 +229,11 @@ async def _load_under_lease(
     try:
         # The second pass reads the versions of the loader's tags in advance.
         for repeated in (False, True):
-            tags = (*tags, *ctx.implicit_tags)
-            versions = await tag_versions(io, ctx, tags) if tags else {}
+            if repeated:
+                tags = (*tags, *ctx.implicit_tags)
+            versions, state.versions = state.versions or {}, None
+            if tags and versions.keys() != set(tags):
+                versions = await tag_versions(io, ctx, tags)
             check = None if state.view is None else ViewCheck(io, ctx, state.view)
             if check is not None and (private := private | await check.private_keys(tokens, tags)):
                 await release_keys(io, ctx, state, private)
@@ -247,7 +243,8 @@ async def _load_under_lease(
                 state.arrival = await check.arrival(tokens, read)  # This needs no round trip.
             state.loads += not repeated
             candidates = await call_loader(io, ctx, tokens, load, read, previous)
-            if marked := {key: REQUEST_STATE for key in candidates if candidates[key].private}:
+            if any(map(_private_reason, candidates.values())):
+                marked = {key: each.private for key, each in candidates.items() if each.private}
                 await release_keys(io, ctx, state, private := private | marked)
             tags = next(iter(candidates.values())).tags  # The same for every key of a bulk load.
             trusted = not (tags and state.leases) or await add_loader_tags(io, ctx, tags, versions)
@@ -294,12 +291,15 @@ async def _publish(
     versions: dict[str, str],
     state: RefreshState,
 ) -> Outcomes:
-    calls, expiries = [], []
+    calls = []
+    expiries: list[Expiry] = []
     for lease in state.leases:
         candidate = candidates[lease.key]
         expiry = candidate.expiry(io, ctx, read)
         arguments = candidate.script_arguments(ctx, lease.key, lease.token, expiry, versions)
         calls.append(ctx.scripts.publish(lease.script_keys(), (*arguments, lease.seen)))
+        if not expiries and candidate.value is not None:  # A bulk load counts once.
+            _warn_about_options(ctx, lease.key, candidate, read, expiry)
         expiries.append(expiry)
     sent = io.now()
     try:
@@ -326,6 +326,25 @@ async def _publish(
             outcomes[key] = reply
             record(ctx, key, candidate, "rejected", token, reply.reason)
     return outcomes
+
+
+def _warn_about_options(
+    ctx: CacheContext, key: str, candidate: Candidate, read: ReadOptions, expiry: Expiry
+) -> None:
+    """Report options that do nothing. Only a load shows that, since it can override the periods."""
+    load_ms = candidate.ended_ms - candidate.began_ms
+    ctx.recorder.check_load_time(ctx.name, key, load_ms, expiry.fresh_until - candidate.began_ms)
+    if candidate.stale is not None:
+        return
+    options = ctx.options
+    if read.stale is not None and read.stale > options.stale:
+        ctx.recorder.warn_longer_stale(ctx.name, key, read.stale, options.stale)
+    if not options.stale and (name := option_needing_stale(options)):
+        message = (
+            "cache %r: %s has no effect on %r, which has no stale period; "
+            "pass stale to client.cache()"
+        )
+        ctx.recorder.warn_once(message, ctx.name, name, key)
 
 
 async def _unconfirmed(
@@ -361,6 +380,14 @@ def previous_entry(pending: Mapping[str, Lookup], read: ReadOptions) -> StoredEn
     return None if read.bulk else next(iter(pending.values())).stored
 
 
+def known_tags(
+    ctx: CacheContext, read: ReadOptions, previous: StoredEntry[Any] | None
+) -> tuple[str, ...]:
+    """Return the tags whose versions are read before a load."""
+    earlier = () if previous is None else previous.header.tag_versions
+    return (*read.tags, *earlier, *ctx.implicit_tags)
+
+
 async def call_loader(
     io: Port,
     ctx: CacheContext,
@@ -385,14 +412,18 @@ async def call_loader(
                     value = None
                 values = dict.fromkeys(tokens, value)
         ended_ms, candidates = io.server_ms(), {}
+        private = UNCOMMITTED if rows and rows.saw_uncommitted() else ""
         for key in tokens:
-            candidate = Candidate(began, began_ms, ended_ms, read.tags)
+            candidate = Candidate(began, began_ms, ended_ms, read.tags, private=private)
             candidates[key] = candidate.fill(ctx, key, values.get(key), previous, rows)
             if read.bulk and candidate.tags != read.tags:
                 raise Refused(f"load_many added tags to {key!r}; pass all tags to get_many instead")
     except Exception as error:
         _record_error(io, ctx, tokens, began_ms, error)
         raise
+    finally:
+        if rows and rows.left_connection():
+            ctx.recorder.warn_once(_LEFT_CONNECTION, ctx.name, next(iter(tokens)))
     return candidates
 
 
@@ -435,7 +466,7 @@ async def load_uncached(
         results[key] = candidate.result(
             "loaded_unpublished" if reason == "unreachable" else "loaded", reason=reason
         )
-        results[key].private = private or candidate.private
+        results[key].private = private or bool(candidate.private)
     return results
 
 
@@ -488,12 +519,19 @@ async def tag_versions(
     """
     if not tags:
         return {}
-    names, ttl_ms = tuple(dict.fromkeys(tags)), max(_default_ttl_ms(ctx), 2 * entry_ms)
-    calls = [
-        ctx.scripts.stamp((ctx.tag_key(tag), ctx.tag_meta(tag)), (new_token(io), ttl_ms))
-        for tag in names
-    ]
-    return dict(zip(names, await io.all(calls), strict=True))
+    calls = stamp_calls(io, ctx, tags, entry_ms)
+    return dict(zip(calls, await io.all([*calls.values()]), strict=True))
+
+
+def stamp_calls(
+    io: Port, ctx: CacheContext, tags: Collection[str], entry_ms: int = 0
+) -> dict[str, Call[str]]:
+    """Return the call that reads or creates the version of each tag."""
+    ttl_ms = max(_default_ttl_ms(ctx), 2 * entry_ms)
+    return {
+        tag: ctx.scripts.stamp((ctx.tag_key(tag), ctx.tag_meta(tag)), (new_token(io), ttl_ms))
+        for tag in dict.fromkeys(tags)
+    }
 
 
 async def extend_tags(io: Port, ctx: CacheContext, tags: Collection[str], entry_ms: int) -> None:

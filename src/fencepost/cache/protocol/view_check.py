@@ -17,8 +17,9 @@ from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from fencepost._core.port import Port
+from fencepost._core.script import Call
 from fencepost.cache.arguments import ReadOptions
-from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext
+from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext, raise_errors
 from fencepost.cache.view import SourceView
 
 UNCOMMITTED: Final = "uncommitted"
@@ -33,7 +34,7 @@ class Arrival(NamedTuple):
     Attributes:
         at: When the check started.
         changed: The latest possible time of the last change before then.
-        began: When the view began, which is after ``changed``.
+        began: When the view began. Only a request's own change can be later than that.
         tags: The tags whose changes were checked, in addition to those of the caller's keys.
     """
 
@@ -51,30 +52,45 @@ class ViewCheck:
         self._ctx = ctx
         self._view = view
         self.started = io.now()
-        self.began = math.inf
+        self._snapshot_began = math.inf
+        self._reads = view._earlier_reads()  # noqa: SLF001
+        self._missed_by_reads: dict[str, bool] = {}
         self._written = False
         self._changed: dict[str, float] = {}  # The latest possible local time of each last change.
         self._observe()
 
+    @property
+    def began(self) -> float:
+        """The local time of the oldest read that the loader can use."""
+        return min(self._snapshot_began, self._reads.began if self._reads else math.inf)
+
+    def _predates(self, own: str, common: list[str]) -> bool:
+        names = (own, *common)
+        if any(self._changed[name] >= self._snapshot_began for name in names):
+            return True
+        if self._reads is None or not any(map(self._missed_by_reads.get, names)):
+            return False
+        return self._reads.reject(own)
+
     def _observe(self) -> None:
         now, age = self._io.now(), self._view.age()
         if age is not None:
-            self.began = min(self.began, now - age)
+            self._snapshot_began = min(self._snapshot_began, now - age)
         self._written = self._written or self._view.has_written()
 
     def needs_proof(self) -> bool:
-        """Return whether the view has written or predates this check."""
+        """Return whether the view's transaction has written or predates this check."""
         self._observe()
-        return self._written or self.began <= self.started
+        return self._written or self._snapshot_began <= self.started
 
     async def private_keys(self, keys: Collection[str], tags: Iterable[str]) -> dict[str, str]:
         """Return the keys whose load is private, each with the reason."""
-        if not self.needs_proof():
+        if not (self.needs_proof() or self._reads):
             return {}
         if self._written:
             return dict.fromkeys(keys, UNCOMMITTED)
         ctx = self._ctx
-        if self.started - self.began >= ctx.options.remember:
+        if self.started - self._snapshot_began >= ctx.options.remember:
             ctx.recorder.warn_old_session(ctx.name, self.started)
             return dict.fromkeys(keys, OLD_SNAPSHOT)
         own = {key: ctx.keys(key).meta for key in keys}
@@ -82,19 +98,14 @@ class ViewCheck:
         await self._measure(
             [name for name in (*own.values(), *common) if name not in self._changed]
         )
-        latest = max(self._changed[name] for name in common)
-        return {
-            key: OLD_SNAPSHOT
-            for key, name in own.items()
-            if max(latest, self._changed[name]) >= self.began
-        }
+        return {key: OLD_SNAPSHOT for key, name in own.items() if self._predates(name, common)}
 
     async def arrival(self, keys: Collection[str], read: ReadOptions) -> Arrival | None:
         """Return the proof that lets a caller share a load if its view becomes outdated later."""
         if read.optional or read.newer_than or self._ctx.options.coalesce == "none":
             return None
         # The waiters could hold every connection of the pool, so a loader must have its own.
-        if not (self.needs_proof() and self._view.has_connection()):
+        if not (self._reads or (self.needs_proof() and self._view.has_connection())):
             return None
         if await self.private_keys(keys, read.tags):
             return None
@@ -111,6 +122,21 @@ class ViewCheck:
         await self._measure(names)
         return all(self._changed[name] < self.began for name in names)
 
+    async def _read_ages(self, calls: dict[str, Call[float]]) -> dict[str, float]:
+        """Read change records. Without a snapshot, that of ``clear()`` is left out if it fails.
+
+        It is on one node of a cluster, whose failure must not stop the caching on the others.
+        """
+        cleared = self._ctx.tag_meta(TAG_EPOCH)
+        if self._snapshot_began < math.inf or cleared not in calls:
+            return dict(zip(calls, await self._io.all([*calls.values()]), strict=True))
+        calls[cleared].fallback = True
+        ages = dict(zip(calls, await self._io.all([*calls.values()], True), strict=True))
+        if isinstance(ages[cleared], Exception):
+            del ages[cleared]
+        raise_errors([*ages.values()])
+        return ages
+
     async def _measure(self, names: list[str]) -> None:
         """Read the times of the last changes, again if a slow reply leaves the order in doubt."""
         io, ctx = self._io, self._ctx
@@ -119,7 +145,13 @@ class ViewCheck:
                 return
             calls = [ctx.scripts.unchanged_for((name,), (ctx.remember_ms,)) for name in names]
             sent = io.now()
-            ages = dict(zip(names, await io.all(calls), strict=True))
+            ages = await self._read_ages(dict(zip(names, map(ctx.for_read, calls), strict=True)))
             received = io.now()
+            self._changed.update(dict.fromkeys(names, received))  # For a record that was left out.
             self._changed.update((name, received - age) for name, age in ages.items())
+            if self._reads is not None:
+                for name, age in ages.items():
+                    is_recorded = age < ctx.remember_ms / 1000
+                    is_missed = self._reads.predate(name, sent - age, received - age)
+                    self._missed_by_reads[name] = is_recorded and is_missed
             names = [name for name, age in ages.items() if sent < self.began + age <= received]

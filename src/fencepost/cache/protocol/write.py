@@ -26,6 +26,7 @@ from fencepost._core.keys import CacheKeys
 from fencepost._core.outage import IndependentSteps, deferrable, is_temporary
 from fencepost._core.port import Port
 from fencepost._core.script import Call
+from fencepost.cache import requests
 from fencepost.cache.arguments import DEFAULT_READ, ReadOptions, check_header_size
 from fencepost.cache.entry import Loaded
 from fencepost.cache.format import (
@@ -175,8 +176,15 @@ async def invalidate(
     io: Port, ctx: CacheContext, keys: Iterable[str], *, hard: bool, revision: int | None
 ) -> None:
     """Remove entries, or mark them stale, and revoke the leases of loads in progress."""
-    floor = revision_text(revision)
-    await io.all([invalidation(io, ctx, ctx.keys(key), hard, floor) for key in keys])
+    await invalidate_each(io, ctx, dict.fromkeys(keys, revision), hard=hard)
+
+
+async def invalidate_each(
+    io: Port, ctx: CacheContext, revisions: dict[str, int | None], *, hard: bool
+) -> None:
+    """Invalidate keys in one round trip, each with its own revision."""
+    floors = {key: revision_text(revision) for key, revision in revisions.items()}
+    await io.all([invalidation(io, ctx, ctx.keys(key), hard, floors[key]) for key in floors])
 
 
 def invalidation(
@@ -204,7 +212,7 @@ async def invalidate_tags(io: Port, ctx: CacheContext, tags: tuple[str, ...]) ->
             await expire_tags(io, ctx, tags)
 
 
-async def expire_tags(io: Port, ctx: CacheContext, tags: Iterable[str]) -> None:
+async def expire_tags(io: Port, ctx: CacheContext, tags: Collection[str]) -> None:
     """Invalidate tags without changing the epoch, which only tags that loaders return need."""
     await io.all(
         [
@@ -212,6 +220,8 @@ async def expire_tags(io: Port, ctx: CacheContext, tags: Iterable[str]) -> None:
             for tag in tags
         ]
     )
+    if requests.tracked:
+        requests.note_changes(map(ctx.tag_meta, tags))
 
 
 async def block(io: Port, ctx: CacheContext, keys: Iterable[str], tags: Iterable[str]) -> str:

@@ -36,12 +36,17 @@ def view_factory(kind: type) -> Callable[[Any], SourceView] | None:
 
 
 def earlier_rows(view: SourceView | None) -> Any:
-    """Return the ``EarlierRows`` for a load that starts now, or None without SQLAlchemy."""
+    """Return the ``LoadObserver`` for a load that starts now, or None without SQLAlchemy."""
     if _ADAPTER not in sys.modules and not ("sqlalchemy" in sys.modules and track_sessions()):
         return None
-    from fencepost.cache.sessions.sqlalchemy import EarlierRows
+    return _observer_class()(view)
 
-    return EarlierRows(view)
+
+@functools.cache
+def _observer_class() -> Callable[[SourceView | None], Any]:
+    from fencepost.cache.sessions.sqlalchemy import LoadObserver
+
+    return LoadObserver
 
 
 def is_session(value: object) -> bool:
