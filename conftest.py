@@ -18,7 +18,7 @@ from sybil.parsers.markdown import CodeBlockParser
 
 from fencepost.server import start
 
-pytest_plugins = ["support.flushers", "support.garbage"]
+pytest_plugins = ["support.flushers", "support.garbage", "support.network.plugin"]
 
 
 def pytest_xdist_auto_num_workers():

@@ -26,6 +26,7 @@ CAPABILITIES = {
     "browser": "a Chromium on PATH (Debian: chromium-headless-shell or chromium)",
     "faketime": "libfaketime (Debian: faketime)",
     "mount": "the right to mount a tmpfs (root, outside a container that forbids it)",
+    "namespaces": "network namespaces (root on Linux; Debian: iproute2 and nftables)",
     "uvloop": "the package uvloop",
     "zstd": "the package zstandard",
     "peers": "environments of other libraries (python -m benches.peers)",
