@@ -34,6 +34,7 @@ BULK_BYTES: Final = 64 * 1024
 PING: Final = pack(("PING",))
 
 # Reasons why a connection ended, as they appear in errors and Disconnected events.
+INTERRUPTED: Final = "the request was interrupted"
 CLOSED_BY_CLIENT: Final = "the client was closed"
 CLOSED_BY_SERVER: Final = "the server closed the connection"
 DEMOTED: Final = "the server is no longer the primary"

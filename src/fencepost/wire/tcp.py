@@ -7,13 +7,18 @@ share of the timeout. asyncio's ``happy_eyeballs_delay`` is not an option becaus
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import select
 import socket
+import struct
+import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
+_NO_LINGER: Final = struct.pack("ii", 1, 0)
+_KERNEL_MARGIN: Final = 0.5  # A running caller notices its timeout before the kernel does.
 
 
 def connect(host: str, port: int, timeout: float) -> socket.socket:
@@ -70,6 +75,33 @@ def tune(sock: socket.socket) -> None:
     for name, value in (("TCP_KEEPIDLE", 30), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3)):
         if hasattr(socket, name):
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def limit_delivery(sock: socket.socket, timeout: float) -> None:
+    """Make Linux give up on data that the server's host has not received within ``timeout``.
+
+    This covers the requests that nobody is left to reset: those of a closed client, a stopped event
+    loop, and a killed or frozen process.
+    """
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        milliseconds = int((timeout + _KERNEL_MARGIN) * 1000)
+        with contextlib.suppress(OSError):  # Unix sockets and some sandboxes lack the option.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
+
+
+def reset_on_close(sock: socket.socket) -> None:
+    """Make ``close()`` discard undelivered data, which could otherwise overtake a later request."""
+    with contextlib.suppress(OSError, ValueError):  # It is closed. uvloop raises the ValueError.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+
+
+def is_retransmitting(sock: socket.socket) -> bool:
+    """Return whether the kernel is known to be resending a lost packet."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError, ValueError):
+            _state, _congestion, retransmits = sock.getsockopt(socket.SOL_TCP, socket.TCP_INFO, 3)
+            return retransmits > 0
+    return False
 
 
 def readable(descriptors: Sequence[int], timeout: float = 0.0) -> list[int]:

@@ -63,6 +63,7 @@ class BridgedConnection:
                 reply = self._replies.get(timeout=max(deadline - monotonic(), 0))
             except Empty:
                 self.close("no answer on a shared connection")
+                self._on_loop(lambda: self._connection.withdraw(self.lost))
                 break
             if isinstance(reply, Unavailable | OutcomeUnknown):
                 self.close(self._connection.lost or self._connection.retired)

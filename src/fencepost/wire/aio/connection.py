@@ -86,6 +86,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
         "_reader",
         "_sent",
         "_sequential",
+        "_socket",
         "_transport",
         "_unwritten",
         "_view",
@@ -128,6 +129,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._health_timer: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
+        self._socket: socket.socket | None = None
         self._closed: asyncio.Future[None] | None = None
         self.server = server
         self.descriptor = -1
@@ -285,6 +287,14 @@ class AsyncConnection(asyncio.BufferedProtocol):
             self._in_grace, delay = True, min(_GRACE, self._options.timeout / 2)
         self._deadline_timer = self._loop.call_later(delay, self._check_deadline)
 
+    def withdraw(self, reason: str) -> None:
+        """Abort if a request whose caller has timed out is stuck in the network.
+
+        A request that only had little time left must not fail the others on a working connection.
+        """
+        if not self.lost and self._socket is not None and tcp.is_retransmitting(self._socket):
+            self.abort(reason)
+
     def alive(self) -> bool:
         """Return whether the connection is usable, and abort it if it died while idle.
 
@@ -331,6 +341,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport  # type: ignore[assignment]  # uvloop's is not a subclass.
+        self._socket = transport.get_extra_info("socket")
 
     def pause_writing(self) -> None:
         self._paused = True
@@ -364,6 +375,9 @@ class AsyncConnection(asyncio.BufferedProtocol):
 
     def abort(self, reason: str) -> None:
         """Close immediately. Unanswered requests fail with ``OutcomeUnknown``."""
+        abandons_requests = self._writes and not self.lost and reason != resp.CLOSED_BY_CLIENT
+        if abandons_requests and self._socket is not None:
+            tcp.reset_on_close(self._socket)
         self._end(reason)
         if self._transport is not None:
             self._transport.abort()
@@ -465,6 +479,7 @@ async def open_connection(
             with socket.socket(fileno=os.dup(connection.descriptor)) as sock:
                 sock.setblocking(False)
                 tcp.tune(sock)
+                tcp.limit_delivery(sock, options.timeout)
         connection.info = await handshake(address, send)
     except BaseException as error:
         connection.abort("the handshake failed")

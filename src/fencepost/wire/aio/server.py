@@ -152,7 +152,9 @@ class AsyncServer(BaseServer, AsyncTransport):
         if asking:
             connection.send(ASKING).add_done_callback(ignore_result)
         future = connection.send(packed)
-        timer = asyncio.get_running_loop().call_later(deadline - monotonic(), self._expire, future)
+        timer = asyncio.get_running_loop().call_later(
+            deadline - monotonic(), self._expire, connection, future
+        )
         try:
             reply = await future
         finally:
@@ -202,9 +204,11 @@ class AsyncServer(BaseServer, AsyncTransport):
             self.disconnect_if_idle()  # The other connection would cost a timeout too.
         super().record_end(call, error, timed_out)
 
-    def _expire(self, future: asyncio.Future[Any]) -> None:
+    def _expire(self, connection: AsyncConnection, future: asyncio.Future[Any]) -> None:
         if not future.done():
-            future.set_exception(lost(f"no answer within {self._call_timeout:g} s"))
+            reason = f"no answer within {self._call_timeout:g} s"
+            future.set_exception(lost(reason))
+            connection.withdraw(reason)
 
     def _remember_large(self, call: Call[Any]) -> None:
         if len(self._large_keys) >= _MAX_LARGE_KEYS:

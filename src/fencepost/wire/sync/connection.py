@@ -1,7 +1,7 @@
 """A blocking connection that one thread uses at a time.
 
-Anything that interrupts a request, including a timeout or Ctrl-C, closes the connection. Otherwise
-the next caller would read the reply that is still in flight.
+Anything that interrupts a request, including a timeout or Ctrl-C, resets the connection. Otherwise
+the next caller would read the reply that is still in flight, or the request could arrive late.
 
 Timeouts use poll(), which Python resumes with the remaining time after a signal. SO_RCVTIMEO would
 save a system call, but it restarts after each signal and so never expires under a periodic timer.
@@ -165,6 +165,8 @@ class Connection:
     def close(self, reason: str) -> None:
         """Close the descriptor without sending anything, which is also safe in a forked child."""
         self.lost = self.lost or reason
+        if self.timed_out or self.lost in (resp.INTERRUPTED, resp.REPLACED):
+            tcp.reset_on_close(self._sock)
         self._sock.close()
 
     def interrupt(self, reason: str) -> None:
@@ -221,7 +223,7 @@ class Connection:
     def _fail(self, error: BaseException) -> None:
         """Close the connection, and re-raise ``error`` unless it is a network error."""
         if not isinstance(error, OSError):
-            self.close("the request was interrupted")
+            self.close(resp.INTERRUPTED)
             raise error
         if isinstance(error, TimeoutError):
             self.timed_out = True
@@ -268,6 +270,7 @@ def open_connection(address: Address, call_timeout: float, timeout: float) -> Co
         return replies
 
     try:
+        tcp.limit_delivery(sock, max(call_timeout, timeout))
         connection = Connection(sock, str(address), call_timeout)
         connection.info = run_sync(handshake(address, send))
         if address.opened is not None:

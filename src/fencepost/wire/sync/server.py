@@ -215,7 +215,7 @@ class SyncServer(BaseServer, Transport):
 
     def abandon_chunk(self, chunk: Chunk) -> None:
         """Close the connection of a chunk whose replies will not be read."""
-        chunk.connection.close("the request was interrupted")
+        chunk.connection.close(resp.INTERRUPTED)
         self._pool.release(chunk.connection)
 
     def retry(self, call: Call[T], error: FencepostError | None, start: float, timeout: float) -> T:
