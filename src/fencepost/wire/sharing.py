@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 
 from fencepost._core.text import printable
 from fencepost.wire.endpoint import Endpoint
-from fencepost.wire.failures import lost
+from fencepost.wire.failures import lost, reports_silence
 from fencepost.wire.handshake import ServerInfo
 from fencepost.wire.notices import log
 from fencepost.wire.resp import ASKING
@@ -25,6 +25,14 @@ from fencepost.wire.resp import ASKING
 RETRY_INTERVAL: Final = 5.0
 """Seconds after a refusal in which a pool opens no connection that it can do without."""
 _PREFERRED_WAIT: Final = 0.1  # A peer that takes longer probably has a blocked event loop.
+_REFUSED: Final = (
+    "the server refused an additional connection, so calls share the open ones; "
+    "check its connection limit: %s"
+)
+_UNANSWERED: Final = (
+    "an additional connection got no answer, so calls share the open ones; "
+    "check the network and any proxy: %s"
+)
 can_wait: Final = ContextVar("fencepost_can_wait", default=False)
 """Set in a background thread that should wait briefly for a busy connection before it opens one."""
 
@@ -80,13 +88,13 @@ class Peers:
 
     Attributes:
         preferred: Whether a borrower uses them before it tries to connect.
-        reported: The servers whose refusal has been logged.
+        reported: The warnings that have been logged, each with its server.
         siblings: The peers of other clients that may lend to this one.
     """
 
     preferred: bool = False
     pools: WeakValueDictionary[int, Lender] = field(default_factory=WeakValueDictionary)
-    reported: set[str] = field(default_factory=set)
+    reported: set[tuple[str, str]] = field(default_factory=set)
     siblings: list[Peers] = field(default_factory=list, compare=False, repr=False)
 
     def add(self, pool: Lender) -> None:
@@ -152,13 +160,13 @@ class Sharing:
 
     def report(self, server: str) -> None:
         """Log the refusal once, now that an open connection has taken the new one's place."""
-        if self.refusal and server not in self._peers.reported:
-            self._peers.reported.add(server)
-            log.warning(
-                "the server refused an additional connection, so calls share the open ones; "
-                "check its connection limit: %s",
-                printable(self.refusal),
-            )
+        if not (refusal := self.refusal):
+            return
+        can_lose_packets = not server.startswith("unix:")
+        warning = _UNANSWERED if can_lose_packets and reports_silence(refusal) else _REFUSED
+        if (warning, server) not in self._peers.reported:
+            self._peers.reported.add((warning, server))
+            log.warning(warning, printable(refusal))
 
 
 def halfway_to(deadline: float) -> float:
