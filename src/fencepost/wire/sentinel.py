@@ -1,24 +1,30 @@
 """Find the primary through Sentinel, and leave it as soon as it is replaced.
 
-The sentinels are queried for each new connection, never for a call. Their answer is only a hint:
-the handshake rejects a server that turns out to be a replica.
+The sentinels are queried for each new connection, never for a call. A sentinel that was cut off can
+report a replaced primary, so the client asks them all and follows the highest configuration epoch.
+The handshake also rejects a server that turns out to be a replica.
 
 After ``SENTINEL FAILOVER``, or after a pause, a replaced primary accepts writes for about ten more
 seconds and then loses them. The client therefore subscribes to ``+switch-master`` on every sentinel
-and disconnects at the first announcement, so a frozen sentinel delays nothing.
+and disconnects at the first announcement, so a frozen sentinel delays nothing. It asks a sentinel
+again after each subscription, because it may have missed an announcement.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import math
+import threading
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from queue import Empty, SimpleQueue
 from time import monotonic
-from typing import Any, ClassVar, Final, Protocol
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 from urllib.parse import unquote
 from weakref import ref
 
+from fencepost._core import uwsgi
 from fencepost._core.forks import after_fork
 from fencepost.errors import Denied, FencepostError, Refused, ServerError, Unavailable
 from fencepost.wire.address import Address, pop_database
@@ -33,6 +39,9 @@ _DEFAULT_PORT: Final = 26379
 _TIMEOUT: Final = 1.0
 """Seconds that discovery may take across all sentinels."""
 _HEARTBEAT: Final = 2.0
+_SHORT_WAIT: Final = 0.05
+_EPOCH_MEMORY: Final = 30.0
+"""Seconds for which an epoch outranks lower ones. Sentinels that are set up again restart at 0."""
 
 
 class _PrimaryConnection(Protocol):
@@ -40,6 +49,32 @@ class _PrimaryConnection(Protocol):
     lost: str
 
     def interrupt(self, reason: str) -> None: ...
+
+
+class _Report(NamedTuple):
+    """One sentinel's view of the primary.
+
+    ``version`` is the configuration epoch, and whether no failover is in progress. The sentinel that
+    leads a failover reports the new epoch with the old address until it has finished.
+    """
+
+    sentinel: Address
+    asked_at: float
+    primary: Address
+    version: tuple[int, bool]
+    is_up: bool
+
+    def outdates(self, other: _Report) -> bool:
+        return self.version > other.version and self.primary != other.primary
+
+    def replaces(self, newest: _Report) -> bool:
+        later_by = self.asked_at - newest.asked_at
+        if self.version >= newest.version or later_by > _EPOCH_MEMORY:
+            return True
+        return self.sentinel == newest.sentinel and later_by > 0
+
+
+_Answers = dict[Address, _Report | Exception]
 
 
 @dataclass(unsafe_hash=True)
@@ -58,11 +93,19 @@ class Sentinels:
     ready: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        self._preferred = self.watchers[0]
-        self._connections: set[ref[_PrimaryConnection]] = set()
+        self._lock = threading.RLock()
+        self._newest: _Report | None = None
+        self._announcer: Address | None = None  # It has announced a switch, and is being asked.
+        self._failing: set[Address] = set()
+        self._connections: dict[ref[_PrimaryConnection], _Report] = {}
         self._last_switch = ("", 0.0)  # The replaced primary, and when that was announced.
         self._subscribers = [
-            _SwitchSubscriber(address, self._in_use, partial(self._on_switch, address))
+            _SwitchSubscriber(
+                address,
+                self._in_use,
+                partial(self._catch_up, address),
+                partial(self._on_switch, address),
+            )
             for address in self.watchers
         ]
         after_fork(self._forget)
@@ -99,7 +142,7 @@ class Sentinels:
         return self.discover(_TIMEOUT)
 
     def discover(self, timeout: float) -> Address:
-        """Query the sentinels in turn, starting with the last one that responded. This blocks.
+        """Return the primary with the highest epoch that the sentinels report. This blocks.
 
         Args:
             timeout: Seconds for all sentinels together.
@@ -108,28 +151,102 @@ class Sentinels:
             Denied: The credentials, certificate or service name are wrong.
             Unavailable: No sentinel is reachable, or the primary is down.
         """
-        register = partial(self._register, monotonic())
+        answers = self._collect(min(timeout, _TIMEOUT))
+        if report := self._choose(answers):
+            return replace(report.primary, opened=partial(self._register, report))
         problems = []
         misconfigured = down = False
-        for sentinel in dict.fromkeys((self._preferred, *self.watchers)):
-            try:
-                state = self._query(sentinel, min(timeout, _TIMEOUT) / len(self.watchers))
-            except FencepostError as error:
-                problems.append(f"{sentinel.host_port}: {error}")
-                misconfigured |= isinstance(error, Denied)
-                continue
-            flags = set(state["flags"].split(","))
-            if "master" in flags and not flags & {"s_down", "o_down"}:
-                self._preferred = sentinel
-                return replace(
-                    self.primary, host=state["ip"], port=int(state["port"]), opened=register
-                )
-            problems.append(f"{sentinel.host_port}: the primary is down")
-            down = True
+        for sentinel in self.watchers:
+            answer = answers.get(sentinel, Unavailable("it has not answered yet"))
+            if isinstance(answer, _Report):
+                problem = "its primary was replaced" if answer.is_up else "the primary is down"
+                down = True
+            elif isinstance(answer, FencepostError):
+                problem = str(answer)
+                misconfigured |= isinstance(answer, Denied)
+            else:
+                raise answer
+            problems.append(f"{sentinel.host_port}: {problem}")
         error_type = Denied if misconfigured and not down else Unavailable
         raise error_type(
             f"the sentinels report no primary of {self.service!r} ({'; '.join(problems)})"
         )
+
+    def _collect(self, timeout: float) -> _Answers:
+        """Ask all sentinels at once, and wait for enough answers. Later ones still take effect."""
+        sentinels = sorted(dict.fromkeys(self.watchers), key=self._failing.__contains__)
+        arrivals: SimpleQueue[tuple[Address, _Report | Exception]] = SimpleQueue()
+
+        def ask(sentinel: Address) -> None:
+            try:
+                # A process without threads asks in turn, so each sentinel gets a share of the time.
+                arrivals.put((sentinel, self._ask(sentinel, timeout / len(sentinels))))
+            except Exception as error:
+                arrivals.put((sentinel, error))
+
+        unasked = [each for each in sentinels if not _start_thread(partial(ask, each))]
+        answers: _Answers = {}
+        with contextlib.suppress(Empty):
+            while wait := self._time_to_wait(answers, timeout):
+                if unasked:
+                    ask(unasked.pop(0))
+                sentinel, answer = arrivals.get(timeout=None if wait == math.inf else wait)
+                answers[sentinel] = answer
+        return answers
+
+    def _time_to_wait(self, answers: _Answers, timeout: float) -> float:
+        """Return the seconds that one more answer is worth. A majority knows of any failover."""
+        pending = set(self.watchers) - answers.keys()
+        if not pending:
+            return 0.0
+        if self._choose(answers) is None:
+            return math.inf  # Each query ends by its own timeout.
+        if self._announcer in pending:
+            return timeout
+        reports = sum(isinstance(answer, _Report) for answer in answers.values())
+        half = (len(answers) + len(pending)) / 2
+        if reports > half:
+            return 0.0
+        return _SHORT_WAIT if reports == half or pending <= self._failing else timeout
+
+    def _choose(self, answers: _Answers) -> _Report | None:
+        """Return a report of a primary that is up and has not been replaced."""
+        reports = [each for each in map(answers.get, self.watchers) if isinstance(each, _Report)]
+        usable = [report for report in reports if report.is_up and not self._is_outdated(report)]
+        return max(usable, key=lambda report: report.version, default=None)
+
+    def _is_outdated(self, report: _Report) -> bool:
+        return self._newest is not None and self._newest.outdates(report)
+
+    def _ask(self, sentinel: Address, timeout: float) -> _Report:
+        """Return one sentinel's report, and end the connections that it outdates."""
+        asked_at = monotonic()
+        try:
+            state = self._query(sentinel, timeout)
+        except FencepostError:
+            self._failing.add(sentinel)
+            raise
+        self._failing.discard(sentinel)
+        flags = set(state["flags"].split(","))
+        report = _Report(
+            sentinel,
+            asked_at,
+            primary=replace(self.primary, host=state["ip"], port=int(state["port"])),
+            version=(int(state.get("config-epoch", 0)), "failover_in_progress" not in flags),
+            is_up="master" in flags and not flags & {"s_down", "o_down"},
+        )
+        with self._lock:
+            if self._newest is None or report.replaces(self._newest):
+                self._newest = report
+        for connection, origin in self._open_connections():
+            if self._is_outdated(origin):
+                connection.interrupt(REPLACED)
+        return report
+
+    def _catch_up(self, sentinel: Address) -> None:
+        """Learn of missed failovers. After a failure, the subscriber reconnects and asks again."""
+        with contextlib.suppress(Denied):
+            self._ask(sentinel, _HEARTBEAT)
 
     def _query(self, sentinel: Address, timeout: float) -> dict[str, str]:
         """Return one sentinel's record of the service."""
@@ -147,23 +264,30 @@ class Sentinels:
                 return state
         raise Denied("it does not monitor this service")
 
-    def _register(self, discovered_at: float, connection: _PrimaryConnection) -> None:
+    def _register(self, origin: _Report, connection: _PrimaryConnection) -> None:
         """Track a new connection, so that a failover can interrupt it."""
         # Add it first: a concurrent announcement either finds it or is seen by the check below.
-        self._connections.add(ref(connection, self._connections.discard))
+        self._connections[ref(connection, self._unregister)] = origin
         replaced, announced_at = self._last_switch
-        if announced_at > discovered_at and connection.server == replaced:
+        announced = announced_at > origin.asked_at and connection.server == replaced
+        if announced or self._is_outdated(origin):
             connection.interrupt(REPLACED)
         with contextlib.suppress(RuntimeError):  # No thread can start. The next connection retries.
             for subscriber in self._subscribers:
                 subscriber.start()
 
-    def _open_connections(self) -> list[_PrimaryConnection]:
-        connections = (reference() for reference in self._connections.copy())
-        return [connection for connection in connections if connection and not connection.lost]
+    def _unregister(self, reference: ref[_PrimaryConnection]) -> None:
+        self._connections.pop(reference, None)
+
+    def _open_connections(self) -> Iterator[tuple[_PrimaryConnection, _Report]]:
+        """Yield each open connection, and the report that led to it."""
+        for reference, origin in self._connections.copy().items():
+            connection = reference()
+            if connection is not None and not connection.lost:
+                yield connection, origin
 
     def _in_use(self) -> bool:
-        return bool(self._open_connections())
+        return any(self._open_connections())
 
     def _on_switch(self, sentinel: Address, message: str) -> None:
         """Handle the announcement ``service old-host old-port new-host new-port``."""
@@ -171,13 +295,19 @@ class Sentinels:
         if service != self.service:
             return
         replaced = str(replace(self.primary, host=host, port=int(port)))
-        self._preferred = sentinel  # The others may still report the old primary.
+        self._announcer = sentinel  # The others may still report the old primary.
         self._last_switch = replaced, monotonic()
-        for connection in self._open_connections():
+        for connection, _ in self._open_connections():
             if connection.server == replaced:
                 connection.interrupt(REPLACED)
+        try:
+            self._catch_up(sentinel)
+        finally:
+            self._announcer = None
 
     def _forget(self) -> None:
+        self._lock = threading.RLock()
+        self._announcer = None
         self._connections.clear()  # Interrupting them in a child would disconnect the parent.
 
     def __str__(self) -> str:
@@ -187,13 +317,29 @@ class Sentinels:
         return f"{scheme}+sentinel://{hosts}/{self.service}/{self.primary.db}"
 
 
+def _start_thread(query: Callable[[], None]) -> bool:
+    """Run a query in a thread. Return False if this process cannot have one."""
+    if uwsgi.is_loading() or uwsgi.lacks_threads():
+        return False
+    try:
+        threading.Thread(target=query, name="fencepost-sentinel-query", daemon=True).start()
+    except RuntimeError:
+        return False
+    return True
+
+
 class _SwitchSubscriber(PushConnection):
     """Receives one sentinel's failover announcements for as long as ``in_use()`` is true."""
 
     def __init__(
-        self, sentinel: Address, in_use: Callable[[], bool], on_switch: Callable[[str], None]
+        self,
+        sentinel: Address,
+        in_use: Callable[[], bool],
+        on_subscribed: Callable[[], None],
+        on_switch: Callable[[str], None],
     ) -> None:
         self._in_use = in_use
+        self._on_subscribed = on_subscribed
         self._on_switch = on_switch
         activity = f"the subscription to sentinel {sentinel.host_port}"
         super().__init__("fencepost-sentinels", activity, sentinel, WireOptions(), _HEARTBEAT)
@@ -205,6 +351,7 @@ class _SwitchSubscriber(PushConnection):
         connection.send(pack(("SUBSCRIBE", "+switch-master")))
         for message in connection.receive():  # Only a reply shows that the sentinel is up.
             self._on_message(connection, message)
+        self._on_subscribed()
 
     def _on_message(self, connection: Connection, message: Any) -> None:
         if message_kind(message) == b"message":
