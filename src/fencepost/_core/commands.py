@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -76,6 +77,7 @@ class EncodedMget(Call[list[bytes | None]]):
         self.verb, self.parse, self.keys, self.only = "mget", unchanged, (slot_key,), only
         self.script, self.packed = None, b""
         self.resend, self.stamped, self.fallback = True, False, False
+        self.within = math.inf
 
     @property
     def args(self) -> tuple[Any, ...]:  # type: ignore[override]

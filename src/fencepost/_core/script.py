@@ -26,6 +26,7 @@ therefore never carries the identity of a server that has since been replaced.
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -121,8 +122,9 @@ class Call(Generic[T]):
     another.
 
     Treat a call as immutable. It is a plain class because a frozen dataclass is slower to build.
-    There are two exceptions. ``packed`` caches the wire encoding of a command that is sent often.
+    There are three exceptions. ``packed`` caches the wire encoding of a command that is sent often.
     ``fallback`` marks a call whose sender can do without the server, as ``with_fallback()`` does.
+    ``within`` shortens the call timeout for connecting and retrying, to that many seconds.
     """
 
     __slots__ = (
@@ -136,6 +138,7 @@ class Call(Generic[T]):
         "script",
         "stamped",
         "verb",
+        "within",
     )
 
     def __init__(
@@ -159,6 +162,7 @@ class Call(Generic[T]):
         self.only = only
         self.packed = b""
         self.fallback = False
+        self.within = math.inf
 
     def words(
         self, identity: str = "", flagged: bool = True, whole: bool = False

@@ -34,7 +34,8 @@ class QueueBinding:
 
     async def enqueue(self, jobs: Sequence[NewJob]) -> list[Added]:
         """Add one batch of jobs, and emit an event for each."""
-        added = await protocol.add(self.client.port, self.context, jobs)
+        timeout = self.client.wire_options.timeout
+        added = await protocol.add(self.client.port, self.context, jobs, timeout)
         if (listener := self.client.hook.listener) is not None:
             for job, (verdict, id) in zip(jobs, added, strict=True):
                 task = unpack_for_display(job.record).task

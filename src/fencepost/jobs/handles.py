@@ -55,7 +55,8 @@ class _Handle(Generic[R]):
         return self._queue.client.port, self._queue.context, self._stored_id
 
     async def _cancel(self, running: bool) -> CancelResult:
-        result = await protocol.cancel(*self._target(), running)
+        timeout = self._queue.client.wire_options.timeout
+        result = await protocol.cancel(*self._target(), running, timeout)
         if (
             result is not CancelResult.GONE
             or self.verdict

@@ -27,6 +27,7 @@ Epochs keep increasing after a server loses its data, unless its clock also goes
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple, TypeVar
@@ -86,6 +87,8 @@ OUTBOX_WAIT: Final = 10.0
 """Seconds for which a waiter expects that an unknown job may still arrive from an outbox."""
 RETRY: Final = Backoff(0.02, 1.0)
 RESENDS: Final = 3
+RESEND_TIME: Final = 0.5
+"""Seconds for resending after a timeout. A new connection often works when an old one is silent."""
 FINAL_STATES: Final = frozenset({"done", "cancelled", "dead", "gone"})
 
 
@@ -198,17 +201,47 @@ def room_in(call: Call[Any], arguments_each: int) -> int:
 # -- Producers
 
 
-async def add(io: Port, place: QueueContext, jobs: Sequence[NewJob]) -> list[Added]:
+class _Resends:
+    """The resends of one request, which share the rest of its call timeout."""
+
+    def __init__(self, io: Port, timeout: float) -> None:
+        self._io = io
+        self._deadline = io.now() + timeout
+        self._count = 0
+        self.time_left = math.inf
+
+    async def pause(self) -> bool:
+        """Wait before the next resend. Return False at once if none is left."""
+        now = self._io.now()
+        if not self._count:
+            self._deadline = max(self._deadline, now + RESEND_TIME)
+        delay = RETRY.delay(self._count, self._io.chance())
+        self._count += 1
+        self.time_left = self._deadline - now - delay
+        if self._count > RESENDS or self.time_left <= 0:
+            return False
+        await self._io.sleep(delay)
+        return True
+
+
+async def add(
+    io: Port, place: QueueContext, jobs: Sequence[NewJob], timeout: float = math.inf
+) -> list[Added]:
     """Enqueue each job at most once in the queue ``place``, and return the verdicts in order.
+
+    ``timeout`` is the client's call timeout, which also limits the resends.
 
     Raises:
         Unavailable: No job was added.
         OutcomeUnknown: The jobs may have been added.
     """
     unknown: OutcomeUnknown | None = None
-    for attempt in range(RESENDS + 1):
+    resends = _Resends(io, timeout)
+    while unknown is None or await resends.pause():
+        call = add_call(place, jobs, again=unknown is not None)
+        call.within = resends.time_left
         try:
-            return verdicts(jobs, await io.run(add_call(place, jobs, again=unknown is not None)))
+            return verdicts(jobs, await io.run(call))
         except OutcomeUnknown as error:
             unknown = error
             # A job that leaves no trace may already have run, so a resend could repeat it.
@@ -217,8 +250,7 @@ async def add(io: Port, place: QueueContext, jobs: Sequence[NewJob]) -> list[Add
         except Unavailable:
             if unknown is None:
                 raise
-        await io.sleep(RETRY.delay(attempt, io.chance()))
-    raise unknown or AssertionError
+    raise unknown
 
 
 def add_call(
@@ -256,8 +288,12 @@ def verdicts(jobs: Sequence[NewJob], reply: EnqueueResult) -> list[Added]:
     ]
 
 
-async def cancel(io: Port, place: QueueContext, job: str, running: bool) -> CancelResult:
+async def cancel(
+    io: Port, place: QueueContext, job: str, running: bool, timeout: float = math.inf
+) -> CancelResult:
     """Remove a job from the queue ``place``. With ``running``, also revoke its claim.
+
+    ``timeout`` is the client's call timeout, which also limits the resends.
 
     Raises:
         OutcomeUnknown: The job may have been cancelled. It is safe to call again.
@@ -265,7 +301,9 @@ async def cancel(io: Port, place: QueueContext, job: str, running: bool) -> Canc
     keys = place.keys
     call = place.scripts.cancel((*keys.all, keys.result(job)), (job, int(running), keys.channel))
     unknown: OutcomeUnknown | None = None
-    for attempt in range(RESENDS + 1):
+    resends = _Resends(io, timeout)
+    while unknown is None or await resends.pause():
+        call.within = resends.time_left
         try:
             result = await io.run(call)
             if unknown is None or result is not CancelResult.GONE:
@@ -280,8 +318,7 @@ async def cancel(io: Port, place: QueueContext, job: str, running: bool) -> Canc
         except Unavailable:
             if unknown is None:
                 raise
-        await io.sleep(RETRY.delay(attempt, io.chance()))
-    raise unknown or AssertionError
+    raise unknown
 
 
 async def move(io: Port, queue: QueueContext, job: str, when: str) -> Moved | NotMoved:

@@ -187,6 +187,7 @@ def _derived(
     """Return a call that is sent in place of ``call``, under the same rules."""
     derived = Call(call.verb, args, parse, keys, script, call.resend, call.stamped, call.only)
     derived.fallback = call.fallback
+    derived.within = call.within
     return derived
 
 
