@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import reprlib
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from typing import Any, Generic, TypeVar
 
 from fencepost._core import validate
 from fencepost._core.aio import clock
+from fencepost._core.outage import with_fallback
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration, Key
 from fencepost.errors import FencepostError, LockTimeout, Refused
@@ -97,7 +99,9 @@ class _Leases(Releasable, Generic[LeaseT]):
         all_held, first_error = True, None
         for lease in reversed(self._leases.values()):
             try:
-                all_held = await lease._release() and all_held
+                # A server that is down costs one wait. The renewer thread repeats failed releases.
+                with nullcontext() if first_error is None else with_fallback():
+                    all_held = await lease._release() and all_held
             except FencepostError as error:
                 first_error = first_error or error
             except BaseException:

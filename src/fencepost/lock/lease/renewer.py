@@ -184,11 +184,11 @@ class LeaseRenewer:
 
     def close(self) -> None:
         """Wait briefly for pending cleanups, then stop. Leases that are still held expire."""
-        self.settle(self._timeout)
+        settled = self.settle(self._timeout)
         with self._lock:
             self._closed = True
             self._cleaned_up.notify_all()
-        self._thread.close(self._timeout)
+        self._thread.close(self._timeout if settled else _MIN_TIMEOUT)
         if self._sweeper is not None:
             self._sweeper.close()
         for lease in self.leases():

@@ -25,6 +25,7 @@ from fencepost.wire.retry import RECONNECT
 from fencepost.wire.sync.connection import Connection, open_connection
 from fencepost.wire.tcp import readable
 
+_FAILING_CLOSE_WAIT: Final = 0.1  # An attempt to connect to a silent server ends later, by itself.
 _UNSUPPORTED_RETRY: Final = 60.0
 """Seconds before asking again for something that the server has rejected."""
 
@@ -75,7 +76,8 @@ class PushConnection(ABC):
         """Close the connection and stop the thread."""
         self._thread.close(0)
         self._wake()
-        self._thread.join(self._options.timeout)
+        failing = self._thread.failure_log.failures
+        self._thread.join(_FAILING_CLOSE_WAIT if failing else self._options.timeout)
 
     def forget(self) -> None:
         """Drop the parent's sockets in a forked child."""
