@@ -14,6 +14,8 @@ from functools import partial
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from fencepost._core.limits import Limit
+
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Sequence
 
@@ -139,7 +141,12 @@ class AsyncPort:
     async def call(self, fn: Callable[..., Any], /, *args: Any) -> Any:
         if is_async(fn):
             return await fn(*args)
-        result = await asyncio.to_thread(call_function, fn, *args)
+        with Limit() as limit:
+            try:
+                result = await asyncio.to_thread(call_function, fn, *args)
+            except asyncio.CancelledError:
+                limit.abandoned = True  # The end of the event loop waits for this thread.
+                raise
         return await result if inspect.isawaitable(result) else result
 
     async def sleep(self, seconds: float) -> None:

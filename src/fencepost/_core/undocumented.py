@@ -1,4 +1,4 @@
-"""The private attributes of SQLAlchemy and asyncpg for which they have no public interface.
+"""The private attributes of SQLAlchemy and its drivers for which they have no public interface.
 
 Check this module when one of them is updated. Each function says what it does without its attribute.
 ``orm_rows`` also relies on the names under which SQLAlchemy keeps its state in a mapped object.
@@ -55,6 +55,18 @@ def column_names(row: Any) -> tuple[str, ...]:
     if (names := getattr(getattr(row, "_parent", None), "keys", None)) is not None:
         return tuple(names)
     return tuple(row._fields if hasattr(row, "_fields") else row.keys())
+
+
+# All drivers
+
+
+def socket_descriptor(driver: Any) -> int:
+    """Return the descriptor of a connection's socket, or else raise. Its waits then have no limit."""
+    # asyncpg and aiomysql have a transport, pg8000 and PyMySQL a socket, and the others fileno().
+    if transport := getattr(driver, "_transport", None) or getattr(driver, "_writer", None):
+        return int(transport.get_extra_info("socket").fileno())
+    owner = getattr(driver, "_usock", None) or getattr(driver, "_sock", None) or driver
+    return int(owner.fileno())
 
 
 # asyncpg

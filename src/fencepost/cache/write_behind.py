@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from fencepost._core import commands, validate
+from fencepost._core import commands, limits, validate
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.keys import cache_shard, shard_number
 from fencepost._core.port import Port, run_sync
@@ -378,7 +378,8 @@ class WriteBehind(WriteBehindBase[T]):
         group: GroupCommit[Any, Any] = GroupCommit(lambda items: run_sync(work(items)), limit)
 
         async def join(item: Any, timeout: float) -> Any:
-            return group.join(item, timeout)
+            with limits.within(timeout):
+                return group.join(item, timeout)
 
         return join
 

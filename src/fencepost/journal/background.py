@@ -20,7 +20,7 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Final, Protocol
 
-from fencepost._core import forks, uwsgi
+from fencepost._core import forks, limits, uwsgi
 from fencepost._core.aio import AsyncPort, clock, new_task
 from fencepost._core.background import BackgroundTask
 from fencepost._core.port import Cancelled, run_sync
@@ -293,7 +293,8 @@ class _Automatic:
             work = self.flusher.flush_last(LAST_FLUSH_TIME)
         else:
             work = flushers.rescue.run(writers, LAST_FLUSH_TIME)
-        await log_unflushed(flushers.plan.shards[0], work)
+        with limits.within(LAST_FLUSH_TIME):
+            await log_unflushed(flushers.plan.shards[0], work)
 
     def _end(self, _task: object = None) -> None:
         self.flusher.wakeups.stop()

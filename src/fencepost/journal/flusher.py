@@ -10,9 +10,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from fencepost._core import commands
+from fencepost._core import commands, limits
 from fencepost._core.background import FailureLog
 from fencepost._core.backoff import Backoff
 from fencepost._core.iterables import batches
@@ -37,7 +38,7 @@ from fencepost.journal.protocol import (
     read_due,
 )
 from fencepost.journal.rescue import Rescue
-from fencepost.journal.stalls import record_stall
+from fencepost.journal.stalls import record_stall, stuck_reporter
 from fencepost.journal.standby import Leader, Rank, Standby, State, Wakeups, Writers
 
 R = TypeVar("R")
@@ -163,6 +164,10 @@ class Flusher:
         def stopped() -> bool:
             return self.wakeups.stopped or cancelled()
 
+        with limits.Limit(stopped, stuck_reporter(self._io, self._plan.shards, self._on_error)):
+            await self._run(stopped)
+
+    async def _run(self, stopped: Callable[[], bool]) -> None:
         state = await self._current_state()
         stood_by = False
         while not stopped():
@@ -450,21 +455,24 @@ async def drain_all(
     types in ``retry_on`` are logged and retried. Shards with few items first share a transaction.
     """
     deadline = deadlines.Deadline(io, within)
-    if together is not None and within > 0:
-        calls = [read_dirty(shard, max_items(shard)) for shard in shards]
-        replies: list[Any] = await io.all(calls, return_exceptions=True)
-        lists = {n: items for n, items in enumerate(replies) if type(items) is list}
-        if not lists:  # Otherwise a failed node's error follows after the others are flushed.
-            raise replies[0]
-        await _flush_short_lists(shards, lists, together)
-    while True:
-        remaining = 0
-        for index, shard in enumerate(shards):
-            until = io.now() + deadline.left / (len(shards) - index)
-            remaining += await _drain_shard(io, shard, flush, stats, until, retry_on)
-        if not remaining or deadline.left <= 0:
-            return remaining
-        await io.sleep(0.05 + io.chance() * 0.05)  # An immediate retry would fail the same way.
+    on_stuck = stuck_reporter(io, shards, partial(_warn, shards[0], "a flush is stuck"))
+    with limits.Limit(lambda: deadline.left <= 0, on_stuck):
+        if together is not None and within > 0:
+            calls = [read_dirty(shard, max_items(shard)) for shard in shards]
+            replies: list[Any] = await io.all(calls, return_exceptions=True)
+            lists = {n: items for n, items in enumerate(replies) if type(items) is list}
+            if not lists:  # Otherwise a failed node's error follows after the others are flushed.
+                raise replies[0]
+            await _flush_short_lists(shards, lists, together)
+        while True:
+            remaining = 0
+            for index, shard in enumerate(shards):
+                until = io.now() + deadline.left / (len(shards) - index)
+                remaining += await _drain_shard(io, shard, flush, stats, until, retry_on)
+            if not remaining or deadline.left <= 0:
+                return remaining
+            # An immediate retry would fail the same way.
+            await io.sleep(0.05 + io.chance() * 0.05)
 
 
 async def _drain_shard(

@@ -83,7 +83,11 @@ class _Holder:
         _to_release.append(self)
         with contextlib.suppress(RuntimeError):  # No thread may be available.
             _renewer.start(needed=True)
-            self._released.wait(_RELEASE_TIMEOUT)
+            # Behind a release that is already late, each further journal would add the same wait.
+            if not _late and not self._released.wait(_RELEASE_TIMEOUT):
+                _late.add(self)
+            if self._released.is_set():
+                _late.discard(self)
             _renewer.end_before_fork(_RELEASE_TIMEOUT)
 
     def release(self) -> None:
@@ -93,6 +97,7 @@ class _Holder:
             if result := self.leases.release(self.token):
                 self.run(result)
         self._released.set()
+        _late.discard(self)
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a protocol from the renewal thread, on the client's event loop if it has one."""
@@ -297,7 +302,8 @@ def _release_all() -> None:
 
 _in_this_process: Final[weakref.WeakSet[Presence]] = weakref.WeakSet()
 _holders: Final[weakref.WeakSet[_Holder]] = weakref.WeakSet()
+_late: Final[set[_Holder]] = set()
 _to_release: Final[deque[_Holder]] = deque()
 _renewer: Final = BackgroundThread("fencepost-journal-leases", _renew_all, optional=True)
-for _inherited in (_in_this_process, _holders, _to_release):
+for _inherited in (_in_this_process, _holders, _late, _to_release):
     forks.after_fork(_inherited.clear)

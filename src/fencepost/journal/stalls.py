@@ -6,14 +6,18 @@ flush by any process therefore ends it without an extra request.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from fencepost._core import commands
-from fencepost._core.port import Port
+from fencepost._core.aio import AsyncPort
+from fencepost._core.limits import Report
+from fencepost._core.port import Port, run_sync
 from fencepost.errors import FencepostError
-from fencepost.journal.protocol import Keys
+from fencepost.journal.policy import describe
+from fencepost.journal.protocol import Keys, Shard
 from fencepost.journal.scripts import STALL
 
 _TTL_MS: Final = 120_000
@@ -35,6 +39,24 @@ async def record_stall(io: Port, keys: Keys, reason: str, *, rejected: bool = Fa
     """Record why a shard's changes wait, if the server can be reached."""
     with contextlib.suppress(FencepostError):
         await io.run(STALL((_key(keys), keys.since), (reason, int(rejected), _TTL_MS)))
+
+
+def stuck_reporter(io: Port, shards: Sequence[Shard], log: Report) -> Report:
+    """Return a function with which another thread reports that the caller's flush is stuck."""
+    loop = asyncio.get_running_loop() if isinstance(io, AsyncPort) else None
+
+    async def record(error: Exception) -> None:
+        for shard in shards:  # The other shards wait behind that flush.
+            await record_stall(io, shard.keys, describe(error))
+
+    def report(error: Exception) -> None:
+        if loop is None:
+            run_sync(record(error))
+        elif loop.is_running():
+            asyncio.run_coroutine_threadsafe(record(error), loop)
+        log(error)
+
+    return report
 
 
 async def read_stalls(io: Port, shards: Sequence[Keys]) -> list[Stall | None]:

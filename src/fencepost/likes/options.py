@@ -86,7 +86,8 @@ class LikeOptions:
             becomes a dead letter. The row that it refers to may be about to commit.
         batch_items: The maximum number of items per transaction. At most 1,900 are used.
         batch_changes: The maximum number of changes per transaction. At most 1,900 are used.
-        load_timeout: The timeout for a load from SQL. The sync API waits as long as the driver does.
+        load_timeout: The timeout for a load from SQL. In the sync API, it ends only the wait for an
+            unresponsive database.
         on_down: The behaviour of reads while Redis is unreachable. ``"raise"`` raises
             ``Unavailable``. ``"load"`` answers from SQL, without the changes that are still pending.
             Likes always raise. ``defaults="0.5"`` selects ``"load"``.

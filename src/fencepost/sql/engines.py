@@ -11,6 +11,7 @@ from sqlalchemy.pool import Pool, PoolProxiedConnection, SingletonThreadPool, St
 
 from fencepost._core import forks
 from fencepost.errors import Refused, Unavailable
+from fencepost.sql import driver_calls
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -60,7 +61,7 @@ _registry: Final = _EngineRegistry()
 
 
 def prepare(engine: Engine | AsyncEngine) -> None:
-    """Register the engine for fork handling and check that it can provide a private transaction.
+    """Register the engine for forks and the watchdog, and check that it can provide a private transaction.
 
     ``StaticPool`` gives the same connection to every caller. Call this before checking one out,
     because returning it rolls back any transaction that is open on it.
@@ -71,6 +72,7 @@ def prepare(engine: Engine | AsyncEngine) -> None:
     """
     forks.notice()
     _registry.add(engine if isinstance(engine, Engine) else engine.sync_engine)
+    driver_calls.install(engine.dialect)
     if engine.dialect.name != "sqlite" or not isinstance(engine.pool, StaticPool):
         return
     problem = "this SQLite engine has a single shared connection (StaticPool)"

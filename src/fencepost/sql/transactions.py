@@ -20,6 +20,7 @@ from fencepost._core import undocumented
 from fencepost._core.backoff import Backoff, jitter
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.sql import dialects, engines, failures
+from fencepost.sql.driver_calls import Watched
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
@@ -61,7 +62,7 @@ async def transact_async(engine: AsyncEngine, work: Work[T], *, write: bool) -> 
 @contextlib.contextmanager
 def reading(engine: Engine) -> Iterator[Connection]:
     """Open a read transaction for a block. It is not repeated, and its errors are the driver's."""
-    with engine.connect() as connection:
+    with Watched(), engine.connect() as connection:
         transaction = dialects.begin(connection, write=False)
         try:
             yield transaction.connection
@@ -75,7 +76,7 @@ def _repeat(engine: Engine, attempt: Work[T], *, autocommits: bool = False) -> T
     while True:
         engines.prepare(engine)
         try:
-            with engine.connect() as connection:
+            with Watched(), engine.connect() as connection:
                 tries.sent = autocommits
                 return attempt(connection)
         except (DBAPIError, PoolTimeout) as error:
@@ -89,9 +90,10 @@ async def _repeat_async(
     while True:
         engines.prepare(engine)
         try:
-            async with _connected(engine) as connection:
-                tries.sent = autocommits
-                return await attempt(connection)
+            with Watched():
+                async with _connected(engine) as connection:
+                    tries.sent = autocommits
+                    return await attempt(connection)
         except (DBAPIError, PoolTimeout) as error:
             await asyncio.sleep(tries.retry_delay(error))
 

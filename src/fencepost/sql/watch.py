@@ -24,12 +24,12 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from sqlalchemy import Connection, Engine, event, text
+from sqlalchemy import Connection, Dialect, Engine, event, text
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
-from fencepost.errors import FencepostError
-from fencepost.sql import controls, dialects, failures, idle
+from fencepost.errors import FencepostError, Unavailable
+from fencepost.sql import controls, dialects, driver_calls, failures, idle
 from fencepost.sql.allowance import Allowance, IdleTimeout
 from fencepost.sql.transactions import Work, transact, transact_async
 
@@ -90,10 +90,15 @@ class SaveWatch:
     def __enter__(self) -> None:
         self._token, self.active = _current.set(self), True
         self.disconnected = False
+        self._calls = driver_calls.Watched().__enter__()
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.active = False  # A task that save_many has started keeps a copy of the context.
         _current.reset(self._token)
+        self._calls.__exit__(kind)
+        has_failed = isinstance(error, Exception) or (error is None and self.disconnected)
+        if self._calls.was_cut and has_failed:  # Neither a value nor slow code is at fault.
+            raise Unavailable("the database stopped responding during save_many") from error
         overran = self.allowance is not None and self.allowance.has_overrun()
         # A save_many that has caught the error has not saved anything either.
         if overran and self.disconnected and isinstance(error, Exception | None):
@@ -174,6 +179,17 @@ def _checked_write(connection: Connection, statement: str, context: Any) -> Writ
         return None
     enabled = context.execution_options.get("fencepost_check_rows", True)
     return parse_write(statement) if enabled else None
+
+
+# Without a gate, the engine of save_many is unknown until after its pre-ping or its connection attempt.
+@event.listens_for(Engine, "engine_connect")
+def _on_checkout(connection: Connection) -> None:
+    driver_calls.install(connection.dialect)
+
+
+@event.listens_for(Engine, "do_connect")
+def _before_connect(dialect: Dialect, *_: Any) -> None:
+    driver_calls.install(dialect)
 
 
 @event.listens_for(Engine, "before_cursor_execute")

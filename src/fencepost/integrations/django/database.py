@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import os
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, connections
@@ -21,6 +23,8 @@ from sqlalchemy import URL, Connection, Engine, NullPool, QueuePool, create_engi
 from sqlalchemy.exc import DisconnectionError
 
 from fencepost.integrations.django.destination import Destination
+from fencepost.sql import connecting, sockets
+from fencepost.sql.watchdog import Wait
 
 _DRIVERS: Final = {
     "sqlite3.dbapi2": "sqlite+pysqlite",
@@ -119,6 +123,10 @@ def _connect(template: Any, database: object) -> Any:
         config["OPTIONS"].setdefault("keepalives_idle", _KEEPALIVE)
     wrapper = type(template)(config, template.alias)
     wrapper.inc_thread_sharing()
+    if template.vendor != "sqlite":
+        is_tuned = any(name.startswith("keepalives") for name in template.settings_dict["OPTIONS"])
+        wrapper.get_new_connection = partial(_open, ref(wrapper), is_tuned)
+        wrapper.execute_wrappers.append(_execute)
 
     def connect() -> None:
         try:
@@ -135,10 +143,28 @@ def _connect(template: Any, database: object) -> Any:
     # The sync API may be called from an async view, where Django refuses to connect.
     if _is_on_event_loop():
         with ThreadPoolExecutor(1) as thread:
-            thread.submit(connect).result()
+            thread.submit(contextvars.copy_context().run, connect).result()
     else:
         connect()
     return wrapper
+
+
+def _open(reference: ref[Any], is_tuned: bool, parameters: dict[str, Any]) -> Any:
+    """Call the backend's ``get_new_connection`` with a time limit."""
+    wrapper: Any = reference()
+    timeout = connecting.apply_timeout(wrapper.Database.__name__, (), parameters)
+    attempt = partial(type(wrapper).get_new_connection, wrapper, parameters)
+    connection = connecting.connect(attempt, timeout, wrapper.Database.OperationalError)
+    if wrapper.vendor == "postgresql" and not is_tuned:
+        sockets.tuned_by_fencepost.add(connection)
+    return connection
+
+
+def _execute(execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
+    """Watch a statement that the ORM sends on fencepost's connection, as it does for a receiver."""
+    wrapper = context["connection"]
+    with Wait(wrapper.connection, wrapper.vendor):
+        return execute(sql, params, many, context)
 
 
 def _is_on_event_loop() -> bool:

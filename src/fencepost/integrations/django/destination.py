@@ -17,6 +17,7 @@ from typing import Any, Final
 from django.db.backends.signals import connection_created
 
 from fencepost._core import uwsgi
+from fencepost.sql.watchdog import Wait
 
 CHECK_INTERVAL = 10.0
 """Seconds for which an answer stays valid, in addition to ``CONN_MAX_AGE``."""
@@ -53,7 +54,7 @@ class Destination:
         identity: object
         try:
             # The driver's cursor keeps the query out of the project's query counts.
-            with wrapper.connection.cursor() as cursor:
+            with Wait(wrapper.connection, wrapper.vendor), wrapper.connection.cursor() as cursor:
                 cursor.execute(_MYSQL if wrapper.vendor == "mysql" else _POSTGRES)
                 identity = cursor.fetchone()
         except wrapper.Database.Error:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from sqlalchemy import Engine
 
 from fencepost._context import AsyncContext, ClientContext, SyncContext
-from fencepost._core import validate
+from fencepost._core import limits, validate
 from fencepost._core.background import BackgroundTask, BackgroundThread, FailureLog
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration, Key
@@ -199,9 +199,9 @@ class _Relay:
         result = await cancel(io, queue.binding.context, job, running)
         return CancelResult.CANCELLED if withdrawn and result is CancelResult.GONE else result
 
-    async def _step(self) -> bool:
+    async def _step(self, *, draining: bool = False) -> bool:
         """Deliver one batch and log any failure. Return whether more rows may be waiting."""
-        with deferred():
+        with deferred(), limits.Limit(lambda: self._stopping and not draining, self._failed):
             try:
                 confirming = await self._confirm_batch()
                 delivered = await self._deliver_batch()
@@ -314,7 +314,7 @@ class AsyncRelay(_Relay):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(limit):
                         await task.stop(grace=limit)
-                        while await self._step():
+                        while await self._step(draining=True):
                             pass
                 await log_thread.flush_async()
 
@@ -404,7 +404,7 @@ class Relay(_Relay):
 
         Args:
             drain: Time allowed on exit to deliver the remaining rows. Any that are left stay in the
-                outbox for the next relay. A database call that hangs is not interrupted.
+                outbox for the next relay. A statement on a live database is not interrupted.
         """
         limit, now = validate.seconds("drain", drain, 0, 86_400), self._client.port.now
         self._stopping = False
@@ -416,8 +416,9 @@ class Relay(_Relay):
             deadline = now() + limit
             self.stop()
             thread.stop(limit)
-            while now() < deadline and run_sync(self._step()):
-                pass
+            with limits.within(deadline - now()):
+                while now() < deadline and run_sync(self._step(draining=True)):
+                    pass
             log_thread.flush()
 
     def _pause(self, seconds: float) -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from fencepost._context import AsyncContext, SyncContext
+from fencepost._core import limits
 from fencepost._core.aio import AsyncPort
 from fencepost._core.background import BackgroundTask, BackgroundThread, FailureLog
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
@@ -24,7 +25,7 @@ R = TypeVar("R")
 GroupWork = Callable[[Sequence[Any]], Awaitable[Sequence[Any]]]
 Step = Callable[[], Coroutine[Any, Any, float | None]]
 MAX_GROUP: Final = 1000  # Callers that share one commit, load or opening of a shard.
-_THREAD_WAIT: Final = 3600.0  # Threads effectively wait as long as the database driver does.
+_THREAD_WAIT: Final = 3600.0  # Threads effectively wait for as long as a live database takes.
 
 
 class WouldBlock(Refused):
@@ -54,7 +55,7 @@ class Waits(Protocol):
 
     Attributes:
         io: The client's port.
-        request_io: The port for requests. It may apply ``load_timeout`` to the store's methods.
+        request_io: The port for requests. It applies ``load_timeout`` to the store's methods.
         is_async: Whether callers share an event loop, so that their requests can be merged.
         caller: The caller's own transaction, if a framework describes it.
     """
@@ -112,7 +113,7 @@ class ThreadWaits:
         self, client: SyncContext, options: LikeOptions, caller: CallerLocks | None = None
     ) -> None:
         self.io: Port = client.port
-        self.request_io: Port = client.port
+        self.request_io = cast("Port", _LimitedPort(client.port, options.load_timeout))
         self.caller = caller
         self._client = client
         self._options = options
@@ -125,10 +126,12 @@ class ThreadWaits:
     async def join_read(self, group: GroupCommit[Any, R], request: Any) -> R:
         if self.caller is not None and self.caller.blocks_reads():
             raise WouldBlock
-        return group.join(request, _THREAD_WAIT)
+        with limits.within(self._options.load_timeout):
+            return group.join(request, _THREAD_WAIT)
 
     async def join_write(self, group: GroupCommit[Any, R], request: Any) -> R:
-        return group.join(request, self._options.commit_wait)
+        with limits.within(self._options.commit_wait):
+            return group.join(request, self._options.commit_wait)
 
     def deliver_early(self, group: Any, results: Sequence[object]) -> None:
         """Do nothing, because one of the callers runs the batch."""
@@ -223,6 +226,21 @@ class AsyncWaits:
 
     async def wait_for_replication(self, key: str, server: str) -> None:
         await self._client.barrier(self._replication, key).confirm(server, key)
+
+
+class _LimitedPort:
+    """A sync port whose store calls wait for an unresponsive database for only ``limit`` seconds."""
+
+    def __init__(self, port: Port, limit: float) -> None:
+        self._port = port
+        self._limit = limit
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._port, name)
+
+    async def call(self, fn: Callable[..., Any], /, *args: Any) -> Any:
+        with limits.within(self._limit):
+            return await self._port.call(fn, *args)
 
 
 class _TimeoutPort(AsyncPort):

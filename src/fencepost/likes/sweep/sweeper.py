@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final
 
 from fencepost._core.background import FailureLog
+from fencepost._core.limits import Limit
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import ClientClosed, FencepostError
 from fencepost.journal.protocol import retries_exhausted
@@ -73,7 +74,8 @@ class Sweeper:
         try:
             progress, wanted = await read_progress(self._io, self._keys)
             if wanted or await self._is_due(progress):
-                await self._work(wanted)
+                with Limit(lambda: self._background.stopping, self._background.failure_log.failed):
+                    await self._work(wanted)
         except TurnLost:
             pass
         except ClientClosed:

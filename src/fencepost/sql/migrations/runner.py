@@ -22,6 +22,7 @@ from sqlalchemy.schema import CreateTable, SchemaItem
 
 from fencepost.errors import Refused, Unavailable
 from fencepost.sql import dialects, engines, failures
+from fencepost.sql.driver_calls import Watched
 from fencepost.sql.migrations.schema import Schema, SchemaStatus, database_schema
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ def upgrade(engine: Engine, *schemas: Schema, strict: bool = False) -> None:
     """
     for delay in _retry_delays():
         engines.prepare(engine)
-        with engine.connect() as connection:
+        with Watched(), engine.connect() as connection:
             if _try_upgrade(connection, schemas, strict):
                 return
         time.sleep(delay)
@@ -67,9 +68,10 @@ async def upgrade_async(engine: AsyncEngine, *schemas: Schema) -> None:
     """Create or upgrade the schemas' tables on an async engine, with the errors of ``upgrade``."""
     for delay in _retry_delays():
         engines.prepare(engine)
-        async with engine.connect() as connection:
-            if await connection.run_sync(_try_upgrade, schemas):
-                return
+        with Watched():
+            async with engine.connect() as connection:
+                if await connection.run_sync(_try_upgrade, schemas):
+                    return
         await asyncio.sleep(delay)
 
 

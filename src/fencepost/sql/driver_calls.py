@@ -1,0 +1,108 @@
+"""Shows the watchdog the calls that SQLAlchemy makes to a driver on behalf of fencepost.
+
+SQLAlchemy has no events around a pre-ping, a COMMIT or a connection attempt, so the methods of the
+engine's dialect are wrapped. Outside a ``Watched`` block they only pass the call on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, Final, Self
+
+from sqlalchemy import Dialect
+from sqlalchemy.util import await_only
+
+from fencepost.sql import connecting
+from fencepost.sql.types import MYSQL
+from fencepost.sql.watchdog import Wait
+
+_ON_CURSOR: Final = ("do_execute", "do_executemany", "do_execute_no_params")
+_ON_CONNECTION: Final = ("do_ping", "do_commit", "do_rollback", "set_isolation_level")
+_INSTALLED: Final = "_fencepost_watched"
+_current: Final[ContextVar[Watched | None]] = ContextVar("fencepost_watched", default=None)
+
+
+class Watched:
+    """A ``with`` block whose calls are watched, on the engines that ``install`` has prepared.
+
+    Attributes:
+        active: Whether calls in this context are watched.
+        was_cut: Whether the watchdog has ended one of them.
+    """
+
+    active = False
+    was_cut = False
+
+    def __enter__(self) -> Self:
+        self._outer = _current.get()
+        self.active = True
+        _current.set(self)
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        # A task that the block has started keeps a copy of the context. So does the thread of a
+        # cancelled call, which is still doing the block's work.
+        self.active = kind is asyncio.CancelledError
+        if _current.get() is self:  # The garbage collector closes a coroutine in any context.
+            _current.set(self._outer)
+
+
+def install(dialect: Dialect) -> None:
+    """Wrap the methods of one engine's dialect, unless it is done or there is no server."""
+    attributes = vars(dialect)
+    if _INSTALLED in attributes or dialect.name not in ("postgresql", *MYSQL):
+        return
+    claim = object()
+    if attributes.setdefault(_INSTALLED, claim) is not claim:  # Another thread was first.
+        return
+    closing = ["do_terminate"] if dialect.is_async else []  # Only async drivers wait in it.
+    for name in (*_ON_CURSOR, *_ON_CONNECTION, *closing):
+        attributes[name] = _wrap(dialect, name)
+    attributes["connect"] = partial(_connect, dialect, dialect.connect)
+
+
+def _wrap(dialect: Dialect, name: str) -> Callable[..., Any]:
+    method = getattr(dialect, name)
+    on_cursor = name in _ON_CURSOR
+    discards = name == "do_terminate"
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        block = _current.get()
+        if block is None or not block.active:
+            return method(*args, **kwargs)
+        connection = args[0]
+        if on_cursor:
+            owner = getattr(kwargs.get("context", args[-1]), "root_connection", None)
+            if owner is None:
+                return method(*args, **kwargs)
+            connection = owner.connection
+        wait = Wait(connection, dialect.name, _task() if dialect.is_async else None, discards)
+        try:
+            with wait:
+                return method(*args, **kwargs)
+        finally:
+            block.was_cut |= wait.was_cut
+
+    return call
+
+
+def _task() -> asyncio.Task[Any] | None:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # The garbage collector can discard a connection in any thread.
+        return None
+
+
+def _connect(dialect: Dialect, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    block = _current.get()
+    if block is None or not block.active:
+        return method(*args, **kwargs)
+    timeout = connecting.apply_timeout(dialect.driver, args, kwargs)
+    attempt = partial(method, *args, **kwargs)
+    error = dialect.loaded_dbapi.OperationalError
+    if dialect.is_async:
+        return await_only(connecting.connect_async(attempt, timeout, error))
+    return connecting.connect(attempt, timeout, error)

@@ -1,0 +1,217 @@
+"""Reports and ends the waits for an unresponsive database.
+
+A quick call only enters and leaves a set. One thread examines the calls that last, and ends a call by
+shutting its socket down. Every driver reports that as a lost connection. A call is ended in three cases:
+
+1. The server's host has acknowledged no packet for ``DEAD_AFTER`` seconds.
+2. The caller's ``Limit`` is over, and the server answers neither packets nor a new connection.
+3. The caller has been cancelled or is discarding the connection, but the driver keeps waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import threading
+from time import monotonic
+from typing import Any, Final, Self
+
+from fencepost._core import forks, limits
+from fencepost._core.aio import call_function
+from fencepost._core.background import BackgroundThread
+from fencepost.errors import Unavailable
+from fencepost.sql import sockets
+
+DEAD_AFTER = 15.0
+REPORT_AFTER = 10.0
+"""The seconds of silence after which a wait is reported. A host that answers gets twice as long."""
+GRACE = 1.0
+"""The seconds of silence that a call is allowed even after its limit."""
+CONNECT_GRACE = 2.0
+"""The same for a new connection."""
+_TICK: Final = 0.25
+_LINGER: Final = 0.75  # The thread outlasts the pause between two polls of a relay.
+_REPORT_INTERVAL: Final = 60.0
+_PROBE_INTERVAL: Final = 5.0
+
+
+class Wait:
+    """A ``with`` block around one call of a driver.
+
+    Args:
+        connection: The connection of the driver or of SQLAlchemy's pool. It is None while connecting.
+        vendor: The name of the dialect.
+        task: The task that awaits an async driver.
+        discards: Whether the call only closes the connection.
+
+    Attributes:
+        was_cut: Whether the watchdog has ended the call.
+    """
+
+    was_cut = False
+    socket: sockets.BorrowedSocket | None = None
+    _is_examined = False
+    _has_ended = False
+    _reported_at = -math.inf
+    _unwanted_since = math.inf
+
+    def __init__(
+        self,
+        connection: Any,
+        vendor: str = "",
+        task: asyncio.Task[Any] | None = None,
+        discards: bool = False,
+    ) -> None:
+        self._connection = connection
+        self._vendor = vendor
+        self._task = task
+        self._cancellations = task.cancelling() if task else 0
+        self._discards = discards
+        self._limit = limits.current()
+        self._started_at = monotonic()
+
+    def __enter__(self) -> Self:
+        _watchdog.add(self)
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        # Each thread sets its own flag before it reads the other's, so a quick call needs no lock.
+        self._has_ended = True
+        _watchdog.waits.discard(self)
+        if self._is_examined:
+            with _watchdog.lock:
+                if self.socket is not None:
+                    self.socket.give_back()
+
+    def expired_limit(self) -> limits.Limit | None:
+        """Return the caller's outermost limit that is over."""
+        chain = self._limit.chain() if self._limit else ()
+        return next((limit for limit in chain if limit.is_over), None)
+
+    def examine(self) -> None:
+        """Report or end the call if that is due. This runs in the watchdog's thread."""
+        waited = monotonic() - self._started_at
+        if waited < _TICK:
+            return
+        self._is_examined = True
+        with _watchdog.lock:
+            if self._has_ended:
+                return
+            silence = min(waited, self._silence())
+        if max(silence, waited / 2) >= REPORT_AFTER:
+            self._report(waited)
+        if self._is_unwanted() or self._is_unresponsive(waited, silence):
+            self._cut()
+
+    def _silence(self) -> float:
+        if self._connection is None:
+            return math.inf
+        if self.socket is None:
+            try:
+                self.socket = sockets.BorrowedSocket(self._connection)
+            except Exception:  # Each driver has its own error for a closed connection.
+                return 0.0
+        return self.socket.silence()
+
+    def _is_cancelled(self) -> bool:
+        return self._task is not None and self._task.cancelling() > self._cancellations
+
+    def _is_unwanted(self) -> bool:
+        """Return whether the driver has had its time to cancel the statement on the server."""
+        if not (self._discards or self._is_cancelled()):
+            return False
+        self._unwanted_since = min(self._unwanted_since, monotonic())
+        return monotonic() - self._unwanted_since >= GRACE / 2
+
+    def _is_unresponsive(self, waited: float, silence: float) -> bool:
+        if self.socket is None or self.was_cut:
+            return False
+        if silence >= DEAD_AFTER and not self.socket.has_own_timeout:
+            return True
+        limit = self.expired_limit()
+        if limit is None or waited < GRACE:
+            return False
+        if silence < GRACE and _watchdog.responds(self.socket.peer, self._vendor):
+            return False
+        limit.has_cut = True
+        return True
+
+    def _cut(self) -> None:
+        with _watchdog.lock:
+            if self._has_ended:
+                return
+            self.was_cut = True
+            if self.socket is not None:
+                self.socket.cut()
+        if self._task is not None:
+            try:
+                self._task.get_loop().call_soon_threadsafe(self._cancel_again, self._task)
+            except RuntimeError:  # The loop is closed, so the call will never return.
+                self.__exit__()
+
+    def _cancel_again(self, task: asyncio.Task[Any]) -> None:
+        """Interrupt psycopg, which sends a cancellation through another connection and waits."""
+        if not self._has_ended and self._is_cancelled():
+            task.cancel()
+            task.uncancel()  # asyncio.timeout() must still recognize its own cancellation.
+
+    def _report(self, waited: float) -> None:
+        if self._limit is None or monotonic() < self._reported_at + _REPORT_INTERVAL:
+            return
+        self._reported_at = monotonic()
+        if reports := [report for limit in self._limit.chain() if (report := limit.on_stuck)]:
+            error = Unavailable(f"the database has not responded for {waited:.0f} s")
+            # A log handler may block, even on the same database.
+            thread = threading.Thread(
+                target=call_function, args=(reports[-1], error), name="fencepost-stuck", daemon=True
+            )
+            with contextlib.suppress(RuntimeError):  # No thread is available.
+                thread.start()
+
+
+class _Watchdog(forks.PerProcess):
+    """The calls in flight. Its thread runs only while the process uses a database."""
+
+    def __init__(self) -> None:
+        self.waits: set[Wait] = set()
+        self._thread = BackgroundThread("fencepost-sql-watchdog", self._examine_all, optional=True)
+        super().__init__()
+
+    def _init_process_state(self) -> None:
+        for inherited in self.waits:
+            if inherited.socket is not None:
+                inherited.socket.close()
+        self.waits = set()
+        self.lock = threading.RLock()
+        self._is_running = False
+        self._used_at = 0.0
+        self._probes: dict[object, tuple[bool, float]] = {}  # Each result, and when it expires.
+
+    def add(self, wait: Wait) -> None:
+        self._used_at = monotonic()
+        self.waits.add(wait)
+        if not self._is_running:
+            with contextlib.suppress(RuntimeError):  # The next call may get a thread.
+                self._thread.start()
+
+    def responds(self, peer: tuple[int, Any], vendor: str) -> bool:
+        """Return whether a server reacts to a new connection. All its calls share one probe."""
+        result, expires_at = self._probes.get(peer, (True, -math.inf))
+        if monotonic() >= expires_at:
+            result = sockets.responds(peer, CONNECT_GRACE, is_postgres=vendor == "postgresql")
+            self._probes[peer] = (result, monotonic() + (_PROBE_INTERVAL if result else GRACE))
+        return result
+
+    def _examine_all(self) -> float | None:
+        self._is_running = False  # A call that the next line misses then starts the thread again.
+        if not self.waits and monotonic() >= self._used_at + _LINGER:
+            self._probes.clear()
+            return None
+        self._is_running = True
+        for wait in self.waits.copy():
+            wait.examine()
+        return _TICK
+
+
+_watchdog: Final = _Watchdog()
