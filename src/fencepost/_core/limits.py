@@ -6,6 +6,7 @@ that is unresponsive. Application code and the statements of a live database con
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
@@ -13,7 +14,9 @@ from typing import Final, Self
 
 Report = Callable[[Exception], None]
 _current: Final[ContextVar[Limit | None]] = ContextVar("fencepost_limit", default=None)
+_watched: Final[ContextVar[Watched | None]] = ContextVar("fencepost_watched", default=None)
 current: Final = _current.get
+watched: Final = _watched.get
 
 
 class Limit:
@@ -71,3 +74,28 @@ def within(seconds: float, on_stuck: Report | None = None) -> Limit:
     """Return a limit that is over after ``seconds``."""
     end = time.monotonic() + seconds
     return Limit(lambda: time.monotonic() >= end, on_stuck)
+
+
+class Watched:
+    """A ``with`` block whose SQL calls are made for fencepost, so that the watchdog sees them.
+
+    Attributes:
+        active: Whether calls in this context are watched.
+        was_cut: Whether the watchdog has ended one of them.
+    """
+
+    active = False
+    was_cut = False
+
+    def __enter__(self) -> Self:
+        self._outer = _watched.get()
+        self.active = True
+        _watched.set(self)
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        # A task that the block has started keeps a copy of the context. So does the thread of a
+        # cancelled call, which is still doing the block's work.
+        self.active = kind is asyncio.CancelledError
+        if _watched.get() is self:  # The garbage collector closes a coroutine in any context.
+            _watched.set(self._outer)

@@ -177,10 +177,10 @@ class WriteBehindBase(ABC, Generic[T]):
             return bool(await self._io.run(commands.read("HEXISTS", journal, "tries")))
         return False
 
-    def _watch(self, values: int) -> contextlib.AbstractContextManager[None]:
+    def _watch(self, values: int) -> contextlib.AbstractContextManager[Any]:
         # SQLAlchemy is optional, and save_many may use a version that fencepost.sql does not support.
         if not hasattr(sys.modules.get("sqlalchemy"), "Connection"):
-            return contextlib.nullcontext()
+            return limits.Watched()
         from fencepost.sql.watch import SaveWatch
 
         return SaveWatch(values, is_async=isinstance(self, AsyncWriteBehind))
@@ -468,6 +468,7 @@ class WriteBehind(WriteBehindBase[T]):
             with self._flushers.dedicated_thread():
                 yield self._flush_stats
         finally:
+            drain -= self._flushers.stop_delay
             run_sync(log_unflushed(self._shards[0], self._drain(drain)))
 
 

@@ -88,6 +88,8 @@ class Flushers(forks.PerProcess):
         automatic: Whether ``ensure`` starts a flusher.
         role: Whether this process is a writer.
         changed: Whether it has written since its last flusher ended.
+        stop_delay: The seconds for which an unresponsive database delayed the end of the last
+            dedicated thread. They count towards its drain.
         rescue: Saves abandoned changes as a flusher ends without a last flush.
         companions: Other work that follows the flushers.
         is_abandoned: Returns whether the application has dropped the journal object.
@@ -115,6 +117,7 @@ class Flushers(forks.PerProcess):
 
     def _init_process_state(self) -> None:
         self.changed = False
+        self.stop_delay = 0.0
         self._lock = threading.Lock()
         self._running: dict[Flusher, Rank] = {}
         self._current: _Automatic | None = None
@@ -158,14 +161,19 @@ class Flushers(forks.PerProcess):
         """Run a flusher in a thread during the block."""
         self._become_writer()
         flusher = self.create(Rank.DEDICATED)
+        left_at = math.inf
         try:
             with (
                 self._owner.presence.flushing(),
                 in_a_thread(self._name, flusher.run, flusher.wakeups.stop),
             ):
                 self.started(flusher, Rank.DEDICATED)
-                yield
+                try:
+                    yield
+                finally:
+                    left_at = clock()
         finally:
+            self.stop_delay = max(clock() - left_at, 0.0) if flusher.limit.has_cut else 0.0
             flusher.writers.leave()
             run_sync(self.finish(flusher))
 

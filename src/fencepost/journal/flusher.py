@@ -132,6 +132,7 @@ class Flusher:
         pending = PendingCheck(plan.shards, plan.request_keys)
         self.wakeups = wakeups
         self.writers = writers
+        self.limit = limits.Limit()
         self._io = io
         self._plan = plan
         self._standby = Standby(io, plan.shards, rank, wakeups, pending)
@@ -164,7 +165,8 @@ class Flusher:
         def stopped() -> bool:
             return self.wakeups.stopped or cancelled()
 
-        with limits.Limit(stopped, stuck_reporter(self._io, self._plan.shards, self._on_error)):
+        on_stuck = stuck_reporter(self._io, self._plan.shards, self._on_error)
+        with limits.Limit(stopped, on_stuck) as self.limit:
             await self._run(stopped)
 
     async def _run(self, stopped: Callable[[], bool]) -> None:

@@ -71,7 +71,7 @@ async def connect_async(
     """Return SQLAlchemy's adapter for an async driver's connection, with the limits of ``connect``."""
     attempt = new_task(greenlet_spawn(open_connection))
     try:
-        with watchdog.Wait(None) as wait:
+        with watchdog.Wait(None, task=asyncio.current_task()) as wait:
             for seconds in _polls(wait, timeout, error):
                 await asyncio.wait([attempt], timeout=seconds)
                 if attempt.done():

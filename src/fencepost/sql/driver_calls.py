@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextvars import ContextVar
-from functools import partial
-from typing import Any, Final, Self
+from functools import cache, partial
+from typing import Any, Final
 
-from sqlalchemy import Dialect
+from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.util import await_only
 
+from fencepost._core import limits
 from fencepost.sql import connecting
 from fencepost.sql.types import MYSQL
 from fencepost.sql.watchdog import Wait
@@ -22,32 +22,6 @@ from fencepost.sql.watchdog import Wait
 _ON_CURSOR: Final = ("do_execute", "do_executemany", "do_execute_no_params")
 _ON_CONNECTION: Final = ("do_ping", "do_commit", "do_rollback", "set_isolation_level")
 _INSTALLED: Final = "_fencepost_watched"
-_current: Final[ContextVar[Watched | None]] = ContextVar("fencepost_watched", default=None)
-
-
-class Watched:
-    """A ``with`` block whose calls are watched, on the engines that ``install`` has prepared.
-
-    Attributes:
-        active: Whether calls in this context are watched.
-        was_cut: Whether the watchdog has ended one of them.
-    """
-
-    active = False
-    was_cut = False
-
-    def __enter__(self) -> Self:
-        self._outer = _current.get()
-        self.active = True
-        _current.set(self)
-        return self
-
-    def __exit__(self, kind: object, *_: object) -> None:
-        # A task that the block has started keeps a copy of the context. So does the thread of a
-        # cancelled call, which is still doing the block's work.
-        self.active = kind is asyncio.CancelledError
-        if _current.get() is self:  # The garbage collector closes a coroutine in any context.
-            _current.set(self._outer)
 
 
 def install(dialect: Dialect) -> None:
@@ -64,13 +38,25 @@ def install(dialect: Dialect) -> None:
     attributes["connect"] = partial(_connect, dialect, dialect.connect)
 
 
+@cache
+def install_on_all_engines() -> None:
+    """Prepare each engine at its next use, because a loader or ``save_many`` can choose any."""
+
+    @event.listens_for(Engine, "engine_connect")
+    def on_checkout(connection: Connection) -> None:
+        install(connection.dialect)
+
+    @event.listens_for(Engine, "do_connect")
+    def before_connect(dialect: Dialect, *_: Any) -> None:
+        install(dialect)
+
+
 def _wrap(dialect: Dialect, name: str) -> Callable[..., Any]:
     method = getattr(dialect, name)
     on_cursor = name in _ON_CURSOR
-    discards = name == "do_terminate"
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        block = _current.get()
+        block = limits.watched()
         if block is None or not block.active:
             return method(*args, **kwargs)
         connection = args[0]
@@ -79,12 +65,8 @@ def _wrap(dialect: Dialect, name: str) -> Callable[..., Any]:
             if owner is None:
                 return method(*args, **kwargs)
             connection = owner.connection
-        wait = Wait(connection, dialect.name, _task() if dialect.is_async else None, discards)
-        try:
-            with wait:
-                return method(*args, **kwargs)
-        finally:
-            block.was_cut |= wait.was_cut
+        with Wait(connection, dialect.name, _task() if dialect.is_async else None, name):
+            return method(*args, **kwargs)
 
     return call
 
@@ -97,7 +79,7 @@ def _task() -> asyncio.Task[Any] | None:
 
 
 def _connect(dialect: Dialect, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    block = _current.get()
+    block = limits.watched()
     if block is None or not block.active:
         return method(*args, **kwargs)
     timeout = connecting.apply_timeout(dialect.driver, args, kwargs)

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import _socket
 import contextlib
+import errno
 import os
 import socket
 import struct
 import sys
+import time
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -115,16 +117,36 @@ def _duplicate(descriptor: int) -> _socket.socket:
     return duplicate
 
 
-def responds(peer: tuple[int, Any], timeout: float, *, is_postgres: bool) -> bool:
-    """Return whether a server reacts to a new connection. A busy one does, and a frozen one does not."""
-    family, address = peer
-    try:
-        with socket.socket(family) as probe:
-            probe.settimeout(timeout)
-            probe.connect(address)
-            if is_postgres:  # MySQL sends the first message itself.
-                probe.sendall(_GSS_REQUEST)
-            probe.recv(1024)
-    except OSError as error:  # A server that refuses new connections may still serve the open ones.
-        return not isinstance(error, TimeoutError)
-    return True
+class Probe:
+    """A new connection to PostgreSQL, to which a busy server reacts and a frozen one does not.
+
+    It never logs in. MySQL would block the client's host after ``max_connect_errors`` of these.
+
+    Attributes:
+        started_at: The monotonic time of the attempt.
+    """
+
+    def __init__(self, peer: tuple[int, Any]) -> None:
+        family, address = peer
+        self.started_at = time.monotonic()
+        self._request = _GSS_REQUEST
+        self._socket = _socket.socket(family)
+        self._socket.setblocking(False)
+        self._socket.connect_ex(address)
+
+    def is_answered(self) -> bool:
+        """Continue without blocking, and return whether the server has reacted."""
+        try:
+            if self._request:
+                self._socket.send(self._request)
+                self._request = b""
+            self._socket.recv(1024)
+        except OSError as error:  # A server that refuses new connections may serve the open ones.
+            if error.errno in (errno.EAGAIN, errno.ENOTCONN):
+                return False
+        self.close()
+        return True
+
+    def close(self) -> None:
+        """End the attempt. It counts as answered from then on."""
+        self._socket.close()

@@ -18,9 +18,9 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from fencepost._core import undocumented
 from fencepost._core.backoff import Backoff, jitter
+from fencepost._core.limits import Watched
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.sql import dialects, engines, failures
-from fencepost.sql.driver_calls import Watched
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine

@@ -24,10 +24,11 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from sqlalchemy import Connection, Dialect, Engine, event, text
+from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
+from fencepost._core.limits import Watched
 from fencepost.errors import FencepostError, Unavailable
 from fencepost.sql import controls, dialects, driver_calls, failures, idle
 from fencepost.sql.allowance import Allowance, IdleTimeout
@@ -90,7 +91,7 @@ class SaveWatch:
     def __enter__(self) -> None:
         self._token, self.active = _current.set(self), True
         self.disconnected = False
-        self._calls = driver_calls.Watched().__enter__()
+        self._calls = Watched().__enter__()
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.active = False  # A task that save_many has started keeps a copy of the context.
@@ -181,15 +182,7 @@ def _checked_write(connection: Connection, statement: str, context: Any) -> Writ
     return parse_write(statement) if enabled else None
 
 
-# Without a gate, the engine of save_many is unknown until after its pre-ping or its connection attempt.
-@event.listens_for(Engine, "engine_connect")
-def _on_checkout(connection: Connection) -> None:
-    driver_calls.install(connection.dialect)
-
-
-@event.listens_for(Engine, "do_connect")
-def _before_connect(dialect: Dialect, *_: Any) -> None:
-    driver_calls.install(dialect)
+driver_calls.install_on_all_engines()
 
 
 @event.listens_for(Engine, "before_cursor_execute")

@@ -4,7 +4,7 @@ A quick call only enters and leaves a set. One thread examines the calls that la
 shutting its socket down. Every driver reports that as a lost connection. A call is ended in three cases:
 
 1. The server's host has acknowledged no packet for ``DEAD_AFTER`` seconds.
-2. The caller's ``Limit`` is over, and the server answers neither packets nor a new connection.
+2. The caller's ``Limit`` is over, and the server ignores packets, a ping or a new connection.
 3. The caller has been cancelled or is discarding the connection, but the driver keeps waiting.
 """
 
@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import math
 import threading
+from collections.abc import Callable
 from time import monotonic
 from typing import Any, Final, Self
 
@@ -31,6 +32,7 @@ GRACE = 1.0
 CONNECT_GRACE = 2.0
 """The same for a new connection."""
 _TICK: Final = 0.25
+_MAX_TICK: Final = 1.0  # A longer one means that the process was frozen.
 _LINGER: Final = 0.75  # The thread outlasts the pause between two polls of a relay.
 _REPORT_INTERVAL: Final = 60.0
 _PROBE_INTERVAL: Final = 5.0
@@ -43,16 +45,18 @@ class Wait:
         connection: The connection of the driver or of SQLAlchemy's pool. It is None while connecting.
         vendor: The name of the dialect.
         task: The task that awaits an async driver.
-        discards: Whether the call only closes the connection.
+        method: The name of the dialect's method that makes the call.
 
     Attributes:
-        was_cut: Whether the watchdog has ended the call.
+        socket: The connection's socket, once the call has been examined.
     """
 
-    was_cut = False
     socket: sockets.BorrowedSocket | None = None
+    _was_cut = False
     _is_examined = False
     _has_ended = False
+    _loop_has_run = True
+    _waited = 0.0
     _reported_at = -math.inf
     _unwanted_since = math.inf
 
@@ -61,15 +65,16 @@ class Wait:
         connection: Any,
         vendor: str = "",
         task: asyncio.Task[Any] | None = None,
-        discards: bool = False,
+        method: str = "",
     ) -> None:
         self._connection = connection
         self._vendor = vendor
         self._task = task
         self._cancellations = task.cancelling() if task else 0
-        self._discards = discards
+        self._method = method
+        self._block = limits.watched()
         self._limit = limits.current()
-        self._started_at = monotonic()
+        self._counted_until = monotonic()
 
     def __enter__(self) -> Self:
         _watchdog.add(self)
@@ -91,7 +96,7 @@ class Wait:
 
     def examine(self) -> None:
         """Report or end the call if that is due. This runs in the watchdog's thread."""
-        waited = monotonic() - self._started_at
+        waited = self._count_time()
         if waited < _TICK:
             return
         self._is_examined = True
@@ -103,6 +108,24 @@ class Wait:
             self._report(waited)
         if self._is_unwanted() or self._is_unresponsive(waited, silence):
             self._cut()
+
+    def _count_time(self) -> float:
+        """Return the seconds waited, without those in which the caller could not have read a reply."""
+        now = monotonic()
+        if self._loop_has_run:
+            self._waited += min(now - self._counted_until, _MAX_TICK)
+            if self._task is not None:
+                self._loop_has_run = False
+                self._on_loop(self._task, setattr, self, "_loop_has_run", True)
+        elif self._task is not None and self._task.get_loop().is_closed():
+            self.__exit__()  # The call will never return.
+        self._counted_until = now
+        return self._waited
+
+    @staticmethod
+    def _on_loop(task: asyncio.Task[Any], callback: Callable[..., None], *args: Any) -> None:
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
+            task.get_loop().call_soon_threadsafe(callback, *args)
 
     def _silence(self) -> float:
         if self._connection is None:
@@ -119,36 +142,40 @@ class Wait:
 
     def _is_unwanted(self) -> bool:
         """Return whether the driver has had its time to cancel the statement on the server."""
-        if not (self._discards or self._is_cancelled()):
+        if not (self._method == "do_terminate" or self._is_cancelled()):
             return False
         self._unwanted_since = min(self._unwanted_since, monotonic())
         return monotonic() - self._unwanted_since >= GRACE / 2
 
     def _is_unresponsive(self, waited: float, silence: float) -> bool:
-        if self.socket is None or self.was_cut:
+        if self.socket is None or self._was_cut:
             return False
         if silence >= DEAD_AFTER and not self.socket.has_own_timeout:
             return True
         limit = self.expired_limit()
         if limit is None or waited < GRACE:
             return False
-        if silence < GRACE and _watchdog.responds(self.socket.peer, self._vendor):
+        if silence < GRACE and not self._is_frozen(self.socket, waited):
             return False
         limit.has_cut = True
         return True
+
+    def _is_frozen(self, socket: sockets.BorrowedSocket, waited: float) -> bool:
+        if self._method == "do_ping":  # It waits for no lock, and ending it loses no work.
+            return waited >= CONNECT_GRACE
+        return self._vendor == "postgresql" and _watchdog.is_frozen(socket.peer)
 
     def _cut(self) -> None:
         with _watchdog.lock:
             if self._has_ended:
                 return
-            self.was_cut = True
+            self._was_cut = True
+            if self._block is not None:
+                self._block.was_cut = True
             if self.socket is not None:
                 self.socket.cut()
         if self._task is not None:
-            try:
-                self._task.get_loop().call_soon_threadsafe(self._cancel_again, self._task)
-            except RuntimeError:  # The loop is closed, so the call will never return.
-                self.__exit__()
+            self._on_loop(self._task, self._cancel_again, self._task)
 
     def _cancel_again(self, task: asyncio.Task[Any]) -> None:
         """Interrupt psycopg, which sends a cancellation through another connection and waits."""
@@ -175,6 +202,7 @@ class _Watchdog(forks.PerProcess):
 
     def __init__(self) -> None:
         self.waits: set[Wait] = set()
+        self._probes: dict[object, sockets.Probe] = {}
         self._thread = BackgroundThread("fencepost-sql-watchdog", self._examine_all, optional=True)
         super().__init__()
 
@@ -186,7 +214,7 @@ class _Watchdog(forks.PerProcess):
         self.lock = threading.RLock()
         self._is_running = False
         self._used_at = 0.0
-        self._probes: dict[object, tuple[bool, float]] = {}  # Each result, and when it expires.
+        self._drop_probes(0)
 
     def add(self, wait: Wait) -> None:
         self._used_at = monotonic()
@@ -195,20 +223,25 @@ class _Watchdog(forks.PerProcess):
             with contextlib.suppress(RuntimeError):  # The next call may get a thread.
                 self._thread.start()
 
-    def responds(self, peer: tuple[int, Any], vendor: str) -> bool:
-        """Return whether a server reacts to a new connection. All its calls share one probe."""
-        result, expires_at = self._probes.get(peer, (True, -math.inf))
-        if monotonic() >= expires_at:
-            result = sockets.responds(peer, CONNECT_GRACE, is_postgres=vendor == "postgresql")
-            self._probes[peer] = (result, monotonic() + (_PROBE_INTERVAL if result else GRACE))
-        return result
+    def is_frozen(self, peer: tuple[int, Any]) -> bool:
+        """Return whether a server has ignored a new connection. All its calls share one probe."""
+        if peer not in self._probes:
+            self._probes[peer] = sockets.Probe(peer)
+        probe = self._probes[peer]
+        return not probe.is_answered() and monotonic() - probe.started_at >= CONNECT_GRACE
+
+    def _drop_probes(self, age: float) -> None:
+        for peer, probe in list(self._probes.items()):
+            if monotonic() - probe.started_at >= age:
+                self._probes.pop(peer).close()
 
     def _examine_all(self) -> float | None:
         self._is_running = False  # A call that the next line misses then starts the thread again.
         if not self.waits and monotonic() >= self._used_at + _LINGER:
-            self._probes.clear()
+            self._drop_probes(0)
             return None
         self._is_running = True
+        self._drop_probes(_PROBE_INTERVAL)
         for wait in self.waits.copy():
             wait.examine()
         return _TICK

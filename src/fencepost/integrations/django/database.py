@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import contextvars
 import os
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
@@ -24,7 +23,6 @@ from sqlalchemy.exc import DisconnectionError
 
 from fencepost.integrations.django.destination import Destination
 from fencepost.sql import connecting, sockets
-from fencepost.sql.watchdog import Wait
 
 _DRIVERS: Final = {
     "sqlite3.dbapi2": "sqlite+pysqlite",
@@ -126,7 +124,6 @@ def _connect(template: Any, database: object) -> Any:
     if template.vendor != "sqlite":
         is_tuned = any(name.startswith("keepalives") for name in template.settings_dict["OPTIONS"])
         wrapper.get_new_connection = partial(_open, ref(wrapper), is_tuned)
-        wrapper.execute_wrappers.append(_execute)
 
     def connect() -> None:
         try:
@@ -158,13 +155,6 @@ def _open(reference: ref[Any], is_tuned: bool, parameters: dict[str, Any]) -> An
     if wrapper.vendor == "postgresql" and not is_tuned:
         sockets.tuned_by_fencepost.add(connection)
     return connection
-
-
-def _execute(execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
-    """Watch a statement that the ORM sends on fencepost's connection, as it does for a receiver."""
-    wrapper = context["connection"]
-    with Wait(wrapper.connection, wrapper.vendor):
-        return execute(sql, params, many, context)
 
 
 def _is_on_event_loop() -> bool:

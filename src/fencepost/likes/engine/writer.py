@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
 
-from fencepost._core import validate
+from fencepost._core import limits, validate
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError, Overloaded, Refused
 from fencepost.journal.backpressure import Level
@@ -199,7 +199,8 @@ class Commits:
         try:
             if self._flushing.shares_commits and len(self._callers) >= _MIN_SHARING_CALLERS:
                 share = partial(self._waits.join_write, self._shared_group)
-                return await committer.set_shared(io, shard, request, send, share, join)
+                with limits.within(shard.options.commit_wait):  # It covers both kinds of group.
+                    return await committer.set_shared(io, shard, request, send, share, join)
             return await durable.set_committed(io, shard, request, join)
         finally:
             self._callers.discard(caller)
