@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
-from fencepost._core import uwsgi
+from fencepost._core import limits, uwsgi
 from fencepost._core.aio import call_function, clock, is_async, run_to_completion
 from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import PerProcess
@@ -58,7 +58,7 @@ class AsyncLoadRunner(PerProcess):
     async def run(self, load: Loader, context: LoadContext, *args: Any) -> Any:
         """Call a loader, and cancel it at ``load_timeout`` or when it loses its lease."""
         limit = self._options.load_timeout
-        with context.running(limit):
+        with context.running(limit), limits.Watched():
             scope = asyncio.Timeout(None)
             stop = partial(_expire, scope)
             # Cancelling a query breaks its session, which the caller needs after a lost lease.
@@ -84,7 +84,13 @@ class AsyncLoadRunner(PerProcess):
         if self._threads is None:
             self._threads = ThreadPoolExecutor(self._options.max_loads, f"fencepost-{self._name}")
         loop = asyncio.get_running_loop()
-        future = self._threads.submit(contextvars.copy_context().run, call_function, load, *args)
+        future = self._threads.submit(
+            contextvars.copy_context().run,
+            _call_within,
+            self._options.load_timeout,
+            call_function,
+            (load, *args),
+        )
         if uwsgi.is_loading():  # A worker would wait at its exit for the idle threads of this pool.
             self._threads.shutdown(wait=False)
             self._threads = None
@@ -130,7 +136,7 @@ def with_sync_timeout(load: Loader, context: LoadContext, limit: float) -> Loade
 
     def loader(*args: Any) -> Any:
         with context.running(limit):
-            value = load(*args)
+            value = _call_within(limit, load, args)
             if inspect.iscoroutine(value):
                 value.close()
                 raise Refused(
@@ -141,6 +147,17 @@ def with_sync_timeout(load: Loader, context: LoadContext, limit: float) -> Loade
             return value
 
     return loader
+
+
+def _call_within(seconds: float, load: Loader, args: tuple[Any, ...]) -> Any:
+    """Call a plain loader, and end its wait for an unresponsive SQL database after ``seconds``."""
+    with limits.Watched(), limits.within(seconds) as limit:
+        try:
+            return load(*args)
+        except Exception as error:
+            if limit.has_cut:
+                raise _timed_out(seconds) from error
+            raise
 
 
 def _expire(scope: asyncio.Timeout) -> None:

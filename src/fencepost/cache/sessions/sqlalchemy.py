@@ -28,6 +28,7 @@ from fencepost._core.values import rows_in
 from fencepost.cache.statements import may_write
 from fencepost.cache.view import SourceView
 from fencepost.observe import log
+from fencepost.sql import driver_calls
 
 _NOT_YET: Final = math.inf
 _UNKNOWN: Final = -math.inf
@@ -171,6 +172,9 @@ def _on_statement(connection: Connection, cursor: object, statement: str, *_: ob
             _state_of(session).rows_read = _NOT_YET
         if (rows := _loading.get()) is not None:
             rows.inspect(session)
+
+
+driver_calls.install_on_all_engines()  # For load_timeout.
 
 
 @event.listens_for(Engine, "rollback")

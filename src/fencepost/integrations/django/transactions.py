@@ -24,7 +24,7 @@ from django.db.backends.signals import connection_created
 from fencepost._core.aio import clock
 from fencepost.cache.statements import may_write
 from fencepost.cache.view import SourceView, add_view_provider
-from fencepost.integrations.django import undocumented
+from fencepost.integrations.django import driver_calls, undocumented
 
 _INSERT: Final = re.compile(r"\s*INSERT(?: OR)?(?: IGNORE)? INTO ([^\s(]+)", re.IGNORECASE)
 _TRACKER: Final = "_fencepost_tracker"
@@ -87,8 +87,12 @@ class _Tracker:
         self.current = Transaction(-math.inf, True) if _in_transaction(connection) else None
         setattr(connection, _TRACKER, self)
         undocumented.add_execute_wrapper(connection, self)
-        connection.commit = partial(self._end, connection.commit, True)
-        connection.rollback = partial(self._end, connection.rollback, False)
+        connection.commit = partial(
+            driver_calls.call, connection, self._end, connection.commit, True
+        )
+        connection.rollback = partial(
+            driver_calls.call, connection, self._end, connection.rollback, False
+        )
 
     def __call__(self, execute: Any, sql: Any, params: Any, many: bool, context: Any) -> Any:
         if _in_transaction(context["connection"]):
@@ -101,7 +105,7 @@ class _Tracker:
                     view.queried.add(current)
         else:
             self.current = None
-        return execute(sql, params, many, context)
+        return driver_calls.call(context["connection"], execute, sql, params, many, context)
 
     def _end(self, end: Callable[[], None], committed: bool) -> None:
         end()
