@@ -368,6 +368,7 @@ class AsyncWriteBehind(WriteBehindBase[T]):
             async with self._flushers.dedicated_task():
                 yield self._flush_stats
         finally:
+            drain -= self._flushers.stop_delay
             await log_unflushed(self._shards[0], self._drain(drain))
 
 

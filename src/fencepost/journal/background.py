@@ -88,8 +88,8 @@ class Flushers(forks.PerProcess):
         automatic: Whether ``ensure`` starts a flusher.
         role: Whether this process is a writer.
         changed: Whether it has written since its last flusher ended.
-        stop_delay: The seconds for which an unresponsive database delayed the end of the last
-            dedicated thread. They count towards its drain.
+        stop_delay: The seconds for which an unresponsive server delayed the end of the last
+            dedicated flusher. They count towards its drain.
         rescue: Saves abandoned changes as a flusher ends without a last flush.
         companions: Other work that follows the flushers.
         is_abandoned: Returns whether the application has dropped the journal object.
@@ -173,9 +173,7 @@ class Flushers(forks.PerProcess):
                 finally:
                     left_at = clock()
         finally:
-            self.stop_delay = max(clock() - left_at, 0.0) if flusher.limit.has_cut else 0.0
-            flusher.writers.leave()
-            run_sync(self.finish(flusher))
+            run_sync(self._finish_dedicated(flusher, left_at))
 
     @contextlib.asynccontextmanager
     async def dedicated_task(self) -> AsyncIterator[None]:
@@ -188,8 +186,13 @@ class Flushers(forks.PerProcess):
                     self.started(flusher, Rank.DEDICATED)
                     yield
         finally:
-            flusher.writers.leave()
-            await self.finish(flusher)
+            await self._finish_dedicated(flusher, clock())
+
+    async def _finish_dedicated(self, flusher: Flusher, left_at: float) -> None:
+        flusher.writers.leave()
+        await self.finish(flusher)
+        was_delayed = flusher.limit.has_cut or self.client.health.outages
+        self.stop_delay = max(clock() - left_at, 0.0) if was_delayed else 0.0
 
     @contextlib.contextmanager
     def draining(self) -> Iterator[None]:

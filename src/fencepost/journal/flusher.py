@@ -17,6 +17,7 @@ from fencepost._core import commands, limits
 from fencepost._core.background import FailureLog
 from fencepost._core.backoff import Backoff
 from fencepost._core.iterables import batches
+from fencepost._core.outage import with_fallback
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import ConfigMismatch, FencepostError, Unavailable
@@ -458,7 +459,9 @@ async def drain_all(
     """
     deadline = deadlines.Deadline(io, within)
     on_stuck = stuck_reporter(io, shards, partial(_warn, shards[0], "a flush is stuck"))
-    with limits.Limit(lambda: deadline.left <= 0, on_stuck):
+    # A drain that is already late only counts, which is not worth a wait for a server that is down.
+    waiting = with_fallback() if within < 0 else contextlib.nullcontext()
+    with limits.Limit(lambda: deadline.left <= 0, on_stuck), waiting:
         if together is not None and within > 0:
             calls = [read_dirty(shard, max_items(shard)) for shard in shards]
             replies: list[Any] = await io.all(calls, return_exceptions=True)

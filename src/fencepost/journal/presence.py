@@ -29,6 +29,7 @@ from fencepost._core.script import Call
 from fencepost.errors import ClientClosed, Denied, ServerError
 from fencepost.journal.leases import RENEWAL_INTERVAL, Lease, Leases
 from fencepost.wire.endpoint import Endpoint, one_key_per_primary
+from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
 from fencepost.wire.push.subscriber import BROADCAST, Subscriber
 from fencepost.wire.sharing import can_wait
@@ -42,6 +43,7 @@ class JournalClient(Protocol):
 
     endpoint: Endpoint
     wire_options: WireOptions
+    health: Health
     closers: dict[object, Callable[[], None]]
 
     @property
