@@ -1,0 +1,271 @@
+"""Every documented time limit holds while a server is unresponsive.
+
+A row prepares a site, awaits ``silence()``, and then makes the call that must end. Each row runs against
+a frozen server, and with ``make robustness`` in a real partition with every driver.
+"""
+
+import asyncio
+import contextlib
+import math
+import subprocess
+import sys
+import time
+import weakref
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from fencepost.errors import OutcomeUnknown, Unavailable, WaitTimeout
+from fencepost.journal import background, presence
+from fencepost.sql import watchdog
+from support.network import servers
+from support.servers.freezable import Freezable, FreezableDatabase
+from support.worlds.sql_site import DRIVERS, SqlSite, start_database, with_driver
+
+CLOSE_TIME = background.LAST_FLUSH_TIME + presence._RELEASE_TIMEOUT
+BUSY_MACHINE = 20.0
+"""The allowance of the frozen rows. Without its limit, a call waits until the server thaws."""
+OVERRUN = 4.0
+"""The allowance in a partition. It is far below the time after which a connection counts as dead."""
+
+
+async def likes_drain(site, limit, silence):
+    likes = await site.likes()
+    await site.call(likes.like, 1, 7)
+    await silence()
+    assert await site.call(likes.drain, limit) == 1
+
+
+async def likes_drain_with_an_empty_pool(site, limit, silence):
+    likes = await site.likes()
+    await site.call(likes.like, 1, 7)
+    await silence(pooled=False)
+    assert await site.call(likes.drain, limit) == 1
+
+
+async def likes_flusher(site, limit, silence):
+    likes = await site.likes(flush_delay=0)
+    await site.enter(likes.flusher(drain=limit))
+    await silence()
+    await site.call(likes.like, 1, 7)
+    await asyncio.sleep(0.3)  # The flusher has usually begun by now. The limit holds either way.
+    await site.leave()
+    assert (await site.call(likes.backlog)).changes == 1
+
+
+async def likes_load_timeout(site, limit, silence):
+    likes = await site.likes(load_timeout=limit)
+    await silence()
+    with pytest.raises(Unavailable):
+        await site.call(likes.status_many, [2, 3], 7)
+
+
+async def likes_load_timeout_of_a_list(site, limit, silence):
+    likes = await site.likes(load_timeout=limit)
+    await silence()
+    with pytest.raises(Unavailable):
+        await site.call(likes.liked_by, 7)
+
+
+async def likes_commit_wait(site, limit, silence):
+    likes = await site.likes(commit_wait=limit)
+    await silence()
+    with pytest.raises(OutcomeUnknown):
+        await site.call(likes.like, 1, 7, durability="committed")
+
+
+async def timeout_of_the_first_like_after_a_pause(site, limit, silence):
+    likes = await site.likes(pause_when_idle=True)
+    await silence()
+    lease = likes._engine.shards.owner.lease
+    lease._live_until = lease._active_at = -math.inf
+    assert (await site.call(likes.like, 1, 7)).changed
+
+
+async def close_with_a_pending_like(site, limit, silence):
+    likes = await site.likes(auto_flush=True, keep_warm=True)
+    await silence()
+    await site.call(likes.like, 1, 7)
+    await site.close_client()
+    assert site.saved("posts") == 0
+
+
+async def writer_drain(site, limit, silence):
+    writer = await site.writer()
+    await silence()
+    assert await site.call(writer.drain, limit) == 1
+
+
+async def writer_flusher_without_a_gate(site, limit, silence):
+    writer = await site.writer(gated=False)
+    await silence()
+    await site.enter(writer.flusher(drain=limit))
+    await site.leave()
+    assert (await site.call(writer.backlog)).values == 1
+
+
+async def relay_running(site, limit, silence):
+    relay = site.relay()
+    await site.enter(relay.running(drain=limit))
+    await silence()
+    relay.wake()
+    await site.leave()
+
+
+async def cache_load_timeout(site, limit, silence):
+    cache = site.client.cache("rows", ttl=60, load_timeout=limit)
+    load = site.in_transaction(lambda connection: connection.exec_driver_sql("SELECT 1").scalar())
+    await silence()
+    with pytest.raises(WaitTimeout):
+        await site.call(cache.get, "key", load)
+
+
+class Row(NamedTuple):
+    """``silent`` is "sql" or "redis". ``seconds`` is passed to the scenario as its limit, and ``timeout``
+    is that of the site's client.
+    """
+
+    silent: str
+    scenario: Callable
+    seconds: float
+    timeout: float = 20.0
+
+    def __repr__(self):
+        return f"{self.silent}-{self.scenario.__name__}"
+
+
+ROWS = [
+    Row("sql", likes_drain, 0.5),
+    Row("sql", likes_drain_with_an_empty_pool, 0.5),
+    Row("sql", likes_flusher, 0.5),
+    Row("sql", likes_load_timeout, 5),
+    Row("sql", likes_load_timeout_of_a_list, 5),
+    Row("sql", likes_commit_wait, 5),
+    Row("sql", timeout_of_the_first_like_after_a_pause, 5, timeout=5),
+    Row("sql", close_with_a_pending_like, CLOSE_TIME),
+    Row("sql", writer_drain, 0.5),
+    Row("sql", writer_flusher_without_a_gate, 0.5),
+    Row("sql", relay_running, 0.5),
+    Row("sql", cache_load_timeout, 0.5),
+]
+
+
+async def late_rows(rows, new_site, fault, allowance):
+    """Run rows side by side during one ``fault``, and return those that exceeded their limit."""
+    prepared = asyncio.Semaphore(0)
+    silent = asyncio.Event()
+    overruns = {}
+
+    async def run(row, site):
+        async def silence(*, pooled=True):
+            await (site.fill_pool() if pooled else site.call(site.engine.dispose))
+            prepared.release()
+            await silent.wait()
+
+        try:
+            await row.scenario(site, row.seconds, silence)
+        finally:
+            prepared.release()
+        overruns[row] = round(time.monotonic() - silenced_at - row.seconds, 1)
+
+    async with contextlib.AsyncExitStack() as sites:
+        tasks = []
+        for row in rows:
+            site = await sites.enter_async_context(new_site(timeout=row.timeout))
+            tasks.append(asyncio.create_task(run(row, site)))
+            await prepared.acquire()
+        with fault:
+            silenced_at = time.monotonic()
+            silent.set()
+            done, _ = await asyncio.wait(tasks, timeout=max(r.seconds for r in rows) + allowance)
+            late = [row for row in rows if row not in overruns or overruns[row] > allowance]
+        await asyncio.gather(*tasks, return_exceptions=True)
+    print("Seconds after the limit:", overruns)
+    for task in done:
+        task.result()
+    return late
+
+
+@pytest.fixture(autouse=True)
+def automatic_flushers(monkeypatch):
+    """Unlike ``auto_flush``, this keeps the real limit of the last flush."""
+    monkeypatch.setattr(background, "held", weakref.WeakSet())
+
+
+@pytest.fixture
+def late_when_frozen(server, postgres_url):
+    @contextlib.contextmanager
+    def frozen(proxy):
+        proxy.frozen = True
+        try:
+            yield
+        finally:
+            proxy.frozen = False
+
+    async def run(rows, driver, allowance):
+        new_site = partial(SqlSite, redis.url, with_driver(database.url, driver), postgres_url)
+        proxy = {"sql": database, "redis": redis}[rows[0].silent]
+        return await late_rows(rows, new_site, frozen(proxy), allowance)
+
+    socket = server.url.removeprefix("unix://")
+    with Freezable(socket) as redis, FreezableDatabase(postgres_url) as database:
+        yield run
+
+
+for_each_server = pytest.mark.parametrize("silent", sorted({row.silent for row in ROWS}))
+
+
+@for_each_server
+@pytest.mark.parametrize("api", ["sync", "async"])
+async def test_limits_hold_while_a_server_is_frozen(late_when_frozen, silent, api):
+    rows = [row for row in ROWS if row.silent == silent]
+    driver = {"sync": "psycopg", "async": "psycopg_async"}[api]
+    assert await late_when_frozen(rows, driver, BUSY_MACHINE) == []
+
+
+@pytest.mark.extended
+async def test_without_the_watchdog_a_drain_outlasts_its_limit(late_when_frozen, monkeypatch):
+    monkeypatch.setattr(watchdog.Wait, "examine", lambda wait: None)
+    rows = [Row("sql", writer_drain, 2)]
+    assert await late_when_frozen(rows, "psycopg", OVERRUN) == rows
+
+
+@pytest.mark.robustness
+@for_each_server
+@pytest.mark.parametrize("driver", DRIVERS)
+async def test_limits_hold_in_a_partition(network, silent, driver):
+    redis = servers.valkey(network.host("cache"))
+    database = start_database(network.host("db"), driver)
+
+    @contextlib.contextmanager
+    def partition():
+        network.cut(network.app, {"sql": database, "redis": redis}[silent].host)
+        yield
+        network.repair()
+
+    new_site = partial(SqlSite, redis.url, with_driver(database.url, driver), database.direct_url)
+    rows = [row for row in ROWS if row.silent == silent]
+    assert await late_rows(rows, new_site, partition(), OVERRUN) == []
+
+
+@pytest.mark.robustness
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg_async", "asyncpg"])
+def test_process_exits_in_a_partition(network, driver):
+    redis = servers.valkey(network.host("cache"))
+    database = start_database(network.host("db"), driver)
+    process = network.app.start(
+        *(sys.executable, "-m", "support.programs.exiting_site"),
+        *(redis.url, str(with_driver(database.url, driver)), database.direct_url),
+        cwd=Path(__file__).parents[1],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    )
+    assert process.stdout.readline() == b"ready\n", network.app.log.read_text()
+    network.cut(network.app, database.host)
+    process.stdin.close()
+    assert process.stdout.readline() == b"exiting\n", network.app.log.read_text()
+    assert process.wait(CLOSE_TIME + OVERRUN) == 0
+    assert "Traceback" not in network.app.log.read_text()
