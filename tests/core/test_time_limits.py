@@ -18,7 +18,9 @@ from typing import NamedTuple
 
 import pytest
 
+from fencepost.cache import NearOptions
 from fencepost.errors import OutcomeUnknown, Unavailable, WaitTimeout
+from fencepost.jobs import protocol
 from fencepost.journal import background, presence
 from fencepost.sql import watchdog
 from support.network import servers
@@ -26,6 +28,9 @@ from support.servers.freezable import Freezable, FreezableDatabase
 from support.worlds.sql_site import DRIVERS, SqlSite, start_database, with_driver
 
 CLOSE_TIME = background.LAST_FLUSH_TIME + presence._RELEASE_TIMEOUT
+TIMEOUT = 5.0
+SHORT = 0.5
+NO_REPLY = (OutcomeUnknown, Unavailable)
 BUSY_MACHINE = 20.0
 """The allowance of the frozen rows. Without its limit, a call waits until the server thaws."""
 OVERRUN = 4.0
@@ -123,6 +128,104 @@ async def cache_load_timeout(site, limit, silence):
         await site.call(cache.get, "key", load)
 
 
+async def fails_in_silence(site, silence, function, *args, **kwargs):
+    await site.call(site.client.command, "PING")
+    await silence(pooled=False)
+    with pytest.raises(NO_REPLY):
+        await site.call(function, *args, **kwargs)
+
+
+async def ends_in_silence(site, silence, block):
+    await site.enter(block)
+    await silence(pooled=False)
+    await site.leave()
+
+
+async def command(site, _, silence):
+    await fails_in_silence(site, silence, site.client.command, "PING")
+
+
+async def first_command(site, _, silence):
+    await silence(pooled=False)
+    with pytest.raises(Unavailable):
+        await site.call(site.client.command, "PING")
+
+
+async def cache_fallback(site, _, silence):
+    cache = site.client.cache("rows")
+    await site.call(cache.set, "key", "cached")
+    await silence(pooled=False)
+    assert await site.call(cache.get, "key", lambda: "loaded") == "loaded"
+
+
+async def job_send(site, _, silence):
+    task = site.client.jobs("mail").job(name="note")(lambda: None)
+    await fails_in_silence(site, silence, task.send)
+
+
+async def job_cancel(site, _, silence):
+    await fails_in_silence(site, silence, site.client.jobs("mail").handle("id").cancel)
+
+
+async def job_result(site, _, silence):
+    await fails_in_silence(site, silence, site.client.jobs("mail").handle("id").result, wait=SHORT)
+
+
+async def worker_shutdown(site, _, silence):
+    queue = site.client.jobs("mail")
+    queue.job(name="note")(lambda: None)
+    await ends_in_silence(site, silence, queue.worker(grace=SHORT))
+
+
+async def lock_acquire(site, _, silence):
+    await fails_in_silence(site, silence, site.client.lock("a", wait=SHORT).acquire)
+
+
+async def lock_group_release(site, _, silence):
+    await ends_in_silence(site, silence, site.client.lock_all(range(10), ttl=600))
+
+
+async def drain_of_likes(site, _, silence):
+    likes = await site.likes()
+    await fails_in_silence(site, silence, likes.drain, SHORT)
+
+
+async def flusher_of_likes(site, _, silence):
+    likes = await site.likes()
+    await ends_in_silence(site, silence, likes.flusher(drain=SHORT))
+
+
+async def flusher_of_a_writer(site, _, silence):
+    writer = await site.writer()
+    await ends_in_silence(site, silence, writer.flusher(drain=SHORT))
+
+
+async def relay_shutdown(site, _, silence):
+    await ends_in_silence(site, silence, site.relay().running(drain=SHORT))
+
+
+async def close_after_a_like(site, _, silence):
+    likes = await site.likes(auto_flush=True)
+    await site.call(likes.like, 1, 7)
+    await silence()
+    await site.close_client()
+
+
+async def command_and_close_with_near_caches(site, _, silence):
+    caches = [site.client.cache(name, near=NearOptions(ttl=60)) for name in "abcd"]
+    for cache in caches:
+        await site.call(cache.get, "key", int)
+    await fails_in_silence(site, silence, site.client.command, "PING")
+    await site.close_client()
+
+
+async def invalidate_and_close(site, _, silence):
+    cache = site.client.cache("rows")
+    await silence(pooled=False)
+    await site.call(cache.invalidate, "key")
+    await site.close_client()
+
+
 class Row(NamedTuple):
     """``silent`` is "sql" or "redis". ``seconds`` is passed to the scenario as its limit, and ``timeout``
     is that of the site's client.
@@ -150,6 +253,22 @@ ROWS = [
     Row("sql", writer_flusher_without_a_gate, 0.5),
     Row("sql", relay_running, 0.5),
     Row("sql", cache_load_timeout, 0.5),
+    Row("redis", command, TIMEOUT, TIMEOUT),
+    Row("redis", first_command, TIMEOUT, TIMEOUT),
+    Row("redis", cache_fallback, TIMEOUT, TIMEOUT),
+    Row("redis", command_and_close_with_near_caches, TIMEOUT, TIMEOUT),
+    Row("redis", job_send, TIMEOUT + protocol.RESEND_TIME, TIMEOUT),
+    Row("redis", job_cancel, TIMEOUT + protocol.RESEND_TIME, TIMEOUT),
+    Row("redis", job_result, SHORT + TIMEOUT, TIMEOUT),
+    Row("redis", drain_of_likes, SHORT + TIMEOUT, TIMEOUT),
+    Row("redis", flusher_of_likes, SHORT + TIMEOUT, TIMEOUT),
+    Row("redis", flusher_of_a_writer, SHORT + TIMEOUT, TIMEOUT),
+    Row("redis", relay_shutdown, SHORT + TIMEOUT, TIMEOUT),
+    Row("redis", worker_shutdown, SHORT + 12, TIMEOUT),
+    Row("redis", lock_acquire, SHORT + 2 * TIMEOUT, TIMEOUT),
+    Row("redis", lock_group_release, 2 * TIMEOUT, TIMEOUT),
+    Row("redis", invalidate_and_close, 2 * TIMEOUT, TIMEOUT),
+    Row("redis", close_after_a_like, CLOSE_TIME, TIMEOUT),
 ]
 
 
@@ -215,10 +334,7 @@ def late_when_frozen(server, postgres_url):
         yield run
 
 
-for_each_server = pytest.mark.parametrize("silent", sorted({row.silent for row in ROWS}))
-
-
-@for_each_server
+@pytest.mark.parametrize("silent", ["sql", pytest.param("redis", marks=pytest.mark.extended)])
 @pytest.mark.parametrize("api", ["sync", "async"])
 async def test_limits_hold_while_a_server_is_frozen(late_when_frozen, silent, api):
     rows = [row for row in ROWS if row.silent == silent]
@@ -234,8 +350,17 @@ async def test_without_the_watchdog_a_drain_outlasts_its_limit(late_when_frozen,
 
 
 @pytest.mark.robustness
-@for_each_server
-@pytest.mark.parametrize("driver", DRIVERS)
+async def test_without_a_shared_timeout_a_send_outlasts_its_limit(late_when_frozen, monkeypatch):
+    monkeypatch.setattr(protocol, "RESEND_TIME", math.inf)
+    rows = [row for row in ROWS if row.scenario is job_send]
+    assert await late_when_frozen(rows, "psycopg", OVERRUN) == rows
+
+
+@pytest.mark.robustness
+@pytest.mark.parametrize(
+    ("silent", "driver"),
+    [*(("sql", driver) for driver in DRIVERS), ("redis", "psycopg"), ("redis", "asyncpg")],
+)
 async def test_limits_hold_in_a_partition(network, silent, driver):
     redis = servers.valkey(network.host("cache"))
     database = start_database(network.host("db"), driver)
