@@ -1,5 +1,6 @@
 """Network namespaces on one bridge, and the nftables rules that break the paths between them."""
 
+import ctypes
 import ipaddress
 import itertools
 import subprocess
@@ -35,6 +36,11 @@ class Host:
         self.log = self.folder / "log"
         self.processes = []
         self._enter = ("nsenter", f"--net=/run/netns/{name}")
+
+    def adopt_thread(self):
+        """Move the calling thread to this host, with the threads that it starts from now on."""
+        with Path(f"/run/netns/{self.name}").open() as namespace:
+            assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
 
     def run(self, *command, text=None):
         """Run a command on this host and return its output."""

@@ -37,6 +37,7 @@ def _run_isolated(script, *arguments, cwd=None):
         stderr=subprocess.STDOUT,
         text=True,
         timeout=TIMEOUT + 60,
+        start_new_session=True,  # As for servers, Ctrl-C reaches only pytest.
     )
 
 
