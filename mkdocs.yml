@@ -71,6 +71,7 @@ nav:
       - guarantees/local.md
       - guarantees/locks.md
       - guarantees/jobs.md
+      - guarantees/partitions.md
   - Reference:
       - reference/tables.md
       - reference/cli.md
