@@ -57,7 +57,7 @@ def column_names(row: Any) -> tuple[str, ...]:
     return tuple(row._fields if hasattr(row, "_fields") else row.keys())
 
 
-# All drivers
+# Drivers
 
 
 def socket_descriptor(driver: Any) -> int:
@@ -67,6 +67,11 @@ def socket_descriptor(driver: Any) -> int:
         return int(transport.get_extra_info("socket").fileno())
     owner = getattr(driver, "_usock", None) or getattr(driver, "_sock", None) or driver
     return int(owner.fileno())
+
+
+def pg8000_in_transaction(driver: Any) -> bool:
+    """Return whether a connection of pg8000 has an open transaction, or else true."""
+    return bool(getattr(driver, "_in_transaction", True))
 
 
 # asyncpg

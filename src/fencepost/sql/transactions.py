@@ -189,6 +189,9 @@ def _needs_transaction(connection: Connection) -> bool:
     # A listener may choose the tenant, the role or the schema with SET LOCAL.
     if undocumented.has_application_listeners(connection, "begin"):
         return True
+    # Its pre-ping leaves a transaction open, which the pool would roll back with the statement.
+    if connection.dialect.driver == "pg8000":
+        return undocumented.pg8000_in_transaction(connection.connection.driver_connection)
     if connection.dialect.driver != "asyncpg":
         return False
     # asyncpg sends a statement and its parameters separately. Outside a transaction, PgBouncer in
