@@ -72,7 +72,9 @@ def mariadb(network):
 
 
 def pgbouncer(network):
-    return servers.pgbouncer(network.host("pooler"), postgres(network))
+    """The pooler shares the database's host, because a moved host can only accept connections."""
+    database = postgres(network)
+    return servers.pgbouncer(database.host, database)
 
 
 def inject(fault, network, trial, targets):

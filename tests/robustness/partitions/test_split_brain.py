@@ -1,10 +1,11 @@
 """One site stays with the old primary, while the other follows the majority to a new one."""
 
+from concurrent.futures import ThreadPoolExecutor
 from time import sleep
 
 import pytest
 
-from fencepost import Client
+from fencepost import Client, Quorum
 from fencepost._core import commands
 from fencepost.wire.sentinel import Sentinels
 from support.network import servers, topologies
@@ -51,7 +52,25 @@ def test_min_replicas_and_a_quarantine_keep_a_lock_safe(network, isolated_site):
 def test_control_both_primaries_grant_locks_without_min_replicas(network):
     violations = split_brain(network, topologies.sentinel(network), isolated_site=0)
     assert "two holders" in violations["lock"]
-    assert "two holders" in violations["quarantined lock"]
+
+
+@pytest.mark.parametrize("settings", [MIN_REPLICAS, ()], ids=["protected", "control"])
+def test_isolated_holder_loses_its_lease_before_the_quarantine_ends(network, settings):
+    deployment = topologies.sentinel(network, *settings)
+    old, *others = deployment.hosts
+    options = {"ttl": 10, "wait": LONG, "after_restart": "wait", "max_ttl": 16}
+    with Quorum([deployment.url], max_ttl=options["max_ttl"], timeout=10) as quorum:
+        quorum.init()
+
+    def acquire_with_the_majority():
+        others[0].adopt_thread()
+        with Client.from_url(deployment.url) as client, client.lock("report", **options):
+            return first.lost
+
+    with Client.from_url(deployment.url) as isolated, ThreadPoolExecutor(1) as thread:
+        first = isolated.lock("report", **options).acquire()
+        network.split([network.app, old], others)
+        assert thread.submit(acquire_with_the_majority).result() == bool(settings)
 
 
 @pytest.mark.parametrize("isolated_site", [0, 1])

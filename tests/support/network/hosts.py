@@ -57,7 +57,7 @@ class Host:
 
     def serve(self, port, *command, user=None):
         """Start a server, and return its ``Popen`` once it listens on ``port``."""
-        process = self.start(*command, user=user)
+        process = self.start(*command, user=user, start_new_session=True)
 
         def listening():
             assert process.poll() is None, self.log.read_text()

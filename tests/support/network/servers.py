@@ -67,7 +67,8 @@ def pgbouncer(host, database, **settings):
         "pool_mode": "transaction",
         **settings,
     }
-    lines = ["[databases]", f"postgres = host={database.host.address} user=postgres", "[pgbouncer]"]
+    upstream = host.folder if host is database.host else database.host.address
+    lines = ["[databases]", f"postgres = host={upstream} user=postgres", "[pgbouncer]"]
     lines += [f"{name} = {value}" for name, value in settings.items()]
     (host.folder / "pgbouncer.ini").write_text("\n".join(lines) + "\n")
     process = host.serve(6432, "pgbouncer", "pgbouncer.ini", user="nobody")
