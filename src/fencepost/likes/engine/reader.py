@@ -6,9 +6,11 @@ import contextlib
 from collections.abc import Iterable
 from functools import partial
 from itertools import compress
+from time import monotonic
 from typing import Any, Protocol, TypeVar
 from uuid import UUID
 
+from fencepost._core import limits
 from fencepost.errors import UnknownItem
 from fencepost.likes.engine.accesses import Accesses
 from fencepost.likes.engine.fallback import FAILURES, PageStatuses, ReadFallback
@@ -75,6 +77,7 @@ class Reader:
             located = self._cache.locate(ids)
         self._accesses.count_reads(located)
         await self._flushing.note_call(write=False)
+        started = monotonic()
         statuses: PageStatuses = ()
         is_hit = False
         error: Exception | None = self._fallback.recent_refusal(io)
@@ -86,7 +89,9 @@ class Reader:
             if error is None or isinstance(error, ItemUnsaved):
                 self._flushing.flushers.ensure()  # A killed process may have left changes.
         if error is not None:
-            statuses = await self._fall_back(located, user_key, charge, error)
+            # An unresponsive database does not get a second load_timeout.
+            with limits.within(started + self._shards.options.load_timeout - monotonic()):
+                statuses = await self._fall_back(located, user_key, charge, error)
         if located:
             self._served += 1
             self._hits += is_hit
