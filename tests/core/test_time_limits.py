@@ -1,7 +1,7 @@
 """Every documented time limit holds while a server is unresponsive.
 
 A row prepares a site, awaits ``silence()``, and then makes the call that must end. Each row runs against
-a frozen server, and with ``make robustness`` in a real partition with every driver.
+a silent proxy, and with ``make robustness`` in a real partition with every driver.
 """
 
 import asyncio
@@ -22,9 +22,9 @@ from fencepost.cache import NearOptions
 from fencepost.errors import OutcomeUnknown, Unavailable, WaitTimeout
 from fencepost.jobs import protocol
 from fencepost.journal import background, presence
-from fencepost.sql import watchdog
+from fencepost.sql import connecting, watchdog
 from support.network import servers
-from support.servers.freezable import Freezable, FreezableDatabase
+from support.servers.freezable import Freezable, FreezableDatabase, drops_packets
 from support.worlds.sql_site import DRIVERS, SqlSite, start_database, with_driver
 
 CLOSE_TIME = background.LAST_FLUSH_TIME + presence._RELEASE_TIMEOUT
@@ -32,7 +32,7 @@ TIMEOUT = 5.0
 SHORT = 0.5
 NO_REPLY = (OutcomeUnknown, Unavailable)
 BUSY_MACHINE = 20.0
-"""The allowance of the frozen rows. Without its limit, a call waits until the server thaws."""
+"""The allowance behind a proxy. Without its limit, a call waits until the fault ends."""
 OVERRUN = 6.0
 """The allowance in a partition. It is far below the time after which a connection counts as dead."""
 
@@ -315,7 +315,10 @@ def automatic_flushers(monkeypatch):
 
 
 @pytest.fixture
-def late_when_frozen(server, postgres_url):
+def late_when_silent(server, postgres_url, monkeypatch):
+    monkeypatch.setattr(watchdog, "DEAD_AFTER", math.inf)  # Only a row's limit may end its wait.
+    monkeypatch.setattr(connecting, "TIMEOUT", 600)
+
     @contextlib.contextmanager
     def frozen(proxy):
         proxy.frozen = True
@@ -326,8 +329,8 @@ def late_when_frozen(server, postgres_url):
 
     async def run(rows, driver, allowance):
         new_site = partial(SqlSite, redis.url, with_driver(database.url, driver), postgres_url)
-        proxy = {"sql": database, "redis": redis}[rows[0].silent]
-        return await late_rows(rows, new_site, frozen(proxy), allowance)
+        fault = database.silent() if rows[0].silent == "sql" else frozen(redis)
+        return await late_rows(rows, new_site, fault, allowance)
 
     socket = server.url.removeprefix("unix://")
     with Freezable(socket) as redis, FreezableDatabase(postgres_url) as database:
@@ -336,24 +339,26 @@ def late_when_frozen(server, postgres_url):
 
 @pytest.mark.parametrize("silent", ["sql", pytest.param("redis", marks=pytest.mark.extended)])
 @pytest.mark.parametrize("api", ["sync", "async"])
-async def test_limits_hold_while_a_server_is_frozen(late_when_frozen, silent, api):
+@drops_packets
+async def test_limits_hold_while_a_server_is_silent(late_when_silent, silent, api):
     rows = [row for row in ROWS if row.silent == silent]
     driver = {"sync": "psycopg", "async": "psycopg_async"}[api]
-    assert await late_when_frozen(rows, driver, BUSY_MACHINE) == []
+    assert await late_when_silent(rows, driver, BUSY_MACHINE) == []
 
 
 @pytest.mark.extended
-async def test_without_the_watchdog_a_drain_outlasts_its_limit(late_when_frozen, monkeypatch):
+@drops_packets
+async def test_without_the_watchdog_a_drain_outlasts_its_limit(late_when_silent, monkeypatch):
     monkeypatch.setattr(watchdog.Wait, "examine", lambda wait: None)
     rows = [Row("sql", writer_drain, 2)]
-    assert await late_when_frozen(rows, "psycopg", OVERRUN) == rows
+    assert await late_when_silent(rows, "psycopg", OVERRUN) == rows
 
 
 @pytest.mark.robustness
-async def test_without_a_shared_timeout_a_send_outlasts_its_limit(late_when_frozen, monkeypatch):
+async def test_without_a_shared_timeout_a_send_outlasts_its_limit(late_when_silent, monkeypatch):
     monkeypatch.setattr(protocol, "RESEND_TIME", math.inf)
     rows = [row for row in ROWS if row.scenario is job_send]
-    assert await late_when_frozen(rows, "psycopg", OVERRUN) == rows
+    assert await late_when_silent(rows, "psycopg", OVERRUN) == rows
 
 
 @pytest.mark.robustness

@@ -2,20 +2,22 @@
 
 import asyncio
 import contextlib
-import math
 import os
 import socket
+import subprocess
+import sys
+import threading
 import time
 
 import pytest
 import sqlalchemy as sa
 
 from fencepost._core import limits, undocumented
-from fencepost.errors import Unavailable
+from fencepost.errors import Unavailable, WaitTimeout
 from fencepost.likes.sweep import sweeper
 from fencepost.sql import connecting, watchdog
 from fencepost.sql.transactions import transact, transact_async
-from support.servers.freezable import FreezableDatabase
+from support.servers.freezable import FreezableDatabase, drops_packets
 from support.until import TIMEOUT, until
 from support.worlds.sql_site import DRIVERS, SqlSite, with_driver
 
@@ -65,11 +67,19 @@ async def examined_call(site, database):
     """Keep a transaction waiting during the block, after the watchdog has borrowed its socket."""
 
     def is_borrowed():
-        sockets = [wait.socket for wait in watchdog._watchdog.waits.copy() if wait.socket]
-        return any(sock.peer[1] == ("127.0.0.1", database.port) for sock in sockets)
+        return any(wait.socket and wait._limit is limit for wait in watchdog._watchdog.waits.copy())
 
+    def read():
+        with limit:
+            transact(site.engine, descriptor_of, write=False)
+
+    async def read_async():
+        with limit:
+            await transact_async(site.engine, descriptor_of, write=False)
+
+    limit = limits.Limit()
     database.frozen = True
-    call = asyncio.create_task(run(site, descriptor_of))
+    call = asyncio.create_task(site.call(read_async if site.is_async else read))
     await until(is_borrowed)
     yield
     database.frozen = False
@@ -121,45 +131,112 @@ async def test_connection_attempt_ends_without_any_setting(site, database, monke
     assert await run(site, lambda connection: connection.scalar(sa.select(1))) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["psycopg"])
-async def test_limit_does_not_end_a_statement_on_a_live_database(site, monkeypatch):
-    def work(connection):
-        with limits.within(0):
-            return connection.execute(lock).all()
+@pytest.mark.parametrize("pooled", [True, False], ids=["pooler's queue", "suspended database"])
+async def test_limit_does_not_end_the_wait_for_a_host_that_answers(site, database, pooled):
+    def read():
+        with limits.within(0) as limit:
+            transact(site.engine, descriptor_of, write=False)
+        return limit.has_cut
 
-    def server_has_answered():
-        probes = watchdog._watchdog._probes.copy().values()
-        return any(probe._socket.fileno() < 0 for probe in probes)
+    if pooled:
+        await site.fill_pool()
+    database.frozen = True
+    call = asyncio.create_task(site.call(read))
+    await asyncio.sleep(connecting.GRACE + 1)
+    database.frozen = False
+    assert await call is False
 
-    monkeypatch.setattr(watchdog, "GRACE", 0.5)
-    monkeypatch.setattr(watchdog, "CONNECT_GRACE", math.inf)  # The test awaits the answer instead.
-    lock = sa.text("SELECT pg_advisory_lock(1)")
-    with site.direct.connect() as holder:
-        holder.execute(lock)
-        call = asyncio.create_task(run(site, work))
-        await until(server_has_answered)
-        assert not call.done()
-    assert len(await call) == 1
+
+@pytest.mark.parametrize("driver", ["psycopg"])
+async def test_overdue_loader_leaves_the_requests_transaction_open(site, database):
+    cache = site.client.cache("rows", ttl=60, load_timeout=0.1)
+    transaction_id = sa.text("SELECT txid_current()")
+    with site.engine.connect() as connection:
+        before = connection.scalar(transaction_id)
+        database.connect_delay = TIMEOUT
+        with pytest.raises(WaitTimeout):
+            cache.get("key", lambda: connection.scalar(sa.text("SELECT pg_sleep(4)")))
+        assert connection.scalar(transaction_id) == before
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("driver", ["pymysql"])
-async def test_mysql_gets_no_probe_but_a_limit_ends_its_ping(site, database, monkeypatch):
-    def sleep(connection):
-        with limits.within(0):
-            return connection.scalar(sa.text("SELECT sleep(2)"))
+@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
+async def test_slow_cancellation_reaches_the_server(site, database):
+    statement = f"SELECT pg_sleep(600) AS {site.name}"
 
-    def ping():
-        with limits.within(0):
-            transact(site.engine, descriptor_of, write=False)
+    def is_running():
+        active = "SELECT count(*) FROM pg_stat_activity WHERE state = 'active' AND query = %s"
+        with site.direct.connect() as connection:
+            return connection.exec_driver_sql(active, (statement,)).scalar()
 
-    probed = []
-    monkeypatch.setattr(watchdog._watchdog, "is_frozen", probed.append)
-    assert await run(site, sleep) == 0
-    assert (socket.AF_INET, ("127.0.0.1", database.port)) not in probed
-    database.frozen = True
-    with pytest.raises(Unavailable):
-        await asyncio.wait_for(site.call(ping), TIMEOUT)
+    with limits.Watched() as block:
+        load = site.in_transaction(lambda connection: connection.exec_driver_sql(statement))
+        await run(site, descriptor_of)
+        call = asyncio.create_task(load())
+        await until(is_running)
+        database.connect_delay = 1.2
+        call.cancel()
+        await asyncio.wait([call])
+    assert not block.was_cut
+    await until(lambda: not is_running())
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("driver", ["pg8000"])
+def test_connection_works_when_gevent_leaves_threads_unpatched(database, driver):
+    pytest.importorskip("gevent")
+    program = """
+from gevent import monkey
+monkey.patch_all(thread=False)
+import sys, sqlalchemy as sa
+from fencepost.sql.transactions import transact
+statement = sa.text("SELECT pg_sleep(0.1)")
+transact(sa.create_engine(sys.argv[1]), lambda db: db.scalar(statement), write=False)
+"""
+    url = str(with_driver(database.url, driver))
+    subprocess.run([sys.executable, "-c", program, url], check=True, timeout=4 * TIMEOUT)
+
+
+@pytest.mark.parametrize("driver", ["psycopg"])
+async def test_fallback_of_a_page_gets_no_second_load_timeout(site, monkeypatch):
+    likes = await site.likes(load_timeout=0.2)
+    were_over = []
+
+    def time_out():
+        were_over.append(any(limit.is_over for limit in limits.current().chain()))
+        time.sleep(0.25)
+        raise Unavailable("the database is unresponsive")
+
+    def connect():
+        return time_out() if threading.current_thread() is caller else original()
+
+    caller = threading.current_thread()
+    original = site.engine.connect
+    likes._engine.shards.owner.close_shards()
+    with monkeypatch.context() as patch:
+        patch.setattr(site.engine, "connect", connect)
+        with pytest.raises(Unavailable):
+            likes.status_many([2], 7)
+    assert were_over[1:] == [True]
+
+
+@pytest.mark.parametrize("driver", ["psycopg"])
+@pytest.mark.parametrize("is_hung", [False, True], ids=["slow", "control"])
+async def test_slow_statement_of_the_application_is_not_reported(
+    site, monkeypatch, caplog, is_hung
+):
+    def slow_statement(connection):
+        with monkeypatch.context() as patch:
+            patch.setattr(watchdog, "REPORT_APPLICATION_AFTER" if is_hung else "REPORT_AFTER", 0.3)
+            connection.exec_driver_sql("SELECT pg_sleep(1)")
+            while is_hung and STUCK not in caplog.text:
+                connection.exec_driver_sql("SELECT pg_sleep(1)")
+
+    writer = await site.writer(during_save=slow_statement)
+    assert await site.call(writer.drain, TIMEOUT) == 0
+    assert (STUCK in caplog.text) == is_hung
 
 
 async def test_stuck_flush_is_logged_and_sets_the_failure(site, database, monkeypatch, caplog):
@@ -197,7 +274,7 @@ async def test_stuck_sweep_and_relay_are_logged(site, database, monkeypatch, cap
 async def test_slow_code_is_neither_reported_nor_cut(site, database, monkeypatch, caplog):
     def slow_code(connection):
         with monkeypatch.context() as patch, limits.within(0):
-            for name in "REPORT_AFTER", "GRACE", "CONNECT_GRACE":
+            for name in "REPORT_AFTER", "REPORT_APPLICATION_AFTER", "GRACE":
                 patch.setattr(watchdog, name, 0.01)
             database.frozen = True
             time.sleep(1)
@@ -218,18 +295,14 @@ async def test_blocked_event_loop_is_not_a_wait_for_the_database():
 
 
 @pytest.mark.extended
-async def test_cut_never_counts_against_a_value(site, database, monkeypatch, caplog):
+@drops_packets
+async def test_cut_never_counts_against_a_value(site, database, caplog):
     def lose_connection(connection):
         if writer.stats()["failures"]:
             return
-        database.frozen = True
-        try:
-            with limits.within(0):
-                connection.execute(sa.select(1))
-        finally:
-            database.frozen = False
+        with database.silent(), limits.within(0):
+            connection.execute(sa.select(1))
 
-    monkeypatch.setattr(watchdog, "CONNECT_GRACE", 0.1)
     writer = await site.writer(during_save=lose_connection)
     assert await site.call(writer.drain, TIMEOUT) == 0
     assert (site.saved("values"), writer.stats()["deferred"]) == (1, 0)

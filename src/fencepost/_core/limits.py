@@ -79,6 +79,9 @@ def within(seconds: float, on_stuck: Report | None = None) -> Limit:
 class Watched:
     """A ``with`` block whose SQL calls are made for fencepost, so that the watchdog sees them.
 
+    Args:
+        by_application: Whether the application has written the statements, which may then be slow.
+
     Attributes:
         active: Whether calls in this context are watched.
         was_cut: Whether the watchdog has ended one of them.
@@ -86,6 +89,9 @@ class Watched:
 
     active = False
     was_cut = False
+
+    def __init__(self, *, by_application: bool = False) -> None:
+        self.by_application = by_application
 
     def __enter__(self) -> Self:
         self._outer = _watched.get()

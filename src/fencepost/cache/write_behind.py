@@ -180,7 +180,7 @@ class WriteBehindBase(ABC, Generic[T]):
     def _watch(self, values: int) -> contextlib.AbstractContextManager[Any]:
         # SQLAlchemy is optional, and save_many may use a version that fencepost.sql does not support.
         if not hasattr(sys.modules.get("sqlalchemy"), "Connection"):
-            return limits.Watched()
+            return limits.Watched(by_application=True)
         from fencepost.sql.watch import SaveWatch
 
         return SaveWatch(values, is_async=isinstance(self, AsyncWriteBehind))

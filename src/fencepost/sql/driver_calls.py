@@ -65,7 +65,7 @@ def _wrap(dialect: Dialect, name: str) -> Callable[..., Any]:
             if owner is None:
                 return method(*args, **kwargs)
             connection = owner.connection
-        with Wait(connection, dialect.name, _task() if dialect.is_async else None, name):
+        with Wait(connection, _task() if dialect.is_async else None, name):
             return method(*args, **kwargs)
 
     return call
@@ -84,7 +84,8 @@ def _connect(dialect: Dialect, method: Callable[..., Any], /, *args: Any, **kwar
         return method(*args, **kwargs)
     timeout = connecting.apply_timeout(dialect.driver, args, kwargs)
     attempt = partial(method, *args, **kwargs)
+    address = connecting.address_of(dialect.name, kwargs)
     error = dialect.loaded_dbapi.OperationalError
     if dialect.is_async:
-        return await_only(connecting.connect_async(attempt, timeout, error))
-    return connecting.connect(attempt, timeout, error)
+        return await_only(connecting.connect_async(attempt, address, timeout, error))
+    return connecting.connect(attempt, address, timeout, error)

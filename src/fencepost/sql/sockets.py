@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import _socket
 import contextlib
-import errno
 import os
 import socket
 import struct
 import sys
-import time
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -25,7 +23,6 @@ _KEEPALIVE: Final = (socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 _TIMING: Final = {"TCP_KEEPCNT": 20, "TCP_KEEPINTVL": 1, "TCP_KEEPIDLE": 1, "TCP_KEEPALIVE": 1}
 # The fields retransmits, probes, last_data_sent and last_ack_recv of Linux's struct tcp_info.
 _TCP_INFO: Final = struct.Struct("=2xBB40xI8xI")
-_GSS_REQUEST: Final = struct.pack("!II", 8, 80877104)  # PostgreSQL answers it before any login.
 
 tuned_by_fencepost: Final[WeakSet[Any]] = WeakSet()
 """The drivers' connections whose keepalive settings are not the application's choice."""
@@ -35,7 +32,6 @@ class BorrowedSocket:
     """A duplicate of a driver's socket, which sends frequent keepalives until ``give_back``.
 
     Attributes:
-        peer: The address family and the address of the server.
         has_own_timeout: Whether the application has set ``TCP_USER_TIMEOUT``.
 
     Raises:
@@ -49,7 +45,6 @@ class BorrowedSocket:
         self._original: dict[tuple[int, int], int] = {}
         self.has_own_timeout = False
         try:
-            self.peer = (self._socket.family, self._socket.getpeername())
             with contextlib.suppress(OSError):  # A Unix socket or the platform lacks an option.
                 self._send_keepalives(driver)
         except BaseException:
@@ -115,38 +110,3 @@ def _duplicate(descriptor: int) -> _socket.socket:
     if not keep_mode:
         os.set_blocking(duplicate.fileno(), was_blocking)
     return duplicate
-
-
-class Probe:
-    """A new connection to PostgreSQL, to which a busy server reacts and a frozen one does not.
-
-    It never logs in. MySQL would block the client's host after ``max_connect_errors`` of these.
-
-    Attributes:
-        started_at: The monotonic time of the attempt.
-    """
-
-    def __init__(self, peer: tuple[int, Any]) -> None:
-        family, address = peer
-        self.started_at = time.monotonic()
-        self._request = _GSS_REQUEST
-        self._socket = _socket.socket(family)
-        self._socket.setblocking(False)
-        self._socket.connect_ex(address)
-
-    def is_answered(self) -> bool:
-        """Continue without blocking, and return whether the server has reacted."""
-        try:
-            if self._request:
-                self._socket.send(self._request)
-                self._request = b""
-            self._socket.recv(1024)
-        except OSError as error:  # A server that refuses new connections may serve the open ones.
-            if error.errno in (errno.EAGAIN, errno.ENOTCONN):
-                return False
-        self.close()
-        return True
-
-    def close(self) -> None:
-        """End the attempt. It counts as answered from then on."""
-        self._socket.close()

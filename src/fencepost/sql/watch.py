@@ -91,7 +91,7 @@ class SaveWatch:
     def __enter__(self) -> None:
         self._token, self.active = _current.set(self), True
         self.disconnected = False
-        self._calls = Watched().__enter__()
+        self._calls = Watched(by_application=True).__enter__()
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.active = False  # A task that save_many has started keeps a copy of the context.

@@ -4,8 +4,11 @@ A quick call only enters and leaves a set. One thread examines the calls that la
 shutting its socket down. Every driver reports that as a lost connection. A call is ended in three cases:
 
 1. The server's host has acknowledged no packet for ``DEAD_AFTER`` seconds.
-2. The caller's ``Limit`` is over, and the server ignores packets, a ping or a new connection.
-3. The caller has been cancelled or is discarding the connection, but the driver keeps waiting.
+2. It has acknowledged none for ``GRACE`` seconds, and the caller's ``Limit`` is over.
+3. The caller has been cancelled or is discarding the connection, but the driver keeps waiting. While the
+   host answers, the driver gets ``DEAD_AFTER`` seconds to cancel the statement on the server.
+
+A late reply proves nothing. The database may be busy, resuming, or behind a pooler's queue.
 """
 
 from __future__ import annotations
@@ -27,15 +30,14 @@ from fencepost.sql import sockets
 DEAD_AFTER = 15.0
 REPORT_AFTER = 10.0
 """The seconds of silence after which a wait is reported. A host that answers gets twice as long."""
+REPORT_APPLICATION_AFTER = 80.0
+"""The seconds after which the application's statement is reported although its host answers."""
 GRACE = 1.0
 """The seconds of silence that a call is allowed even after its limit."""
-CONNECT_GRACE = 2.0
-"""The same for a new connection."""
 _TICK: Final = 0.25
 _MAX_TICK: Final = 1.0  # A longer one means that the process was frozen.
 _LINGER: Final = 0.75  # The thread outlasts the pause between two polls of a relay.
 _REPORT_INTERVAL: Final = 60.0
-_PROBE_INTERVAL: Final = 5.0
 
 
 class Wait:
@@ -43,7 +45,6 @@ class Wait:
 
     Args:
         connection: The connection of the driver or of SQLAlchemy's pool. It is None while connecting.
-        vendor: The name of the dialect.
         task: The task that awaits an async driver.
         method: The name of the dialect's method that makes the call.
 
@@ -63,12 +64,10 @@ class Wait:
     def __init__(
         self,
         connection: Any,
-        vendor: str = "",
         task: asyncio.Task[Any] | None = None,
         method: str = "",
     ) -> None:
         self._connection = connection
-        self._vendor = vendor
         self._task = task
         self._cancellations = task.cancelling() if task else 0
         self._method = method
@@ -104,10 +103,16 @@ class Wait:
             if self._has_ended:
                 return
             silence = min(waited, self._silence())
-        if max(silence, waited / 2) >= REPORT_AFTER:
+        if silence >= REPORT_AFTER or waited >= self._longest_usual_wait():
             self._report(waited)
-        if self._is_unwanted() or self._is_unresponsive(waited, silence):
+        if self._is_unresponsive(silence) or self._is_unwanted(waited, silence):
             self._cut()
+
+    def _longest_usual_wait(self) -> float:
+        is_statement = self._connection is not None and self._method != "do_ping"
+        if is_statement and self._block is not None and self._block.by_application:
+            return REPORT_APPLICATION_AFTER
+        return 2 * REPORT_AFTER
 
     def _count_time(self) -> float:
         """Return the seconds waited, without those in which the caller could not have read a reply."""
@@ -129,7 +134,7 @@ class Wait:
 
     def _silence(self) -> float:
         if self._connection is None:
-            return math.inf
+            return 0.0
         if self.socket is None:
             try:
                 self.socket = sockets.BorrowedSocket(self._connection)
@@ -140,30 +145,20 @@ class Wait:
     def _is_cancelled(self) -> bool:
         return self._task is not None and self._task.cancelling() > self._cancellations
 
-    def _is_unwanted(self) -> bool:
-        """Return whether the driver has had its time to cancel the statement on the server."""
+    def _is_unwanted(self, waited: float, silence: float) -> bool:
+        """Return whether the driver has had its chance to cancel the statement on the server."""
         if not (self._method == "do_terminate" or self._is_cancelled()):
             return False
-        self._unwanted_since = min(self._unwanted_since, monotonic())
-        return monotonic() - self._unwanted_since >= GRACE / 2
+        self._unwanted_since = min(self._unwanted_since, waited)
+        return self._was_cut or silence >= GRACE or waited - self._unwanted_since >= DEAD_AFTER
 
-    def _is_unresponsive(self, waited: float, silence: float) -> bool:
-        if self.socket is None or self._was_cut:
+    def _is_unresponsive(self, silence: float) -> bool:
+        if self.socket is None or silence < GRACE:
             return False
-        if silence >= DEAD_AFTER and not self.socket.has_own_timeout:
+        if limit := self.expired_limit():
+            limit.has_cut = True
             return True
-        limit = self.expired_limit()
-        if limit is None or waited < GRACE:
-            return False
-        if silence < GRACE and not self._is_frozen(self.socket, waited):
-            return False
-        limit.has_cut = True
-        return True
-
-    def _is_frozen(self, socket: sockets.BorrowedSocket, waited: float) -> bool:
-        if self._method == "do_ping":  # It waits for no lock, and ending it loses no work.
-            return waited >= CONNECT_GRACE
-        return self._vendor == "postgresql" and _watchdog.is_frozen(socket.peer)
+        return silence >= DEAD_AFTER and not self.socket.has_own_timeout
 
     def _cut(self) -> None:
         with _watchdog.lock:
@@ -202,7 +197,6 @@ class _Watchdog(forks.PerProcess):
 
     def __init__(self) -> None:
         self.waits: set[Wait] = set()
-        self._probes: dict[object, sockets.Probe] = {}
         self._thread = BackgroundThread("fencepost-sql-watchdog", self._examine_all, optional=True)
         super().__init__()
 
@@ -214,7 +208,6 @@ class _Watchdog(forks.PerProcess):
         self.lock = threading.RLock()
         self._is_running = False
         self._used_at = 0.0
-        self._drop_probes(0)
 
     def add(self, wait: Wait) -> None:
         self._used_at = monotonic()
@@ -223,25 +216,11 @@ class _Watchdog(forks.PerProcess):
             with contextlib.suppress(RuntimeError):  # The next call may get a thread.
                 self._thread.start()
 
-    def is_frozen(self, peer: tuple[int, Any]) -> bool:
-        """Return whether a server has ignored a new connection. All its calls share one probe."""
-        if peer not in self._probes:
-            self._probes[peer] = sockets.Probe(peer)
-        probe = self._probes[peer]
-        return not probe.is_answered() and monotonic() - probe.started_at >= CONNECT_GRACE
-
-    def _drop_probes(self, age: float) -> None:
-        for peer, probe in list(self._probes.items()):
-            if monotonic() - probe.started_at >= age:
-                self._probes.pop(peer).close()
-
     def _examine_all(self) -> float | None:
         self._is_running = False  # A call that the next line misses then starts the thread again.
         if not self.waits and monotonic() >= self._used_at + _LINGER:
-            self._drop_probes(0)
             return None
         self._is_running = True
-        self._drop_probes(_PROBE_INTERVAL)
         for wait in self.waits.copy():
             wait.examine()
         return _TICK

@@ -83,7 +83,7 @@ async def test_writes_are_reported_and_then_saved_after_a_long_cut(network, data
         network.drop(database.host, network.app)
     for site, writer in writers.items():
         await site.enter(writer.flusher())
-    await asyncio.sleep(watchdog.REPORT_AFTER + 4)
+    await asyncio.sleep(2 * watchdog.REPORT_AFTER + 4)
     for site, writer in writers.items():
         assert (await site.call(writer.backlog)).failure
     await asyncio.sleep(RECOVERY)

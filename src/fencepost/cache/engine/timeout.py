@@ -58,7 +58,7 @@ class AsyncLoadRunner(PerProcess):
     async def run(self, load: Loader, context: LoadContext, *args: Any) -> Any:
         """Call a loader, and cancel it at ``load_timeout`` or when it loses its lease."""
         limit = self._options.load_timeout
-        with context.running(limit), limits.Watched():
+        with context.running(limit), limits.Watched(by_application=True):
             scope = asyncio.Timeout(None)
             stop = partial(_expire, scope)
             # Cancelling a query breaks its session, which the caller needs after a lost lease.
@@ -151,7 +151,7 @@ def with_sync_timeout(load: Loader, context: LoadContext, limit: float) -> Loade
 
 def _call_within(seconds: float, load: Loader, args: tuple[Any, ...]) -> Any:
     """Call a plain loader, and end its wait for an unresponsive SQL database after ``seconds``."""
-    with limits.Watched(), limits.within(seconds) as limit:
+    with limits.Watched(by_application=True), limits.within(seconds) as limit:
         try:
             return load(*args)
         except Exception as error:

@@ -151,7 +151,8 @@ def _open(reference: ref[Any], is_tuned: bool, parameters: dict[str, Any]) -> An
     wrapper: Any = reference()
     timeout = connecting.apply_timeout(wrapper.Database.__name__, (), parameters)
     attempt = partial(type(wrapper).get_new_connection, wrapper, parameters)
-    connection = connecting.connect(attempt, timeout, wrapper.Database.OperationalError)
+    address = connecting.address_of(wrapper.vendor, parameters)
+    connection = connecting.connect(attempt, address, timeout, wrapper.Database.OperationalError)
     if wrapper.vendor == "postgresql" and not is_tuned:
         sockets.tuned_by_fencepost.add(connection)
     return connection

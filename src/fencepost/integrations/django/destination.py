@@ -54,7 +54,7 @@ class Destination:
         identity: object
         try:
             # The driver's cursor keeps the query out of the project's query counts.
-            with Wait(wrapper.connection, wrapper.vendor), wrapper.connection.cursor() as cursor:
+            with Wait(wrapper.connection), wrapper.connection.cursor() as cursor:
                 cursor.execute(_MYSQL if wrapper.vendor == "mysql" else _POSTGRES)
                 identity = cursor.fetchone()
         except wrapper.Database.Error:

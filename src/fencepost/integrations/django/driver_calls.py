@@ -14,5 +14,5 @@ def call(connection: Any, method: Callable[..., Any], *args: Any) -> Any:
     block = limits.watched()
     if block is None or not block.active or connection.vendor not in ("postgresql", "mysql"):
         return method(*args)
-    with Wait(connection.connection, connection.vendor):
+    with Wait(connection.connection):
         return method(*args)

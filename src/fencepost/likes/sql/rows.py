@@ -16,6 +16,7 @@ from typing import Any, Final
 from sqlalchemy import Column, Connection, and_, bindparam, delete, insert, update
 from sqlalchemy.exc import DBAPIError
 
+from fencepost._core.limits import Watched
 from fencepost.errors import Refused
 from fencepost.journal.policy import describe
 from fencepost.likes.sql.reads import Reads
@@ -160,7 +161,7 @@ def _application_code(connection: Connection, name: str) -> Iterator[None]:
     """Run the application's code in a flush, with the errors of ``call_hook``."""
     vars(connection).update(commit=_refuse_to_end, rollback=_refuse_to_end)
     try:
-        with conflicts.raising(connection):
+        with Watched(by_application=True), conflicts.raising(connection):
             yield
     except Exception as error:
         if not isinstance(error, DBAPIError):
