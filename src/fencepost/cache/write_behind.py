@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from fencepost._core import commands, validate
+from fencepost._core import commands, limits, validate
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.keys import cache_shard, shard_number
 from fencepost._core.port import Port, run_sync
@@ -177,10 +177,10 @@ class WriteBehindBase(ABC, Generic[T]):
             return bool(await self._io.run(commands.read("HEXISTS", journal, "tries")))
         return False
 
-    def _watch(self, values: int) -> contextlib.AbstractContextManager[None]:
+    def _watch(self, values: int) -> contextlib.AbstractContextManager[Any]:
         # SQLAlchemy is optional, and save_many may use a version that fencepost.sql does not support.
         if not hasattr(sys.modules.get("sqlalchemy"), "Connection"):
-            return contextlib.nullcontext()
+            return limits.Watched(by_application=True)
         from fencepost.sql.watch import SaveWatch
 
         return SaveWatch(values, is_async=isinstance(self, AsyncWriteBehind))
@@ -368,6 +368,7 @@ class AsyncWriteBehind(WriteBehindBase[T]):
             async with self._flushers.dedicated_task():
                 yield self._flush_stats
         finally:
+            drain -= self._flushers.stop_delay
             await log_unflushed(self._shards[0], self._drain(drain))
 
 
@@ -378,7 +379,8 @@ class WriteBehind(WriteBehindBase[T]):
         group: GroupCommit[Any, Any] = GroupCommit(lambda items: run_sync(work(items)), limit)
 
         async def join(item: Any, timeout: float) -> Any:
-            return group.join(item, timeout)
+            with limits.within(timeout):
+                return group.join(item, timeout)
 
         return join
 
@@ -467,6 +469,7 @@ class WriteBehind(WriteBehindBase[T]):
             with self._flushers.dedicated_thread():
                 yield self._flush_stats
         finally:
+            drain -= self._flushers.stop_delay
             run_sync(log_unflushed(self._shards[0], self._drain(drain)))
 
 

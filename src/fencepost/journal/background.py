@@ -20,7 +20,7 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Final, Protocol
 
-from fencepost._core import forks, uwsgi
+from fencepost._core import forks, limits, uwsgi
 from fencepost._core.aio import AsyncPort, clock, new_task
 from fencepost._core.background import BackgroundTask
 from fencepost._core.port import Cancelled, run_sync
@@ -88,6 +88,8 @@ class Flushers(forks.PerProcess):
         automatic: Whether ``ensure`` starts a flusher.
         role: Whether this process is a writer.
         changed: Whether it has written since its last flusher ended.
+        stop_delay: The seconds for which an unresponsive server delayed the end of the last
+            dedicated flusher. They count towards its drain.
         rescue: Saves abandoned changes as a flusher ends without a last flush.
         companions: Other work that follows the flushers.
         is_abandoned: Returns whether the application has dropped the journal object.
@@ -115,6 +117,7 @@ class Flushers(forks.PerProcess):
 
     def _init_process_state(self) -> None:
         self.changed = False
+        self.stop_delay = 0.0
         self._lock = threading.Lock()
         self._running: dict[Flusher, Rank] = {}
         self._current: _Automatic | None = None
@@ -158,16 +161,19 @@ class Flushers(forks.PerProcess):
         """Run a flusher in a thread during the block."""
         self._become_writer()
         flusher = self.create(Rank.DEDICATED)
+        left_at = math.inf
         try:
             with (
                 self._owner.presence.flushing(),
                 in_a_thread(self._name, flusher.run, flusher.wakeups.stop),
             ):
                 self.started(flusher, Rank.DEDICATED)
-                yield
+                try:
+                    yield
+                finally:
+                    left_at = clock()
         finally:
-            flusher.writers.leave()
-            run_sync(self.finish(flusher))
+            run_sync(self._finish_dedicated(flusher, left_at))
 
     @contextlib.asynccontextmanager
     async def dedicated_task(self) -> AsyncIterator[None]:
@@ -180,8 +186,13 @@ class Flushers(forks.PerProcess):
                     self.started(flusher, Rank.DEDICATED)
                     yield
         finally:
-            flusher.writers.leave()
-            await self.finish(flusher)
+            await self._finish_dedicated(flusher, clock())
+
+    async def _finish_dedicated(self, flusher: Flusher, left_at: float) -> None:
+        flusher.writers.leave()
+        await self.finish(flusher)
+        was_delayed = flusher.limit.has_cut or self.client.health.outages
+        self.stop_delay = max(clock() - left_at, 0.0) if was_delayed else 0.0
 
     @contextlib.contextmanager
     def draining(self) -> Iterator[None]:
@@ -293,7 +304,8 @@ class _Automatic:
             work = self.flusher.flush_last(LAST_FLUSH_TIME)
         else:
             work = flushers.rescue.run(writers, LAST_FLUSH_TIME)
-        await log_unflushed(flushers.plan.shards[0], work)
+        with limits.within(LAST_FLUSH_TIME):
+            await log_unflushed(flushers.plan.shards[0], work)
 
     def _end(self, _task: object = None) -> None:
         self.flusher.wakeups.stop()

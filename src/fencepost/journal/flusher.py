@@ -10,12 +10,14 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from fencepost._core import commands
+from fencepost._core import commands, limits
 from fencepost._core.background import FailureLog
 from fencepost._core.backoff import Backoff
 from fencepost._core.iterables import batches
+from fencepost._core.outage import with_fallback
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import ConfigMismatch, FencepostError, Unavailable
@@ -37,7 +39,7 @@ from fencepost.journal.protocol import (
     read_due,
 )
 from fencepost.journal.rescue import Rescue
-from fencepost.journal.stalls import record_stall
+from fencepost.journal.stalls import record_stall, stuck_reporter
 from fencepost.journal.standby import Leader, Rank, Standby, State, Wakeups, Writers
 
 R = TypeVar("R")
@@ -131,6 +133,7 @@ class Flusher:
         pending = PendingCheck(plan.shards, plan.request_keys)
         self.wakeups = wakeups
         self.writers = writers
+        self.limit = limits.Limit()
         self._io = io
         self._plan = plan
         self._standby = Standby(io, plan.shards, rank, wakeups, pending)
@@ -163,6 +166,11 @@ class Flusher:
         def stopped() -> bool:
             return self.wakeups.stopped or cancelled()
 
+        on_stuck = stuck_reporter(self._io, self._plan.shards, self._on_error)
+        with limits.Limit(stopped, on_stuck) as self.limit:
+            await self._run(stopped)
+
+    async def _run(self, stopped: Callable[[], bool]) -> None:
         state = await self._current_state()
         stood_by = False
         while not stopped():
@@ -450,21 +458,26 @@ async def drain_all(
     types in ``retry_on`` are logged and retried. Shards with few items first share a transaction.
     """
     deadline = deadlines.Deadline(io, within)
-    if together is not None and within > 0:
-        calls = [read_dirty(shard, max_items(shard)) for shard in shards]
-        replies: list[Any] = await io.all(calls, return_exceptions=True)
-        lists = {n: items for n, items in enumerate(replies) if type(items) is list}
-        if not lists:  # Otherwise a failed node's error follows after the others are flushed.
-            raise replies[0]
-        await _flush_short_lists(shards, lists, together)
-    while True:
-        remaining = 0
-        for index, shard in enumerate(shards):
-            until = io.now() + deadline.left / (len(shards) - index)
-            remaining += await _drain_shard(io, shard, flush, stats, until, retry_on)
-        if not remaining or deadline.left <= 0:
-            return remaining
-        await io.sleep(0.05 + io.chance() * 0.05)  # An immediate retry would fail the same way.
+    on_stuck = stuck_reporter(io, shards, partial(_warn, shards[0], "a flush is stuck"))
+    # A drain that is already late only counts, which is not worth a wait for a server that is down.
+    waiting = with_fallback() if within < 0 else contextlib.nullcontext()
+    with limits.Limit(lambda: deadline.left <= 0, on_stuck), waiting:
+        if together is not None and within > 0:
+            calls = [read_dirty(shard, max_items(shard)) for shard in shards]
+            replies: list[Any] = await io.all(calls, return_exceptions=True)
+            lists = {n: items for n, items in enumerate(replies) if type(items) is list}
+            if not lists:  # Otherwise a failed node's error follows after the others are flushed.
+                raise replies[0]
+            await _flush_short_lists(shards, lists, together)
+        while True:
+            remaining = 0
+            for index, shard in enumerate(shards):
+                until = io.now() + deadline.left / (len(shards) - index)
+                remaining += await _drain_shard(io, shard, flush, stats, until, retry_on)
+            if not remaining or deadline.left <= 0:
+                return remaining
+            # An immediate retry would fail the same way.
+            await io.sleep(0.05 + io.chance() * 0.05)
 
 
 async def _drain_shard(

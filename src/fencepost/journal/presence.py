@@ -29,6 +29,7 @@ from fencepost._core.script import Call
 from fencepost.errors import ClientClosed, Denied, ServerError
 from fencepost.journal.leases import RENEWAL_INTERVAL, Lease, Leases
 from fencepost.wire.endpoint import Endpoint, one_key_per_primary
+from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
 from fencepost.wire.push.subscriber import BROADCAST, Subscriber
 from fencepost.wire.sharing import can_wait
@@ -42,6 +43,7 @@ class JournalClient(Protocol):
 
     endpoint: Endpoint
     wire_options: WireOptions
+    health: Health
     closers: dict[object, Callable[[], None]]
 
     @property
@@ -83,7 +85,11 @@ class _Holder:
         _to_release.append(self)
         with contextlib.suppress(RuntimeError):  # No thread may be available.
             _renewer.start(needed=True)
-            self._released.wait(_RELEASE_TIMEOUT)
+            # Behind a release that is already late, each further journal would add the same wait.
+            if not _late and not self._released.wait(_RELEASE_TIMEOUT):
+                _late.add(self)
+            if self._released.is_set():
+                _late.discard(self)
             _renewer.end_before_fork(_RELEASE_TIMEOUT)
 
     def release(self) -> None:
@@ -93,6 +99,7 @@ class _Holder:
             if result := self.leases.release(self.token):
                 self.run(result)
         self._released.set()
+        _late.discard(self)
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a protocol from the renewal thread, on the client's event loop if it has one."""
@@ -297,7 +304,8 @@ def _release_all() -> None:
 
 _in_this_process: Final[weakref.WeakSet[Presence]] = weakref.WeakSet()
 _holders: Final[weakref.WeakSet[_Holder]] = weakref.WeakSet()
+_late: Final[set[_Holder]] = set()
 _to_release: Final[deque[_Holder]] = deque()
 _renewer: Final = BackgroundThread("fencepost-journal-leases", _renew_all, optional=True)
-for _inherited in (_in_this_process, _holders, _to_release):
+for _inherited in (_in_this_process, _holders, _late, _to_release):
     forks.after_fork(_inherited.clear)

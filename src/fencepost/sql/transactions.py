@@ -18,6 +18,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from fencepost._core import undocumented
 from fencepost._core.backoff import Backoff, jitter
+from fencepost._core.limits import Watched
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.sql import dialects, engines, failures
 
@@ -61,7 +62,7 @@ async def transact_async(engine: AsyncEngine, work: Work[T], *, write: bool) -> 
 @contextlib.contextmanager
 def reading(engine: Engine) -> Iterator[Connection]:
     """Open a read transaction for a block. It is not repeated, and its errors are the driver's."""
-    with engine.connect() as connection:
+    with Watched(), engine.connect() as connection:
         transaction = dialects.begin(connection, write=False)
         try:
             yield transaction.connection
@@ -75,7 +76,7 @@ def _repeat(engine: Engine, attempt: Work[T], *, autocommits: bool = False) -> T
     while True:
         engines.prepare(engine)
         try:
-            with engine.connect() as connection:
+            with Watched(), engine.connect() as connection:
                 tries.sent = autocommits
                 return attempt(connection)
         except (DBAPIError, PoolTimeout) as error:
@@ -89,9 +90,10 @@ async def _repeat_async(
     while True:
         engines.prepare(engine)
         try:
-            async with _connected(engine) as connection:
-                tries.sent = autocommits
-                return await attempt(connection)
+            with Watched():
+                async with _connected(engine) as connection:
+                    tries.sent = autocommits
+                    return await attempt(connection)
         except (DBAPIError, PoolTimeout) as error:
             await asyncio.sleep(tries.retry_delay(error))
 
@@ -187,6 +189,9 @@ def _needs_transaction(connection: Connection) -> bool:
     # A listener may choose the tenant, the role or the schema with SET LOCAL.
     if undocumented.has_application_listeners(connection, "begin"):
         return True
+    # Its pre-ping leaves a transaction open, which the pool would roll back with the statement.
+    if connection.dialect.driver == "pg8000":
+        return undocumented.pg8000_in_transaction(connection.connection.driver_connection)
     if connection.dialect.driver != "asyncpg":
         return False
     # asyncpg sends a statement and its parameters separately. Outside a transaction, PgBouncer in

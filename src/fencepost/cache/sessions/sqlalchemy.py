@@ -29,6 +29,7 @@ from fencepost._core.values import rows_in
 from fencepost.cache.statements import changes_rows, may_write
 from fencepost.cache.view import SourceView
 from fencepost.observe import log
+from fencepost.sql import driver_calls
 
 _NOT_YET: Final = math.inf
 _UNKNOWN: Final = -math.inf
@@ -237,6 +238,9 @@ def _on_statement(connection: Connection, cursor: object, statement: str, *_: ob
             _state_of(session).rows_read = _NOT_YET
         if load is not None:
             load.inspect(session)
+
+
+driver_calls.install_on_all_engines()  # For load_timeout.
 
 
 @event.listens_for(Engine, "rollback")

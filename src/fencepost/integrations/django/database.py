@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import os
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, connections
@@ -21,6 +22,7 @@ from sqlalchemy import URL, Connection, Engine, NullPool, QueuePool, create_engi
 from sqlalchemy.exc import DisconnectionError
 
 from fencepost.integrations.django.destination import Destination
+from fencepost.sql import connecting, sockets
 
 _DRIVERS: Final = {
     "sqlite3.dbapi2": "sqlite+pysqlite",
@@ -119,6 +121,9 @@ def _connect(template: Any, database: object) -> Any:
         config["OPTIONS"].setdefault("keepalives_idle", _KEEPALIVE)
     wrapper = type(template)(config, template.alias)
     wrapper.inc_thread_sharing()
+    if template.vendor != "sqlite":
+        is_tuned = any(name.startswith("keepalives") for name in template.settings_dict["OPTIONS"])
+        wrapper.get_new_connection = partial(_open, ref(wrapper), is_tuned)
 
     def connect() -> None:
         try:
@@ -135,10 +140,22 @@ def _connect(template: Any, database: object) -> Any:
     # The sync API may be called from an async view, where Django refuses to connect.
     if _is_on_event_loop():
         with ThreadPoolExecutor(1) as thread:
-            thread.submit(connect).result()
+            thread.submit(contextvars.copy_context().run, connect).result()
     else:
         connect()
     return wrapper
+
+
+def _open(reference: ref[Any], is_tuned: bool, parameters: dict[str, Any]) -> Any:
+    """Call the backend's ``get_new_connection`` with a time limit."""
+    wrapper: Any = reference()
+    timeout = connecting.apply_timeout(wrapper.Database.__name__, (), parameters)
+    attempt = partial(type(wrapper).get_new_connection, wrapper, parameters)
+    address = connecting.address_of(wrapper.vendor, parameters)
+    connection = connecting.connect(attempt, address, timeout, wrapper.Database.OperationalError)
+    if wrapper.vendor == "postgresql" and not is_tuned:
+        sockets.tuned_by_fencepost.add(connection)
+    return connection
 
 
 def _is_on_event_loop() -> bool:
