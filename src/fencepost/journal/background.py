@@ -191,8 +191,14 @@ class Flushers(forks.PerProcess):
     async def _finish_dedicated(self, flusher: Flusher, left_at: float) -> None:
         flusher.writers.leave()
         await self.finish(flusher)
-        was_delayed = flusher.limit.has_cut or self.client.health.outages
-        self.stop_delay = max(clock() - left_at, 0.0) if was_delayed else 0.0
+        elapsed = max(clock() - left_at, 0.0)
+        if flusher.limit.has_cut:
+            self.stop_delay = elapsed
+        elif any(self.client.health.outage(shard.keys.due) for shard in self.plan.shards):
+            # Any time beyond one call may have been spent in the application's code.
+            self.stop_delay = min(elapsed, self.client.wire_options.timeout)
+        else:
+            self.stop_delay = 0.0
 
     @contextlib.contextmanager
     def draining(self) -> Iterator[None]:
