@@ -1,5 +1,7 @@
 """Discovery follows the sentinel with the newest configuration, and does not wait for a slow one."""
 
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -26,12 +28,14 @@ class Watched:
     def __init__(self):
         self.views = {}
         self.slow = set()
+        self.asked = []
         self.released = threading.Event()
         self.endpoint = parse_endpoint("redis+sentinel://a,b,c/main")
         self.endpoint._query = self._query
         self.endpoint._subscribers.clear()
 
     def _query(self, address, _timeout):
+        self.asked.append(address.host)
         if address.host in self.slow:
             self.released.wait()
         if address.host not in self.views:
@@ -113,3 +117,44 @@ def test_announcement_of_a_second_failover_ends_connections_to_the_first_primary
     watched.views = {"b": view("third", 3)}
     watched.endpoint._on_switch(watched.endpoint.watchers[1], "main new 6379 third 6379")
     assert connection.lost
+
+
+def test_process_without_threads_asks_a_failed_sentinel_only_if_it_must(watched, in_turn):
+    watched.connect(a=OLD)
+    watched.asked.clear()
+    watched.connect(a=OLD)
+    assert watched.asked == ["a"]
+    assert watched.connect(c=NEW).host == "new"
+
+
+def test_wait_for_a_majority_leaves_time_to_connect(watched, monkeypatch):
+    """No timeout ends the query of a sentinel whose DNS lookup hangs."""
+    waits = []
+
+    class Impatient(threading.Semaphore):
+        def acquire(self, timeout):
+            waits.append(timeout)
+            return timeout is None and super().acquire()
+
+    monkeypatch.setattr(threading, "Semaphore", Impatient)
+    watched.slow = {"b", "c"}
+    assert watched.connect(a=OLD).host == "old"
+    assert waits[-1] < LONG / 2
+
+
+@pytest.mark.extended
+def test_discovery_lets_greenlets_run_after_a_late_patch():
+    """With ``--preload``, gunicorn patches a worker that has already imported fencepost."""
+    program = f"""if True:
+        import time
+        from fencepost._core import forks
+        from fencepost.wire.config import parse_endpoint
+        from gevent import monkey
+
+        endpoint = parse_endpoint("redis+sentinel://a/main")
+        endpoint._query = lambda *_: time.sleep(0.2) or {OLD}
+        monkey.patch_all(ssl=False)
+        forks.adopt_patch()
+        assert endpoint().host == "old"
+    """
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=LONG)

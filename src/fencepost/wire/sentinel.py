@@ -18,7 +18,6 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 from urllib.parse import unquote
@@ -175,24 +174,27 @@ class Sentinels:
     def _collect(self, timeout: float) -> _Answers:
         """Ask all sentinels at once, and wait for enough answers. Later ones still take effect."""
         sentinels = sorted(dict.fromkeys(self.watchers), key=self._failing.__contains__)
-        arrivals: SimpleQueue[tuple[Address, _Report | Exception]] = SimpleQueue()
+        share = timeout / len(sentinels)  # A process without threads asks them in turn.
+        answers: _Answers = {}
+        # A SimpleQueue would block all greenlets under eventlet, or after a late patch by gevent.
+        arrivals = threading.Semaphore(0)
 
         def ask(sentinel: Address) -> None:
             try:
-                # A process without threads asks in turn, so each sentinel gets a share of the time.
-                arrivals.put((sentinel, self._ask(sentinel, timeout / len(sentinels))))
+                answers[sentinel] = self._ask(sentinel, share)
             except Exception as error:
-                arrivals.put((sentinel, error))
+                answers[sentinel] = error
+            arrivals.release()
 
         unasked = [each for each in sentinels if not _start_thread(partial(ask, each))]
-        answers: _Answers = {}
-        with contextlib.suppress(Empty):
-            while wait := self._time_to_wait(answers, timeout):
-                if unasked:
-                    ask(unasked.pop(0))
-                sentinel, answer = arrivals.get(timeout=None if wait == math.inf else wait)
-                answers[sentinel] = answer
-        return answers
+        while wait := self._time_to_wait(answers.copy(), share):
+            if unasked:
+                if wait < math.inf and unasked[0] in self._failing:
+                    break  # It would cost its whole share for every connection.
+                ask(unasked.pop(0))
+            elif not arrivals.acquire(timeout=None if wait == math.inf else wait):
+                break
+        return answers.copy()
 
     def _time_to_wait(self, answers: _Answers, timeout: float) -> float:
         """Return the seconds that one more answer is worth. A majority knows of any failover."""
@@ -295,6 +297,7 @@ class Sentinels:
         if service != self.service:
             return
         replaced = str(replace(self.primary, host=host, port=int(port)))
+        self._failing.discard(sentinel)
         self._announcer = sentinel  # The others may still report the old primary.
         self._last_switch = replaced, monotonic()
         for connection, _ in self._open_connections():
