@@ -75,6 +75,12 @@ def is_temporary(error: BaseException) -> bool:
     return isinstance(error, Unavailable | OutcomeUnknown | Overloaded)
 
 
+def reports_silence(message: str) -> bool:
+    """Return whether the message of a failure shows that no server has answered."""
+    phrases = ("no server answers", "no answer within", "no connection to the server")
+    return any(phrase in message for phrase in phrases)
+
+
 class IndependentSteps:
     """A block whose steps all run. It raises their first server failure at its end.
 

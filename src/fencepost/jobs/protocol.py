@@ -36,6 +36,7 @@ from fencepost._core import commands
 from fencepost._core.backoff import Backoff
 from fencepost._core.iterables import batches
 from fencepost._core.keys import JobKeys
+from fencepost._core.outage import reports_silence
 from fencepost._core.port import Port, Waiter
 from fencepost._core.script import Call, Script
 from fencepost._core.text import brief
@@ -202,7 +203,11 @@ def room_in(call: Call[Any], arguments_each: int) -> int:
 
 
 class _Resends:
-    """The resends of one request, which share the rest of its call timeout."""
+    """The resends of one request.
+
+    If the server was silent, they share the rest of the call timeout. If it ended the connection, each
+    has a call timeout of its own, so that they can outlast a restart.
+    """
 
     def __init__(self, io: Port, timeout: float) -> None:
         self._io = io
@@ -210,11 +215,13 @@ class _Resends:
         self._count = 0
         self.time_left = math.inf
 
-    async def pause(self) -> bool:
+    async def pause(self, lost: OutcomeUnknown) -> bool:
         """Wait before the next resend. Return False at once if none is left."""
         now = self._io.now()
         if not self._count:
-            self._deadline = max(self._deadline, now + RESEND_TIME)
+            # The timeout of an earlier request on a shared connection also fails this one.
+            was_silent = now >= self._deadline or reports_silence(str(lost))
+            self._deadline = max(self._deadline, now + RESEND_TIME) if was_silent else math.inf
         delay = RETRY.delay(self._count, self._io.chance())
         self._count += 1
         self.time_left = self._deadline - now - delay
@@ -229,7 +236,7 @@ async def add(
 ) -> list[Added]:
     """Enqueue each job at most once in the queue ``place``, and return the verdicts in order.
 
-    ``timeout`` is the client's call timeout, which also limits the resends.
+    ``timeout`` is the client's call timeout, which also limits the resends to a silent server.
 
     Raises:
         Unavailable: No job was added.
@@ -237,7 +244,7 @@ async def add(
     """
     unknown: OutcomeUnknown | None = None
     resends = _Resends(io, timeout)
-    while unknown is None or await resends.pause():
+    while unknown is None or await resends.pause(unknown):
         call = add_call(place, jobs, again=unknown is not None)
         call.within = resends.time_left
         try:
@@ -293,7 +300,7 @@ async def cancel(
 ) -> CancelResult:
     """Remove a job from the queue ``place``. With ``running``, also revoke its claim.
 
-    ``timeout`` is the client's call timeout, which also limits the resends.
+    ``timeout`` is the client's call timeout, which also limits the resends to a silent server.
 
     Raises:
         OutcomeUnknown: The job may have been cancelled. It is safe to call again.
@@ -302,7 +309,7 @@ async def cancel(
     call = place.scripts.cancel((*keys.all, keys.result(job)), (job, int(running), keys.channel))
     unknown: OutcomeUnknown | None = None
     resends = _Resends(io, timeout)
-    while unknown is None or await resends.pause():
+    while unknown is None or await resends.pause(unknown):
         call.within = resends.time_left
         try:
             result = await io.run(call)

@@ -48,12 +48,6 @@ def no_connection(timeout: float, last_error: str) -> Unavailable:
     return Unavailable(f"no connection to the server within {timeout:g} s. Nothing was sent")
 
 
-def reports_silence(message: str) -> bool:
-    """Return whether the message of a failure to connect shows that no server has answered."""
-    phrases = ("no server answers", "no answer within", "no connection to the server")
-    return any(phrase in message for phrase in phrases)
-
-
 def closed() -> ClientClosed:
     """Return the error for a call on a closed client."""
     return ClientClosed("the client is closed; nothing was sent")

@@ -15,9 +15,10 @@ from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
+from fencepost._core.outage import reports_silence
 from fencepost._core.text import printable
 from fencepost.wire.endpoint import Endpoint
-from fencepost.wire.failures import lost, reports_silence
+from fencepost.wire.failures import lost
 from fencepost.wire.handshake import ServerInfo
 from fencepost.wire.notices import log
 from fencepost.wire.resp import ASKING
