@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 import sqlalchemy as sa
@@ -15,9 +16,9 @@ import sqlalchemy as sa
 from fencepost._core import limits, undocumented
 from fencepost.errors import Unavailable, WaitTimeout
 from fencepost.likes.sweep import sweeper
-from fencepost.sql import connecting, watchdog
+from fencepost.sql import connecting, sockets, watchdog
 from fencepost.sql.transactions import transact, transact_async
-from support.servers.freezable import FreezableDatabase, drops_packets
+from support.servers.freezable import FreezableDatabase, drop_packets, drops_packets
 from support.until import TIMEOUT, until
 from support.worlds.sql_site import DRIVERS, SqlSite, with_driver
 
@@ -237,6 +238,27 @@ async def test_slow_statement_of_the_application_is_not_reported(
     writer = await site.writer(during_save=slow_statement)
     assert await site.call(writer.drain, TIMEOUT) == 0
     assert (STUCK in caplog.text) == is_hung
+
+
+@drops_packets
+async def test_lost_request_is_noticed_while_the_servers_packets_arrive(monkeypatch):
+    def with_fresh_packet(*option):
+        """The kernel's timers decide which side has retransmitted last, so fix that one field."""
+        info = client.getsockopt(*option)
+        return info[:56] + bytes(4) + info[60:]  # tcpi_last_ack_recv
+
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as client,
+        listener.accept()[0] as server,
+        contextlib.closing(sockets.BorrowedSocket(client)) as borrowed,
+        monkeypatch.context() as patch,
+    ):
+        patch.setattr(borrowed, "_socket", SimpleNamespace(getsockopt=with_fresh_packet))
+        assert borrowed.silence() == 0
+        drop_packets(server, True)
+        client.send(b"request")
+        await until(lambda: borrowed.silence() >= watchdog.GRACE)
 
 
 async def test_stuck_flush_is_logged_and_sets_the_failure(site, database, monkeypatch, caplog):

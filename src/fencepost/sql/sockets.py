@@ -12,6 +12,7 @@ import os
 import socket
 import struct
 import sys
+from time import monotonic
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -21,8 +22,9 @@ _TCP: Final = socket.IPPROTO_TCP
 _KEEPALIVE: Final = (socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 # macOS has TCP_KEEPALIVE in place of TCP_KEEPIDLE. The count matters only without TCP_INFO.
 _TIMING: Final = {"TCP_KEEPCNT": 20, "TCP_KEEPINTVL": 1, "TCP_KEEPIDLE": 1, "TCP_KEEPALIVE": 1}
-# The fields retransmits, probes, last_data_sent and last_ack_recv of Linux's struct tcp_info.
-_TCP_INFO: Final = struct.Struct("=2xBB40xI8xI")
+# The fields retransmits, probes, last_data_sent, last_ack_recv, bytes_acked and snd_wnd of Linux's
+# struct tcp_info. A kernel before 5.4 lacks the last.
+_TCP_INFO: Final = struct.Struct("=2xBB40xI8xI60xQ100xI")
 
 tuned_by_fencepost: Final[WeakSet[Any]] = WeakSet()
 """The drivers' connections whose keepalive settings are not the application's choice."""
@@ -43,6 +45,8 @@ class BorrowedSocket:
         driver = getattr(adapter, "driver_connection", adapter)
         self._socket = _duplicate(undocumented.socket_descriptor(driver))
         self._original: dict[tuple[int, int], int] = {}
+        self._delivered = 0
+        self._progressed_at = monotonic()
         self.has_own_timeout = False
         try:
             with contextlib.suppress(OSError):  # A Unix socket or the platform lacks an option.
@@ -71,17 +75,24 @@ class BorrowedSocket:
             self._socket.setsockopt(*key, value)
 
     def silence(self) -> float:
-        """Return the seconds since the server's last packet if it owes one, or else 0."""
+        """Return the seconds for which the server has owed an acknowledgement, or else 0."""
         if not sys.platform.startswith("linux"):
             return 0.0
         try:
             info = self._socket.getsockopt(_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            retransmits, probes, sent_ms, acknowledged_ms = _TCP_INFO.unpack(info)
-        except (OSError, struct.error):
+        except OSError:
             return 0.0
+        fields = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
+        retransmits, probes, sent_ms, acknowledged_ms, delivered, window = fields
+        # After a cut in one direction, the server's own retransmissions count as acknowledgements.
+        now = monotonic()
+        if not retransmits or not window or delivered != self._delivered:
+            self._delivered = delivered
+            self._progressed_at = now
+        stalled = now - self._progressed_at
         lost_data = retransmits and sent_ms < acknowledged_ms
         lost_probes = self._original and probes > 1  # The answer to one may be on its way.
-        return acknowledged_ms / 1000 if lost_data or lost_probes else 0.0
+        return max(stalled, acknowledged_ms / 1000 if lost_data or lost_probes else 0.0)
 
     def cut(self) -> None:
         """Make the driver find its connection closed. Its close then discards any unsent request."""

@@ -15,7 +15,7 @@ _SO_ATTACH_FILTER = 26
 _BPF_RETURN = 6
 
 
-def _drop_packets(sock, drop):
+def drop_packets(sock, drop):
     """Attach a filter of one instruction, which returns the number of bytes to keep of a packet."""
     code = ctypes.create_string_buffer(struct.pack("HBBI", _BPF_RETURN, 0, 0, 0 if drop else 2**31))
     program = struct.pack("HP", 1, ctypes.addressof(code))
@@ -24,7 +24,7 @@ def _drop_packets(sock, drop):
 
 def _can_drop_packets():
     with socket.socket() as sock, contextlib.suppress(OSError):
-        _drop_packets(sock, True)
+        drop_packets(sock, True)
         return True
     return False
 
@@ -59,7 +59,7 @@ class Freezable(LoopThread):
         self._is_silent = is_silent
         for sock in *self._server.sockets, *self._sockets:
             with contextlib.suppress(OSError):  # It is closed.
-                _drop_packets(sock, is_silent)
+                drop_packets(sock, is_silent)
                 # Keepalives find the clients that have left meanwhile, which frees their locks.
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, not is_silent)
@@ -83,7 +83,6 @@ class Freezable(LoopThread):
                 writer.write(data)
 
     async def _thawed(self):
-        # Retransmitted replies would show the client that the host is alive.
         while self.frozen or self._is_silent:  # noqa: ASYNC110 - another thread sets it
             await asyncio.sleep(0.02)
 
