@@ -32,8 +32,8 @@ class Transaction(SourceView):
             await self.read_clock()
         return reply
 
-    async def all(self, calls):
-        replies = await self.port.all(calls)
+    async def all(self, calls, return_exceptions=False):
+        replies = await self.port.all(calls, return_exceptions)
         if calls[0].verb == "unchanged_for":
             await self.read_clock()
         return replies

@@ -279,11 +279,8 @@ async def _claim(
     state.claimed_at = state.renewed_at = io.now()
     # If the last reply was slow, other loaders may block the event loop during this one too.
     with renewing(io, ctx, state.leases if state.reclaimed else ()):
-        if (check := state.check) is not None:
-            state.check = None
-            replies = await io.all(calls + check.calls, True)
-            check.verify(replies[len(calls) :])
-            replies = raise_errors(replies[: len(calls)])
+        if stamps or state.check:
+            replies = await _run_with_check(io, calls, state)
         else:
             replies = await run_all(io, calls)
     state.versions = dict(zip(stamps, replies[len(leases) :], strict=True)) if stamps else None
@@ -308,6 +305,15 @@ async def _claim(
             results[key] = result
             del pending[key]
     return busy
+
+
+async def _run_with_check(io: Port, calls: list[Call[Any]], state: RefreshState) -> list[Any]:
+    """Run independent calls in one pipeline with any pending check, whose error comes first."""
+    check, state.check = state.check, None
+    replies = await io.all(calls + check.calls if check else calls, True)
+    if check:
+        check.verify(replies[len(calls) :])
+    return raise_errors(replies[: len(calls)])
 
 
 async def _load(
