@@ -230,7 +230,9 @@ class Writes(CacheBase[T]):
         several = entries if hard and len(entries) > 1 else {}
         with self._retrying(entries), self._dropping(names, entries):
             async with self._hedged(several), self._grouped(self._io, group):
-                await write.invalidate_each(self._io, self._context, entries, hard=hard)
+                await write.invalidate(
+                    self._io, self._context, entries, hard=hard, revision=None, overrides=entries
+                )
             await self._check_shards_if_reachable(self._io)
 
     def _with_forms(self, revisions: dict[str, int | None]) -> dict[str, int | None]:

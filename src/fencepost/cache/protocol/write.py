@@ -173,17 +173,19 @@ async def limit_lifetimes(io: Port, ctx: CacheContext, lifetimes: Mapping[str, f
 
 
 async def invalidate(
-    io: Port, ctx: CacheContext, keys: Iterable[str], *, hard: bool, revision: int | None
+    io: Port,
+    ctx: CacheContext,
+    keys: Iterable[str],
+    *,
+    hard: bool,
+    revision: int | None,
+    overrides: dict[str, int | None] | None = None,
 ) -> None:
-    """Remove entries, or mark them stale, and revoke the leases of loads in progress."""
-    await invalidate_each(io, ctx, dict.fromkeys(keys, revision), hard=hard)
+    """Remove entries, or mark them stale, and revoke the leases of loads in progress.
 
-
-async def invalidate_each(
-    io: Port, ctx: CacheContext, revisions: dict[str, int | None], *, hard: bool
-) -> None:
-    """Invalidate keys in one round trip, each with its own revision."""
-    floors = {key: revision_text(revision) for key, revision in revisions.items()}
+    ``overrides`` gives single keys another revision.
+    """
+    floors = {key: revision_text((overrides or {}).get(key, revision)) for key in keys}
     await io.all([invalidation(io, ctx, ctx.keys(key), hard, floors[key]) for key in floors])
 
 
