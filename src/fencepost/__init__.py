@@ -64,6 +64,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "0.8.1"
+__version__ = "0.9.0"
 
 _moved.install()
