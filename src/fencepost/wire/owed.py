@@ -55,6 +55,7 @@ class Owed(PerProcess):
         self._apply, self._key_of, self._everything = apply, key_of, everything
         self._serials = count()
         self.refusal_warning = OnceAMinute()
+        self._error_warning = OnceAMinute()
         self._announced = False
         self._overflow_warning = OnceAMinute()
         super().__init__()
@@ -118,7 +119,9 @@ class Owed(PerProcess):
 
         A full server refuses each write but accepts its invalidation, so this can happen per call.
         """
-        if not isinstance(error, Overloaded | ServerError) or self.refusal_warning.due(clock()):
+        # An error reply has a limit of its own, because no other warning may have quoted it.
+        limit = self._error_warning if isinstance(error, ServerError) else self.refusal_warning
+        if not isinstance(error, Overloaded | ServerError) or limit.due(clock()):
             self._announced = True
             self.log.warning("%s: an invalidation failed; retrying: %s", self.subject, error)
 
