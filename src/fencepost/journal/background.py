@@ -129,6 +129,11 @@ class Flushers(forks.PerProcess):
 
     def ensure(self, *, changed: bool = False) -> None:
         """Start an automatic flusher, unless this object has one. A writer passes ``changed``."""
+        # Most calls end here. After an unnoticed fork, their request to Redis resets this state.
+        current = self._current
+        is_covered = not self.automatic or (current is not None and current.is_running())
+        if is_covered and (not changed or (self.changed and self.role.is_writer)):
+            return
         forks.notice()
         if changed:
             self.changed = True

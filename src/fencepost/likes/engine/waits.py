@@ -13,6 +13,7 @@ from fencepost._core.aio import AsyncPort
 from fencepost._core.background import BackgroundTask, BackgroundThread, FailureLog
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.port import Port, Waiter, run_sync
+from fencepost._core.script import Call
 from fencepost.errors import Refused, Unavailable
 from fencepost.journal import deadlines
 from fencepost.likes.options import LikeOptions
@@ -237,6 +238,13 @@ class _LimitedPort:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._port, name)
+
+    # Every request uses the next two methods, for which __getattr__ would be slow.
+    def now(self) -> float:
+        return self._port.now()
+
+    def run(self, call: Call[R]) -> Awaitable[R]:
+        return self._port.run(call)
 
     async def call(self, fn: Callable[..., Any], /, *args: Any) -> Any:
         with limits.within(self._limit):

@@ -94,7 +94,8 @@ class Writer:
         pressure = flushing.pressure
         if flushing.throttle.active and durability != "committed":
             await flushing.throttle.pause(io)
-        await flushing.note_call(write=True)
+        if not self._shards.owner.lease.use_if_live(io.now()):  # This avoids creating a coroutine.
+            await flushing.note_call(write=True)
         if shard.known is None:
             await shard.open(io)
         flushing.flushers.ensure(changed=True)  # The call may be rejected, or lose its reply.
