@@ -80,6 +80,16 @@ SINCE_0_8_0 = [
         "large_outbox_batch flask/*",
         {"failure: * mail happens": None, "effects: mail": [600]},
     ),
+    *because(
+        "A flush that is stuck on the database logs a warning.",
+        "database_hangs *",
+        {"log: highest level": "WARNING"},
+    ),
+    *because(
+        "An invalidation by an integer also removes the entry of that id as text.",
+        "ids_as_text f*",
+        {"answers: title": ["'Post 1500'", "'Saved'"]},
+    ),
 ]
 
 INTENDED = {"c73e3b2": SINCE_0_8_0}

@@ -336,8 +336,8 @@ def test_control_bad_row_blocks_the_queue(make_lab: LabMaker, strict: Engine) ->
 
 
 @pytest.mark.extended
-@pytest.mark.race(number=28)
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.race(number=28)
 def test_deploy_in_the_middle_of_a_flush(
     kind, server_url: str, namespace: str, tmp_path: Path
 ) -> None:
