@@ -98,11 +98,14 @@ def lab(make_lab: LabMaker) -> Lab:
 
 
 @pytest.fixture(params=["sync", "async"])
-async def open_likes(request, server_url, namespace, engine, defaults):
+async def open_likes(request, server_url, namespace, engine, defaults, monkeypatch):
     """Open the same like cache with a new client, as a restarted process would.
 
     Background loads wait until the test calls ``run_loads()`` or ``release_loads()``.
     """
+    # On a slow machine, a timed renewal would add to the statements and keys that a test counts.
+    monkeypatch.setattr("fencepost.journal.presence.RENEWAL_INTERVAL", NEVER)
+    monkeypatch.setattr("fencepost.journal.pauses.COVERED", NEVER)
     async with contextlib.AsyncExitStack() as stack:
 
         def open_likes(store=None, url=server_url, client=None, **options):

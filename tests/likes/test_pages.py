@@ -44,8 +44,7 @@ async def test_made_up_ids_leave_no_keys(open_likes, client):
     assert await likes.preload(range(2, 50)) == 0
     await until(lambda: not likes.api.stats()["popular_pending"])
     names = client.command("KEYS", f"*{client.namespace}*")
-    # The journal's lease adds "E:renewer:…" at its first renewal, which a slow run can reach.
-    assert {name.partition(b"}:")[2].partition(b":renewer:")[0] for name in names} == {b"E"}
+    assert {name.partition(b"}:")[2] for name in names} == {b"E"}
 
 
 def record_requests(monkeypatch):
