@@ -90,6 +90,12 @@ SINCE_0_8_0 = [
         "ids_as_text f*",
         {"answers: title": ["'Post 1500'", "'Saved'"]},
     ),
+    *because(
+        "Without a flusher, each drain() subscribes, so that no reader saves its likes without "
+        "their hook. The workload drains after every 100 likes.",
+        "like */none",
+        {"cpu: client, %": 116},
+    ),
 ]
 
 INTENDED = {"c73e3b2": SINCE_0_8_0}
