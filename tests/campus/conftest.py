@@ -36,6 +36,11 @@ def browser():
         yield browser
 
 
+@pytest.fixture(autouse=True)
+def _health_probes_allow_for_a_busy_machine(monkeypatch):
+    monkeypatch.setattr("fencepost.campus.health.PROBE_TIMEOUT", 10)
+
+
 @pytest.fixture
 def settings(tmp_path: Path, server_url: str, namespace: str) -> Settings:
     """Settings for a private installation on the shared test server."""

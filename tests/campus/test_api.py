@@ -730,8 +730,7 @@ async def test_unexpected_error_returns_an_id_found_in_the_log(
 # -- access control
 
 
-async def test_token_is_required_except_for_the_health_check(settings, monkeypatch):
-    monkeypatch.setattr("fencepost.campus.health.PROBE_TIMEOUT", 60)
+async def test_token_is_required_except_for_the_health_check(settings: Settings) -> None:
     async with open_app(replace(settings, token="open sesame")) as api:
         for given in ({}, {"Authorization": "Bearer open"}, {"Authorization": "Basic b3Blbg=="}):
             for path in ("/api/activities", "/metrics", "/openapi.json"):
