@@ -100,7 +100,8 @@ class LikesApi:
     def count_requests(self) -> list[int]:
         """Return live counters of [single requests, pipelines]."""
         counts = [0, 0]
-        port = self.likes._engine.waits.request_io
+        waits = self.likes._engine.waits
+        port = waits.request_io if waits.is_async else waits.io  # The sync one only wraps this.
         run, all_ = port._run, port._all
 
         def counting_run(call: Any) -> Any:
