@@ -11,7 +11,9 @@ from fencepost.cache import (
     Loaded,
     NotModified,
 )
+from fencepost.cache.protocol import refresh
 from fencepost.errors import RefreshRejected, Refused
+from fencepost.port import command
 from support.adapters.cache import (
     Loader,
     Make,
@@ -75,6 +77,51 @@ async def test_not_modified_keeps_the_previous_value(make: Make, kind: str) -> N
     assert loader.arguments[-1] == (None,)
     (explanation,) = (await api.explain("other")).refreshes
     assert (explanation.verdict, explanation.reason) == ("failed", "Refused")
+
+
+def revalidate(previous):
+    return "new" if previous is None else NotModified()
+
+
+@both_apis
+@pytest.mark.parametrize("call", ["entry", "refresh"])
+@pytest.mark.parametrize(("stored", "asked"), [(["g"], ["g"]), (["g"], []), ([], ["g"])])
+async def test_conditional_loader_gets_no_entry_of_an_invalidated_tag(make, call, stored, asked):
+    api = make(stale=600)
+    await api.set("k", "old", tags=stored)
+    await api.invalidate_tags("g")
+    assert (await getattr(api, call)("k", revalidate, conditional=True, tags=asked)).value == "new"
+
+
+CHANGES = {
+    "key": (lambda cache: cache.invalidate("k"), "new"),
+    "tag": (lambda cache: cache.invalidate_tags("g"), "new"),
+    "clear": (lambda cache: cache.clear(), "new"),
+    "control": (lambda cache: cache.invalidate_tags("other"), "old"),
+}
+
+
+@both_apis
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("lease", ["free", "taken"])
+async def test_entry_that_is_invalidated_after_its_read_is_not_kept(
+    make, open_client, monkeypatch, change, lease
+):
+    api = make(stale=600, wait=0, on_timeout="load")
+    other = open_client().cache("products")
+    invalidate, expected = CHANGES[change]
+    claim = refresh._claim
+
+    async def claim_after_a_change(io, *args):
+        invalidate(other)
+        if lease == "taken":
+            await io.run(command("SET", api.key("k").lease, "x" * 22, "PX", 600_000))
+        return await claim(io, *args)
+
+    await api.set("k", "old", tags=["g"])
+    await api.invalidate("k", hard=False)
+    monkeypatch.setattr(refresh, "_claim", claim_after_a_change)
+    assert await api.get("k", revalidate, conditional=True, stale=0) == expected
 
 
 @both_apis

@@ -17,7 +17,9 @@ class _Reply(Struct, frozen=True):
 
 
 class Won(_Reply, frozen=True):
-    """The lease was granted."""
+    """The lease was granted. ``removed`` is 1 if the entry that the caller read no longer exists."""
+
+    removed: int = 0
 
 
 class Value(_Reply, frozen=True):

@@ -103,7 +103,10 @@ def test_replies_of_claim_publish_and_release_are_lost(run: Explorer) -> None:
 def test_repeated_claim_is_one_claim(run: Explorer) -> None:
     """Without the token check, a resent claim would wait for its own lease."""
     scripts = mutate(
-        SCRIPTS, "claim", "if owner and owner:sub(1, #token) == token then return {'WON'} end\n", ""
+        SCRIPTS,
+        "claim",
+        "if owner and owner:sub(1, #token) == token then return {'WON', removed} end\n",
+        "",
     )
     for guarded in (True, False):
         world = CacheWorld(make_context(scripts=SCRIPTS if guarded else scripts, wait=0))

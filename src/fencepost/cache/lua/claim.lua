@@ -4,7 +4,7 @@
 -- ARGV   token, seen, lease_ms
 -- needs: is_positive_int
 -- resend: harmless, the token already owns the lease
--- ->     WON
+-- ->     WON removed            removed is 1 if the entry that the caller has seen no longer exists
 -- ->     VALUE entry            the entry has changed, or has an unsaved value
 -- ->     WAIT left_ms owner     another caller is loading, or the key is blocked and owner is empty
 local entry, lease, intents, journal = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
@@ -12,11 +12,14 @@ local token, seen, lease_ms = ARGV[1], ARGV[2], ARGV[3]
 
 if not is_positive_int(lease_ms) then return redis.error_reply('ERR lease_ms must be a positive integer') end
 local marked = token
+local removed = seen == '' and 0 or 1
 if redis.call('EXISTS', entry, lease, intents, journal) > 0 then -- Skipped on a plain miss.
   local owner = redis.call('GET', lease)
-  if owner and owner:sub(1, #token) == token then return {'WON'} end
-  -- Another caller may have published since the miss. Bytes 2-23 are the entry's token.
-  if redis.call('GETRANGE', entry, 2, 23) ~= seen then
+  local unchanged = redis.call('GETRANGE', entry, 2, 23) == seen -- These bytes are its token.
+  if unchanged then removed = 0 end
+  if owner and owner:sub(1, #token) == token then return {'WON', removed} end
+  -- Another caller may have published since the miss.
+  if not unchanged then
     local current = redis.call('GET', entry)
     if current then return {'VALUE', current} end
   end
@@ -31,4 +34,4 @@ if redis.call('EXISTS', entry, lease, intents, journal) > 0 then -- Skipped on a
   marked = redis.call('EXISTS', intents) == 1 and token .. '!' or token
 end
 redis.call('SET', lease, marked, 'PX', lease_ms)
-return {'WON'}
+return {'WON', removed}

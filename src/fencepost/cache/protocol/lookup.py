@@ -101,11 +101,20 @@ class Result(Struct):
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """An entry, its freshness, and the local time at which it was requested."""
+    """An entry, its freshness, and the local time at which it was requested.
+
+    An ``invalidated`` entry still names its tags and its token, but no loader may keep its value.
+    """
 
     state: str
     stored: StoredEntry[Any] | None
     as_of: float = field(default=0.0, compare=False)
+    invalidated: bool = False
+
+    @property
+    def previous(self) -> StoredEntry[Any] | None:
+        """The entry that a conditional loader receives."""
+        return None if self.invalidated else self.stored
 
     def result(self) -> Result | None:
         """Return the entry as a hit or a stale value, or None if it must not be served."""
@@ -163,7 +172,9 @@ async def evaluate(
         versions.update(zip(missing, fetched, strict=True))
     found = dict.fromkeys(replies, NOT_FOUND)
     for key, stored in entries.items():
-        found[key] = Lookup(classify(io, stored, read, versions, ctx.options.beta), stored, as_of)
+        state = classify(io, stored, read, versions, ctx.options.beta)
+        invalidated = state is GONE and not has_current_tags(stored, read, versions)
+        found[key] = Lookup(state, stored, as_of, invalidated)
     return found
 
 
@@ -201,10 +212,7 @@ def classify(
     """Return ``FRESH``, ``EARLY``, ``STALE`` or ``GONE``, given the current tag ``versions``."""
     if stored.fresh_until == UNSAVED:
         return FRESH  # The source has nothing newer, even if a tag was invalidated.
-    stored_versions = stored.header.tag_versions
-    if any(tag not in stored_versions for tag in read.tags):
-        return GONE
-    if any(versions[tag] != version for tag, version in stored_versions.items()):
+    if not has_current_tags(stored, read, versions):
         return GONE
     now_ms = io.server_ms()
     state = classify_age(stored, now_ms, read.stale)
@@ -214,6 +222,16 @@ def classify(
         if now_ms + lead_ms >= stored.fresh_until:
             return EARLY
     return state
+
+
+def has_current_tags(
+    stored: StoredEntry[Any], read: ReadOptions, versions: Mapping[str, str | None]
+) -> bool:
+    """Return whether an entry has all tags of a read, and the current version of each of its own."""
+    stored_versions = stored.header.tag_versions
+    if any(tag not in stored_versions for tag in read.tags):
+        return False
+    return stored_versions.items() <= versions.items()
 
 
 def classify_age(stored: StoredEntry[Any], now_ms: float, stale: float | None) -> str:

@@ -42,7 +42,7 @@ from fencepost.cache.protocol.lease import (
     release_leases,
     skips_queue,
 )
-from fencepost.cache.protocol.lookup import Lookup, Result
+from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, Result, has_current_tags
 from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, REQUEST_STATE, UNCOMMITTED, ViewCheck
 from fencepost.cache.scripts import Older, Published, Rejected
 from fencepost.cache.sessions import earlier_rows
@@ -216,12 +216,13 @@ async def load_and_publish(
     ctx: CacheContext,
     load: Loader,
     read: ReadOptions,
-    previous: StoredEntry[Any] | None,
+    found: Lookup,
     state: RefreshState,
 ) -> Outcomes:
     """Load and publish the keys of ``state.leases``, and release the limiter slot."""
     tokens = {lease.key: lease.token for lease in state.leases}
-    tags = known_tags(ctx, read, previous)
+    tags = known_tags(ctx, read, found)
+    previous = found.previous
     candidates: dict[str, Candidate] = {}
     private: dict[str, str] = {}
     if state.load is not None:
@@ -242,6 +243,8 @@ async def load_and_publish(
             elif check is not None and not (state.arrival or read.bulk):
                 state.arrival = await check.arrival(tokens, read)  # This needs no round trip.
             state.loads += not repeated
+            if previous is not None and not has_current_tags(previous, read, versions):
+                previous = None  # NotModified would store it under the new versions.
             candidates = await call_loader(io, ctx, tokens, load, read, previous)
             if any(map(_private_reason, candidates.values())):
                 marked = {key: each.private for key, each in candidates.items() if each.private}
@@ -375,16 +378,14 @@ async def _unconfirmed(
     return outcomes
 
 
-def previous_entry(pending: Mapping[str, Lookup], read: ReadOptions) -> StoredEntry[Any] | None:
+def replaced_entry(pending: Mapping[str, Lookup], read: ReadOptions) -> Lookup:
     """Return the entry that a single-key load replaces. Bulk loads do not use previous entries."""
-    return None if read.bulk else next(iter(pending.values())).stored
+    return NOT_FOUND if read.bulk else next(iter(pending.values()))
 
 
-def known_tags(
-    ctx: CacheContext, read: ReadOptions, previous: StoredEntry[Any] | None
-) -> tuple[str, ...]:
+def known_tags(ctx: CacheContext, read: ReadOptions, found: Lookup) -> tuple[str, ...]:
     """Return the tags whose versions are read before a load."""
-    earlier = () if previous is None else previous.header.tag_versions
+    earlier = () if found.stored is None else found.stored.header.tag_versions
     return (*read.tags, *earlier, *ctx.implicit_tags)
 
 
@@ -436,7 +437,7 @@ async def load_without_lease(
         limiter = None
     try:
         tokens = dict.fromkeys(pending, "")
-        previous = previous_entry(pending, read)
+        previous = replaced_entry(pending, read).previous
         check = None if (view := current_view(read.view)) is None else ViewCheck(io, ctx, view)
         candidates = await call_loader(io, ctx, tokens, load, read, previous)
     finally:

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from fencepost._core import commands
@@ -58,7 +59,7 @@ from fencepost.cache.protocol.publish import (
     known_tags,
     load_and_publish,
     load_uncached,
-    previous_entry,
+    replaced_entry,
     stamp_calls,
 )
 from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, ViewCheck
@@ -272,7 +273,7 @@ async def _claim(
     stamps = None
     is_first = status == "hit" and not read.optional  # Other claims rarely lead to a load.
     if is_first and (read.tags or ctx.implicit_tags):
-        stamps = stamp_calls(io, ctx, known_tags(ctx, read, previous_entry(pending, read)))
+        stamps = stamp_calls(io, ctx, known_tags(ctx, read, replaced_entry(pending, read)))
         calls += map(ctx.for_read, stamps.values())
     # Record the leases before sending, so that a cancelled claim is released too.
     state.leases = tuple(leases)
@@ -288,6 +289,8 @@ async def _claim(
     for lease, reply in zip(leases, replies, strict=False):
         if isinstance(reply, Won):
             granted.append(lease)
+            if reply.removed:
+                pending[lease.key] = replace(pending[lease.key], invalidated=True)
         elif isinstance(reply, Wait):
             busy[lease.key] = reply
         else:
@@ -334,7 +337,7 @@ async def _load(
     # Renewal covers the publication too, because another loader may block the event loop first.
     renewal = None if ctx.call_later is None else Renewal(io, ctx, state, ctx.call_later)
     try:
-        outcomes = await load_and_publish(io, ctx, load, read, previous_entry(pending, read), state)
+        outcomes = await load_and_publish(io, ctx, load, read, replaced_entry(pending, read), state)
     finally:
         if renewal is not None:
             renewal.cancel()
@@ -499,6 +502,9 @@ async def after_timeout(
     options = ctx.options
     ctx.recorder.counts["wait_timeouts"] += 1
     if options.on_timeout == "load":
+        if read.conditional and replaced_entry(pending, read).previous is not None:
+            # The entry may have been invalidated during the wait.
+            pending, _ = await _reread(io, ctx, list(pending), read)
         return await load_without_waiting(io, ctx, pending, load, read, owner)
     results = {}
     for key, found in pending.items():
