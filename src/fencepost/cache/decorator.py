@@ -14,6 +14,7 @@ from fencepost._core.validate import Duration
 from fencepost.cache.arguments import tag_names
 from fencepost.cache.entry import Entry, Loaded, Missing
 from fencepost.cache.functions.codecs import FunctionCodecs, return_type
+from fencepost.cache.functions.forms import Forms
 from fencepost.cache.functions.keys import FunctionKeys, KeyRegistry, with_all_arguments
 from fencepost.cache.functions.keys import KeyOf as KeyOf
 from fencepost.cache.functions.templates import tag_filler
@@ -167,8 +168,9 @@ class _Cache(Protocol):
         hard: bool,
         revision: int | None,
         forms: dict[str, int | None] | None = None,
+        unrecorded: Iterable[str] = (),
     ) -> None: ...
-    async def _invalidate_read_tags(self, tags: Iterable[str]) -> None: ...
+    async def _invalidate_read_tags(self, tags: Forms) -> None: ...
     def _with_codec(self, codec: Codec[Any]) -> Any: ...
     async def _clear(self, match: Callable[[str], bool], prefix: str = "") -> Any: ...
 
@@ -264,8 +266,11 @@ class _CachedFunction:
         if revision is not None:
             revisions |= dict.fromkeys(self.keys.forms(key, same_row=True), revision)
         names = {name: revisions[form] for form in revisions for name in self.keys.aliases(form)}
-        tags = [tag for form in forms for tag in self.keys.private_tags(form)]
-        await self._base._invalidate(self.keys.aliases(key), True, revision, names)  # noqa: SLF001
+        rare = [
+            name for form in revisions if not forms.get(form) for name in self.keys.aliases(form)
+        ]
+        tags = {tag: forms[form] for form in forms for tag in self.keys.private_tags(form)}
+        await self._base._invalidate(self.keys.aliases(key), True, revision, names, rare)  # noqa: SLF001
         await self._base._invalidate_read_tags(tags)  # noqa: SLF001
 
     async def clear(self) -> None:

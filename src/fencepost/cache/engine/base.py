@@ -51,7 +51,8 @@ SHARD_CHECK_INTERVAL: Final = 10.0
 CLEAR_ALL: Final = ("clear", None, "")
 """An owed invalidation is a key, ``("tag", name)``, ``("clear", match, prefix)`` or
 ``("touch", key)``. In place of a revision, the last has minus its deadline in milliseconds on the
-local clock, so that merging keeps the earliest deadline."""
+local clock, so that merging keeps the earliest deadline. ``("form", key)`` and ``("form tag", name)``
+belong to a rare form of a function's key, and leave no change record."""
 _NO_CONTEXT: Final = nullcontext()
 
 
@@ -208,7 +209,7 @@ class CacheBase(ABC, Generic[T]):
         """Apply owed invalidations on the server. This may run in another thread."""
 
     def _redis_key_of(self, entry: object) -> str | None:
-        if isinstance(entry, tuple) and entry[0] == "touch":
+        if isinstance(entry, tuple) and entry[0] in ("form", "touch"):
             entry = entry[1]
         return self._context.entry(entry) if isinstance(entry, str) else None
 
@@ -221,7 +222,7 @@ class CacheBase(ABC, Generic[T]):
 
     def _owes(self, key: str) -> bool:
         """Return whether a failed change of ``key`` has yet to take effect."""
-        return self._owed.covers(key) or self._owed.covers(("touch", key))
+        return any(map(self._owed.covers, (key, ("form", key), ("touch", key))))
 
     def _blocked(self, key: str) -> Exception | None:
         """Return the error for a key that must not be read now. Test ``_health.failing`` first."""

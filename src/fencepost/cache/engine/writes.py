@@ -31,6 +31,7 @@ from fencepost.cache import requests
 from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
 from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.entry import Entry
+from fencepost.cache.functions.forms import Forms
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.clear import clear
 from fencepost.cache.protocol.context import TAG_EPOCH
@@ -57,6 +58,7 @@ class Invalidation:
     keys: dict[str, int | None] = field(default_factory=dict)
     tags: set[str] = field(default_factory=set)
     block: str = ""  # The name of its block on the server, once it has one.
+    unrecorded: set[str] = field(default_factory=set)  # The keys that get no change record.
 
     def merge(self, other: Invalidation) -> None:
         """Extend this invalidation to cover another one."""
@@ -67,7 +69,11 @@ class Invalidation:
 
     def entries(self) -> Entries:
         """Return the keys and tags in the form in which they are owed."""
-        return {**self.keys, **_tag_entries(self.tags)}
+        keys = {
+            ("form", key) if key in self.unrecorded else key: revision
+            for key, revision in self.keys.items()
+        }
+        return {**keys, **_tag_entries(self.tags)}
 
 
 class Writes(CacheBase[T]):
@@ -216,36 +222,52 @@ class Writes(CacheBase[T]):
         hard: bool,
         revision: int | None,
         forms: dict[str, int | None] | None = None,
+        unrecorded: Iterable[str] = (),
     ) -> None:
-        """Invalidate keys and their other ``forms``, which are looked up unless they are given."""
+        """Invalidate keys and their other ``forms``, which are looked up unless they are given.
+
+        ``unrecorded`` lists those of the given forms that get no change record.
+        """
         if not (names := self._function_keys.with_meanings(map(cache_key, keys))):
             return
-        entries: dict[str, int | None] = dict.fromkeys(names, revision)
+        given: dict[str, int | None] = dict.fromkeys(names, revision)
         if forms is None:
-            entries = self._with_forms(entries)
+            extended = self._extended(Invalidation(given))
         else:
-            entries = {cache_key(form): forms[form] for form in forms} | entries
+            extended = Invalidation(
+                {cache_key(form): forms[form] for form in forms} | given,
+                unrecorded={*map(cache_key, unrecorded)} - given.keys(),
+            )
+        entries = extended.entries()
         # The forms of one key are rarely built from each other, so they get no block.
         group = entries if hard and len(names) > 1 else {}
         several = entries if hard and len(entries) > 1 else {}
-        with self._retrying(entries), self._dropping(names, entries):
+        with self._retrying(entries), self._dropping(names, extended.keys):
             async with self._hedged(several), self._grouped(self._io, group):
                 await write.invalidate(
-                    self._io, self._context, entries, hard=hard, revision=None, overrides=entries
+                    self._io,
+                    self._context,
+                    extended.keys,
+                    hard=hard,
+                    revision=None,
+                    overrides=extended.keys,
+                    unrecorded=extended.unrecorded,
                 )
             await self._check_shards_if_reachable(self._io)
 
-    def _with_forms(self, revisions: dict[str, int | None]) -> dict[str, int | None]:
-        """Add the keys of the calls to cached functions whose arguments print alike."""
-        forms = self._function_keys.with_forms
-        found: dict[str, int | None] = {form: None for key in revisions for form in forms(key)}
-        for key, revision in revisions.items():
-            if revision is not None:
-                found |= dict.fromkeys(forms(key, same_row=True), revision)
-        return found | revisions
-
     def _extended(self, invalidation: Invalidation) -> Invalidation:
-        return Invalidation(self._with_forms(invalidation.keys), invalidation.tags)
+        """Add the keys of the calls to cached functions whose arguments print alike."""
+        forms_of = self._function_keys.with_forms
+        found: dict[str, int | None] = {}
+        recorded = set(invalidation.keys)
+        for forms in map(forms_of, invalidation.keys):
+            found |= dict.fromkeys(forms)
+            recorded.update(form for form in forms if forms[form])
+        for key, revision in invalidation.keys.items():
+            if revision is not None:
+                found |= dict.fromkeys(forms_of(key, same_row=True), revision)
+        found |= invalidation.keys
+        return Invalidation(found, invalidation.tags, unrecorded=found.keys() - recorded)
 
     async def _invalidate_tags(self, tags: Iterable[str]) -> None:
         names = tag_names(tags)
@@ -253,11 +275,13 @@ class Writes(CacheBase[T]):
             async with self._hedged(entries), self._grouped(self._io, entries):
                 await write.invalidate_tags(self._io, self._context, names)
 
-    async def _invalidate_read_tags(self, tags: Iterable[str]) -> None:
+    async def _invalidate_read_tags(self, tags: Forms) -> None:
         """Invalidate tags that no loader returns. Unrelated loads keep their tag epoch."""
-        if names := tuple(tags):
-            with self._retrying(_tag_entries(names)):
-                await write.expire_tags(self._io, self._context, names)
+        if not tags:
+            return
+        entries = {("tag" if tags[tag] else "form tag", tag): None for tag in tags}
+        with self._retrying(entries):
+            await write.expire_tags(self._io, self._context, tags, _unrecorded_tags(entries))
 
     async def _clear(self, match: Callable[[str], bool] | None = None, prefix: str = "") -> None:
         """Invalidate the keys that start with ``prefix`` and satisfy ``match``."""
@@ -308,8 +332,8 @@ class Writes(CacheBase[T]):
         if len(entries) < 2:
             yield
             return
-        keys = [entry for entry in entries if isinstance(entry, str)]
-        tags = [entry[1] for entry in entries if not isinstance(entry, str) and entry[0] == "tag"]
+        keys = _names(entries, "key", "form")
+        tags = _names(entries, "tag", "form tag")
         with IndependentSteps() as steps:
             with steps.step():
                 block = await write.block(io, self._context, keys, tags)
@@ -325,13 +349,13 @@ class Writes(CacheBase[T]):
     async def _block(self, invalidation: Invalidation) -> None:
         """Begin an invalidation that may be grouped with those of other caches."""
         with contextlib.suppress(FencepostError), deferrable():  # The next step reports it.
-            keys, tags = self._with_forms(invalidation.keys), invalidation.tags
+            keys, tags = self._extended(invalidation).keys, invalidation.tags
             invalidation.block = await write.block(self._io, self._context, keys, tags)
 
     async def _unblock(self, invalidation: Invalidation) -> None:
         if invalidation.block:
             with contextlib.suppress(FencepostError), deferrable():  # The block expires.
-                keys, tags = self._with_forms(invalidation.keys), invalidation.tags
+                keys, tags = self._extended(invalidation).keys, invalidation.tags
                 await write.unblock(self._io, self._context, keys, tags, invalidation.block)
 
     async def _send_invalidation(self, invalidation: Invalidation) -> None:
@@ -358,13 +382,16 @@ class Writes(CacheBase[T]):
     async def _remove(self, io: Port, entries: Entries) -> None:
         ctx = self._context
         by_revision: dict[int | None, list[str]] = {}
+        unrecorded = {*_names(entries, "form")} - entries.keys()
         tags = []
         lifetimes: dict[str, float] = {}
         with IndependentSteps() as steps:
             for entry, revision in entries.items():
                 if isinstance(entry, str):
                     by_revision.setdefault(revision, []).append(entry)
-                elif entry[0] == "tag":
+                elif entry[0] == "form":
+                    by_revision.setdefault(revision, []).append(entry[1])
+                elif entry[0] in ("tag", "form tag"):
                     tags.append(entry[1])
                 elif entry[0] == "touch" and revision is not None:
                     lifetimes[entry[1]] = -revision / 1000 - clock()
@@ -373,19 +400,22 @@ class Writes(CacheBase[T]):
                         await clear(io, ctx, match=entry[1], prefix=entry[2])
             for revision, keys in by_revision.items():
                 with steps.step():  # A retried soft invalidation is a hard one.
-                    await write.invalidate(io, ctx, keys, hard=True, revision=revision)
+                    await write.invalidate(
+                        io, ctx, keys, hard=True, revision=revision, unrecorded=unrecorded
+                    )
             if lifetimes:
                 with steps.step():
                     await write.limit_lifetimes(io, ctx, lifetimes)
             if tags:
                 with steps.step():
-                    await write.invalidate_tags(io, ctx, tuple(tags))
+                    await write.invalidate_tags(io, ctx, tuple(tags), _unrecorded_tags(entries))
         await self._check_shards_if_reachable(io)
 
     def _drop_entries(self, entries: Entries) -> None:
         """Make later reads ignore what this process has read or begun to load for the entries."""
-        if all(isinstance(entry, str) for entry in entries):
-            for key in entries:
+        keys = _names(entries, "key", "form")
+        if len(keys) == len(entries):
+            for key in keys:
                 self._drop_local(key)
         else:
             self._flights.detach_all()
@@ -408,6 +438,16 @@ class Writes(CacheBase[T]):
             with contextlib.suppress(FencepostError):
                 await self._invalidate((key,), True, None)
             raise
+
+
+def _names(entries: Entries, *kinds: str) -> list[str]:
+    """Return the names in the entries of some kinds. A plain string has the kind ``"key"``."""
+    labelled = (("key", entry) if isinstance(entry, str) else entry for entry in entries)
+    return [entry[1] for entry in labelled if entry[0] in kinds]
+
+
+def _unrecorded_tags(entries: Entries) -> set[str]:
+    return {*_names(entries, "form tag")} - {*_names(entries, "tag")}
 
 
 def _tag_entries(tags: Iterable[str]) -> Entries:

@@ -3,6 +3,9 @@
 Those calls have their own entries, because a function may treat them differently. But they usually
 mean the same row, and no process knows which types the others pass. An invalidation removes them all.
 The forms are derived from the key's text, so the result of ``key()`` is enough to find them.
+
+A change record takes memory even if its form was never cached, so only the likeliest forms get one.
+The others lose their entry and their lease, but an older transaction can store them again.
 """
 
 from __future__ import annotations
@@ -17,39 +20,80 @@ import re
 import sys
 from collections.abc import Callable, Collection, Sequence
 from itertools import product
-from typing import Final
+from typing import Final, NamedTuple
 
 from fencepost._core.call_keys import encode_argument
 from fencepost.cache.functions.parameters import PARSERS, printing_as
 
-Part = tuple[str, Collection[type] | None]
-"""An encoded argument and the known classes of its parameter, or fixed text and None."""
+Forms = dict[str, bool]
+"""Keys, each with whether its invalidation leaves a change record."""
 
 _MARKER: Final = r"['~]|!(?:UUID|Decimal|date|time|datetime|timedelta|PosixPath)\.|!(?=\w+$)"
 _SCALAR: Final = re.compile(rf"(?:{_MARKER})?([\w.%-]*)", re.ASCII)
 _ESCAPE: Final = re.compile(r"%([0-9A-F]{1,6})\.")
 _INTEGER: Final = re.compile(r"'?-?[0-9]+")
 _CONSTANTS: Final = frozenset(map(encode_argument, (None, True, False)))
-# Each key costs a command and a change record, so rare forms are left out beyond these counts.
+# Each key costs a command, so rare forms are left out beyond these counts.
 _MAX_WITH_DECIMALS: Final = 3
 _MAX_WITH_CONSTANTS: Final = 16
 _MAX_KEYS: Final = 32
+_MAX_RECORDS: Final = 4
 
 
-def keys_alike(parts: Sequence[Part], on_limit: Callable[[], None]) -> list[str]:
+class Part(NamedTuple):
+    """A piece of a key.
+
+    Attributes:
+        text: An encoded argument, or fixed text.
+        known: The known classes of the argument's parameter. Fixed text has None.
+        is_string: Whether the parameter's annotation allows only strings.
+    """
+
+    text: str
+    known: Collection[type] | None = None
+    is_string: bool = False
+
+
+def keys_alike(parts: Sequence[Part], on_limit: Callable[[], None]) -> Forms:
     """Return the keys for all forms of the arguments. Call ``on_limit`` if there are too many."""
     for limit in (_MAX_WITH_DECIMALS, _MAX_WITH_CONSTANTS, _MAX_KEYS):
-        choices = [_likely_forms(text, known, limit) for text, known in parts]
+        choices = [_likely_forms(text, known, limit) for text, known, _ in parts]
         if math.prod(map(len, choices)) <= limit:
-            return ["".join(each) for each in product(*choices)]
+            keys = ["".join(each) for each in product(*choices)]
+            recorded = keys if len(keys) <= _MAX_RECORDS else _likeliest_keys(parts, choices)
+            return {key: key in recorded for key in keys}
     on_limit()
-    as_given = [text for text, _ in parts]
+    as_given = [part.text for part in parts]
     as_text = [forms[0] for forms in choices]
     as_typed = [
         text if known is None else _forms(text, {*known} - {str} or known or {int})[0]
-        for text, known in parts
+        for text, known, _ in parts
     ]
-    return ["".join(each) for each in (as_given, as_text, as_typed)]
+    return {"".join(each): True for each in (as_given, as_text, as_typed)}
+
+
+def _likeliest_keys(parts: Sequence[Part], choices: Sequence[list[str]]) -> list[str]:
+    """Return the key as given, and with none, the first and all of its numbers as text.
+
+    A UUID or a date counts as a number. The first one is usually the id from a URL.
+    """
+    as_given = [part.text for part in parts]
+    as_typed = as_given.copy()
+    strings: dict[int, str] = {}
+    for index, (part, forms) in enumerate(zip(parts, choices, strict=True)):
+        string, *others = forms
+        if not others or (strings and part.is_string):
+            continue
+        preferred = _forms(part.text, {*(part.known or ())} - {str})
+        as_typed[index] = next((form for form in preferred if form in others), others[0])
+        if printing_as(_printed(string, ()) or "", PARSERS.keys() - {str}):
+            strings[index] = string
+    first_as_text = as_typed.copy()
+    if strings:
+        first = min(strings)
+        first_as_text[first] = strings[first]
+    all_as_text = [strings.get(index, text) for index, text in enumerate(as_given)]
+    return ["".join(each) for each in (as_given, as_typed, first_as_text, all_as_text)]
 
 
 def _likely_forms(encoded: str, known: Collection[type] | None, limit: int) -> list[str]:

@@ -23,6 +23,7 @@ from typing import Any, Final, TypeVar
 from fencepost._core import validate
 from fencepost._core.call_keys import CallSignature, KeyTemplate, encode_argument
 from fencepost._core.hints import lazy_signature
+from fencepost.cache.functions.forms import Forms
 from fencepost.cache.functions.identity import FunctionIdentity, used_variables
 from fencepost.cache.functions.parameters import Parameters
 from fencepost.cache.functions.templates import KeyShape
@@ -87,20 +88,21 @@ class KeyRegistry:
         """Register the keys of a function without a template, so that ``with_forms`` covers them."""
         self._names.default_shapes.setdefault(shape.name, shape)
 
-    def with_forms(self, key: str, same_row: bool = False) -> list[str]:
+    def with_forms(self, key: str, same_row: bool = False) -> Forms:
         """Return a key, and the keys of the calls whose arguments print like those in it."""
         names = self._names
-        found = [key]
+        found = {key: True}
         if len(key) > _MAX_MATCHED_LENGTH:
             return found
         if shape := names.default_shapes.get(key.partition("(")[0]):
             call, mark, suffix = key.partition("#")
             forms = shape.forms(call, self.warn_once, same_row)
-            found += [form + mark + suffix for form in forms]
+            found |= {form + mark + suffix: recorded for form, recorded in forms.items()}
         elif key.startswith(names.prefixes):
             for shape in [*names.shapes.values()]:
-                found += shape.forms(key, self.warn_once, same_row)
-        return list(dict.fromkeys(found))
+                for form, recorded in shape.forms(key, self.warn_once, same_row).items():
+                    found[form] = recorded or found.get(form, False)
+        return found
 
     def issue(self, key: str) -> str:
         """Record and return a key that a function built."""
@@ -304,13 +306,13 @@ class FunctionKeys:
         )
         return False
 
-    def forms(self, key: str, same_row: bool = False) -> list[str]:
+    def forms(self, key: str, same_row: bool = False) -> Forms:
         """Return the keys of all calls whose arguments print like those of the call with ``key``."""
         if self._shape is None:
-            return [key]
+            return {key: True}
         call = key.removesuffix(self._suffix)
         forms = self._shape.forms(call, self._registry.warn_once, same_row)
-        return [form + self._suffix for form in forms]
+        return {form + self._suffix: recorded for form, recorded in forms.items()}
 
     def aliases(self, key: str) -> set[str]:
         """Return the keys under which any process may have stored the call that has ``key`` here."""

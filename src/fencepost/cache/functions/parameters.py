@@ -69,6 +69,10 @@ class Parameters:
         declared = self._declared.get(name, set()) - {types.NoneType}
         return bool(declared) and not declared > {str}
 
+    def is_string(self, name: str) -> bool:
+        """Return whether the annotation allows only strings, apart from None."""
+        return self._declared.get(name, set()) - {types.NoneType} == {str}
+
     def is_variadic(self, name: str) -> bool:
         """Return whether a parameter collects several arguments."""
         return self._signature.parameters[name].kind in _VARIADIC

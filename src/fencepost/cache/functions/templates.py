@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from fencepost._core.call_keys import CallSignature, encode_argument
 from fencepost.cache.arguments import MAX_TAG_CHARS
-from fencepost.cache.functions.forms import Part, keys_alike
+from fencepost.cache.functions.forms import Forms, Part, keys_alike
 from fencepost.cache.functions.parameters import PARSERS, Parameters, printing_as
 
 _TAG_FIELD: Final = re.compile(r"(?<!\{)\{([^\W\d]\w*)(?:[.\[!:][^{}]*)?\}")
@@ -85,20 +85,21 @@ class KeyShape(NamedTuple):
             keys = [start + form + literal for start in keys for form in forms][:_MAX_MEANINGS]
         return keys
 
-    def forms(self, key: str, warn: Callable[[str], None], same_row: bool = False) -> list[str]:
+    def forms(self, key: str, warn: Callable[[str], None], same_row: bool = False) -> Forms:
         """Return the keys of the calls whose arguments print like those in ``key``.
 
         ``same_row`` leaves out the calls that may mean another row, which has its own revisions.
         """
         if (values := self._split(key, False)) is None:
-            return []
-        parts: list[Part] = [(self.literals[0], None)]
+            return {}
+        parts = [Part(self.literals[0])]
         for name, text, literal in zip(self.fields, values, self.literals[1:], strict=True):
             classes = self.parameters.classes(name) | self.parameters.enums
             pieces = _BETWEEN_ARGUMENTS.split(text) if self.parameters.is_variadic(name) else [text]
             varies = not same_row or self.parameters.has_one_meaning(name)
-            parts += [(piece, classes if varies else None) for piece in pieces]
-            parts.append((literal, None))
+            is_string = self.parameters.is_string(name)
+            parts += [Part(piece, classes if varies else None, is_string) for piece in pieces]
+            parts.append(Part(literal))
         message = (
             f"an invalidation of {self.name} may miss calls that mix strings and numbers, because "
             "its key has too many arguments; always pass the same types, or use a tag"

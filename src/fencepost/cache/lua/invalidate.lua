@@ -8,13 +8,14 @@
 -- ->     INVALIDATED
 local entry, lease, meta, intents, journal = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local revision, remember_ms, mode, stale_token = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
-local soft, clearing = mode == '1', mode == 'clear'
+local soft = mode:sub(1, 1) == '1'
+local recorded = mode:sub(2) ~= '-unrecorded'
 
 allow_oom(meta)
 -- Remember the newest revision, so that a lagging replica cannot restore an older one.
 revoke(lease, meta, intents, newest_revision(entry, meta, revision), remember_ms)
--- clear() records one time for the whole cache.
-if not clearing then record_change(meta, remember_ms) end
+-- clear() has one record for the whole cache, and a rare form of a function's key has none.
+if recorded then record_change(meta, remember_ms) end
 -- An unsaved value is newer than the source, so it stays.
 if redis.call('EXISTS', journal) == 1 then return {'INVALIDATED'} end
 if soft and redis.pcall('GETRANGE', entry, 0, 1) == 'F1' then

@@ -40,7 +40,7 @@ async def clear(
 
     async def remove(page: list[bytes]) -> None:
         if selected := await _select(io, ctx, page, prefix, match):
-            await io.all([invalidation(io, ctx, keys, clearing=True) for keys in selected])
+            await io.all([invalidation(io, ctx, keys, recorded=False) for keys in selected])
 
     with IndependentSteps() as steps:
         # This must precede the scans. A load that misses this record already has a lease to revoke.

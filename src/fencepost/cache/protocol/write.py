@@ -180,13 +180,18 @@ async def invalidate(
     hard: bool,
     revision: int | None,
     overrides: dict[str, int | None] | None = None,
+    unrecorded: Collection[str] = (),
 ) -> None:
     """Remove entries, or mark them stale, and revoke the leases of loads in progress.
 
-    ``overrides`` gives single keys another revision.
+    ``overrides`` gives single keys another revision. The ``unrecorded`` keys get no change record.
     """
     floors = {key: revision_text((overrides or {}).get(key, revision)) for key in keys}
-    await io.all([invalidation(io, ctx, ctx.keys(key), hard, floors[key]) for key in floors])
+    calls = [
+        invalidation(io, ctx, ctx.keys(key), hard, floor, recorded=key not in unrecorded)
+        for key, floor in floors.items()
+    ]
+    await io.all(calls)
 
 
 def invalidation(
@@ -196,32 +201,39 @@ def invalidation(
     hard: bool = True,
     floor: str = NO_REVISION,
     *,
-    clearing: bool = False,
+    recorded: bool = True,
 ) -> Call[Invalidated]:
     """Build the call that invalidates one entry."""
-    mode = "clear" if clearing else "0" if hard else "1"
+    mode = "0" if hard else "1"
+    if not recorded:
+        mode += "-unrecorded"
     arguments = (floor, ctx.remember_ms, mode, new_token(io))
     return ctx.scripts.invalidate((*keys.all, keys.journal), arguments)
 
 
-async def invalidate_tags(io: Port, ctx: CacheContext, tags: tuple[str, ...]) -> None:
+async def invalidate_tags(
+    io: Port, ctx: CacheContext, tags: tuple[str, ...], unrecorded: Collection[str] = ()
+) -> None:
     """Turn every entry with one of the tags into a miss, including entries being loaded."""
     # Delete the epoch first: a load that reads a new tag version must also see a new epoch.
     with IndependentSteps() as steps:
         with steps.step():
             await io.run(commands.delete(ctx.tag_key(TAG_EPOCH)))
         with steps.step():
-            await expire_tags(io, ctx, tags)
+            await expire_tags(io, ctx, tags, unrecorded)
 
 
-async def expire_tags(io: Port, ctx: CacheContext, tags: Collection[str]) -> None:
+async def expire_tags(
+    io: Port, ctx: CacheContext, tags: Collection[str], unrecorded: Collection[str] = ()
+) -> None:
     """Invalidate tags without changing the epoch, which only tags that loaders return need."""
-    await io.all(
-        [
-            ctx.scripts.expire_tag((ctx.tag_key(tag), ctx.tag_meta(tag)), (ctx.remember_ms,))
-            for tag in tags
-        ]
-    )
+
+    def expire(tag: str) -> Call[Any]:
+        if tag in unrecorded:
+            return commands.delete(ctx.tag_key(tag))
+        return ctx.scripts.expire_tag((ctx.tag_key(tag), ctx.tag_meta(tag)), (ctx.remember_ms,))
+
+    await io.all([expire(tag) for tag in tags])
     if requests.tracked:
         requests.note_changes(map(ctx.tag_meta, tags))
 
