@@ -5,7 +5,7 @@ import subprocess
 import sys
 import threading
 from contextlib import suppress
-from contextvars import Context
+from contextvars import Context, copy_context
 
 import pytest
 from sqlalchemy import create_engine, select, text, update
@@ -459,6 +459,31 @@ async def test_load_that_keeps_a_connection_is_reported_once(
         await session.close()
     await source.dispose()
     assert caplog.text.count("left a database connection") == (not declared)
+
+
+@pytest.mark.parametrize("leak", ["", "own session", "own context", "ended request"])
+def test_flask_session_is_reported_only_if_no_teardown_closes_it(engine, cache, caplog, leak):
+    app = pytest.importorskip("flask").Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = engine.url
+    db = pytest.importorskip("flask_sqlalchemy").SQLAlchemy(app)
+    sessions = []
+
+    def load():
+        if leak == "own context":
+            app.app_context().push()
+        sessions.append(db.session.session_factory() if leak == "own session" else db.session())
+        return sessions[0].scalar(CREDIT)
+
+    with app.test_request_context():
+        source = db.engine
+        request = copy_context()
+        if leak != "ended request":
+            request.run(cache.get, "k", load)
+    assert request.run(cache.get, "k", load) == 49  # A background refresh has such a context.
+    leaked = source.pool.checkedout()
+    sessions[0].close()
+    source.dispose()
+    assert caplog.text.count("left a database connection") == leaked == bool(leak)
 
 
 @pytest.mark.parametrize("engine", ["postgres"], indirect=True)

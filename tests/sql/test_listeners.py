@@ -49,3 +49,29 @@ async def test_only_a_listener_of_the_application_costs_a_transaction(postgres_u
             assert await read(engine.execution_options(logging_token="copy")) == ("shop", False)
         finally:
             sa.event.remove(*listener)
+
+
+@pytest.mark.parametrize(
+    ("module", "retval", "observes"),
+    [
+        ("sentry_sdk.integrations.sqlalchemy", False, True),
+        ("opentelemetry.instrumentation.sqlalchemy.engine", True, True),
+        ("ddtrace.contrib.internal.sqlalchemy.engine", False, True),
+        ("ddtrace_tenants", False, False),
+    ],
+)
+async def test_monitoring_costs_no_transaction(postgres_url, module, retval, observes):
+    """Stand-ins are used, because the real packages patch the whole process."""
+
+    class Tracer:
+        def trace(self, _connection, _cursor, statement, parameters, *_):
+            return statement, parameters
+
+        trace.__module__ = module
+
+    url = sa.make_url(postgres_url).set(drivername="postgresql+asyncpg")
+    engine = create_async_engine(url, poolclass=sa.NullPool)
+    sa.event.listen(engine.sync_engine, "before_cursor_execute", Tracer().trace, retval=retval)
+    assert await autocommit_async(engine, tenant_and_autocommit) == (None, observes)
+    sa.event.listen(engine.sync_engine, "before_cursor_execute", choose_tenant_per_statement)
+    assert await autocommit_async(engine, tenant_and_autocommit) == ("shop", False)

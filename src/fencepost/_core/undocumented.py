@@ -1,4 +1,4 @@
-"""The private attributes of SQLAlchemy and its drivers for which they have no public interface.
+"""The private attributes of SQLAlchemy, its drivers and Flask that have no public interface.
 
 Check this module when one of them is updated. Each function says what it does without its attribute.
 ``orm_rows`` also relies on the names under which SQLAlchemy keeps its state in a mapped object.
@@ -7,7 +7,15 @@ Check this module when one of them is updated. Each function says what it does w
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import Any, Final
+
+# The modules whose listeners only observe, and set nothing in a transaction.
+_OBSERVERS: Final = (
+    "fencepost.",
+    "sentry_sdk.integrations.",
+    "opentelemetry.instrumentation.",
+    "ddtrace.contrib.",
+)
 
 # SQLAlchemy
 
@@ -67,12 +75,12 @@ def pool_limit(pool: Any) -> int:
 
 
 def has_application_listeners(connection: Any, *events: str) -> bool:
-    """Return whether an engine or its class has listeners other than fencepost's, or else true."""
+    """Return whether an engine or its class has listeners that may do more than observe, or else true."""
     try:
         listeners = [each for name in events for each in getattr(connection.engine.dispatch, name)]
     except (AttributeError, TypeError):
         return True
-    return not all(_module_of(listener).startswith("fencepost.") for listener in listeners)
+    return not all(_module_of(listener).startswith(_OBSERVERS) for listener in listeners)
 
 
 def move_listener_first(target: Any, event: str, listener: Any) -> None:
@@ -98,6 +106,17 @@ def column_names(row: Any) -> tuple[str, ...]:
     if (names := getattr(getattr(row, "_parent", None), "keys", None)) is not None:
         return tuple(names)
     return tuple(row._fields if hasattr(row, "_fields") else row.keys())
+
+
+# Flask
+
+
+def live_app_context() -> Any:
+    """Return Flask's current application context if its teardown is still to come, or else None."""
+    variable = getattr(sys.modules.get("flask.globals"), "_cv_app", None)
+    context = None if variable is None else variable.get(None)
+    # A background load has a copy of the variable, which outlasts the request.
+    return context if getattr(context, "_cv_tokens", True) else None
 
 
 # Drivers

@@ -118,6 +118,7 @@ class LoadObserver:
     def __init__(self, view: SourceView | None) -> None:
         self._active = False
         self._first_session = undocumented.session_serial()
+        self._app_context = undocumented.live_app_context()
         self._opened: list[ref[Connection]] = []
         self._queried: dict[_Transaction, ref[Connection]] = {}
         self._unflushed: set[int] = set()  # The sessions that had modified rows when inspected.
@@ -166,9 +167,20 @@ class LoadObserver:
             if (connection := reference()) is not None and not connection.closed:
                 transaction = _transaction_of(connection)
                 session = transaction.session() if transaction.session else None
-                if session is None or session.hash_key > self._first_session > 0:
+                if session is None or not self._belongs_to_caller(session):
                     return True
         return False
+
+    def _belongs_to_caller(self, session: Session) -> bool:
+        """Return whether a session is older than the load, or the caller's request will close it."""
+        if not session.hash_key > self._first_session > 0:
+            return True
+        context = self._app_context
+        if context is None or context is not undocumented.live_app_context():
+            return False
+        # Flask-SQLAlchemy creates the request's session on first use, which may be in a loader.
+        scoped = getattr(context.app.extensions.get("sqlalchemy"), "session", None)
+        return isinstance(scoped, scoped_session) and scoped.registry.has() and scoped() is session
 
     def inspect(self, session: Session) -> None:
         """Record the rows of a session that are not pristine, once per load."""
