@@ -1,4 +1,8 @@
-"""Import modules on first use, so that a program pays only for the features that it uses."""
+"""Import modules on first use, so that a program pays only for the features that it uses.
+
+PyInstaller cannot follow an import by name. Also name the module in an import statement, for which
+a ``TYPE_CHECKING`` block is enough.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,14 @@
 """A program imports only what it uses, and a first import works wherever it happens."""
 
+import ast
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+
+import fencepost
 
 CLIENT = """
 import sys
@@ -137,3 +142,28 @@ if not os.fork():
 os.wait()
 """
     assert run(code, tmp_path) == [str(waits)]
+
+
+@pytest.mark.parametrize("package", ["fencepost", "fencepost.integrations.django"])
+def test_bundler_finds_the_modules_that_are_imported_by_name(package):
+    """PyInstaller follows every import statement, even one that never runs, and nothing else."""
+    root = Path(fencepost.__file__).parents[1]
+    files = {
+        ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): path
+        for path in root.glob("fencepost/**/*.py")
+    }
+    statement = re.compile(r"(?m)^ *(import [\w.]+|from [\w.]+ import (?:\([^)]*\)|.*))")
+    by_name = re.compile(r'(?:load\(|import_module\(| = |": )"(fencepost\.[\w.]+)"')
+    bundled, named, pending = set(), set(), {package}
+    while pending := pending - bundled:
+        bundled.add(module := pending.pop())
+        pending.add(module.rpartition(".")[0])
+        if module not in files or module == "fencepost._moved":
+            continue
+        source = files[module].read_text(encoding="utf-8")
+        named.update(files.keys() & by_name.findall(source))
+        for node in ast.parse("\n".join(statement.findall(source))).body:
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            pending.update(prefix + alias.name for alias in node.names)
+    assert "fencepost.cache.aio" in named
+    assert {*named, "zstandard"} - bundled == set()

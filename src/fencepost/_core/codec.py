@@ -16,7 +16,6 @@ import copy
 import datetime
 import functools
 import hmac
-import importlib
 import math
 import pickle
 from collections.abc import Callable, Sequence
@@ -487,6 +486,7 @@ def _has_non_finite(value: Any) -> bool:
 
 def _zstandard() -> Any:
     try:
-        return importlib.import_module("zstandard")
+        import zstandard
     except ImportError:
         raise Refused("compression needs zstandard; install the zstd extra") from None
+    return zstandard
