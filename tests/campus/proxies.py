@@ -58,16 +58,22 @@ def nginx(folder, upstreams):
 
 
 @contextlib.contextmanager
-def pgbouncer(database_url):
-    """Yield the URL of a transaction pool in which all clients share one server session."""
+def pgbouncer(database_url, settings=""):
+    """Yield the URL of a transaction pool in which all clients share one server session.
+
+    ``settings`` are further lines of its configuration. If they ask for a password, it is "secret".
+    """
     url, port = make_url(database_url), free_port()
     host = url.query["host"]
     with tempfile.TemporaryDirectory() as folder:
         config = Path(folder, "pool.ini")
+        users = Path(folder, "users.txt")
+        users.write_text('"postgres" "secret"\n')
+        users.chmod(0o644)
         config.write_text(
             f"[databases]\n* = host={host} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\n"
             f"listen_port = {port}\nunix_socket_dir =\nauth_type = any\n"
-            "pool_mode = transaction\ndefault_pool_size = 1\n"
+            f"pool_mode = transaction\ndefault_pool_size = 1\nauth_file = {users}\n{settings}\n"
         )
         config.parent.chmod(0o755)
         config.chmod(0o644)

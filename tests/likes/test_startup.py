@@ -1,12 +1,16 @@
 """What a process finds out about a like cache when it starts."""
 
+import asyncio
 import socket
+import uuid
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 
-from fencepost import ConfigMismatch, Denied, Refused, Unavailable
-from fencepost.likes import LikeOptions, SqlLikes
+from campus.proxies import pgbouncer
+from fencepost import AsyncClient, ConfigMismatch, Denied, Refused, Unavailable
+from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from support.worlds.likes import TABLES, activities
 
 pytestmark = pytest.mark.anyio
@@ -95,3 +99,58 @@ async def test_role_that_cannot_log_in_is_no_outage(open_likes, database_url):
     engine = sa.create_engine(sa.make_url(database_url).set(username="pg_monitor"))
     with pytest.raises(Unavailable, match="not permitted to log in"):
         await open_likes(SqlLikes(engine, **TABLES)).check(on_down="log")
+
+
+@pytest.fixture
+def starts(client, server_url, namespace, caplog):
+    """Return whether the check logs an outage, instead of raising, for a URL that cannot connect."""
+
+    async def starts(url, driver):
+        url = url.set(drivername=f"{url.get_backend_name()}+{driver}")
+        name = uuid.uuid4().hex
+        try:
+            if url.get_dialect().is_async:
+                store = AsyncSqlLikes(create_async_engine(url, poolclass=sa.NullPool), **TABLES)
+                async with AsyncClient.from_url(server_url, namespace=namespace, timeout=30) as aio:
+                    await aio.likes(name, store=store).check(on_down="log")
+            else:
+                store = SqlLikes(sa.create_engine(url, poolclass=sa.NullPool), **TABLES)
+                await asyncio.to_thread(client.likes(name, store=store).check, on_down="log")
+        except Unavailable:
+            return False
+        assert f"{name!r}: the setup was not checked" in caplog.text
+        return True
+
+    return starts
+
+
+async def test_wrong_postgres_option_is_no_outage(starts, postgres_url):
+    with_option = sa.make_url(postgres_url).update_query_string
+    for option in ("sslmode=required", "schema=public", "connect_timeout=5s", "options=-cabsent=1"):
+        for driver in ("psycopg", "psycopg2", "psycopg_async"):
+            assert not await starts(with_option(option), driver), (option, driver)
+    assert not await starts(with_option("ssl=required"), "asyncpg")
+
+
+@pytest.mark.extended
+async def test_wrong_mysql_option_is_no_outage(starts, mariadb_url):
+    url = sa.make_url(mariadb_url).update_query_string("sql_mode=absent")
+    assert not await starts(url, "pymysql")
+    assert not await starts(url, "aiomysql")
+
+
+@pytest.mark.parametrize("problem", ["password", "full", "down"])
+async def test_pgbouncer_outage_differs_from_a_wrong_password(
+    starts, postgres_url, closed_port, problem
+):
+    settings = {
+        "password": "auth_type = scram-sha-256",
+        "full": "max_client_conn = 0",
+        "down": "query_wait_timeout = 0.01\n[databases]\n"
+        f"site = host=127.0.0.1 port={closed_port} user=postgres",
+    }
+    with pgbouncer(postgres_url, settings[problem]) as pooled:
+        url = sa.make_url(pooled).set(password="wrong", database="site")
+        drivers = ("psycopg", "psycopg2", "pg8000", "asyncpg")
+        started = await asyncio.gather(*(starts(url, driver) for driver in drivers))
+    assert started == [problem != "password"] * len(drivers)

@@ -6,11 +6,13 @@ If the connection ends during COMMIT, the outcome is unknown.
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from typing import Final
 
-from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
+from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, ProgrammingError
 
+from fencepost._core.iterables import causes
 from fencepost.errors import Refused
 
 # SQLSTATE codes and classes of PostgreSQL.
@@ -19,17 +21,33 @@ _CONFLICT_STATES: Final = ("40001", "40P01")  # serialization failure, deadlock
 _UNCERTAIN_STATES: Final = ("08", "57P", "40003", "XX", "58")
 # Data exception, constraint violation, RAISE in a trigger, CHECK OPTION of a view.
 _ROW_STATES: Final = ("22", "23", "P0001", "44000")
-# Authorization, unknown database, unknown schema, unknown object or missing privilege.
-_SETUP_STATES: Final = ("28", "3D", "3F", "42")
-# libpq gives no SQLSTATE for a failed connection.
+# Authorization, unknown database, unknown schema, unknown object or missing privilege, bad setting.
+_SETUP_STATES: Final = ("28", "3D", "3F", "42", "22023")
+# libpq gives no SQLSTATE for a failed connection. PgBouncer gives this one for outages too.
+_POOLER_STATE: Final = "08P01"
 _SETUP_MESSAGES: Final = (
+    # Credentials and names.
     "authentication failed",
     "no password supplied",
     '" does not exist',
     "is not permitted to log in",
     "permission denied for database",
-    "pg_hba.conf",
-    "no such database",  # PgBouncer
+    r"pg_hba\.conf",
+    # Options that libpq rejects.
+    r"invalid \S+ value",
+    "invalid port number",
+    'service (file )?".*" not found',
+    # Options that the server rejects or cannot satisfy.
+    "unrecognized configuration parameter",
+    "invalid value for parameter",
+    "invalid command-line argument",
+    "channel binding (is )?required",
+    "SSL (is |was )?required",
+    "(rejected|refuses) SSL",
+    # PgBouncer.
+    "no such (database|user)",
+    "login rejected",
+    "unsupported startup parameter",
 )
 _INSUFFICIENT_PRIVILEGE: Final = "42501"
 _READ_ONLY_TRANSACTION: Final = "25006"
@@ -49,10 +67,13 @@ _MYSQL_CONFLICTS: Final = (
 )
 _MYSQL_LOCK_TIMEOUT: Final = 1205
 _MYSQL_NOWAIT: Final = 3572
+_MARIADB_CANNOT_SKIP: Final = 1180  # SKIP LOCKED has met a locked row while the lock wait is 0.
 _MYSQL_CONCURRENT_DDL: Final = (1412, 1684)
 _MYSQL_DENIED: Final = (1044, 1142, 1290)  # on the database, on a table, read-only server
 # Access denied in five ways, and an unknown database, column or table.
 _MYSQL_SETUP_ERRORS: Final = (1044, 1045, 1142, 1143, 1698, 1049, 1054, 1146)
+# A connection option with bad SQL, or an unknown character set, collation, variable or value.
+_MYSQL_OPTION_ERRORS: Final = (1064, 1115, 2019, 1273, 1193, 1231)
 _MYSQL_READ_ONLY: Final = (1290, 1792, 1836)  # server option, transaction, storage engine
 _MYSQL_CHARSET_MISMATCHES: Final = (1267, 1270, 1271, 3854, 3988)
 _MYSQL_ROW_ERRORS: Final = (
@@ -165,16 +186,29 @@ def is_denied(error: DBAPIError) -> bool:
 
 
 def is_misconfigured(error: BaseException) -> bool:
-    """Return whether a running database has rejected the credentials or a name."""
-    if not isinstance(error, DBAPIError):  # See is_unwrapped_connect_error.
-        return str(getattr(error, "sqlstate", "")).startswith(_SETUP_STATES)
-    if state := sqlstate(error):
+    """Return whether the driver or a running server has rejected credentials, a name or an option.
+
+    An unknown error counts as an outage.
+    """
+    if isinstance(error, DBAPIError):
+        if mysql_code(error) in (*_MYSQL_SETUP_ERRORS, *_MYSQL_OPTION_ERRORS):
+            return True
+        if sqlite_code(error) in (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CANTOPEN):
+            return True
+        state = sqlstate(error)
+    else:  # See is_unwrapped_connect_error.
+        state = str(getattr(error, "sqlstate", None) or "")
+    if state and state != _POOLER_STATE:
         return state.startswith(_SETUP_STATES)
-    return (
-        mysql_code(error) in _MYSQL_SETUP_ERRORS
-        or sqlite_code(error) in (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CANTOPEN)
-        or any(phrase in message(error) for phrase in _SETUP_MESSAGES)
-    )
+    if not state and _driver_rejects_arguments(error):
+        return True
+    return any(re.search(pattern, message(error)) for pattern in _SETUP_MESSAGES)
+
+
+def _driver_rejects_arguments(error: BaseException) -> bool:
+    if isinstance(error, ProgrammingError):
+        return error.statement is None and not error.connection_invalidated
+    return any(type(cause).__name__ == "ClientConfigurationError" for cause in causes(error))
 
 
 def raise_if_table_missing(error: DBAPIError) -> None:
@@ -209,6 +243,8 @@ def raise_if_column_missing(error: DBAPIError) -> None:
 
 def is_locked(error: DBAPIError) -> bool:
     """Return whether the statement gave up waiting for another connection's lock or DDL."""
+    if mysql_code(error) == _MARIADB_CANNOT_SKIP:
+        return bool(re.search(r"(?i)\bskip\s+locked\b", error.statement or ""))
     return (
         sqlite_code(error) == sqlite3.SQLITE_BUSY
         or sqlstate(error) == _LOCK_NOT_AVAILABLE
