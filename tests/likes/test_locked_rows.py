@@ -116,6 +116,7 @@ async def test_reader_does_not_wait_for_its_own_lock(store, open_likes, row):
         assert await likes.status(1, "cy") == LikeStatus(True, 1)
         assert await likes.status_many([1, 2], "dan") == dict.fromkeys([1, 2], LikeStatus(False, 1))
         assert "holds a lock" in (await likes.backlog()).failure  # No flush has timed out.
+        assert "NOWAIT or SKIP LOCKED" in (await likes.backlog()).failure
         waiting = asyncio.ensure_future(likes.like(1, "bob"))
         await likes.like(3, "bob")
         assert not waiting.done()

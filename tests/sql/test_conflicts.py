@@ -5,6 +5,7 @@ import contextlib
 import pytest
 import sqlalchemy as sa
 
+from fencepost import Unavailable
 from fencepost.likes import SqlLikes
 from fencepost.likes.sql import row_locks
 from fencepost.likes.store import Change, ItemBatch, ShardId
@@ -96,3 +97,28 @@ def test_transaction_is_repeated_although_its_hook_caught_a_lost_connection(engi
     SqlLikes(engine, **TABLES).commit(*CLAIM)
     assert SqlLikes(engine, **TABLES, on_flush=hook).remove_item(SHARD, 1) == 1
     assert statements == []
+
+
+def test_hook_may_skip_a_locked_row_with_skip_locked(engine, monkeypatch):
+    def hook(connection, *_):
+        if connection.scalar(LOCK_AUTHOR.with_for_update(skip_locked=True)):
+            add_karma(connection)
+
+    if getattr(engine.dialect, "is_mariadb", False):  # It can skip only in the item's own turn.
+        monkeypatch.setattr(row_locks, "_SEARCH_TIME", 60.0)
+    done = flush_while_the_author_is_locked(engine, hook)
+    assert (done.changed, done.poison, count_of(engine, 2)) == (1, (), 0)
+
+
+@pytest.mark.parametrize("engine", ["postgres"], indirect=True)
+def test_hook_that_catches_its_own_timeout_is_told_the_cure(engine, caplog):
+    def hook(connection, *_):
+        connection.exec_driver_sql("SET LOCAL lock_timeout = 1")
+        add_karma(connection)
+
+    assert flush_while_the_author_is_locked(engine, hook).locked == (1,)
+    assert "NOWAIT or SKIP LOCKED" in caplog.text
+    with engine.begin() as other:
+        other.execute(LOCK_AUTHOR)
+        with pytest.raises(Unavailable, match="NOWAIT or SKIP LOCKED"):
+            SqlLikes(engine, **TABLES, on_flush=hook).commit(*CLAIM)

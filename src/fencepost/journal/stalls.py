@@ -22,6 +22,9 @@ from fencepost.journal.scripts import STALL
 
 _TTL_MS: Final = 120_000
 _LOCKED: Final = "another transaction holds a lock"  # It begins the reason that a flush records.
+LOCK_ADVICE: Final = (
+    "A hook can skip a locked row with NOWAIT or SKIP LOCKED, but not by catching a lock timeout"
+)
 
 
 class Stall(NamedTuple):

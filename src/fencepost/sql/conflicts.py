@@ -22,6 +22,10 @@ from fencepost._core.iterables import causes
 from fencepost.sql import failures
 
 _NOWAIT: Final = re.compile(r"(?i)\bnowait\b")
+_CAUGHT: Final = (
+    "Catching a lock timeout in a hook does not save the batch; "
+    "use NOWAIT or SKIP LOCKED to skip a locked row"
+)
 _met: Final[dict[Connection, list[DBAPIError]]] = {}
 
 
@@ -37,6 +41,9 @@ def raising(connection: Connection) -> Iterator[None]:
             met.append(conflict)
         if not met:
             raise
+    else:
+        if met and failures.is_locked(met[0]):
+            met[0].add_detail(_CAUGHT)
     finally:
         if outer is None:
             del _met[connection]
@@ -51,7 +58,7 @@ def record(connection: Connection, error: Exception, statement: str) -> None:
     met = _met.get(connection)
     if met is None or met or _NOWAIT.search(statement):  # NOWAIT asks for its error.
         return
-    if conflict := _behind(error, connection):
+    if conflict := _behind(error, connection, statement):
         met.append(conflict)
 
 
@@ -70,7 +77,9 @@ def _on_error(context: ExceptionContext) -> None:
 undocumented.move_listener_first(Dialect, "handle_error", _on_error)
 
 
-def _behind(error: Exception, connection: Connection) -> DBAPIError | None:
+def _behind(
+    error: Exception, connection: Connection, statement: str | None = None
+) -> DBAPIError | None:
     """Find a lock conflict among an error's causes, which may come straight from the driver."""
     for cause in causes(error):
         if isinstance(cause, DBAPIError):
@@ -79,7 +88,7 @@ def _behind(error: Exception, connection: Connection) -> DBAPIError | None:
             if failures.is_lock_conflict(cause):
                 return cause
         elif isinstance(cause, connection.dialect.loaded_dbapi.Error):
-            wrapped = OperationalError(None, None, cause)
+            wrapped = OperationalError(statement, None, cause)
             if failures.is_lock_conflict(wrapped):
                 return wrapped
     return None

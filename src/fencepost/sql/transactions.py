@@ -273,6 +273,6 @@ def _retry_delay(error: DBAPIError | PoolTimeout, tries: int) -> float:
 
 def not_applied(error: Exception) -> Unavailable:
     """Return the exception for a transaction that ``error`` has rolled back."""
-    return Unavailable(
-        f"the database transaction failed, and nothing was applied: {failures.message(error)}"
-    )
+    advice = error.detail if isinstance(error, DBAPIError) else []
+    reason = "\n".join([failures.message(error), *advice])
+    return Unavailable(f"the database transaction failed, and nothing was applied: {reason}")

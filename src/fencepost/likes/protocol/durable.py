@@ -29,6 +29,7 @@ from fencepost._core.script import Call, OtherServer
 from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused
 from fencepost.journal.protocol import TRANSIENT_ERRORS, ShardEpoch, max_items, retries_exhausted
 from fencepost.journal.scripts import Claimed, Closed
+from fencepost.journal.stalls import LOCK_ADVICE
 from fencepost.likes import scripts as s
 from fencepost.likes.options import MAX_CHANGES_PER_CALL
 from fencepost.likes.protocol.flush import FlushedBatch, FlushReport, claim_call, flush_batch
@@ -380,7 +381,7 @@ def classify(flush: FlushedBatch, item: str, user: str, version: str) -> Decisio
     if done.orphans and item in map(store.item_key, done.orphans):
         return Outcome.GONE, ""
     if done.locked and item in map(store.item_key, done.locked):
-        return Outcome.LOCKED, ""
+        return Outcome.LOCKED, f"another transaction holds a lock that it needs. {LOCK_ADVICE}"
     if entry is None:
         return _ABSENT if flush.journals[item].whole else _LATER, ""
     if entry != version and read_version(entry)[1] < read_version(version)[1]:

@@ -18,7 +18,7 @@ from fencepost._core.text import printable
 from fencepost.journal import protocol as journals
 from fencepost.journal.protocol import ShardEpoch, retries_exhausted
 from fencepost.journal.scripts import Claimed, Closed, Journal
-from fencepost.journal.stalls import record_stall
+from fencepost.journal.stalls import LOCK_ADVICE, record_stall
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.layout import drop
@@ -205,7 +205,7 @@ async def flush_batch(
         on_commit(flush)
         if done.locked:  # This also keeps their age from limiting the likes of other items.
             reason = f"another transaction holds a lock that item {done.locked[0]!r} needs"
-            await record_stall(io, shard.keys, reason, rejected=True)
+            await record_stall(io, shard.keys, f"{reason}. {LOCK_ADVICE}", rejected=True)
         if done.poison:
             # Do this before acknowledging. After a crash in between, the next flush repeats it.
             await handle_rejections(io, shard, done)

@@ -21,6 +21,7 @@ from fencepost._core.script import Call, OtherServer
 from fencepost.errors import FencepostError, Overloaded, Unavailable
 from fencepost.journal.protocol import ShardEpoch, max_items
 from fencepost.journal.scripts import Closed
+from fencepost.journal.stalls import LOCK_ADVICE
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.flush import flush_batch
@@ -283,7 +284,7 @@ async def _flush_now(
     for item in map(shard.store.item_key, flush.done.locked):
         results[item] = ItemLocked(
             f"item {item!r} cannot be loaded: another transaction holds a lock that its pending "
-            "changes need. Nothing was applied"
+            f"changes need. Nothing was applied. {LOCK_ADVICE}"
         )
     for rejected in flush.done.poison:
         if not rejected.kept:

@@ -20,6 +20,7 @@ from typing import Final
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
+from fencepost.journal.stalls import LOCK_ADVICE
 from fencepost.likes.store import Committed, Id, ItemBatch
 from fencepost.observe import OnceAMinute
 from fencepost.sql import dialects, failures
@@ -146,9 +147,10 @@ class LockedItems:
         if self._log.due(time.monotonic()):
             log.warning(
                 "another transaction has locked the row of item %r in %r, or a row that its likes "
-                "need; they stay in the journal until the lock is released",
+                "need; they stay in the journal until the lock is released. %s",
                 locked[0],
                 self._name,
+                LOCK_ADVICE,
             )
         return replace(parts.done, locked=locked)
 
