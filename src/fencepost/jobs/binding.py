@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from fencepost._context import ClientContext
 from fencepost._core.keys import job_keys, unescape
+from fencepost.errors import OutcomeUnknown
 from fencepost.jobs import protocol
 from fencepost.jobs.destination import Destination
 from fencepost.jobs.hooks import Hooks
@@ -13,6 +15,12 @@ from fencepost.jobs.options import QueueOptions
 from fencepost.jobs.protocol import Added, NewJob, QueueContext
 from fencepost.jobs.record import unpack_for_display
 from fencepost.observe.jobs import JobSent
+
+_MAY_RUN: Final = (
+    "The job may still run, so sending it again can run it twice. To repeat a send safely, use "
+    "task.named(id, remember=seconds) with the same id in every send of the job, including the first"
+)
+_DEBOUNCED_MAY_RUN: Final = f"{_MAY_RUN}. A debounced job can still run again once it has started"
 
 
 class QueueBinding:
@@ -35,7 +43,11 @@ class QueueBinding:
     async def enqueue(self, jobs: Sequence[NewJob]) -> list[Added]:
         """Add one batch of jobs, and emit an event for each."""
         timeout = self.client.wire_options.timeout
-        added = await protocol.add(self.client.port, self.context, jobs, timeout)
+        try:
+            added = await protocol.add(self.client.port, self.context, jobs, timeout)
+        except OutcomeUnknown as error:
+            advice = _DEBOUNCED_MAY_RUN if any(job.moves for job in jobs) else _MAY_RUN
+            raise protocol.with_advice(error, advice) from error.__cause__
         if (listener := self.client.hook.listener) is not None:
             for job, (verdict, id) in zip(jobs, added, strict=True):
                 task = unpack_for_display(job.record).task

@@ -28,6 +28,7 @@ Epochs keep increasing after a server loses its data, unless its clock also goes
 from __future__ import annotations
 
 import contextlib
+import copy
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -201,6 +202,20 @@ def room_in(call: Call[Any], arguments_each: int) -> int:
 
 
 # -- Producers
+
+
+def with_advice(error: OutcomeUnknown, advice: str, option: str = "timeout=") -> OutcomeUnknown:
+    """Copy the error of a send, with ``advice`` in place of any earlier advice.
+
+    ``option`` names the setting of the call timeout. Other callers may share the original error.
+    """
+    advised = copy.copy(error)
+    failure = vars(advised).setdefault("_failure", str(error))
+    advised.args = (
+        f"{failure}. {advice}. If the server stalls at times, raise the client's {option} above "
+        "its longest stall",
+    )
+    return advised
 
 
 class _Resends:

@@ -28,7 +28,7 @@ class AsyncTask(Task[P, R]):
         Raises:
             Refused: The arguments do not match the function, cannot be encoded or are too large.
             Unavailable: The job was not sent.
-            OutcomeUnknown: The job may have been sent.
+            OutcomeUnknown: The job may still run. Only ``named(id, remember=...)`` is safe to repeat.
         """
         [(verdict, id)] = await self.binding.enqueue([self.new(args, kwargs)])
         return AsyncJobHandle(self.binding, id, verdict, self)
@@ -61,7 +61,7 @@ class AsyncTiming(Timing[P, R]):
         Raises:
             Refused: The arguments do not match the function, cannot be encoded or are too large.
             Unavailable: The job was not sent.
-            OutcomeUnknown: The job may have been sent.
+            OutcomeUnknown: The job may still run. Only ``named(id, remember=...)`` is safe to repeat.
         """
         [(verdict, id)] = await self.task.binding.enqueue([self._new(args, kwargs)])
         return AsyncJobHandle(self.task.binding, id, verdict, self.task)
@@ -88,7 +88,7 @@ class SyncTask(Task[P, R]):
         Raises:
             Refused: The arguments do not match the function, cannot be encoded or are too large.
             Unavailable: The job was not sent.
-            OutcomeUnknown: The job may have been sent.
+            OutcomeUnknown: The job may still run. Only ``named(id, remember=...)`` is safe to repeat.
         """
         [(verdict, id)] = run_sync(self.binding.enqueue([self.new(args, kwargs)]))
         return JobHandle(self.binding, id, verdict, self)
@@ -121,7 +121,7 @@ class SyncTiming(Timing[P, R]):
         Raises:
             Refused: The arguments do not match the function, cannot be encoded or are too large.
             Unavailable: The job was not sent.
-            OutcomeUnknown: The job may have been sent.
+            OutcomeUnknown: The job may still run. Only ``named(id, remember=...)`` is safe to repeat.
         """
         [(verdict, id)] = run_sync(self.task.binding.enqueue([self._new(args, kwargs)]))
         return JobHandle(self.task.binding, id, verdict, self.task)

@@ -23,7 +23,7 @@ from fencepost._core import commands
 from fencepost._core.iterables import batches
 from fencepost._core.keys import bounded, escape, unescape
 from fencepost._core.port import Port
-from fencepost.errors import Refused
+from fencepost.errors import OutcomeUnknown, Refused
 from fencepost.jobs import inspect, protocol
 from fencepost.jobs.cron.expression import Cron
 from fencepost.jobs.cron.schedule import CHECK_INTERVAL, Interval, Schedule, Trigger
@@ -146,6 +146,10 @@ async def run_now(io: Port, queue: QueueContext, name: str) -> tuple[str, bool]:
     # The milliseconds keep the id apart from that of a regular run.
     id = escape(f"{name}@{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H%M%S}{milliseconds:03}Z")
     job = NewJob(id, "+0", declaration.partition(b"\n")[2], remember=_REMEMBER_ID)
-    [(_, holder)] = await protocol.add(io, queue, [job])
+    try:
+        [(_, holder)] = await protocol.add(io, queue, [job])
+    except OutcomeUnknown as error:
+        advice = f"The job may still run, so check job {unescape(id)!r} before you start another"
+        raise protocol.with_advice(error, advice) from error.__cause__
     ready = holder == id or isinstance(await protocol.move(io, queue, holder, "+0"), Moved)
     return unescape(holder), ready
