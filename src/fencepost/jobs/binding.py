@@ -13,7 +13,7 @@ from fencepost.jobs.destination import Destination
 from fencepost.jobs.hooks import Hooks
 from fencepost.jobs.options import QueueOptions
 from fencepost.jobs.protocol import Added, NewJob, QueueContext
-from fencepost.jobs.record import unpack_for_display
+from fencepost.jobs.record import unpack_for_display, with_direct_mark
 from fencepost.observe.jobs import JobSent
 
 _MAY_RUN: Final = (
@@ -43,6 +43,7 @@ class QueueBinding:
     async def enqueue(self, jobs: Sequence[NewJob]) -> list[Added]:
         """Add one batch of jobs, and emit an event for each."""
         timeout = self.client.wire_options.timeout
+        jobs = [_as_direct(job) if job.moves else job for job in jobs]
         try:
             added = await protocol.add(self.client.port, self.context, jobs, timeout)
         except OutcomeUnknown as error:
@@ -53,3 +54,7 @@ class QueueBinding:
                 task = unpack_for_display(job.record).task
                 listener(JobSent(self.name, task, unescape(id), verdict))
         return added
+
+
+def _as_direct(job: NewJob) -> NewJob:
+    return job._replace(record=with_direct_mark(job.record))

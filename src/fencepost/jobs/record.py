@@ -8,6 +8,7 @@ A record is a header line for the Lua scripts, followed by a msgpack body for wo
 The limits are a string with a newline before its stamp and before its list, so that scripts find both at
 the end of the record; see ``limits.py``.
 A leading zero in ``lease_ms`` announces them, because older releases accept no further header field.
+A leading zero in ``crashes`` marks a debounced job that was sent directly, and has had no attempt.
 
 Empty trailing elements are omitted, and readers ignore elements and metadata that they do not know.
 A result is the msgpack of the return value, or one of the two extension types below.
@@ -215,6 +216,11 @@ def with_limits(record: bytes, limits: list[str], stamp: str = "") -> bytes:
         return b"1 " + header + _encode(elements[:4])
     text = (stamp and f"\n{stamp}") + "\n" + " ".join(limits)
     return b"1 0" + header + _encode([*elements[:4], text])
+
+
+def with_direct_mark(record: bytes) -> bytes:
+    """Return a copy of a debounced record to which older outbox rows yield; see ``relay.lua``."""
+    return b"%b %b %b 0%b" % tuple(record.split(b" ", 3))
 
 
 def with_metadata(record: bytes, **changes: object) -> bytes:

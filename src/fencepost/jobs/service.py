@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import re
 import sys
@@ -22,6 +23,7 @@ from fencepost.jobs.worker.execution import Executor, HandlerThreads, LocalExecu
 from fencepost.jobs.worker.restart import Restart
 from fencepost.jobs.worker.slots import SharedSlots
 
+_RELAY_HEAD_START: Final = 1.0
 _FORCED_EXIT_DELAY: Final = 3.0
 _GRACEFUL_EXIT_DELAY: Final = 60.0
 
@@ -187,10 +189,10 @@ class WorkerService:
         async with asyncio.TaskGroup() as group:
             for relay in relays:
                 group.create_task(call_sync_or_async(relay.run))
-            runs = [
-                group.create_task(worker.run(burst=burst, signals=False)) for worker in self.workers
-            ]
             try:
+                await _wait_for_first_round(relays)
+                workers = [] if self.stopping else self.workers
+                runs = [group.create_task(each.run(burst=burst, signals=False)) for each in workers]
                 if runs:
                     await asyncio.wait(runs)
                 while not (runs or burst or self.stopping):  # noqa: ASYNC110 - Any thread may stop it.
@@ -198,6 +200,14 @@ class WorkerService:
             finally:
                 for relay in relays:
                     relay.stop()
+
+
+async def _wait_for_first_round(relays: Sequence[AnyRelay]) -> None:
+    """Let the relays go first, because a debounced row yields only to a job that has not started."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_RELAY_HEAD_START):
+            while any(getattr(relay, "_in_first_round", False) for relay in relays):  # noqa: ASYNC110 - A relay may run in a thread.
+                await asyncio.sleep(0.005)
 
 
 def exit_now(status: int, reason: str) -> NoReturn:

@@ -39,6 +39,7 @@ local function requeue(q, id, claim, verdict, number, text, now_ms, replaceable)
     verdict = RETURNED
     redis.call('HSET', q.bodies, id, record)
   end
+  clear_direct_mark(q, id, record)
   local _, priority, _, window, key = parse_header(record)
   local tries, crashes, unseen, reason = parse_counts(redis.call('HGET', q.counts, id))
   local failed = verdict == RETRY or verdict == DEAD

@@ -21,7 +21,7 @@ local function key_conflict(q, id, key, now_ms)
   if is_remembered(q, 'k' .. key, now_ms) then return 'L', '' end
 end
 
--- The time of a debounced key's latest send is kept, so that a restored outbox job cannot undo that send.
+-- The time of a debounced key's latest send is kept, so that an older outbox row cannot undo that send.
 local SEND_KEPT_MS = 600000
 
 local function send_entry(key) return 'd' .. key end

@@ -20,6 +20,7 @@ local function reclaim(q, now_ms, batch)
     local record = redis.call('HGET', q.bodies, id)
     log_attempt(q, 'L', id, now_ms, claim)
     if record then
+      clear_direct_mark(q, id, record)
       local _, priority, max_crashes, window, key = parse_header(record)
       local tries, crashes, unseen, reason = parse_counts(redis.call('HGET', q.counts, id))
       -- A later poll, including the current one, confirms all earlier polls of its worker.

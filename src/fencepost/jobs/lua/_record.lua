@@ -11,6 +11,18 @@ local function parse_header(record)
     window or '-', key or '-', tonumber(keep_ms or '0')
 end
 
+-- A leading zero in the crash limit marks a debounced record that was sent directly, and has had no attempt yet.
+-- Returns the record without that mark, or nothing if it has none.
+local function without_direct_mark(record)
+  local at = record:match('^1 %d+ %d ()0%d')
+  return at and record:sub(1, at - 1) .. record:sub(at + 1)
+end
+
+local function clear_direct_mark(q, id, record)
+  local unmarked = without_direct_mark(record)
+  if unmarked then redis.call('HSET', q.bodies, id, unmarked) end
+end
+
 -- Returns the failed attempts, crashes, unconfirmed lost claims and last failure reason of a job.
 local function parse_counts(text)
   local tries, crashes, unseen, reason = (text or ''):match('^(%d+) (%d+) (%d+) (.*)$')

@@ -75,6 +75,7 @@ class _Relay:
         self._stopping = False
         self._locked: set[str] = set()
         self._resume_after = 0
+        self._in_first_round = True  # The workers of a WorkerService wait for its end.
         self._reader = protocol.Reader()
         window = client.defaults.value("relay", "confirm_after", confirm_after, 0)
         self._window = validate.seconds("confirm_after", window, 0, 86_400)
@@ -323,6 +324,7 @@ class AsyncRelay(_Relay):
                 await log_thread.flush_async()
 
     async def _pause(self, seconds: float) -> None:
+        self._in_first_round = False
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._woken.wait()
@@ -426,5 +428,6 @@ class Relay(_Relay):
             log_thread.flush()
 
     def _pause(self, seconds: float) -> None:
+        self._in_first_round = False
         self._woken.wait(seconds)
         self._woken.clear()
