@@ -421,6 +421,9 @@ class Tasks:
     async def on_expired(self, job: Job, reason: str) -> None:
         """Finish what the registry keeps about a job that has expired. This must not raise."""
 
+    async def on_replaced(self, job: Job) -> None:
+        """Finish what the registry keeps about a job that was replaced. This must not raise."""
+
     def find(self, name: str) -> Task[..., Any]:
         """Return the task of a stored job, or raise ``Unreadable``."""
         try:

@@ -9,12 +9,12 @@ from django.db import connections, transaction
 from django.db.backends.signals import connection_created
 from django.utils import timezone
 
-from fencepost import Refused
-from fencepost.integrations.django import outbox
-from fencepost.integrations.django.tasks import cron, task_options
+from fencepost import OutcomeUnknown, Refused
+from fencepost.integrations.django import errors, outbox
+from fencepost.integrations.django.tasks import cron, records, task_options
 from fencepost.integrations.django.tasks.framework import exceptions, signals, task_backends
 from fencepost.integrations.django.tasks.options import declared, scheduled
-from fencepost.jobs import Backoff, JobFailed, RateLimit
+from fencepost.jobs import Backoff, JobFailed, RateLimit, protocol
 from fencepost.jobs.details import details_key
 from fencepost.testing import DueJobs
 from integrations.django_project.forum import tasks
@@ -411,3 +411,51 @@ def test_task_that_fails_until_its_deadline_finishes():
     assert (result.status, result.errors[-1].exception_class) == ("FAILED", KeyError)
     assert result.finished_at > result.last_attempted_at
     assert queue().binding.client.command("TTL", *stored_records()) <= 86_400
+
+
+@pytest.mark.parametrize("result_ttl", [5000, 0])
+@pytest.mark.parametrize("options", [{}, {"unique": "pending"}, {"debounce": 1}])
+def test_replaced_task_keeps_its_result_for_result_ttl(options, result_ttl, caplog):
+    options = {"backoff": Backoff(3600, jitter=0), "result_ttl": result_ttl, **options}
+    task_options(key=lambda attempt: "all", **options)(tasks.fail_until)
+    older = tasks.fail_until.enqueue(9)
+    DueJobs(queue()).advance(2)
+    newer = tasks.fail_until.enqueue(1)
+    caplog.clear()
+    DueJobs(queue()).advance(2)
+    assert "ERROR" not in {record.levelname for record in caplog.records}
+    if not result_ttl:
+        assert (status(older), stored_records()) == (None, [])
+        return
+    assert (status(older), older.attempts, status(newer)) == ("FAILED", 1, "SUCCESSFUL")
+    assert [error.exception_class for error in older.errors] == [KeyError, JobFailed]
+    assert f"job {newer.id} after it failed with KeyError" in older.errors[-1].traceback
+    assert older.finished_at > older.last_attempted_at
+    client = queue().binding.client
+    assert 0 < client.command("TTL", details_key(client.namespace, older.id)) <= result_ttl
+
+
+@pytest.mark.parametrize(
+    ("parser", "unique", "advice", "runs"),
+    [
+        ((records, "_parse"), None, "was not sent", 1),
+        ((protocol, "verdicts"), 600, "may still run.*unique=seconds", 1),
+        ((protocol, "verdicts"), None, "may still run", 2),
+    ],
+    ids=["details", "job", "control"],
+)
+def test_enqueue_without_a_reply_says_how_to_repeat_it(work, parser, unique, advice, runs):
+    def lose(*_):
+        raise OutcomeUnknown("the reply was lost")
+
+    task_options(key=lambda value: value, unique=unique)(tasks.echo)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(*parser, lose)
+        patch.setattr(protocol, "RESENDS", 0)
+        with pytest.raises(errors.OutcomeUnknown, match=f"{advice}.*timeout") as caught:
+            tasks.echo.enqueue(1)
+    assert "named(" not in str(caught.value)
+    work()
+    tasks.echo.enqueue(1)
+    work()
+    assert len(tasks.calls) == runs

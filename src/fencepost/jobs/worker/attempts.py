@@ -177,7 +177,7 @@ class Attempts:
             job.name, metadata = body.task, body.metadata or metadata
             if body.task == _REPLACED_TASK:
                 outcome = replaced(job, body.args)
-                await self._poller.maintenance.delete_details(job.stored)
+                await self._tasks.on_replaced(job)
                 return
             if metadata.expires and self._time_left(job, metadata) < 0:
                 outcome = await self._expire(job)

@@ -13,7 +13,6 @@ from fencepost.errors import FencepostError
 from fencepost.jobs import protocol
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.cron import registry
-from fencepost.jobs.details import delete_details
 from fencepost.jobs.log import ThrottledLog
 from fencepost.jobs.task import Task, Tasks
 from fencepost.jobs.worker.idle import CLEANUP_INTERVAL
@@ -91,10 +90,6 @@ class Maintenance:
         """Repeat the step until nothing is left to do."""
         while not await self.step():
             pass
-
-    async def delete_details(self, stored_id: str) -> None:
-        """Delete the details of a job that was replaced."""
-        await delete_details(self._port, self._queue.context.namespace, [stored_id])
 
     async def publish_schedules(self) -> None:
         """Keep this worker's schedules in the operators' list."""

@@ -27,6 +27,8 @@ from fencepost.jobs.verdicts import (
 
 MAX_TRACEBACK_LENGTH: Final = 4000
 # pydantic and msgspec quote the value that they reject.
+REPLACED_BY: Final = "it was replaced by job"
+"""Starts the stored result of a replaced job."""
 _REJECTED_VALUE: Final = re.compile(
     r"(input_value=|Invalid (?:enum )?value ).*?(?= - at `\$|$)", re.M
 )
@@ -156,7 +158,7 @@ def expired(job: Job) -> Outcome:
 def replaced(job: Job, notice: list[bytes]) -> Outcome:
     """Cancel a job that ``_replace.lua`` has turned into a notice, and restore its task's name."""
     job.name, newer_id, error = (part.decode(errors="replace") for part in notice)
-    reason = f"it was replaced by job {unescape(newer_id)} after it failed with {error}"
+    reason = f"{REPLACED_BY} {unescape(newer_id)} after it failed with {error}"
     return Outcome("cancelled", Verdict.EXPIRED, reason)
 
 

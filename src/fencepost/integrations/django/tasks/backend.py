@@ -54,9 +54,11 @@ from fencepost.jobs import Job, JobFailed, JobHandle, Jobs, JobStatus, Message
 from fencepost.jobs.details import delete_details
 from fencepost.jobs.digest import call_digest
 from fencepost.jobs.options import TaskOptions
+from fencepost.jobs.protocol import with_advice
 from fencepost.jobs.record import Metadata, unpack
 from fencepost.jobs.task import Task, Tasks
 from fencepost.jobs.task_api import SyncTask
+from fencepost.jobs.worker.outcome import REPLACED_BY
 from fencepost.port import command, run_sync
 
 _TASK_OPTIONS: Final = (
@@ -84,6 +86,15 @@ _DEFAULTS: Final = {"retries": 0, "result_ttl": 86_400, "max_body": 2**20, "max_
 _PRIORITY_BANDS: Final = (-50, -9, -1, 0, 1, 2, 10, 50, 100)
 _OUTAGE_WAIT: Final = 3600.0
 _REMEMBER_ID: Final = 60.0  # A remembered id lets the client resend a job after a lost reply.
+_TIMEOUT_SETTING: Final = '"timeout" in FENCEPOST["OPTIONS"]'
+_NOT_SENT: Final = (
+    "That request only stored the task's details. The task was not sent, so it is safe to "
+    "enqueue it again"
+)
+_MAY_RUN: Final = (
+    "The task may still run, so enqueuing it again can run it twice. To repeat an enqueue() safely, "
+    "declare the task with @task_options(key=..., unique=seconds)"
+)
 _queues: Final[dict[object, Jobs]] = {}
 
 
@@ -229,13 +240,17 @@ class FencepostBackend(BaseTaskBackend):
         message = self._message(id, call)
         ttl = UNFINISHED_TTL + max((call.run_after or 0) - call.enqueued_at, 0)
         if not _in_outbox_transaction():
+            advice = _NOT_SENT
             try:
                 records.save(get_guard(), id, call, None, ttl)
+                advice = _MAY_RUN
                 [handle] = self.queue(call.queue).add_many([message])
             except (Unavailable, OutcomeUnknown) as error:
-                if isinstance(error, Denied) or not _add_to_outbox(message):
-                    raise
-                return id
+                if not isinstance(error, Denied) and _add_to_outbox(message):
+                    return id
+                if isinstance(error, OutcomeUnknown):
+                    raise with_advice(error, advice, _TIMEOUT_SETTING) from error.__cause__
+                raise
             return id if handle.id == id else _merge_duplicate(id, call, handle, ttl)
         from fencepost.integrations.django import outbox  # SQLAlchemy is optional.
 
@@ -316,6 +331,14 @@ class _DjangoTasks(Tasks):
             await asyncio.to_thread(call_function, runner.expire, job, reason)
         except Exception as error:
             log.warning("the expiry of task %s was not recorded: %s", job.id, error)
+
+    async def on_replaced(self, job: Job) -> None:
+        # This sends no task_finished, because the framework would report each replacement as an error.
+        try:
+            ttl = job.keep_ms / 1000
+            await asyncio.to_thread(records.finish_replaced, self._guard, job.id, ttl)
+        except Exception as error:
+            log.warning("the replacement of task %s was not recorded: %s", job.id, error)
 
     def options_of(self, path: str, defaults: Mapping[str, Any]) -> dict[str, Any]:
         """Return the backend's options, overridden by ``defaults`` and then by the task's own."""
@@ -412,7 +435,10 @@ def _failure(record: Record, status: JobStatus, reason: str) -> Any:
     """Build a failed result. A crash, a time limit or a cancellation has recorded no exception."""
     expired_at = record.attempts[-1].expired_at if record.attempts else None
     result = record.result("FAILED", status.at or expired_at)
-    if not record.attempts or record.attempts[-1].error is None:
+    was_replaced = status.outcome.startswith(REPLACED_BY.encode())
+    if was_replaced:
+        reason += f": {status.outcome.decode(errors='replace')}"
+    if was_replaced or not record.attempts or record.attempts[-1].error is None:
         error = base.TaskError(exception_class_path="fencepost.jobs.JobFailed", traceback=reason)
         result.errors.append(error)
     return result

@@ -8,6 +8,7 @@ value always come from the queue, which accepts only the current claim's outcome
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -61,7 +62,7 @@ class Attempt(msgspec.Struct):
         error: The exception's class path and its traceback.
         postponed: Whether an outage ended the run, which then used no retry.
         number: The position among all attempts, from 1. It is 0 if it follows the previous one.
-        expired_at: When the task expired while it waited for the next attempt, if it did.
+        expired_at: When the task expired or was replaced while it waited for the next attempt.
     """
 
     fence: int
@@ -126,6 +127,22 @@ def save(
     return _parse(id, run_sync(port.run(request)))
 
 
+def finish_replaced(guard: Guard, id: str, ttl: float) -> None:
+    """Record the end of a replaced task, and keep its record for ``ttl`` seconds."""
+    record = load(guard, id, in_worker=True)
+    if record is None or not record.attempts:
+        return
+    *earlier, last = record.attempts
+    last.expired_at = time.time()
+    if last.error:  # While a task keeps failing, each of its sends leaves such a record.
+        last.error = _without_traceback(last.error)
+    save(guard, id, record.call, last, ttl, earlier)
+
+
+def _without_traceback(error: tuple[str, str]) -> tuple[str, str]:
+    return error[0], error[1].rstrip().rpartition("\n")[2][:200]
+
+
 def _shortened(earlier: Sequence[Attempt], current: Attempt | None) -> list[int | bytes]:
     """Keep the first attempt, the latest ones and the start of an outage, with one traceback."""
     outage_start = len(earlier)
@@ -136,7 +153,7 @@ def _shortened(earlier: Sequence[Attempt], current: Attempt | None) -> list[int 
     for index, attempt in enumerate(earlier):
         error = attempt.error
         if error and current and current.error:
-            error = error[0], error[1].rstrip().rpartition("\n")[2][:200]
+            error = _without_traceback(error)
         value = msgspec.json.encode(msgspec.structs.replace(attempt, error=error))
         fields += (attempt.fence, value if index in kept else b"")
     return fields
