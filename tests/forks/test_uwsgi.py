@@ -4,7 +4,6 @@ import contextlib
 import itertools
 import json
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -18,9 +17,9 @@ import sqlalchemy as sa
 from support.require import require
 from support.servers.valkey import register_child, unregister_child
 from support.until import until_sync
+from support.uwsgi import UWSGI, has_matching_uwsgi
 from support.worlds.likes import likes_table
 
-UWSGI = shutil.which(f"uwsgi_python3{sys.version_info.minor}")
 RECYCLING = ["--master", "--max-requests=20", "--min-worker-lifetime=0", "--forkbomb-delay=0"]
 WARNING = "add enable-threads = true"
 
@@ -28,7 +27,7 @@ WARNING = "add enable-threads = true"
 @contextlib.contextmanager
 def uwsgi(env, log, *options):
     """Run the site, and yield a function that requests one user's page."""
-    require("uwsgi", UWSGI is not None)
+    require("uwsgi", has_matching_uwsgi())
     with socket.create_server(("127.0.0.1", 0)) as listener, log.open("w") as output:
         command = [
             UWSGI,

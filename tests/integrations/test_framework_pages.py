@@ -5,7 +5,6 @@ import contextlib
 import json
 import os
 import re
-import shutil
 import signal
 import socket
 import subprocess
@@ -23,9 +22,9 @@ from support.process import bytecode
 from support.require import require
 from support.servers.valkey import ServerProcess, register_child, unregister_child
 from support.until import until_sync
+from support.uwsgi import UWSGI, has_matching_uwsgi
 
 DOCS = Path(__file__).parents[2] / "docs"
-UWSGI = shutil.which(f"uwsgi_python3{sys.version_info.minor}")
 USERS = range(1, 21)  # There are more users than connections in SQLAlchemy's default pool.
 SECRET = "test"
 DJANGO_SEED = f"""
@@ -176,7 +175,7 @@ class FlaskSite(Site):
 
 class UwsgiSite(FlaskSite):
     def install(self):
-        require("uwsgi", UWSGI is not None)
+        require("uwsgi", has_matching_uwsgi())
         super().install()
         self.replace("uwsgi.ini", "http-socket = 127.0.0.1:8000", "")
 

@@ -18,6 +18,7 @@ from rehearsal.runner import Setup, run_cases
 from rehearsal.scenario import SCENARIOS
 from support.releases import PREVIOUS_RELEASE, ROOT
 from support.servers.postgres import PostgresProcess
+from support.uwsgi import has_matching_uwsgi
 
 DEFAULTS = ("none", "newest")
 GROUPS = ("habits", "events", "cpu")
@@ -61,6 +62,10 @@ def parse_options():
         parser.error(f"{options.output} holds other files; pass an empty folder as --output")
     if not selected_cases(options):
         parser.error("none of these scenarios runs on these sites")
+    if "flask" in options.site and not (options.saved or has_matching_uwsgi()):
+        parser.error(
+            "the Flask site needs the Python that uWSGI embeds; try PYTHON=/usr/bin/python3"
+        )
     return options
 
 

@@ -7,6 +7,7 @@ import sys
 
 from rehearsal.processes import START_TIMEOUT, Console, Process, WebServer
 from support.until import until_sync
+from support.uwsgi import UWSGI
 
 FLASK = "rehearsal.sites.flask_site"
 #: The command of each site's web server. Descriptor 3 is its listening socket.
@@ -30,7 +31,7 @@ SITES = {
         "--no-access-log",
     ],
     "flask": [
-        f"uwsgi_python3{sys.version_info.minor}",
+        UWSGI,
         f"--module={FLASK}:app",
         f"--virtualenv={sys.prefix}",
         "--http-socket=fd://3",
