@@ -89,6 +89,11 @@ class Key:
     def unchanged_for(self) -> float:
         return self.run(self.scripts.unchanged_for((self.keys.meta,), (REMEMBER,)))
 
+    def record_clear(self) -> Any:
+        return self.run(
+            self.scripts.record_clear((self.keys.entry, self.keys.meta), (REMEMBER, ""))
+        )
+
     def expire_as_tag(self) -> Any:
         return self.run(self.scripts.expire_tag((self.keys.entry, self.keys.meta), (REMEMBER,)))
 
@@ -560,7 +565,9 @@ def test_invalidation_prevents_a_writer_from_publishing(key: Key) -> None:
     assert key.value is None
 
 
-@pytest.mark.parametrize("change", [Key.invalidate, Key.expire_as_tag, lambda key: key.set(None)])
+@pytest.mark.parametrize(
+    "change", [Key.invalidate, Key.expire_as_tag, Key.record_clear, lambda key: key.set(None)]
+)
 def test_time_of_a_change_is_remembered(key: Key, change: Any) -> None:
     key.claim(OLD)
     key.publish(OLD)
@@ -608,5 +615,5 @@ def test_every_script_is_covered() -> None:
     assert {field.name for field in dataclasses.fields(SCRIPTS)} == {
         *("claim", "renew", "release", "publish", "invalidate", "set"),
         *("touch", "discard", "stamp", "write_begin", "write_end"),
-        *("expire_tag", "unchanged_for", "block", "clock", "join"),
+        *("expire_tag", "record_clear", "unchanged_for", "block", "clock", "join"),
     }

@@ -128,7 +128,13 @@ def test_script_keeps_its_contract(path: Path) -> None:
     contract = read_contract(text)
     assert contract.verb == path.stem
     for name in contract.needs:
-        homes = (path.parents[1], path.parents[2], SOURCE / "journal", SOURCE / "_core")
+        homes = (
+            path.parents[1],
+            path.parents[2],
+            SOURCE / "cache",
+            SOURCE / "journal",
+            SOURCE / "_core",
+        )
         assert any((home / "lua" / f"_{name}.lua").exists() for home in homes), f"needs {name}"
 
 

@@ -19,6 +19,7 @@ from fencepost.cache.functions.keys import FunctionKeys, KeyRegistry, with_all_a
 from fencepost.cache.functions.keys import KeyOf as KeyOf
 from fencepost.cache.functions.templates import tag_filler
 from fencepost.cache.options import CacheOptions
+from fencepost.cache.scope import KeyScope
 from fencepost.cache.sessions import is_session, track_sessions, view_factory, view_of
 from fencepost.cache.view import SourceView, combine
 from fencepost.errors import Refused
@@ -172,7 +173,7 @@ class _Cache(Protocol):
     ) -> None: ...
     async def _invalidate_read_tags(self, tags: Forms) -> None: ...
     def _with_codec(self, codec: Codec[Any]) -> Any: ...
-    async def _clear(self, match: Callable[[str], bool], prefix: str = "") -> Any: ...
+    async def _clear_scope(self, scope: KeyScope) -> None: ...
 
 
 class _CachedFunction:
@@ -274,7 +275,7 @@ class _CachedFunction:
         await self._base._invalidate_read_tags(tags)  # noqa: SLF001
 
     async def clear(self) -> None:
-        await self._base._clear(self.keys.matches, self.keys.prefix)  # noqa: SLF001
+        await self._base._clear_scope(self.keys.scope)  # noqa: SLF001
 
 
 class _Call:

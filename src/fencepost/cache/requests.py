@@ -2,7 +2,7 @@
 
 A loader can use a row that its request read earlier, so its value is not stored if the key has changed
 since the request's first query. Unlike a snapshot, that is only a suspicion. It does not apply to the
-request's own changes, or to a key without a record of a change.
+request's own changes, to a key without a record of a change, or to a ``clear()`` of other keys.
 
 The server stores when a key changed, but not who changed it. This process therefore notes when its own
 changes finished. A change that is certainly later than that note came from another process.
@@ -11,6 +11,7 @@ changes finished. A change that is certainly later than that note came from anot
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 from collections import OrderedDict
 from collections.abc import Iterable
@@ -32,12 +33,10 @@ class Request:
 
     Attributes:
         first_query: The ``clock()`` time of its first query.
-        queries: The number of its queries.
-        rejected: For each entry, the values of ``queries`` before its rejected loads.
+        rejected: For each entry, the serial numbers of its rejected loads.
     """
 
     first_query: float = math.inf
-    queries: int = 0
     rejected: dict[int, set[int]] = field(default_factory=dict)
     finished: bool = False
 
@@ -45,6 +44,7 @@ class Request:
 current: Final[ContextVar[Request | None]] = ContextVar("fencepost_request", default=None)
 tracked = False
 """Whether an integration reports requests. Otherwise changes need no notes."""
+_loads: Final = itertools.count()
 _notes: Final[OrderedDict[int, tuple[float, Request | None]]] = OrderedDict()
 
 
@@ -60,16 +60,21 @@ def note_changes(records: Iterable[str]) -> None:
 
 
 class EarlierReads(NamedTuple):
-    """The queries that a request ran before a load. The first ran at the local time ``began``."""
+    """The queries that a request ran before a load.
+
+    Attributes:
+        began: The local time of the first query.
+        load: The serial number of the load, which can be checked several times.
+    """
 
     request: Request
     began: float
-    queries: int
+    load: int
 
     def reject(self, entry: str) -> bool:
         """Count a load that may have missed a change, and return whether to reject it.
 
-        A request that keeps querying and loading one entry is a loop, such as a stream or an export.
+        A request that keeps loading one entry is a loop, such as a stream or an export.
         It would otherwise run its loader in every pass, so only its first passes are rejected.
         """
         rejected = self.request.rejected
@@ -77,8 +82,13 @@ class EarlierReads(NamedTuple):
             rejected.clear()
         passes = rejected.setdefault(hash(entry), set())
         if len(passes) < _MAX_REJECTIONS:
-            passes.add(self.queries)
-        return self.queries in passes
+            passes.add(self.load)
+        return self.load in passes
+
+    def would_reject(self, entry: str) -> bool:
+        """Return the answer of ``reject()`` without counting a load."""
+        passes = self.request.rejected.get(hash(entry), ())
+        return len(passes) < _MAX_REJECTIONS or self.load in passes
 
     def predate(self, record: str, earliest: float, latest: float) -> bool:
         """Return whether they may have missed a change that happened between two local times."""
@@ -95,4 +105,4 @@ def earlier_reads() -> EarlierReads | None:
     request = current.get()
     if request is None or request.finished or request.first_query == math.inf:
         return None
-    return EarlierReads(request, max(request.first_query, clock() - _LOOK_BACK), request.queries)
+    return EarlierReads(request, max(request.first_query, clock() - _LOOK_BACK), next(_loads))

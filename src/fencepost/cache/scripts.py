@@ -150,6 +150,7 @@ class Scripts:
     discard: Script[Discarded | Changed]
     stamp: Script[str]
     expire_tag: Script[Invalidated]
+    record_clear: Script[Invalidated]
     unchanged_for: Script[float]
     clock: Script[int]
     join: Script[Won | Value | Wait | Lost]

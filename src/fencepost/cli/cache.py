@@ -10,6 +10,7 @@ from fencepost._core.port import run_sync
 from fencepost.cache.arguments import tag_names
 from fencepost.cache.protocol.clear import clear as clear_entries
 from fencepost.cache.protocol.write import invalidate_tags
+from fencepost.cache.scope import KeyScope
 from fencepost.cache.write_behind import AsyncWriteBehind, WriteBehind
 from fencepost.cli.dead_letters import ListByDefault, all_option, require_selection, yes_option
 from fencepost.cli.likes_runner import call, open_app, run_on
@@ -103,7 +104,7 @@ def clear(target: Target, name: str, prefix: str | None, yes: bool, remember: fl
     context = run_sync(queries.cache_context(target.client, name, remember))
     if not yes:
         click.confirm(f"Clear {entries}?", abort=True, err=True)
-    run_sync(clear_entries(target.client.port, context, prefix or ""))
+    run_sync(clear_entries(target.client.port, context, KeyScope(prefix or "")))
     target.print({"cache": name, "prefix": prefix, "cleared": True}, [f"cleared {entries}"])
 
 

@@ -1,22 +1,29 @@
 """Under autocommit, a row that a request read before an edit is not cached after it."""
 
 import contextlib
+import random
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.core.signals import request_finished, request_started
+from django.db import transaction
 from django.http import HttpResponse
 from django.test import AsyncClient, Client
 from django.urls import path
 
+from fencepost._core.port import run_sync
 from fencepost.cache import requests
+from fencepost.cache.arguments import DEFAULT_READ
 from fencepost.cache.protocol.context import TAG_EPOCH
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.integrations.django.cache import changes, protocol
 from fencepost.observe import Refresh
 from fencepost.wire.cluster.slots import slot_of
 from integrations.django_project.forum.models import Member
+from support.releases import ALL_RELEASES, release_env
 from support.servers.cluster import ClusterProcess
 from support.until import until_sync
 
@@ -91,13 +98,152 @@ def test_control_outside_a_request(cache, native):
 
 
 @pytest.mark.parametrize("change", ["delete", "clear"])
-def test_only_a_loop_that_keeps_querying_caches_again(cache, native, change):
+@pytest.mark.parametrize(
+    "between", [lambda: Member.objects.count(), lambda: None], ids=["query", "nothing"]
+)
+def test_loop_has_three_loads_rejected(cache, native, change, between):
     with request_that_has_read():
         elsewhere(CHANGES[change], cache, native)
         for _ in range(3):
-            assert stored(cache, native) == stored(cache, native) == (False, False)
-            Member.objects.count()
+            assert stored(cache, native) == (False, False)
+            between()
         assert stored(cache, native) == (True, True)
+
+
+def test_waiting_uses_up_no_rejection(cache, native):
+    with request_that_has_read():
+        elsewhere(CHANGES["delete"], cache, native)
+        for _ in range(3):
+            assert run_sync(native._arrive("k", DEFAULT_READ)) == (None, None)
+        assert stored(cache, native) == (False, False)
+
+
+def test_async_loop_has_three_loads_rejected(cache, native):
+    loads = []
+
+    async def export():
+        async_native = get_async_client().cache("c")
+        for _ in range(10):
+            await cache.aget_or_set("k", lambda: loads.append("django") or 1)
+            await async_native.get("k", lambda: loads.append("native") or 1)
+
+    with request_that_has_read():
+        elsewhere(CHANGES["delete"], cache, native)
+        async_to_sync(export)()
+    assert loads == ["django", "native"] * 4
+
+
+def clear_prefixes(cache, native, *prefixes):
+    for prefix in prefixes:
+        cache.delete_pattern(f"{prefix}*")
+        native.clear(prefix)
+
+
+@pytest.mark.parametrize("process", ["same", "other"])
+@pytest.mark.parametrize(
+    ("prefixes", "is_stored"),
+    [
+        (["cart:"], True),
+        (['é "\n1 '], True),
+        (["cart:"] * 70, True),
+        ([*map(str, range(64))], True),
+        (["k"], False),
+        (["k", "cart:"], False),
+        (["cart:", "k"], False),
+        (["", "cart:"], False),
+        (["k", *map(str, range(70))], False),
+        (["x" * 600], False),
+    ],
+)
+def test_only_a_pattern_that_may_match_rejects(cache, native, prefixes, is_stored, process):
+    with request_that_has_read():
+        elsewhere(clear_prefixes, cache, native, *prefixes)
+        if process == "other":
+            requests._notes.clear()
+        assert stored(cache, native) == (is_stored, is_stored)
+
+
+def test_unrelated_pattern_does_not_revive_an_earlier_or_own_one(cache, native):
+    elsewhere(clear_prefixes, cache, native, "")
+    with request_that_has_read():
+        clear_prefixes(cache, native, "k")
+        elsewhere(clear_prefixes, cache, native, "cart:")
+        assert stored(cache, native) == (True, True)
+
+
+def test_any_pattern_rejects_in_a_transaction(cache, native):
+    with request_that_has_read(), transaction.atomic():
+        Member.objects.count()
+        elsewhere(clear_prefixes, cache, native, "cart:")
+        assert stored(cache, native) == (False, False)
+
+
+@pytest.mark.parametrize("keys", [(None, None), ("user:{user}", "user:{user}:posts")])
+def test_clear_of_a_function_rejects_only_its_own_loads(native, keys):
+    @native.cached(key=keys[0])
+    def profile(user):
+        return 1
+
+    @native.cached(key=keys[1])
+    def posts(user):
+        return 1
+
+    with request_that_has_read():
+        elsewhere(profile.clear)
+        assert profile(7) == posts(7) == 1
+    assert native.peek(profile.key(7)) is None
+    assert native.peek(posts.key(7)) is not None
+
+
+def test_bulk_load_stores_the_keys_outside_a_cleared_prefix(native):
+    with request_that_has_read():
+        elsewhere(native.clear, "a")
+        native.get_many(["a1", "b1"], lambda keys: dict.fromkeys(keys, 1))
+    assert native.peek("a1") is None
+    assert native.peek("b1") is not None
+
+
+EARLIER_CLEAR = """
+import sys
+from fencepost import Client
+from fencepost._core.port import run_sync
+from fencepost.integrations.django.cache.protocol import delete_matching
+
+with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
+    client.cache("c").clear()
+    run_sync(delete_matching(client.port, f"{client.namespace}:django:*"))
+"""
+
+
+def test_clear_of_an_earlier_release_rejects(cache, native, server_url):
+    command = [sys.executable, "-c", EARLIER_CLEAR, server_url, get_client().namespace]
+    env = release_env(ALL_RELEASES["0.10.1"])
+    with request_that_has_read():
+        elsewhere(clear_prefixes, cache, native, "cart:")
+        subprocess.run(command, env=env, check=True, timeout=120)
+        requests._notes.clear()
+        assert stored(cache, native) == (False, False)
+        elsewhere(clear_prefixes, cache, native, "cart:")
+        assert stored(cache, native) == (False, False)
+
+
+def test_pattern_covers_every_key_that_redis_matches(cache):
+    client = get_client()
+    choices = random.Random(1).choices
+
+    def names(count, alphabet, lengths):
+        texts = ("".join(choices(alphabet, k=length)) for length in choices(lengths, k=count))
+        return [f"{client.namespace}:{text}" for text in texts]
+
+    members = f"{client.namespace}:members"
+    keys = set(names(300, "aaé*[]^-\\", range(1, 4)))
+    client.command("SADD", members, *keys)
+    for pattern in names(400, "aaé**?[]^-\\", range(1, 7)):
+        _, found = client.command("SSCAN", members, 0, "MATCH", pattern, "COUNT", 10_000)
+        matched = {key.decode() for key in found}
+        covered = {key for key in keys if changes.may_match(pattern, key)}
+        assert covered >= matched, pattern
+        assert covered == matched or "?" in pattern or "[" in pattern, pattern
 
 
 @pytest.mark.extended

@@ -35,6 +35,7 @@ from fencepost.cache.protocol.context import (
     PipelinedCheck,
 )
 from fencepost.cache.protocol.lease import release_leases
+from fencepost.cache.scope import ALL_KEYS
 from fencepost.cache.sessions import track_sessions
 from fencepost.errors import ClientClosed, ConfigMismatch, Overloaded, ServerError, Unavailable
 from fencepost.observe import CacheBypassed, OnceAMinute
@@ -48,8 +49,8 @@ log = logging.getLogger("fencepost.cache")
 SERVER_FAILURES: Final = (*UNREACHABLE, Overloaded, ServerError)
 SHARD_CHECK_INTERVAL: Final = 10.0
 """Seconds between checks of the shard count, which the server may have lost."""
-CLEAR_ALL: Final = ("clear", None, "")
-"""An owed invalidation is a key, ``("tag", name)``, ``("clear", match, prefix)`` or
+CLEAR_ALL: Final = ("clear", ALL_KEYS)
+"""An owed invalidation is a key, ``("tag", name)``, ``("clear", scope)`` or
 ``("touch", key)``. In place of a revision, the last has minus its deadline in milliseconds on the
 local clock, so that merging keeps the earliest deadline. ``("form", key)`` and ``("form tag", name)``
 belong to a rare form of a function's key, and leave no change record."""

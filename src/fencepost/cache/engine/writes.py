@@ -37,6 +37,7 @@ from fencepost.cache.protocol.clear import clear
 from fencepost.cache.protocol.context import TAG_EPOCH
 from fencepost.cache.protocol.publish import Candidate
 from fencepost.cache.protocol.write import OutageRule, WriteResult, revision_of
+from fencepost.cache.scope import KeyScope
 from fencepost.errors import (
     ClientClosed,
     FencepostError,
@@ -283,13 +284,16 @@ class Writes(CacheBase[T]):
         with self._retrying(entries):
             await write.expire_tags(self._io, self._context, tags, _unrecorded_tags(entries))
 
-    async def _clear(self, match: Callable[[str], bool] | None = None, prefix: str = "") -> None:
-        """Invalidate the keys that start with ``prefix`` and satisfy ``match``."""
+    async def _clear(self, prefix: str) -> None:
+        """Invalidate the keys that start with ``prefix``."""
         if not isinstance(prefix, str) or len(prefix) > MAX_KEY_CHARS:
             raise Refused(f"prefix must be a string of at most {MAX_KEY_CHARS} characters")
-        if prefix and match is None:
+        if prefix:
             self._function_keys.check_key(prefix, prefix=True)
-        entries: Entries = {("clear", match, prefix): None}
+        await self._clear_scope(KeyScope(prefix))
+
+    async def _clear_scope(self, scope: KeyScope) -> None:
+        entries: Entries = {("clear", scope): None}
         with self._retrying(entries):
             try:
                 async with self._hedged(entries):
@@ -397,7 +401,7 @@ class Writes(CacheBase[T]):
                     lifetimes[entry[1]] = -revision / 1000 - clock()
                 else:
                     with steps.step():
-                        await clear(io, ctx, match=entry[1], prefix=entry[2])
+                        await clear(io, ctx, entry[1])
             for revision, keys in by_revision.items():
                 with steps.step():  # A retried soft invalidation is a hard one.
                     await write.invalidate(

@@ -66,7 +66,7 @@ class FunctionCodecs:
         if key.startswith(self._prefixes):
             for prefix in filter(key.startswith, self._prefixes):
                 for keys, codec_of in list(self._by_prefix[prefix].values()):
-                    if keys.matches(key):
+                    if keys.scope.covers(key):
                         return codec_of()
         recorded = self._by_key.get(hash(key)) if self._by_key else None
         return None if recorded is None else recorded()

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import hashlib
 import inspect
-import re
 import secrets
 import weakref
 from collections.abc import Callable, Collection, Hashable, Iterable
@@ -27,6 +26,7 @@ from fencepost.cache.functions.forms import Forms
 from fencepost.cache.functions.identity import FunctionIdentity, used_variables
 from fencepost.cache.functions.parameters import Parameters
 from fencepost.cache.functions.templates import KeyShape
+from fencepost.cache.scope import MAX_MATCHED_LENGTH, KeyScope
 from fencepost.cache.sessions import is_session
 from fencepost.errors import Refused
 from fencepost.observe import log
@@ -34,7 +34,6 @@ from fencepost.observe import log
 R = TypeVar("R")
 KeyOf = Callable[..., validate.Key]
 _MAX_REMEMBERED: Final = 10_000
-_MAX_MATCHED_LENGTH: Final = 4000
 _MAX_SHAPES: Final = 1000
 
 
@@ -92,7 +91,7 @@ class KeyRegistry:
         """Return a key, and the keys of the calls whose arguments print like those in it."""
         names = self._names
         found = {key: True}
-        if len(key) > _MAX_MATCHED_LENGTH:
+        if len(key) > MAX_MATCHED_LENGTH:
             return found
         if shape := names.default_shapes.get(key.partition("(")[0]):
             call, mark, suffix = key.partition("#")
@@ -135,7 +134,7 @@ class KeyRegistry:
     def _missed(self, key: str, prefix: bool = False) -> list[KeyShape]:
         """Return the templates that a key fits, unless one of them certainly built it."""
         names = self._names
-        if len(key) > _MAX_MATCHED_LENGTH or hash(key) in self._keys:
+        if len(key) > MAX_MATCHED_LENGTH or hash(key) in self._keys:
             return []
         fits = [
             (shape, shape.could_build(key, prefix=prefix)) for shape in [*names.shapes.values()]
@@ -165,6 +164,7 @@ class FunctionKeys:
         parameters: The parameters whose values the key may depend on.
         declared: The classes of all parameters.
         prefix: The text that all keys start with.
+        scope: The keys that this function could have produced.
         must_be_sessions: The parameters that a template without fields leaves out.
         private: Whether only this instance of the function knows its keys.
         typed: Whether ``1`` and ``"1"`` give different keys. A key function decides that itself.
@@ -201,7 +201,7 @@ class FunctionKeys:
         self.typed = not callable(key)
         self.build: Callable[..., str]
         self.prefix = self._suffix = ""
-        self._pattern = ".*"
+        self._literals: tuple[str, ...] = ()
         self._shape: KeyShape | None = None
         self._registry = registry
         self._explicit = key is not None
@@ -214,6 +214,7 @@ class FunctionKeys:
             self._use_function(key)
         else:
             raise Refused(f"key must be a template, a function or None, got {key!r}")
+        self.scope = KeyScope(self.prefix, self._literals)
         self._join(self._owner)
 
     def _join(self, owner: FunctionIdentity) -> bool:
@@ -270,8 +271,7 @@ class FunctionKeys:
         if template.fields:
             self._shape = KeyShape(identity.name, template.literals, template.fields, self.declared)
             self._registry.add_shape(self._shape)
-        # An encoded argument never contains these separators.
-        self._pattern = "[^:/|; ]*".join(map(re.escape, template.literals))
+        self._literals = tuple(template.literals)
 
     def check_sessions(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Raise ``Refused`` if a template without fields leaves out anything but sessions."""
@@ -327,11 +327,6 @@ class FunctionKeys:
             return ()
         call = key.removesuffix(self._suffix).encode() + self.identity.constants_digest
         return (f"call:{hashlib.sha256(call).hexdigest()[:32]}",)
-
-    def matches(self, key: str) -> bool:
-        """Return whether this function could have produced a key that starts with ``prefix``."""
-        # The cache replaces the end of a long key with a hash.
-        return len(key) > _MAX_MATCHED_LENGTH or bool(re.fullmatch(self._pattern, key, re.DOTALL))
 
 
 def _used_parameters(

@@ -1,7 +1,9 @@
 
--- Store the time of a change in microseconds. A loader with an older snapshot must not publish.
+-- Store and return the time of a change in microseconds. An older snapshot must not be published.
 local function record_change(meta, remember_ms)
   local time = redis.call('TIME')
-  redis.call('HSET', meta, 'changed', time[1] .. ('00000' .. time[2]):sub(-6))
+  local now_us = time[1] .. ('00000' .. time[2]):sub(-6)
+  redis.call('HSET', meta, 'changed', now_us)
   redis.call('PEXPIRE', meta, remember_ms)
+  return now_us
 end

@@ -11,7 +11,6 @@ A generation number would avoid the scans, but every hit would have to read it f
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from typing import Any, Final
 
 from fencepost._core import commands
@@ -19,8 +18,10 @@ from fencepost._core.keys import CacheKeys, escape, unescape
 from fencepost._core.outage import IndependentSteps
 from fencepost._core.port import Port
 from fencepost.cache.format import MAX_VALUE_OFFSET, Unreadable, decode_metadata
+from fencepost.cache.protocol.clear_log import encode_scope, note_clear
 from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext
-from fencepost.cache.protocol.write import expire_tags, invalidation
+from fencepost.cache.protocol.write import invalidation
+from fencepost.cache.scope import ALL_KEYS, KeyScope
 from fencepost.errors import ServerError
 
 SCANS: Final = ("[lw]", "v")
@@ -32,34 +33,36 @@ _OWN_SLOT: Final = re.compile(r"([^:#}]+)\}:[vlw]")
 _SHARDED: Final = re.compile(r"\d{3}\}:([^:]+):[vlw]")
 
 
-async def clear(
-    io: Port, ctx: CacheContext, prefix: str = "", match: Callable[[str], bool] | None = None
-) -> None:
-    """Invalidate every cache key that starts with ``prefix`` and satisfies ``match``."""
+async def clear(io: Port, ctx: CacheContext, scope: KeyScope = ALL_KEYS) -> None:
+    """Invalidate every cache key in ``scope``."""
     escaped = _GLOB_SPECIAL.sub(r"\\\g<0>", ctx.prefix)
 
     async def remove(page: list[bytes]) -> None:
-        if selected := await _select(io, ctx, page, prefix, match):
+        if selected := await _select(io, ctx, page, scope):
             await io.all([invalidation(io, ctx, keys, recorded=False) for keys in selected])
 
     with IndependentSteps() as steps:
         # This must precede the scans. A load that misses this record already has a lease to revoke.
         with steps.step():
-            await expire_tags(io, ctx, (TAG_EPOCH,))
+            await _record(io, ctx, scope)
         for suffix in SCANS:
             await steps.scan(io, f"{escaped}*:{suffix}", _PAGE, remove)
 
 
+async def _record(io: Port, ctx: CacheContext, scope: KeyScope) -> None:
+    record = ctx.tag_meta(TAG_EPOCH)
+    encoded = encode_scope(scope)
+    keys = (ctx.tag_key(TAG_EPOCH), record)
+    await io.run(ctx.scripts.record_clear(keys, (ctx.remember_ms, encoded)))
+    note_clear(record, encoded)
+
+
 async def _select(
-    io: Port, ctx: CacheContext, page: list[bytes], prefix: str, match: Callable[[str], bool] | None
+    io: Port, ctx: CacheContext, page: list[bytes], scope: KeyScope
 ) -> list[CacheKeys]:
     """Return the entries to invalidate for one page of Redis keys."""
-
-    def matches(key: str) -> bool:
-        return key.startswith(prefix) and (match is None or match(key))
-
     layout = _SHARDED if ctx.options.shards else _OWN_SLOT
-    escaped_prefix = escape(prefix) if prefix else ""
+    escaped_prefix = escape(scope.prefix) if scope.prefix else ""
     selected, hashed = [], []
     for raw_name in page:
         name = raw_name.decode(errors="replace")
@@ -67,7 +70,7 @@ async def _select(
             continue
         keys = CacheKeys(*(name[:-1] + suffix for suffix in "vlmwj"))
         start, _, digest = parsed[1].partition("~")
-        if (not prefix and match is None) or (not digest and matches(unescape(start))):
+        if scope == ALL_KEYS or (not digest and scope.covers(unescape(start))):
             selected.append(keys)
         elif digest and start.startswith(escaped_prefix[: len(start)]):
             hashed.append(keys)
@@ -76,7 +79,7 @@ async def _select(
         # anyway: at worst, an unrelated load is repeated.
         calls = [commands.read("GETRANGE", keys.entry, 0, MAX_VALUE_OFFSET) for keys in hashed]
         for keys, reply in zip(hashed, await io.all(calls, True), strict=True):
-            if (key := _stored_key(reply)) is None or matches(key):
+            if (key := _stored_key(reply)) is None or scope.covers(key):
                 selected.append(keys)
     return selected
 

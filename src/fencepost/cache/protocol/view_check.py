@@ -19,7 +19,9 @@ from typing import Final, NamedTuple
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.cache.arguments import ReadOptions
+from fencepost.cache.protocol.clear_log import missed_scopes
 from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext, raise_errors
+from fencepost.cache.scope import ALL_KEYS, KeyScope
 from fencepost.cache.view import SourceView
 
 UNCOMMITTED: Final = "uncommitted"
@@ -34,7 +36,7 @@ class Arrival(NamedTuple):
     Attributes:
         at: When the check started.
         changed: The latest possible time of the last change before then.
-        began: When the view began. Only a request's own change can be later than that.
+        began: When the view began. Only a change that its request ignores can be later than that.
         tags: The tags whose changes were checked, in addition to those of the caller's keys.
     """
 
@@ -55,6 +57,7 @@ class ViewCheck:
         self._snapshot_began = math.inf
         self._reads = view._earlier_reads()  # noqa: SLF001
         self._missed_by_reads: dict[str, bool] = {}
+        self._missed_clears: list[KeyScope] = []
         self._written = False
         self._changed: dict[str, float] = {}  # The latest possible local time of each last change.
         self._observe()
@@ -64,13 +67,28 @@ class ViewCheck:
         """The local time of the oldest read that the loader can use."""
         return min(self._snapshot_began, self._reads.began if self._reads else math.inf)
 
-    def _predates(self, own: str, common: list[str]) -> bool:
+    def _predates(self, key: str, own: str, common: list[str], loads: bool) -> bool:
         names = (own, *common)
         if any(self._changed[name] >= self._snapshot_began for name in names):
             return True
-        if self._reads is None or not any(map(self._missed_by_reads.get, names)):
+        if self._reads is None:
             return False
-        return self._reads.reject(own)
+        is_cleared = any(scope.covers(key) for scope in self._missed_clears)
+        is_missed = is_cleared or any(map(self._missed_by_reads.get, names))
+        rejects = self._reads.reject if loads else self._reads.would_reject
+        return is_missed and rejects(own)
+
+    async def _narrow_clears(self) -> None:
+        """Replace a ``clear()`` that only the request has missed with the keys that it covered."""
+        record = self._ctx.tag_meta(TAG_EPOCH)
+        if self._reads is None or self._changed[record] >= self._snapshot_began:
+            return
+        if self._missed_by_reads.pop(record, False):
+            read_log = Call(
+                "hmget", ("HMGET", record, "changed", "clears"), _complete_log, resend=True
+            )
+            scopes = await missed_scopes(self._io, record, read_log, self._reads, KeyScope)
+            self._missed_clears = [ALL_KEYS] if scopes is None else scopes
 
     def _observe(self) -> None:
         now, age = self._io.now(), self._view.age()
@@ -83,8 +101,13 @@ class ViewCheck:
         self._observe()
         return self._written or self._snapshot_began <= self.started
 
-    async def private_keys(self, keys: Collection[str], tags: Iterable[str]) -> dict[str, str]:
-        """Return the keys whose load is private, each with the reason."""
+    async def private_keys(
+        self, keys: Collection[str], tags: Iterable[str], *, loads: bool = True
+    ) -> dict[str, str]:
+        """Return the keys whose load is private, each with the reason.
+
+        Without ``loads``, the caller only waits, which uses up none of its request's rejections.
+        """
         if not (self.needs_proof() or self._reads):
             return {}
         if self._written:
@@ -98,7 +121,8 @@ class ViewCheck:
         await self._measure(
             [name for name in (*own.values(), *common) if name not in self._changed]
         )
-        return {key: OLD_SNAPSHOT for key, name in own.items() if self._predates(name, common)}
+        await self._narrow_clears()
+        return {key: OLD_SNAPSHOT for key in own if self._predates(key, own[key], common, loads)}
 
     async def arrival(self, keys: Collection[str], read: ReadOptions) -> Arrival | None:
         """Return the proof that lets a caller share a load if its view becomes outdated later."""
@@ -107,7 +131,7 @@ class ViewCheck:
         # The waiters could hold every connection of the pool, so a loader must have its own.
         if not (self._reads or (self.needs_proof() and self._view.has_connection())):
             return None
-        if await self.private_keys(keys, read.tags):
+        if await self.private_keys(keys, read.tags, loads=False):
             return None
         return Arrival(self.started, max(self._changed.values()), self.began, read.tags)
 
@@ -155,3 +179,9 @@ class ViewCheck:
                     is_missed = self._reads.predate(name, sent - age, received - age)
                     self._missed_by_reads[name] = is_recorded and is_missed
             names = [name for name, age in ages.items() if sent < self.began + age <= received]
+
+
+def _complete_log(reply: list[bytes | None]) -> bytes | None:
+    """Return the log of a record, unless an earlier release has since updated only the time."""
+    changed, log = reply
+    return log if changed and log and log.startswith(changed + b" ") else None

@@ -104,10 +104,9 @@ class _Tracker:
         )
 
     def __call__(self, execute: Any, sql: Any, params: Any, many: bool, context: Any) -> Any:
-        if (request := _current_request()) is not None:
-            if not request.queries:
-                request.first_query = clock()
-            request.queries += 1
+        request = _current_request()
+        if request is not None and request.first_query == math.inf:
+            request.first_query = clock()
         if _in_transaction(context["connection"]):
             current = self.current = self.current or Transaction(clock())
             current.written = current.written or may_write(str(sql))

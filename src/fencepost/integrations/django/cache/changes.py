@@ -1,13 +1,21 @@
-"""Names of the keys that remember for a while when an entry last changed."""
+"""The keys that remember for a while when an entry last changed, and the entries that they cover."""
 
 from __future__ import annotations
 
 import hashlib
+import re
 from typing import Final
 
 from fencepost.wire.cluster.slots import slot_of, tag_of, tag_within
 
 REMEMBER_MS: Final = 60_000
+_GLOB_TOKEN: Final = re.compile(
+    rb"""
+    [*?] | \[ \^? (?: \\. | [^\]]-. | [^\]] )* \]?  # A wildcard, or a class as Redis delimits it
+    | \\? (?P<literal> . [^*?\[\\]* )
+    """,
+    re.DOTALL | re.VERBOSE,
+)
 
 
 def of_entry(key: str) -> str:
@@ -27,5 +35,27 @@ def of_waiters(key: str) -> str:
 
 
 def of_namespace(key: str) -> str:
-    """Return the record of the last deletion by pattern, which may have meant any entry."""
+    """Return the record of the deletions by pattern. Its value is a ``clear_log``."""
     return f"{key.partition(':')[0]}:django-changed"
+
+
+def may_match(pattern: str, key: str) -> bool:
+    """Return whether a Redis glob pattern can match a key. ``?`` and ``[...]`` count as ``*``."""
+    literals = [b""]
+    for token in _GLOB_TOKEN.finditer(pattern.encode()):
+        if token["literal"] is None:
+            literals.append(b"")
+        else:
+            literals[-1] += token["literal"]
+    rest = key.encode()
+    if len(literals) == 1:
+        return rest == literals[0]
+    first, *middle, last = literals
+    if not rest.startswith(first):
+        return False
+    rest = rest.removeprefix(first)
+    for literal in filter(None, middle):
+        _, found, rest = rest.partition(literal)
+        if not found:
+            return False
+    return rest.endswith(last)

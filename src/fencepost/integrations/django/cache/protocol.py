@@ -29,11 +29,13 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 from fencepost._core.iterables import batches
 from fencepost._core.outage import IndependentSteps, with_fallback
+from fencepost._core.script import load_script
+from fencepost.cache.protocol.clear_log import encode_scope, missed_scopes, note_clear
 from fencepost.cache.protocol.context import raise_errors
 from fencepost.cache.protocol.handoff import Handoff
 from fencepost.cache.protocol.lease import SHARED_LOADS
 from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, UNCOMMITTED, Arrival
-from fencepost.cache.requests import note_changes
+from fencepost.cache.requests import EarlierReads, note_changes
 from fencepost.cache.view import SourceView
 from fencepost.errors import FencepostError, OutcomeUnknown, Refused, ServerError, Unavailable
 from fencepost.integrations.django.cache import changes, serializer
@@ -49,6 +51,7 @@ CLAIM, SWAP, INCREMENT, EXPIRE, REMOVE, INSPECT = (
     script((pkgutil.get_data(__package__, f"lua/{name}.lua") or b"").decode())
     for name in ("claim", "swap", "increment", "expire", "remove", "inspect")
 )
+RECORD_PATTERN: Final = load_script(__package__, "record_pattern", int, "fencepost.cache")
 MISSING: Final = object()
 _GRACE_MS: Final = 3_600_000  # A load can still publish for this long after its lease.
 _FIRST_POLL: Final = 0.005
@@ -206,8 +209,10 @@ async def delete_matching(io: Port, pattern: str, page_size: int | None = None) 
 
     with IndependentSteps() as steps:
         with steps.step():
-            await io.run(_record_change(changes.of_namespace(pattern)))
-            note_changes([changes.of_namespace(pattern)])
+            record = changes.of_namespace(pattern)
+            scope = encode_scope(pattern)
+            await io.run(RECORD_PATTERN((record,), (REMEMBER_MS, scope)))
+            note_clear(record, scope)
         await steps.scan(io, pattern, page_size or _SCAN_PAGE, remove)
     return deleted
 
@@ -374,9 +379,19 @@ async def _check_age(io: Port, key: str, view: SourceView) -> Arrival | None:
             since = (REMEMBER_MS - ttl) / 1000
             earliest = sent - since - _TTL_STEP
             latest = received - since + _TTL_STEP
-            if ttl > 0 and reads.predate(record, earliest, latest) and reads.reject(key):
+            if ttl <= 0 or not reads.predate(record, earliest, latest):
+                continue
+            concerns_key = record == records[0] or await _missed_a_pattern(io, key, reads)
+            if concerns_key and reads.reject(key):
                 return None
     return Arrival(sent, received if is_partial else changed, began)
+
+
+async def _missed_a_pattern(io: Port, key: str, reads: EarlierReads) -> bool:
+    """Return whether ``reads`` may predate a deletion whose pattern matches the key."""
+    record = changes.of_namespace(key)
+    patterns = await missed_scopes(io, record, _get(record), reads, str)
+    return patterns is None or any(changes.may_match(pattern, key) for pattern in patterns)
 
 
 async def mirror(

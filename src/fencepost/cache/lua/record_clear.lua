@@ -1,0 +1,19 @@
+-- record_clear: delete the tag epoch, and record the time and the scope of a clear().
+-- KEYS   epoch, meta
+-- ARGV   remember_ms, scope
+-- needs: record_change, log_clear
+-- flags: allow-oom
+-- resend: harmless, the scope only gets a later time
+-- ->     INVALIDATED
+local epoch, meta = KEYS[1], KEYS[2]
+local remember_ms, scope = ARGV[1], ARGV[2]
+
+-- A full Redis 6.2 allows a deletion, and then does not check the script's later writes.
+redis.call('DEL', epoch)
+local changed, log = unpack(redis.call('HMGET', meta, 'changed', 'clears'))
+log = log or ''
+-- Releases up to 0.10.1 record only the time.
+if changed and log:match('^%d+') ~= changed then log = changed .. ' ' end
+local now_us = record_change(meta, remember_ms)
+redis.call('HSET', meta, 'clears', log_clear(log, now_us, scope))
+return {'INVALIDATED'}

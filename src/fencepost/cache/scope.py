@@ -1,0 +1,39 @@
+"""The keys of a cache that one ``clear()`` covers."""
+
+from __future__ import annotations
+
+import functools
+import re
+from typing import Final, NamedTuple
+
+MAX_MATCHED_LENGTH: Final = 4000
+"""A longer key is not compared with templates, because the cache replaces its end with a hash."""
+
+
+class KeyScope(NamedTuple):
+    """A set of cache keys. It is plain data, so that other processes can test their keys too.
+
+    Attributes:
+        prefix: The text that all the keys start with.
+        literals: The fixed texts around the fields of their template, if they have one.
+    """
+
+    prefix: str = ""
+    literals: tuple[str, ...] = ()
+
+    def covers(self, key: str) -> bool:
+        """Return whether a key may belong to this set."""
+        if not key.startswith(self.prefix):
+            return False
+        if not self.literals or len(key) > MAX_MATCHED_LENGTH:
+            return True
+        return _template_pattern(self.literals).fullmatch(key) is not None
+
+
+ALL_KEYS: Final = KeyScope()
+
+
+@functools.lru_cache(maxsize=1024)
+def _template_pattern(literals: tuple[str, ...]) -> re.Pattern[str]:
+    # An encoded argument never contains these separators.
+    return re.compile("[^:/|; ]*".join(map(re.escape, literals)))
