@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import itertools
+import sys
 from typing import Any
 
 import pytest
@@ -113,10 +114,7 @@ def test_frame_size_is_checked_before_decompression(zstd: Any) -> None:
 
 
 def test_compression_names_its_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    def missing(name: str) -> Any:
-        raise ImportError(name)
-
-    monkeypatch.setattr("fencepost._core.codec.importlib.import_module", missing)
+    monkeypatch.setitem(sys.modules, "zstandard", None)
     with pytest.raises(Refused, match="zstd extra"):
         Codec(zstd_above=1_000)
     with pytest.raises(Undecodable, match="zstd extra"):
