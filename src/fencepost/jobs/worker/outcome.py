@@ -26,9 +26,9 @@ from fencepost.jobs.verdicts import (
 )
 
 MAX_TRACEBACK_LENGTH: Final = 4000
-# pydantic and msgspec quote the value that they reject.
 REPLACED_BY: Final = "it was replaced by job"
 """Starts the stored result of a replaced job."""
+# pydantic and msgspec quote the value that they reject.
 _REJECTED_VALUE: Final = re.compile(
     r"(input_value=|Invalid (?:enum )?value ).*?(?= - at `\$|$)", re.M
 )
