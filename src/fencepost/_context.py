@@ -56,6 +56,9 @@ class ClientContext(Protocol):
     def subscriber(self) -> Subscriber:
         """The pub/sub subscriber that all waiters of the client share."""
 
+    def transport(self) -> Transport | AsyncTransport:
+        """Return the transport of the current thread or event loop."""
+
     def track(self, prefix: str, listener: InvalidationListener) -> Callable[[], None]:
         """Notify ``listener`` of changes under ``prefix``, until the returned function is called."""
 

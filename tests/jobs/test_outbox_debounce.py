@@ -142,6 +142,19 @@ def test_stalled_send_takes_the_place_of_its_copy_in_the_outbox(client, moved):
     assert prices.work() == [20]
 
 
+@pytest.mark.parametrize(("stall_ms", "price"), [(600_000, 20), (0, 10)], ids=["late", "control"])
+def test_row_does_not_yield_to_a_send_that_outlasted_its_timeout(
+    client, monkeypatch, stall_ms, price
+):
+    prices = Prices(client)
+    sent_ms = client.port.server_ms() - stall_ms
+    with monkeypatch.context() as patch:
+        patch.setattr(type(client.transport()), "server_ms", lambda self, refresh: sent_ms)
+        prices.push.send(10)
+    prices.deliver(prices.row(20, OLDER))
+    assert prices.work() == [price]
+
+
 @pytest.mark.parametrize("stuck", [False, True], ids=["head start", "stuck relay"])
 async def test_starting_worker_lets_its_relay_go_first(aclient, sqlite_url, monkeypatch, stuck):
     pushed = []

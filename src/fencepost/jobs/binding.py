@@ -43,11 +43,15 @@ class QueueBinding:
     async def enqueue(self, jobs: Sequence[NewJob]) -> list[Added]:
         """Add one batch of jobs, and emit an event for each."""
         timeout = self.client.wire_options.timeout
-        jobs = [_as_direct(job) if job.moves else job for job in jobs]
+        advice = _MAY_RUN
+        late_ms = None
+        if any(job.moves for job in jobs):
+            advice = _DEBOUNCED_MAY_RUN
+            jobs = [_as_direct(job) if job.moves else job for job in jobs]
+            late_ms = int(self.client.transport().server_ms(refresh=False) + timeout * 1000)
         try:
-            added = await protocol.add(self.client.port, self.context, jobs, timeout)
+            added = await protocol.add(self.client.port, self.context, jobs, timeout, late_ms)
         except OutcomeUnknown as error:
-            advice = _DEBOUNCED_MAY_RUN if any(job.moves for job in jobs) else _MAY_RUN
             raise protocol.with_advice(error, advice) from error.__cause__
         if (listener := self.client.hook.listener) is not None:
             for job, (verdict, id) in zip(jobs, added, strict=True):

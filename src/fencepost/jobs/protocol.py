@@ -248,11 +248,16 @@ class _Resends:
 
 
 async def add(
-    io: Port, place: QueueContext, jobs: Sequence[NewJob], timeout: float = math.inf
+    io: Port,
+    place: QueueContext,
+    jobs: Sequence[NewJob],
+    timeout: float = math.inf,
+    late_ms: int | None = None,
 ) -> list[Added]:
     """Enqueue each job at most once in the queue ``place``, and return the verdicts in order.
 
     ``timeout`` is the client's call timeout, which also limits the resends to a silent server.
+    No outbox row yields to a debounced job that arrives after the server time ``late_ms``.
 
     Raises:
         Unavailable: No job was added.
@@ -261,7 +266,7 @@ async def add(
     unknown: OutcomeUnknown | None = None
     resends = _Resends(io, timeout)
     while unknown is None or await resends.pause(unknown):
-        call = add_call(place, jobs, again=unknown is not None)
+        call = add_call(place, jobs, again=unknown is not None, late_ms=late_ms)
         call.within = resends.time_left
         try:
             return verdicts(jobs, await io.run(call))
@@ -277,7 +282,7 @@ async def add(
 
 
 def add_call(
-    queue: QueueContext, jobs: Sequence[NewJob], again: bool = False
+    queue: QueueContext, jobs: Sequence[NewJob], again: bool = False, late_ms: int | None = None
 ) -> Call[EnqueueResult]:
     """Build the call that adds jobs. Pass ``again`` if an earlier reply was lost.
 
@@ -293,7 +298,12 @@ def add_call(
         if options != (when, moves, remember) or id < previous_id or not record.startswith(header):
             options, header = (when, moves, remember), record[: record.find(b"\n") + 1]
             count_index = len(args)
-            args += (0, when, "m" if moves else "k", ms(remember) if remember else 0)
+            args += (
+                0,
+                when,
+                f"m{late_ms or ''}" if moves else "k",
+                ms(remember) if remember else 0,
+            )
         args[count_index] += 1
         args += (id, record)
         previous_id = id

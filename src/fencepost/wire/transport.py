@@ -98,8 +98,11 @@ class AsyncTransport(ABC):
         return results if return_exceptions else _raise_first_error(results)
 
     @abstractmethod
-    def server_ms(self) -> float:
-        """Estimate the server's clock in milliseconds. Before connecting, use the local clock."""
+    def server_ms(self, refresh: bool = True) -> float:
+        """Estimate the server's clock in milliseconds. Before connecting, use the local clock.
+
+        Without ``refresh``, this never waits for the server to update an old estimate.
+        """
 
     @abstractmethod
     async def aclose(self) -> None:
@@ -144,8 +147,11 @@ class Transport(ABC):
         return results if return_exceptions else _raise_first_error(results)
 
     @abstractmethod
-    def server_ms(self) -> float:
-        """Estimate the server's clock in milliseconds. Before connecting, use the local clock."""
+    def server_ms(self, refresh: bool = True) -> float:
+        """Estimate the server's clock in milliseconds. Before connecting, use the local clock.
+
+        Without ``refresh``, this never waits for the server to update an old estimate.
+        """
 
     @abstractmethod
     def close(self) -> None:

@@ -192,8 +192,8 @@ class _ThreadedTransport(AsyncTransport):
     def _try_send_all(self, calls: Sequence[Call[Any]]) -> Sequence[None]:
         return [None] * len(calls)
 
-    def server_ms(self) -> float:
-        return self._client.transport().server_ms()
+    def server_ms(self, refresh: bool = True) -> float:
+        return self._client.transport().server_ms(refresh)
 
     async def aclose(self) -> None:
         """Do nothing, because the sync client owns the connections."""

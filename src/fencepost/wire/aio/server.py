@@ -237,7 +237,7 @@ class AsyncServer(BaseServer, AsyncTransport):
         empty = [pool.disconnect_if_idle() for pool in self._pools]
         return all(empty)
 
-    def server_ms(self) -> float:
+    def server_ms(self, refresh: bool = True) -> float:
         if (connection := self._pool.connection) is not None:
             self._offset_ms = connection.offset_ms
         return clock() * 1000 + self._offset_ms

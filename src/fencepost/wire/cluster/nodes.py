@@ -85,12 +85,12 @@ class Nodes(Generic[N]):
         if not self._closed:
             self._slots.refresh_soon()
 
-    def server_ms(self) -> float:
+    def server_ms(self, refresh: bool = True) -> float:
         """Estimate the clock of one connected node. The nodes' clocks are assumed to agree."""
         if not self._clock_source.connected:
             connected = (node for node in self._all() if node.connected)
             self._clock_source = next(connected, self._clock_source)
-        return self._clock_source.server_ms()
+        return self._clock_source.server_ms(refresh)
 
     def close(self) -> list[N]:
         """Stop creating transports, and return those that the caller must close."""
