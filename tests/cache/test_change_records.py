@@ -113,6 +113,7 @@ def test_control_with_a_record_for_each_form(cache, count_records, monkeypatch):
         (unannotated, ["42", "1"], [42], False),
         (nearby, [42, "10115"], ["42", "10115"], False),
         (nearby, ["42", "10115"], [42, "10115"], False),
+        (nearby, [42, 10115], [42, "10115"], False),
         (priced, ["en", 5], ["en", "5"], False),
         (priced, ["en", "5"], ["en", Decimal(5)], False),
         (feed, [42], [42, "1"], True),  # This is the stated limit, and the control.

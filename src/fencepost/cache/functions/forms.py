@@ -75,14 +75,19 @@ def keys_alike(parts: Sequence[Part], on_limit: Callable[[], None]) -> Forms:
 def _likeliest_keys(parts: Sequence[Part], choices: Sequence[list[str]]) -> list[str]:
     """Return the key as given, and with none, the first and all of its numbers as text.
 
-    A UUID or a date counts as a number. The first one is usually the id from a URL.
+    A UUID or a date counts as a number. The first one is usually the id from a URL. A later one
+    with the annotation ``str`` is text in all three.
     """
     as_given = [part.text for part in parts]
     as_typed = as_given.copy()
     strings: dict[int, str] = {}
     for index, (part, forms) in enumerate(zip(parts, choices, strict=True)):
         string, *others = forms
-        if not others or (strings and part.is_string):
+        if not others:
+            continue
+        if strings and part.is_string and part.text not in _CONSTANTS:
+            as_typed[index] = string
+            strings[index] = string
             continue
         preferred = _forms(part.text, {*(part.known or ())} - {str})
         as_typed[index] = next((form for form in preferred if form in others), others[0])
