@@ -132,26 +132,28 @@ def test_row_yields_to_the_successor_of_a_running_job(client):
 
 
 @pytest.mark.parametrize("moved", [False, True])
-def test_stalled_send_takes_the_place_of_its_copy_in_the_outbox(client, moved):
+@pytest.mark.parametrize(("stall_ms", "price"), [(2 * OLDER, 20), (0, 10)], ids=["late", "control"])
+def test_row_does_not_yield_to_an_older_send_that_a_stall_delayed(
+    client, monkeypatch, moved, stall_ms, price
+):
     prices = Prices(client)
+    client.command("PING")
+    sent_ms = client.transport().known_server_ms() - stall_ms
+    monkeypatch.setattr(type(client.transport()), "known_server_ms", lambda self: sent_ms)
     if moved:
         prices.push.send(5)
     message = prices.push.named("first", remember=600).message(10)
     prices.queue.add_many([message])
+    # Django puts a copy of an unanswered send into the outbox.
     prices.deliver(prices.row(10, OLDER, message), prices.row(20, OLDER))
-    assert prices.work() == [20]
+    assert prices.work() == [price]
 
 
-@pytest.mark.parametrize(("stall_ms", "price"), [(600_000, 20), (0, 10)], ids=["late", "control"])
-def test_row_does_not_yield_to_a_send_that_outlasted_its_timeout(
-    client, monkeypatch, stall_ms, price
-):
+@pytest.mark.parametrize(("expires", "price"), [(60, 10), (86_400, 20)])
+def test_row_does_not_yield_to_a_job_that_may_have_expired(client, expires, price):
     prices = Prices(client)
-    sent_ms = client.port.server_ms() - stall_ms
-    with monkeypatch.context() as patch:
-        patch.setattr(type(client.transport()), "server_ms", lambda self, refresh: sent_ms)
-        prices.push.send(10)
-    prices.deliver(prices.row(20, OLDER))
+    prices.push.expires(expires).send(20)
+    prices.deliver(prices.row(10, OLDER))
     assert prices.work() == [price]
 
 

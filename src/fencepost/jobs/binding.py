@@ -13,9 +13,11 @@ from fencepost.jobs.destination import Destination
 from fencepost.jobs.hooks import Hooks
 from fencepost.jobs.options import QueueOptions
 from fencepost.jobs.protocol import Added, NewJob, QueueContext
-from fencepost.jobs.record import unpack_for_display, with_direct_mark
+from fencepost.jobs.record import expiry_of, unpack_for_display, with_direct_mark
 from fencepost.observe.jobs import JobSent
 
+_CLOCK_ERROR_MS: Final = 50
+_SEND_KEPT_MS: Final = 600_000  # Rows yield to a send for this long; see _add.lua.
 _MAY_RUN: Final = (
     "The job may still run, so sending it again can run it twice. To repeat a send safely, use "
     "task.named(id, remember=seconds) with the same id in every send of the job, including the first"
@@ -44,13 +46,15 @@ class QueueBinding:
         """Add one batch of jobs, and emit an event for each."""
         timeout = self.client.wire_options.timeout
         advice = _MAY_RUN
-        late_ms = None
+        sent_by_ms = None
         if any(job.moves for job in jobs):
             advice = _DEBOUNCED_MAY_RUN
             jobs = [_as_direct(job) if job.moves else job for job in jobs]
-            late_ms = int(self.client.transport().server_ms(refresh=False) + timeout * 1000)
+            # Without a connection, the handshake shows that the server has not stalled.
+            if (now_ms := self.client.transport().known_server_ms()) is not None:
+                sent_by_ms = int(now_ms) + _CLOCK_ERROR_MS
         try:
-            added = await protocol.add(self.client.port, self.context, jobs, timeout, late_ms)
+            added = await protocol.add(self.client.port, self.context, jobs, timeout, sent_by_ms)
         except OutcomeUnknown as error:
             raise protocol.with_advice(error, advice) from error.__cause__
         if (listener := self.client.hook.listener) is not None:
@@ -61,4 +65,9 @@ class QueueBinding:
 
 
 def _as_direct(job: NewJob) -> NewJob:
+    """Let older outbox rows yield to a debounced job, unless it may have expired by then."""
+    if expires := expiry_of(job.record):
+        is_relative = job.when.startswith("+") and expires.startswith("+")
+        if not is_relative or int(expires) < _SEND_KEPT_MS:
+            return job
     return job._replace(record=with_direct_mark(job.record))

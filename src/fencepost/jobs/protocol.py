@@ -252,12 +252,12 @@ async def add(
     place: QueueContext,
     jobs: Sequence[NewJob],
     timeout: float = math.inf,
-    late_ms: int | None = None,
+    sent_by_ms: int | None = None,
 ) -> list[Added]:
     """Enqueue each job at most once in the queue ``place``, and return the verdicts in order.
 
     ``timeout`` is the client's call timeout, which also limits the resends to a silent server.
-    No outbox row yields to a debounced job that arrives after the server time ``late_ms``.
+    A debounced job counts as sent by the server time ``sent_by_ms``, even if a stall delays it.
 
     Raises:
         Unavailable: No job was added.
@@ -266,7 +266,7 @@ async def add(
     unknown: OutcomeUnknown | None = None
     resends = _Resends(io, timeout)
     while unknown is None or await resends.pause(unknown):
-        call = add_call(place, jobs, again=unknown is not None, late_ms=late_ms)
+        call = add_call(place, jobs, again=unknown is not None, sent_by_ms=sent_by_ms)
         call.within = resends.time_left
         try:
             return verdicts(jobs, await io.run(call))
@@ -282,7 +282,7 @@ async def add(
 
 
 def add_call(
-    queue: QueueContext, jobs: Sequence[NewJob], again: bool = False, late_ms: int | None = None
+    queue: QueueContext, jobs: Sequence[NewJob], again: bool = False, sent_by_ms: int | None = None
 ) -> Call[EnqueueResult]:
     """Build the call that adds jobs. Pass ``again`` if an earlier reply was lost.
 
@@ -301,7 +301,7 @@ def add_call(
             args += (
                 0,
                 when,
-                f"m{late_ms or ''}" if moves else "k",
+                f"m{sent_by_ms or ''}" if moves else "k",
                 ms(remember) if remember else 0,
             )
         args[count_index] += 1

@@ -223,6 +223,13 @@ def with_direct_mark(record: bytes) -> bytes:
     return b"%b %b %b 0%b" % tuple(record.split(b" ", 3))
 
 
+def expiry_of(record: bytes) -> str:
+    """Return a record's ``Metadata.expires``, without decoding its arguments."""
+    _, elements = _split(record)
+    metadata = msgspec.msgpack.decode(elements[3]) or {}
+    return str(metadata.get("expires", ""))
+
+
 def with_metadata(record: bytes, **changes: object) -> bytes:
     """Return a copy of a record with changed metadata. Unknown metadata is preserved."""
     header, elements = _split(record)

@@ -98,11 +98,12 @@ class AsyncTransport(ABC):
         return results if return_exceptions else _raise_first_error(results)
 
     @abstractmethod
-    def server_ms(self, refresh: bool = True) -> float:
-        """Estimate the server's clock in milliseconds. Before connecting, use the local clock.
+    def known_server_ms(self) -> float | None:
+        """Estimate the server's clock without any I/O, or return None if no connection is open."""
 
-        Without ``refresh``, this never waits for the server to update an old estimate.
-        """
+    @abstractmethod
+    def server_ms(self) -> float:
+        """Estimate the server's clock in milliseconds. Before connecting, use the local clock."""
 
     @abstractmethod
     async def aclose(self) -> None:
@@ -147,11 +148,12 @@ class Transport(ABC):
         return results if return_exceptions else _raise_first_error(results)
 
     @abstractmethod
-    def server_ms(self, refresh: bool = True) -> float:
-        """Estimate the server's clock in milliseconds. Before connecting, use the local clock.
+    def known_server_ms(self) -> float | None:
+        """Estimate the server's clock without any I/O, or return None if no connection is open."""
 
-        Without ``refresh``, this never waits for the server to update an old estimate.
-        """
+    @abstractmethod
+    def server_ms(self) -> float:
+        """Estimate the server's clock in milliseconds. Before connecting, use the local clock."""
 
     @abstractmethod
     def close(self) -> None:

@@ -192,8 +192,11 @@ class _ThreadedTransport(AsyncTransport):
     def _try_send_all(self, calls: Sequence[Call[Any]]) -> Sequence[None]:
         return [None] * len(calls)
 
-    def server_ms(self, refresh: bool = True) -> float:
-        return self._client.transport().server_ms(refresh)
+    def known_server_ms(self) -> float | None:
+        return self._client.transport().known_server_ms()
+
+    def server_ms(self) -> float:
+        return self._client.transport().server_ms()
 
     async def aclose(self) -> None:
         """Do nothing, because the sync client owns the connections."""

@@ -33,7 +33,7 @@ end
 local function was_sent_after(q, key, time_ms) return is_remembered(q, send_entry(key), time_ms + SEND_KEPT_MS) end
 
 -- Adds one job. Returns a result code (see add.lua), the id of the job in the queue, and its due time.
--- Only a job from an outbox has `sent_ms`, the time of its insert.
+-- `sent_ms` is the time of a direct send, or of the insert of an outbox row.
 local function add_one(q, id, when, mode, remember_ms, record, result, now_ms, sent_ms)
   local due_ms = due_time(when, now_ms)
   -- Fast path: most headers have no unique key.

@@ -18,21 +18,14 @@ local ROUNDING_MS = 2 -- The clocks of the database and the server are both roun
 
 -- Returns whether the key's job comes from a later direct send, and has not started. It then starts after the row's
 -- commit, and so does the row's work too. A job that has started may have read the database before that commit.
-local function yields_to_direct_send(id, key, record, remember_ms, inserted_ms)
+local function yields_to_direct_send(key, inserted_ms)
   if not was_sent_after(q, key, inserted_ms + ROUNDING_MS) then return false end
   local holder = redis.call('HGET', q.unique, key)
   -- The workers of older releases leave the mark after an attempt, but they do store its counts.
   if not holder or redis.call('HEXISTS', q.claims, holder) + redis.call('HEXISTS', q.counts, holder) > 0 then
     return false
   end
-  local direct = without_direct_mark(redis.call('HGET', q.bodies, holder) or '')
-  if not direct then return false end
-  -- A sender that gets no reply may put the same job into the outbox, as the Django backend does. A stalled server
-  -- runs that request late, so its time does not show that it is newer than the following rows.
-  if direct == record and (holder == id or remember_ms ~= '0') then
-    redis.call('HSET', q.bodies, holder, direct)
-  end
-  return true
+  return without_direct_mark(redis.call('HGET', q.bodies, holder) or '') ~= nil
 end
 
 local codes, first_ms = {}, nil
@@ -46,7 +39,7 @@ for i = 4, #ARGV, 8 do
     -- The age was measured between read_ms and now_ms. A row is compared by its latest possible insert time and
     -- recorded with its earliest, so that a slow relay cannot make an older row look newer.
     local superseded = lost == '1' and mode == 'm' and was_sent_after(q, key, now_ms - age_ms)
-      or mode == 'm' and yields_to_direct_send(id, key, record, remember_ms, now_ms - age_ms)
+      or mode == 'm' and yields_to_direct_send(key, now_ms - age_ms)
     if not superseded then
       code, id, due_ms = add_one(q, id, when, mode, remember_ms, record, nil, now_ms, read_ms - age_ms)
     end

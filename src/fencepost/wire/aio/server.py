@@ -237,7 +237,10 @@ class AsyncServer(BaseServer, AsyncTransport):
         empty = [pool.disconnect_if_idle() for pool in self._pools]
         return all(empty)
 
-    def server_ms(self, refresh: bool = True) -> float:
+    def known_server_ms(self) -> float | None:
+        return self.server_ms() if self.connected else None
+
+    def server_ms(self) -> float:
         if (connection := self._pool.connection) is not None:
             self._offset_ms = connection.offset_ms
         return clock() * 1000 + self._offset_ms

@@ -79,8 +79,11 @@ class AsyncCluster(AsyncTransport):
             return await self._run_special(call, key)
         return await self.nodes.for_key(key).retry(migration_safe(call), error, start)
 
-    def server_ms(self, refresh: bool = True) -> float:
-        return self.nodes.server_ms(refresh)
+    def known_server_ms(self) -> float | None:
+        return self.nodes.known_server_ms()
+
+    def server_ms(self) -> float:
+        return self.nodes.server_ms()
 
     async def aclose(self) -> None:
         for node in self.nodes.close():

@@ -85,12 +85,16 @@ class Nodes(Generic[N]):
         if not self._closed:
             self._slots.refresh_soon()
 
-    def server_ms(self, refresh: bool = True) -> float:
+    def known_server_ms(self) -> float | None:
+        """Estimate the clock of one connected node without any I/O, if there is such a node."""
+        return next((node.known_server_ms() for node in self._all() if node.connected), None)
+
+    def server_ms(self) -> float:
         """Estimate the clock of one connected node. The nodes' clocks are assumed to agree."""
         if not self._clock_source.connected:
             connected = (node for node in self._all() if node.connected)
             self._clock_source = next(connected, self._clock_source)
-        return self._clock_source.server_ms(refresh)
+        return self._clock_source.server_ms()
 
     def close(self) -> list[N]:
         """Stop creating transports, and return those that the caller must close."""

@@ -135,8 +135,11 @@ class SyncCluster(Transport):
                 node.abandon_chunk(chunk)
         return results + unsent
 
-    def server_ms(self, refresh: bool = True) -> float:
-        return self.nodes.server_ms(refresh)
+    def known_server_ms(self) -> float | None:
+        return self.nodes.known_server_ms()
+
+    def server_ms(self) -> float:
+        return self.nodes.server_ms()
 
     def close(self) -> None:
         for node in self.nodes.close():

@@ -270,13 +270,12 @@ class SyncServer(BaseServer, Transport):
     def disconnect_if_idle(self) -> bool:
         return self._pool.disconnect_if_idle()
 
-    def server_ms(self, refresh: bool = True) -> float:
+    def known_server_ms(self) -> float | None:
+        return clock() * 1000 + self._pool.offset_ms if self.connected else None
+
+    def server_ms(self) -> float:
         pool = self._pool
-        if (
-            refresh
-            and monotonic() - pool.clock_synced_at > _CLOCK_SYNC_INTERVAL
-            and not self._outages
-        ):
+        if monotonic() - pool.clock_synced_at > _CLOCK_SYNC_INTERVAL and not self._outages:
             sent, pool.clock_synced_at = clock(), monotonic()
             with contextlib.suppress(FencepostError):
                 offset = read_time(self.run(commands.read("TIME")), sent, clock())
