@@ -10,6 +10,8 @@ from fencepost.integrations.django.cache.backend import FencepostCache
 from fencepost.integrations.django.clients import get_async_client, get_client
 
 if TYPE_CHECKING:
+    # translation.py imports this by name, which PyInstaller cannot follow.
+    import fencepost.integrations.django.errors  # noqa: F401
     from fencepost.integrations.django.cache.raw import get_redis_connection
     from fencepost.integrations.django.cache.transition import TransitionCache
 else:

@@ -5,15 +5,11 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from django.core.signals import request_finished
 
 from fencepost import _lazy
 from fencepost.errors import FencepostError
-
-if TYPE_CHECKING:  # PyInstaller bundles only the modules that an import statement names.
-    import fencepost.integrations.django.errors  # noqa: F401
 
 _ERRORS = "fencepost.integrations.django.errors"
 
