@@ -10,6 +10,7 @@ from fencepost.journal import flusher
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.protocol import state
 from likes.test_batching import add_items, record_statements
+from support.until import until
 from support.worlds.likes import (
     TABLES,
     activities,
@@ -52,12 +53,18 @@ class SeparateCommits(SqlLikes):
         return super().commit(*args)
 
 
-async def flush_all(likes):
+@contextlib.asynccontextmanager
+async def flushing(likes):
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(60):
-        if hasattr(flushing := likes.api.flusher(), "__aenter__"):
-            await stack.enter_async_context(flushing)
+        if hasattr(running := likes.api.flusher(), "__aenter__"):
+            await stack.enter_async_context(running)
         else:
-            stack.enter_context(flushing)
+            stack.enter_context(running)
+        yield
+
+
+async def flush_all(likes):
+    async with flushing(likes):
         while (await likes.backlog()).items:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
@@ -141,6 +148,35 @@ async def test_changes_that_become_due_during_a_slow_transaction_share_the_next(
     transactions = sum(f"INSERT INTO {likes_table.name}" in text for text in statements)
     assert transactions == (5 if control else 2)
     assert all(rows_of(engine, item) == {"ann", "bob", "cy"} for item in items)
+
+
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+async def test_shards_flush_alone_after_a_shared_transaction_that_was_slow_to_fail(
+    open_likes, engine, monkeypatch, control
+):
+    flush_pass = flusher._flush_pass
+    passes = []
+
+    async def count_pass(*args, **options):
+        passes.append(await flush_pass(*args, **options))
+        return passes[-1]
+
+    def fail_after_a_while():
+        monkeypatch.setattr(likes.api._io, "now", lambda: clock() + 1)
+        raise TimeoutError("one row is locked")
+
+    monkeypatch.setattr(flusher, "_flush_pass", count_pass)
+    if control:
+        monkeypatch.setattr(flusher, "_noting_failures", lambda together, failed: together)
+    items = add_items(engine, range(2, 22))
+    store = SlowCommits(engine, **TABLES)
+    likes = open_likes(store, shards=4, flush_delay=0, claim_time=3600)
+    for item in items:
+        await likes.like(item, "cy")
+    store.during = fail_after_a_while
+    async with flushing(likes):
+        await until(lambda: passes)
+        assert (await likes.backlog()).items == (len(items) if control else 0)
 
 
 async def test_shared_transaction_leaves_long_journals_and_deleted_items_to_their_shard(

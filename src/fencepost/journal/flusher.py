@@ -406,9 +406,10 @@ async def _flush_pass(
     if failure is not None:  # The shards on the other nodes of a cluster are still flushed.
         on_error(failure)
     next_pass, source_failed, finished = listed_at + _PASS_INTERVAL, False, []
+    postponed: set[int] = set()
     if together is not None and not stopped():
         lists = {n: due.items for n, due in enumerate(due_lists) if not isinstance(due, Exception)}
-        finished = await _flush_short_lists(shards, lists, together)
+        finished = await _flush_short_lists(shards, lists, _noting_failures(together, postponed))
     for number, shard in enumerate(shards):
         if stopped():
             break
@@ -418,6 +419,8 @@ async def _flush_pass(
         try:
             read_at, unfinished = listed_at, number not in finished
             stale = started - listed_at > max(_DUE_LIST_TTL, due.wait_ms / 1000)
+            # A failed shared transaction has postponed its items, so a new list would lack them.
+            stale = stale and number not in postponed
             # Items that became due during a slow pass need not wait for another one, unless they
             # can share that one's transaction.
             if stale and unfinished and (due.items or due.wait_ms >= 0):
@@ -442,6 +445,18 @@ async def _flush_pass(
         if pressure.throttle is not None:
             await pressure.throttle.record_visit(io, number, started, saved, more=more)
     return next_pass - io.now(), source_failed
+
+
+def _noting_failures(together: FlushTogether, failed: set[int]) -> FlushTogether:
+    """Wrap ``together`` so that it adds the shards that it tried and did not save to ``failed``."""
+
+    async def flush(group: Mapping[int, Sequence[str]]) -> Mapping[int, Any]:
+        failed.update(group)
+        reports = await together(group)
+        failed.difference_update(reports)
+        return reports
+
+    return flush
 
 
 async def _flush_short_lists(
