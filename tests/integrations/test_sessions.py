@@ -486,6 +486,24 @@ def test_flask_session_is_reported_only_if_no_teardown_closes_it(engine, cache, 
     assert caplog.text.count("left a database connection") == leaked == bool(leak)
 
 
+def test_flask_scope_that_needs_a_request_does_not_fail_a_load(engine, cache):
+    flask = pytest.importorskip("flask")
+    app = flask.Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = engine.url
+    options = {"scopefunc": lambda: flask.request.path}
+    pytest.importorskip("flask_sqlalchemy").SQLAlchemy(app, session_options=options)
+    sessions = []
+
+    def load():
+        sessions.append(Session(engine))
+        return sessions[0].scalar(CREDIT)
+
+    script = copy_context()
+    script.run(app.app_context().push)
+    assert script.run(cache.get, "k", load) == 49
+    sessions[0].close()
+
+
 @pytest.mark.parametrize("engine", ["postgres"], indirect=True)
 @pytest.mark.parametrize("mode", ["conditional_savepoint", "create_savepoint"])
 def test_suite_in_one_transaction_caches_what_its_sessions_commit(engine, cache, caplog, mode):

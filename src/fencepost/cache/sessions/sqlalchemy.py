@@ -180,7 +180,12 @@ class LoadObserver:
             return False
         # Flask-SQLAlchemy creates the request's session on first use, which may be in a loader.
         scoped = getattr(context.app.extensions.get("sqlalchemy"), "session", None)
-        return isinstance(scoped, scoped_session) and scoped.registry.has() and scoped() is session
+        if not isinstance(scoped, scoped_session):
+            return False
+        try:
+            return scoped.registry.has() and scoped() is session
+        except Exception:  # The application's own scopefunc may need a request.
+            return False
 
     def inspect(self, session: Session) -> None:
         """Record the rows of a session that are not pristine, once per load."""
