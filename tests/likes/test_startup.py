@@ -129,6 +129,8 @@ async def test_wrong_postgres_option_is_no_outage(starts, postgres_url):
     for option in ("sslmode=required", "schema=public", "connect_timeout=5s", "options=-cabsent=1"):
         for driver in ("psycopg", "psycopg2", "psycopg_async"):
             assert not await starts(with_option(option), driver), (option, driver)
+    for setting in ("statement_timeout", "statement_timeout=-5", "max_connections=5"):
+        assert not await starts(with_option(f"options=-c{setting}"), "psycopg"), setting
     assert not await starts(with_option("ssl=required"), "asyncpg")
 
 

@@ -122,3 +122,18 @@ def test_hook_that_catches_its_own_timeout_is_told_the_cure(engine, caplog):
         other.execute(LOCK_AUTHOR)
         with pytest.raises(Unavailable, match="NOWAIT or SKIP LOCKED"):
             SqlLikes(engine, **TABLES, on_flush=hook).commit(*CLAIM)
+
+
+@pytest.mark.parametrize("engine", ["mariadb"], indirect=True)
+def test_like_survives_a_caught_skip_locked_in_a_procedure(engine, monkeypatch):
+    def hook(connection, *_):
+        with contextlib.suppress(sa.exc.DBAPIError):
+            connection.exec_driver_sql("CALL lock_author()")
+
+    query = LOCK_AUTHOR.with_for_update(skip_locked=True)
+    body = query.compile(engine, compile_kwargs={"literal_binds": True})
+    with engine.begin() as connection:
+        connection.exec_driver_sql(f"CREATE PROCEDURE lock_author() {body}")
+    monkeypatch.setattr(row_locks, "_SEARCH_TIME", 60.0)
+    done = flush_while_the_author_is_locked(engine, hook)
+    assert (done.changed, count_of(engine, 1)) == (1, 1)

@@ -58,7 +58,7 @@ def record(connection: Connection, error: Exception, statement: str) -> None:
     met = _met.get(connection)
     if met is None or met or _NOWAIT.search(statement):  # NOWAIT asks for its error.
         return
-    if conflict := _behind(error, connection, statement):
+    if conflict := _behind(error, connection):
         met.append(conflict)
 
 
@@ -77,9 +77,7 @@ def _on_error(context: ExceptionContext) -> None:
 undocumented.move_listener_first(Dialect, "handle_error", _on_error)
 
 
-def _behind(
-    error: Exception, connection: Connection, statement: str | None = None
-) -> DBAPIError | None:
+def _behind(error: Exception, connection: Connection) -> DBAPIError | None:
     """Find a lock conflict among an error's causes, which may come straight from the driver."""
     for cause in causes(error):
         if isinstance(cause, DBAPIError):
@@ -88,7 +86,7 @@ def _behind(
             if failures.is_lock_conflict(cause):
                 return cause
         elif isinstance(cause, connection.dialect.loaded_dbapi.Error):
-            wrapped = OperationalError(statement, None, cause)
+            wrapped = OperationalError(None, None, cause)
             if failures.is_lock_conflict(wrapped):
                 return wrapped
     return None

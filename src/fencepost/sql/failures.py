@@ -36,10 +36,14 @@ _SETUP_MESSAGES: Final = (
     # Options that libpq rejects.
     r"invalid \S+ value",
     "invalid port number",
+    "weak sslmode",
     'service (file )?".*" not found',
     # Options that the server rejects or cannot satisfy.
     "unrecognized configuration parameter",
-    "invalid value for parameter",
+    "(invalid value|valid range) for parameter",
+    "requires a (Boolean )?value",
+    'parameter ".*" cannot be changed',
+    "authentication method requirement",
     "invalid command-line argument",
     "channel binding (is )?required",
     "SSL (is |was )?required",
@@ -73,7 +77,7 @@ _MYSQL_DENIED: Final = (1044, 1142, 1290)  # on the database, on a table, read-o
 # Access denied in five ways, and an unknown database, column or table.
 _MYSQL_SETUP_ERRORS: Final = (1044, 1045, 1142, 1143, 1698, 1049, 1054, 1146)
 # A connection option with bad SQL, or an unknown character set, collation, variable or value.
-_MYSQL_OPTION_ERRORS: Final = (1064, 1115, 2019, 1273, 1193, 1231)
+_MYSQL_OPTION_ERRORS: Final = (1064, 1115, 2019, 1273, 1193, 1231, 1232, 1298)
 _MYSQL_READ_ONLY: Final = (1290, 1792, 1836)  # server option, transaction, storage engine
 _MYSQL_CHARSET_MISMATCHES: Final = (1267, 1270, 1271, 3854, 3988)
 _MYSQL_ROW_ERRORS: Final = (
@@ -244,7 +248,7 @@ def raise_if_column_missing(error: DBAPIError) -> None:
 def is_locked(error: DBAPIError) -> bool:
     """Return whether the statement gave up waiting for another connection's lock or DDL."""
     if mysql_code(error) == _MARIADB_CANNOT_SKIP:
-        return bool(re.search(r"(?i)\bskip\s+locked\b", error.statement or ""))
+        return "Got error 1 " in message(error)  # Other numbers are failures of the storage engine.
     return (
         sqlite_code(error) == sqlite3.SQLITE_BUSY
         or sqlstate(error) == _LOCK_NOT_AVAILABLE
