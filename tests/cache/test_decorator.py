@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost import AsyncClient, Client
-from fencepost._core.call_keys import encode_argument
+from fencepost._core.serialization.call_keys import encode_argument
 from fencepost.cache.functions.keys import FunctionKeys, KeyRegistry
 from fencepost.errors import Refused
 from support.adapters.cache import CacheAdapter

@@ -6,7 +6,7 @@ import itertools
 import pytest
 
 from fencepost import Client, OutcomeUnknown, Unavailable
-from fencepost.journal import background
+from fencepost.journal.flushing import background
 from fencepost.wire.cluster.slots import slot_of
 from support.servers.cluster import ClusterProcess
 

@@ -8,9 +8,9 @@ from decimal import Decimal
 import pytest
 
 from fencepost import AsyncClient, Client, Refused
-from fencepost._core.codec import Undecodable
-from fencepost._core.orm_rows import build_result_row
-from fencepost._core.values import minimum_size
+from fencepost._core.serialization.codec import Undecodable
+from fencepost._core.serialization.orm_rows import build_result_row
+from fencepost._core.serialization.values import minimum_size
 from fencepost.cache import Codec, SourceView
 from support.defaults import original_defaults
 

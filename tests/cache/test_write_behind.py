@@ -28,7 +28,7 @@ from fencepost.errors import (
     Superseded,
     Unavailable,
 )
-from fencepost.journal.background import in_a_task
+from fencepost.journal.flushing.background import in_a_task
 from fencepost.testing import Play
 from support.adapters.cache import CacheAdapter, Loader, Make, both_apis
 from support.releases import release_env

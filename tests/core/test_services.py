@@ -17,7 +17,7 @@ from fencepost import AsyncClient, Client
 from fencepost._core.port import run_sync
 from fencepost._core.services import Service, Services, Stage
 from fencepost.errors import ClientClosed
-from fencepost.journal import background
+from fencepost.journal.flushing import background
 from fencepost.likes import LikeOptions, SqlLikes
 from support.flushers import automatic_flushers_of, stop_automatic_flushers
 from support.process import TESTS, bytecode

@@ -17,13 +17,14 @@ from typing import NamedTuple
 
 import pytest
 
-from fencepost._core import cutoff
+from fencepost._core import shutdown_limit
 from fencepost._core.services import Services
 from fencepost.cache import NearOptions
 from fencepost.errors import OutcomeUnknown, Unavailable, WaitTimeout
 from fencepost.jobs import protocol
-from fencepost.journal import background, presence
-from fencepost.sql import connecting, watchdog
+from fencepost.journal.flushing import background
+from fencepost.journal.pairing import presence
+from fencepost.sql.connections import connecting, watchdog
 from support.network import servers
 from support.servers.freezable import Freezable, FreezableDatabase, drops_packets
 from support.worlds.sql_site import DRIVERS, SqlSite, start_database, with_driver
@@ -314,7 +315,7 @@ async def late_rows(rows, new_site, fault, allowance):
 def automatic_flushers(monkeypatch):
     """Unlike ``auto_flush``, this keeps the real limit of the last flush."""
     monkeypatch.setattr(Services, "auto_flush", True)
-    monkeypatch.setattr(cutoff, "GRACE", GRACE)
+    monkeypatch.setattr(shutdown_limit, "GRACE", GRACE)
 
 
 @pytest.fixture

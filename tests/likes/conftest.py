@@ -104,8 +104,8 @@ async def open_likes(request, server_url, namespace, engine, defaults, monkeypat
     Background loads wait until the test calls ``run_loads()`` or ``release_loads()``.
     """
     # On a slow machine, a timed renewal would add to the statements and keys that a test counts.
-    monkeypatch.setattr("fencepost.journal.presence.RENEWAL_INTERVAL", NEVER)
-    monkeypatch.setattr("fencepost.journal.pauses.COVERED", NEVER)
+    monkeypatch.setattr("fencepost.journal.pairing.presence.RENEWAL_INTERVAL", NEVER)
+    monkeypatch.setattr("fencepost.journal.pairing.pauses.COVERED", NEVER)
     async with contextlib.AsyncExitStack() as stack:
 
         def open_likes(store=None, url=server_url, client=None, **options):

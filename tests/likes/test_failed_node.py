@@ -3,7 +3,7 @@
 import pytest
 
 from fencepost import OutcomeUnknown, Unavailable
-from fencepost.journal import backpressure
+from fencepost.journal.flushing import backpressure
 from fencepost.likes import LikeStatus
 from support.servers.cluster import ClusterProcess
 from support.until import until

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from fencepost._core.aio import clock
-from fencepost.journal import flusher
+from fencepost.journal.flushing import flusher
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.protocol import state
 from likes.test_batching import add_items, record_statements

@@ -31,8 +31,8 @@ from sqlalchemy.exc import IntegrityError
 
 from fencepost import AsyncClient, Client
 from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable
-from fencepost.journal import backpressure as pressure
-from fencepost.journal.backpressure import Backpressure, Level
+from fencepost.journal.flushing import backpressure as pressure
+from fencepost.journal.flushing.backpressure import Backpressure, Level
 from fencepost.likes import LikeOptions, LikeResult, SqlLikes
 from fencepost.likes.protocol.audit import audit_items
 from fencepost.likes.scripts import SCRIPTS

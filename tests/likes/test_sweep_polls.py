@@ -21,8 +21,8 @@ def polls(monkeypatch, _small_steps):
     """The number of polls by sweeper."""
     monkeypatch.setattr(sweeper, "START_DELAY", 0)
     monkeypatch.setattr(sweeper, "POLL_INTERVAL", 0.02)
-    monkeypatch.setattr("fencepost.journal.standby.SILENCE", 3600)
-    monkeypatch.setattr("fencepost.journal.flusher.STANDBY_POLL_INTERVAL", 3600)
+    monkeypatch.setattr("fencepost.journal.flushing.standby.SILENCE", 3600)
+    monkeypatch.setattr("fencepost.journal.flushing.flusher.STANDBY_POLL_INTERVAL", 3600)
     counts = Counter()
     poll = sweeper.Sweeper._poll
 
@@ -94,8 +94,8 @@ async def test_idle_process_sweeps_beside_a_leader_without_keep_warm(
     open_likes, client, monkeypatch
 ):
     monkeypatch.setattr(sweeper, "START_DELAY", 0.5)
-    monkeypatch.setattr("fencepost.journal.flusher.STANDBY_POLL_INTERVAL", 0.05)
-    monkeypatch.setattr("fencepost.journal.standby._LEASE", 3600)
+    monkeypatch.setattr("fencepost.journal.flushing.flusher.STANDBY_POLL_INTERVAL", 0.05)
+    monkeypatch.setattr("fencepost.journal.flushing.standby._LEASE", 3600)
     likes = open_likes(keep_warm=True)
     async with flusher(open_likes()):
         await until(lambda: client.command("EXISTS", leader_key(likes)))

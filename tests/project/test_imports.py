@@ -41,7 +41,7 @@ def use(*_):
 """
 PARTS = {
     "cache": "fencepost.cache.engine",
-    "flusher": "fencepost.journal.flusher",
+    "flusher": "fencepost.journal.flushing.flusher",
     "jobs": "fencepost.jobs",
     "likes": "fencepost.likes",
     "mysql": "sqlalchemy.dialects.mysql",

@@ -4,7 +4,7 @@ import pytest
 import sqlalchemy as sa
 
 from fencepost.sql import controls
-from fencepost.sql.watch import parse_write
+from fencepost.sql.user_code.save_many import parse_write
 
 pytestmark = pytest.mark.parametrize("comment", ["--\n", "-- it's\n--\n", "/* where\n */", "/**/"])
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from fencepost._core import cutoff
+from fencepost._core import shutdown_limit
 from fencepost._core.services import Services, Stage, finish_all
-from fencepost.journal import background
+from fencepost.journal.flushing import background
 
 
 def automatic_flushers_of(client):
@@ -18,7 +18,7 @@ def stop_automatic_flushers():
 @pytest.fixture(autouse=True, scope="session")
 def hold_automatic_flushers():
     Services.auto_flush = False
-    cutoff.GRACE = 20  # A machine that stalls must not look like a silent server.
+    shutdown_limit.GRACE = 20  # A machine that stalls must not look like a silent server.
 
 
 @pytest.fixture

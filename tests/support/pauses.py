@@ -1,6 +1,6 @@
 """Lets time pass for a journal's lease."""
 
-from fencepost.journal import pauses
+from fencepost.journal.pairing import pauses
 
 
 def skip_ahead(owner, share=2.0):

@@ -14,8 +14,8 @@ from functools import partial
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from fencepost._core.cutoff import applying, current_cutoff
-from fencepost._core.limits import Limit
+from fencepost._core.shutdown_limit import applying, current_cutoff
+from fencepost._core.sql_limits import Limit
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Sequence

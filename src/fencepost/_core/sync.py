@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fencepost._core import forks, uwsgi
 from fencepost._core.aio import clock, close_connections, token
-from fencepost._core.cutoff import applying, current_cutoff
 from fencepost._core.port import Cancelled, run_sync
+from fencepost._core.shutdown_limit import applying, current_cutoff
 from fencepost.errors import Refused
 
 if TYPE_CHECKING:

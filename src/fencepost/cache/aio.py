@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any, Protocol, TypeVar, Unpack
 
 from fencepost._context import AsyncContext
-from fencepost._core.codec import Codec
 from fencepost._core.script import Call
+from fencepost._core.serialization.codec import Codec
 from fencepost._core.services import Service, Stage
 from fencepost._core.validate import Duration, Key
 from fencepost.cache.arguments import DEFAULT_READ, Consistency, ReadKwargs, cache_key, read_options

@@ -7,9 +7,9 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, Self, TypeVar, overload
 
-from fencepost._core.call_keys import CallSignature
-from fencepost._core.codec import Codec
 from fencepost._core.port import run_sync
+from fencepost._core.serialization.call_keys import CallSignature
+from fencepost._core.serialization.codec import Codec
 from fencepost._core.validate import Duration
 from fencepost.cache.arguments import tag_names
 from fencepost.cache.entry import Entry, Loaded, Missing

@@ -19,7 +19,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from fencepost._core import validate
-from fencepost._core.codec import BROKEN, Codec, Undecodable
+from fencepost._core.serialization.codec import BROKEN, Codec, Undecodable
 from fencepost.errors import Refused
 
 T = TypeVar("T")

@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any, Protocol, TypeVar, Unpack
 
 from fencepost._context import SyncContext
-from fencepost._core.codec import Codec
 from fencepost._core.port import run_sync
 from fencepost._core.script import Call
+from fencepost._core.serialization.codec import Codec
 from fencepost._core.validate import Duration, Key
 from fencepost.cache.arguments import DEFAULT_READ, Consistency, ReadKwargs, cache_key, read_options
 from fencepost.cache.decorator import FunctionOptions, KeyOf, SyncDecorator, decorate_sync

@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from fencepost._core import commands, limits, validate
+from fencepost._core import commands, sql_limits, validate
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.keys import cache_shard, shard_number
 from fencepost._core.port import Port, run_sync
@@ -32,13 +32,13 @@ from fencepost.cache.protocol.behind import Batch, JournalShard, NoGate
 from fencepost.cache.protocol.dead_letters import DeadLetter as DeadLetter
 from fencepost.cache.protocol.flush import SaveReport
 from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused, Unavailable
-from fencepost.journal.background import Flushers
-from fencepost.journal.backpressure import Backpressure, Level
-from fencepost.journal.flusher import FlushPlan, FlushStats, drain_all
+from fencepost.journal.flushing.background import Flushers
+from fencepost.journal.flushing.backpressure import Backpressure, Level
+from fencepost.journal.flushing.flusher import FlushPlan, FlushStats, drain_all
+from fencepost.journal.flushing.rescue import Role
 from fencepost.journal.loss import LossLog
 from fencepost.journal.policy import FailurePolicy
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_now
-from fencepost.journal.rescue import Role
 from fencepost.journal.stalls import read_failure, score_of
 from fencepost.sql.owner import owner_of
 from fencepost.wire.retry import with_fallback
@@ -180,8 +180,8 @@ class WriteBehindBase(ABC, Generic[T]):
     def _watch(self, values: int) -> contextlib.AbstractContextManager[Any]:
         # SQLAlchemy is optional, and save_many may use a version that fencepost.sql does not support.
         if not hasattr(sys.modules.get("sqlalchemy"), "Connection"):
-            return limits.Watched(by_application=True)
-        from fencepost.sql.watch import SaveWatch
+            return sql_limits.Watched(by_application=True)
+        from fencepost.sql.user_code.save_many import SaveWatch
 
         return SaveWatch(values, is_async=isinstance(self, AsyncWriteBehind))
 
@@ -375,7 +375,7 @@ class WriteBehind(WriteBehindBase[T]):
         group: GroupCommit[Any, Any] = GroupCommit(lambda items: run_sync(work(items)), limit)
 
         async def join(item: Any, timeout: float) -> Any:
-            with limits.within(timeout):
+            with sql_limits.within(timeout):
                 return group.join(item, timeout)
 
         return join

@@ -21,9 +21,9 @@ from fencepost.wire.replication import AsyncBarrier, ReplicationRequirement
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 
-    from fencepost._core.codec import Codec
     from fencepost._core.port import Port
     from fencepost._core.script import Argument
+    from fencepost._core.serialization.codec import Codec
     from fencepost.cache import AsyncCache
     from fencepost.cache.options import CacheKwargs
     from fencepost.hotkeys import AsyncHotKeys

@@ -18,9 +18,9 @@ from fencepost.wire.replication import Barrier, ReplicationRequirement
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from fencepost._core.codec import Codec
     from fencepost._core.port import Port
     from fencepost._core.script import Argument
+    from fencepost._core.serialization.codec import Codec
     from fencepost.cache import Cache
     from fencepost.cache.options import CacheKwargs
     from fencepost.hotkeys import HotKeys

@@ -27,11 +27,11 @@ from typing import Any, Final
 
 import msgspec
 
-from fencepost._core import instances
-from fencepost._core.columns import Column
-from fencepost._core.exact import ExactFormat, _Decoder
-from fencepost._core.hints import declared_types, field_names, resolve_hints
-from fencepost._core.values import LossLog, differences
+from fencepost._core.serialization import instances
+from fencepost._core.serialization.columns import Column
+from fencepost._core.serialization.exact import ExactFormat, _Decoder
+from fencepost._core.serialization.hints import declared_types, field_names, resolve_hints
+from fencepost._core.serialization.values import LossLog, differences
 from fencepost.errors import Refused
 from fencepost.jobs.log import log
 from fencepost.jobs.record import Body, Unreadable, error_message, from_plain, unpack

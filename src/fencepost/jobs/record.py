@@ -32,8 +32,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import msgspec
 from msgspec.msgpack import Ext
 
-from fencepost._core.codec import as_model, of_model
-from fencepost._core.values import minimum_size
+from fencepost._core.serialization.codec import as_model, of_model
+from fencepost._core.serialization.values import minimum_size
 from fencepost.errors import Refused
 
 _ZONED_RESULT: Final = 126  # Extension type that contains [value, zones].

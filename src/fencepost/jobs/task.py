@@ -13,8 +13,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Self, TypeVar
 
 from fencepost._core import forks, validate
-from fencepost._core.hints import lazy_signature
 from fencepost._core.keys import bounded, unescape
+from fencepost._core.serialization.hints import lazy_signature
 from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
 from fencepost.jobs.arguments import ArgumentConverter, unknown_fields

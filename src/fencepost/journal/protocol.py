@@ -297,7 +297,7 @@ async def open_together(
         least: A new epoch will be greater than this.
         on_incident: Called with the cause and the server identity if data may have been lost.
         bind: Assigns the first shard to the caller's database. The caller must check the others
-            afterwards. See ``fencepost.journal.pairing``.
+            afterwards. See ``fencepost.journal.pairing.checks``.
         wanted_format: Starts a new epoch unless the current one has this format.
         keep: Protects pending changes if another server has used the source since they were made.
         read_states: Returns the ``ShardState`` of several shards, or None for each unknown one.

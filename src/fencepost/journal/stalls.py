@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 
 from fencepost._core import commands
 from fencepost._core.aio import AsyncPort
-from fencepost._core.limits import Report
 from fencepost._core.port import Port, run_sync
+from fencepost._core.sql_limits import Report
 from fencepost.errors import FencepostError
 from fencepost.journal.policy import describe
 from fencepost.journal.protocol import Keys, Shard

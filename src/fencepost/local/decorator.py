@@ -19,7 +19,7 @@ from decimal import Decimal
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, overload
 from uuid import UUID
 
-from fencepost._core.hints import lazy_signature
+from fencepost._core.serialization.hints import lazy_signature
 from fencepost.local.store import Store
 
 P = ParamSpec("P")

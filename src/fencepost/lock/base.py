@@ -21,9 +21,9 @@ from uuid import UUID
 
 from fencepost._core import validate
 from fencepost._core.aio import token
-from fencepost._core.call_keys import KeyTemplate, encode_argument, function_name
 from fencepost._core.keys import shorten
 from fencepost._core.port import Waiter, run_sync
+from fencepost._core.serialization.call_keys import KeyTemplate, encode_argument, function_name
 from fencepost._core.validate import Duration
 from fencepost.errors import LockTimeout, Refused
 from fencepost.lock.context import LockContext

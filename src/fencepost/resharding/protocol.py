@@ -20,7 +20,7 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost._core.script import SERVER, load_script
 from fencepost.errors import ConfigMismatch, Refused
-from fencepost.journal.owner import Owner
+from fencepost.journal.pairing.owner import Owner
 from fencepost.journal.protocol import FORMAT, ensure_open, format_at
 from fencepost.resharding.journals import Journal
 

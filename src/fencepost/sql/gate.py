@@ -29,9 +29,10 @@ from fencepost._core.iterables import batches
 from fencepost._core.keys import shorten
 from fencepost.errors import Superseded
 from fencepost.journal.policy import Control
-from fencepost.sql import controls, dialects, fence, migrations, watch
+from fencepost.sql import controls, dialects, fence, migrations
 from fencepost.sql.transactions import transact, transact_async
 from fencepost.sql.types import exact_string
+from fencepost.sql.user_code import save_many
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -68,7 +69,7 @@ def admit(connection: Connection, batch: Any) -> list[Any]:
         Superseded: A newer flusher has written, or Redis has lost its data. Roll back.
     """
     # Advance the fence first. Its row lock serializes all transactions that save this shard.
-    with watch.locking_shard(connection):
+    with save_many.locking_shard(connection):
         if outdated := fence.advance(connection, batch.scope, batch.epoch, batch.fence):
             message = f"{batch.scope} was saved at a newer {outdated}; roll back"
             raise Superseded(message, by=outdated)

@@ -2,7 +2,7 @@
 
 PostgreSQL, MySQL and MariaDB end one of fencepost's transactions when its client has sent nothing for
 ``LIMIT`` seconds. The setting ends with the transaction. A stricter setting of the application is kept.
-``fencepost.sql.allowance`` raises the limit for application code that is slow.
+``fencepost.sql.user_code.allowance`` raises the limit for application code that is slow.
 """
 
 from __future__ import annotations

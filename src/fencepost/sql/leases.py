@@ -1,6 +1,6 @@
 """Store a journal's leases, and identify the database that holds them.
 
-``fencepost.journal.pairing`` explains the checks. The table belongs to no schema revision, so releases
+``fencepost.journal.pairing.checks`` explains the checks. The table belongs to no schema revision, so releases
 without leases can still use the database.
 """
 
@@ -24,8 +24,8 @@ from fencepost._core import undocumented
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import Unavailable
-from fencepost.journal.leases import LEASE_TIME, Database, Lease, rival
-from fencepost.journal.presence import LOCAL_HOSTS
+from fencepost.journal.pairing.leases import LEASE_TIME, Database, Lease, rival
+from fencepost.journal.pairing.presence import LOCAL_HOSTS
 from fencepost.sql import dialects, failures
 from fencepost.sql.fence import fences, leases
 from fencepost.sql.transactions import Work, autocommit, autocommit_async, transact, transact_async

@@ -6,8 +6,8 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from fencepost.journal.owner import Owner
-from fencepost.journal.presence import Presence
+from fencepost.journal.pairing.owner import Owner
+from fencepost.journal.pairing.presence import Presence
 from fencepost.journal.protocol import Shard
 
 

@@ -18,9 +18,10 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from fencepost._core import undocumented
 from fencepost._core.backoff import Backoff, jitter
-from fencepost._core.limits import Watched
+from fencepost._core.sql_limits import Watched
 from fencepost.errors import OutcomeUnknown, Unavailable
-from fencepost.sql import dialects, engines, failures
+from fencepost.sql import dialects, failures
+from fencepost.sql.connections import engines
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine

@@ -8,8 +8,8 @@ import pytest
 
 from fencepost import Unavailable
 from fencepost._core import keys
-from fencepost.journal.leases import Database, Lease, rival
-from fencepost.journal.owner import Owner
+from fencepost.journal.pairing.leases import Database, Lease, rival
+from fencepost.journal.pairing.owner import Owner
 from fencepost.journal.protocol import ShardId, open_now, open_shard
 from fencepost.likes import LikeOptions
 from fencepost.likes.protocol import flush, state

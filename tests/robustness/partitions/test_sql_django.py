@@ -10,9 +10,9 @@ from django.conf import settings
 from django.db import connection
 
 from fencepost import Client
-from fencepost._core import limits
+from fencepost._core import sql_limits
 from fencepost.errors import Unavailable, WaitTimeout
-from fencepost.sql import watchdog
+from fencepost.sql.connections import watchdog
 from fencepost.sql.transactions import transact
 from support.network import servers
 from support.worlds.sql_site import in_thread, start_database
@@ -71,7 +71,7 @@ async def test_limits_hold_for_connecting_and_for_the_orm(network, database, eng
             cursor.execute("SELECT 1")
 
     def connect():
-        with limits.within(1):
+        with sql_limits.within(1):
             select(engine)
 
     with Client.from_url(servers.valkey(network.host("cache")).url, timeout=20) as client:

@@ -7,7 +7,7 @@ import time
 import pytest
 import sqlalchemy as sa
 
-from fencepost.sql import watchdog
+from fencepost.sql.connections import watchdog
 from fencepost.sql.transactions import transact, transact_async
 from support.loops import on_both_loops
 from support.network import servers

@@ -26,7 +26,8 @@ from fencepost import AsyncClient, Client, Unavailable
 from fencepost._core import commands, services
 from fencepost.cache import NearOptions
 from fencepost.jobs import destination, log_thread
-from fencepost.journal import background, presence
+from fencepost.journal.flushing import background
+from fencepost.journal.pairing import presence
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.observe import log
 from fencepost.wire.owed import Owed

@@ -15,7 +15,8 @@ from pathlib import Path
 import sqlalchemy as sa
 
 from fencepost import Client, ConfigMismatch
-from fencepost.journal import presence, protocol
+from fencepost.journal import protocol
+from fencepost.journal.pairing import presence
 from fencepost.likes import SqlLikes
 
 kind, url, namespace, path = sys.argv[1:]

@@ -34,7 +34,7 @@ from fencepost import Client
 from fencepost._core.keys import field_of, like_shard
 from fencepost._core.port import run_sync
 from fencepost._core.script import Script
-from fencepost.journal.flusher import FlushStats, drain_all
+from fencepost.journal.flushing.flusher import FlushStats, drain_all
 from fencepost.journal.protocol import read_due
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import state as protocol

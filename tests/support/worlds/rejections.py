@@ -2,7 +2,7 @@
 
 from sqlalchemy import text
 
-from fencepost.journal.flusher import drain_all
+from fencepost.journal.flushing.flusher import drain_all
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.sql.gate import SqlGate
 from support.worlds.likes import TABLES, add_item, open_database

@@ -12,9 +12,9 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from fencepost._core import commands, validate
-from fencepost._core.codec import Undecodable
 from fencepost._core.outage import deferrable
 from fencepost._core.script import Call
+from fencepost._core.serialization.codec import Undecodable
 from fencepost._core.validate import Key
 from fencepost.cache.arguments import ReadOptions, cache_key, check_header_size
 from fencepost.cache.engine.base import SERVER_FAILURES, CacheBase, log

@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
-from fencepost._core import limits, uwsgi
+from fencepost._core import sql_limits, uwsgi
 from fencepost._core.aio import call_function, clock, is_async, run_to_completion
 from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import PerProcess
@@ -58,7 +58,7 @@ class AsyncLoadRunner(PerProcess):
     async def run(self, load: Loader, context: LoadContext, *args: Any) -> Any:
         """Call a loader, and cancel it at ``load_timeout`` or when it loses its lease."""
         limit = self._options.load_timeout
-        with context.running(limit), limits.Watched(by_application=True):
+        with context.running(limit), sql_limits.Watched(by_application=True):
             interruption = _Interruption()
             # Cancelling a query breaks its session, which the caller needs after a lost lease.
             if not context.borrows:
@@ -153,7 +153,7 @@ def with_sync_timeout(load: Loader, context: LoadContext, limit: float) -> Loade
 
 def _call_within(seconds: float, load: Loader, args: tuple[Any, ...]) -> Any:
     """Call a plain loader, and end its wait for an unresponsive SQL database after ``seconds``."""
-    with limits.Watched(by_application=True), limits.within(seconds) as limit:
+    with sql_limits.Watched(by_application=True), sql_limits.within(seconds) as limit:
         try:
             return load(*args)
         except Exception as error:

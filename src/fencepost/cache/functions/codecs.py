@@ -13,8 +13,8 @@ import weakref
 from collections.abc import Callable, Hashable
 from typing import Any, Final
 
-from fencepost._core.codec import Codec
-from fencepost._core.hints import resolve_hints
+from fencepost._core.serialization.codec import Codec
+from fencepost._core.serialization.hints import resolve_hints
 from fencepost.cache.entry import Loaded, NotModified
 from fencepost.cache.functions.keys import FunctionKeys
 

@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Sequence
 from itertools import product
 from typing import Final, NamedTuple
 
-from fencepost._core.call_keys import encode_argument
+from fencepost._core.serialization.call_keys import encode_argument
 from fencepost.cache.functions.parameters import PARSERS, printing_as
 
 Forms = dict[str, bool]

@@ -17,8 +17,8 @@ import types
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
-from fencepost._core.call_keys import encode_argument, function_name
-from fencepost._core.codec import ORIGIN_PART
+from fencepost._core.serialization.call_keys import encode_argument, function_name
+from fencepost._core.serialization.codec import ORIGIN_PART
 from fencepost.errors import Refused
 
 _MAX_DEPTH: Final = 5

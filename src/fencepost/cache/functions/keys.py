@@ -20,8 +20,8 @@ from collections.abc import Callable, Collection, Hashable, Iterable
 from typing import Any, Final, TypeVar
 
 from fencepost._core import validate
-from fencepost._core.call_keys import CallSignature, KeyTemplate, encode_argument
-from fencepost._core.hints import lazy_signature
+from fencepost._core.serialization.call_keys import CallSignature, KeyTemplate, encode_argument
+from fencepost._core.serialization.hints import lazy_signature
 from fencepost.cache.functions.forms import Forms
 from fencepost.cache.functions.identity import FunctionIdentity, used_variables
 from fencepost.cache.functions.parameters import Parameters

@@ -14,8 +14,8 @@ import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
-from fencepost._core.call_keys import CallSignature, encode_argument
-from fencepost._core.hints import resolve_hints
+from fencepost._core.serialization.call_keys import CallSignature, encode_argument
+from fencepost._core.serialization.hints import resolve_hints
 from fencepost.cache.sessions import view_factory
 from fencepost.errors import Refused
 

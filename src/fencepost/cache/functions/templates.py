@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from fencepost._core.call_keys import CallSignature, encode_argument
+from fencepost._core.serialization.call_keys import CallSignature, encode_argument
 from fencepost.cache.arguments import MAX_TAG_CHARS
 from fencepost.cache.functions.forms import Forms, Part, keys_alike
 from fencepost.cache.functions.parameters import PARSERS, Parameters, printing_as

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from fencepost._core.codec import Codec
 from fencepost._core.keys import (
     CacheKeys,
     cache_entry,
@@ -21,6 +20,7 @@ from fencepost._core.keys import (
 )
 from fencepost._core.port import Port, Task, Waiter
 from fencepost._core.script import Call
+from fencepost._core.serialization.codec import Codec
 from fencepost.cache.format import TOKEN_CHARS
 from fencepost.cache.scripts import SCRIPTS, Scripts
 from fencepost.cache.view import SourceView

@@ -10,8 +10,8 @@ from collections.abc import Collection, Mapping
 from msgspec import DecodeError, msgpack
 from msgspec.structs import replace
 
-from fencepost._core.codec import Undecodable
 from fencepost._core.port import Port
+from fencepost._core.serialization.codec import Undecodable
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.protocol.context import CacheContext, Loader
 from fencepost.cache.protocol.handoff import Handoff

@@ -15,10 +15,10 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fencepost._core import commands
-from fencepost._core.codec import Undecodable
 from fencepost._core.port import Port
 from fencepost._core.script import Call
-from fencepost._core.values import rows_in
+from fencepost._core.serialization.codec import Undecodable
+from fencepost._core.serialization.values import rows_in
 from fencepost.cache.arguments import ReadOptions, check_header_size, read_options
 from fencepost.cache.entry import Loaded, Missing, NotModified, Status
 from fencepost.cache.format import NO_PAYLOAD, Header, Payload, StoredEntry, encode, revision_text

@@ -24,12 +24,12 @@ from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from fencepost._core import undocumented
 from fencepost._core.aio import clock
-from fencepost._core.orm_rows import is_pristine
-from fencepost._core.values import rows_in
+from fencepost._core.serialization.orm_rows import is_pristine
+from fencepost._core.serialization.values import rows_in
 from fencepost.cache.statements import changes_rows, may_write
 from fencepost.cache.view import SourceView
 from fencepost.observe import log
-from fencepost.sql import driver_calls
+from fencepost.sql.connections import driver_calls
 
 _NOT_YET: Final = math.inf
 _UNKNOWN: Final = -math.inf

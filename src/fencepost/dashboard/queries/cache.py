@@ -12,9 +12,9 @@ from typing import Any
 
 from fencepost._context import ClientContext
 from fencepost._core import commands
-from fencepost._core.codec import Codec
 from fencepost._core.keys import cache_prefix, cache_remember, cache_shards
 from fencepost._core.port import Port
+from fencepost._core.serialization.codec import Codec
 from fencepost.cache.arguments import DEFAULT_READ, cache_key
 from fencepost.cache.format import MAX_VALUE_OFFSET, UNSAVED, Unreadable, decode_metadata
 from fencepost.cache.options import DEFAULT_REMEMBER as DEFAULT_REMEMBER

@@ -22,7 +22,7 @@ from sqlalchemy import URL, Connection, Engine, NullPool, QueuePool, create_engi
 from sqlalchemy.exc import DisconnectionError
 
 from fencepost.integrations.django.destination import Destination
-from fencepost.sql import connecting, sockets
+from fencepost.sql.connections import connecting, sockets
 
 _DRIVERS: Final = {
     "sqlite3.dbapi2": "sqlite+pysqlite",

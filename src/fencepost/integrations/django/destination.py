@@ -17,7 +17,7 @@ from typing import Any, Final
 from django.db.backends.signals import connection_created
 
 from fencepost._core import uwsgi
-from fencepost.sql.watchdog import Wait
+from fencepost.sql.connections.watchdog import Wait
 
 CHECK_INTERVAL = 10.0
 """Seconds for which an answer stays valid, in addition to ``CONN_MAX_AGE``."""

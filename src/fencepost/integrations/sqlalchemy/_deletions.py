@@ -29,7 +29,7 @@ from fencepost.likes.sql.mapped import mapped_column, value_of
 from fencepost.likes.sql.removals import Removal
 from fencepost.likes.sql.tables import ColumnRef, LikeTables
 from fencepost.likes.store import Id
-from fencepost.sql.engines import database_of
+from fencepost.sql.connections.engines import database_of
 
 log = logging.getLogger("fencepost.likes")
 _INFO_KEY: Final = "fencepost.removals"

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from sqlalchemy import Engine
 
 from fencepost._context import AsyncContext, ClientContext, SyncContext
-from fencepost._core import limits, validate
+from fencepost._core import sql_limits, validate
 from fencepost._core.background import BackgroundTask, BackgroundThread, FailureLog
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration, Key
@@ -206,7 +206,7 @@ class _Relay:
         """Deliver one batch and log any failure. Return whether more rows may be waiting."""
         if self._client.closed or self._failures.failures:
             self._reader.forget()
-        with deferred(), limits.Limit(lambda: self._stopping and not draining, self._failed):
+        with deferred(), sql_limits.Limit(lambda: self._stopping and not draining, self._failed):
             try:
                 confirming = await self._confirm_batch()
                 delivered = await self._deliver_batch()
@@ -422,7 +422,7 @@ class Relay(_Relay):
             deadline = now() + limit
             self.stop()
             thread.stop(limit)
-            with limits.within(deadline - now()):
+            with sql_limits.within(deadline - now()):
                 while now() < deadline and run_sync(self._step(draining=True)):
                     pass
             log_thread.flush()

@@ -31,7 +31,7 @@ from fencepost.errors import Unavailable
 from fencepost.jobs.log import ThrottledLog
 from fencepost.jobs.outbox.protocol import Route, Row
 from fencepost.jobs.outbox.tables import DELIVERED, IS_DELIVERED, NowMs, outbox
-from fencepost.sql import engines
+from fencepost.sql.connections import engines
 from fencepost.sql.dialects import is_mysql
 from fencepost.sql.failures import is_locked
 from fencepost.sql.transactions import autocommit, autocommit_async, transact, transact_async

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from fencepost._core.keys import unescape
-from fencepost._core.values import minimum_size
+from fencepost._core.serialization.values import minimum_size
 from fencepost.errors import Refused
 from fencepost.jobs.job import Cancel, Job, Retry, Snooze
 from fencepost.jobs.options import TaskOptions

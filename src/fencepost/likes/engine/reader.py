@@ -10,7 +10,7 @@ from time import monotonic
 from typing import Any, Protocol, TypeVar
 from uuid import UUID
 
-from fencepost._core import limits
+from fencepost._core import sql_limits
 from fencepost.errors import UnknownItem
 from fencepost.likes.engine.accesses import Accesses
 from fencepost.likes.engine.fallback import FAILURES, PageStatuses, ReadFallback
@@ -91,7 +91,7 @@ class Reader:
                 self._flushing.flushers.ensure()  # A killed process may have left changes.
         if error is not None:
             # An unresponsive database does not get a second load_timeout.
-            with limits.within(started + self._shards.options.load_timeout - monotonic()):
+            with sql_limits.within(started + self._shards.options.load_timeout - monotonic()):
                 statuses = await self._fall_back(located, user_key, charge, error)
         if located:
             self._served += 1

@@ -13,10 +13,10 @@ from fencepost._context import ClientContext
 from fencepost._core import commands, keys
 from fencepost._core.port import Port
 from fencepost.errors import Denied, FencepostError, Unavailable, UnknownItem
+from fencepost.journal.flushing.rescue import Role
+from fencepost.journal.flushing.standby import Writers
 from fencepost.journal.loss import LossLog
 from fencepost.journal.protocol import ShardEpoch, ShardId, open_together, read_record
-from fencepost.journal.rescue import Role
-from fencepost.journal.standby import Writers
 from fencepost.likes.engine.waits import Waits
 from fencepost.likes.ledger import Ledger, report_lost
 from fencepost.likes.options import LikeOptions

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final, Protocol, TypeVar, cast
 
 from fencepost._context import AsyncContext, SyncContext
-from fencepost._core import limits
+from fencepost._core import sql_limits
 from fencepost._core.aio import AsyncPort
 from fencepost._core.background import BackgroundTask, BackgroundThread, FailureLog
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
@@ -16,7 +16,7 @@ from fencepost._core.port import Port, Waiter, run_sync
 from fencepost._core.script import Call
 from fencepost._core.services import Service, Stage
 from fencepost.errors import Refused, Unavailable
-from fencepost.journal import deadlines
+from fencepost.journal.flushing import deadlines
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.store import Id
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
@@ -124,11 +124,11 @@ class ThreadWaits(Service):
     async def join_read(self, group: GroupCommit[Any, R], request: Any) -> R:
         if self.caller is not None and self.caller.blocks_reads():
             raise WouldBlock
-        with limits.within(self._options.load_timeout):
+        with sql_limits.within(self._options.load_timeout):
             return group.join(request, _THREAD_WAIT)
 
     async def join_write(self, group: GroupCommit[Any, R], request: Any) -> R:
-        with limits.within(self._options.commit_wait):
+        with sql_limits.within(self._options.commit_wait):
             return group.join(request, self._options.commit_wait)
 
     def deliver_early(self, group: Any, results: Sequence[object]) -> None:
@@ -240,7 +240,7 @@ class _LimitedPort:
         return self._port.run(call)
 
     async def call(self, fn: Callable[..., Any], /, *args: Any) -> Any:
-        with limits.within(self._limit):
+        with sql_limits.within(self._limit):
             return await self._port.call(fn, *args)
 
 

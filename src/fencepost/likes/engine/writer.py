@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
 
-from fencepost._core import limits, validate
+from fencepost._core import sql_limits, validate
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError, Overloaded, Refused
-from fencepost.journal.backpressure import Level
+from fencepost.journal.flushing.backpressure import Level
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.batching import LikeBatcher
 from fencepost.likes.engine.accesses import Accesses
@@ -203,7 +203,7 @@ class Commits:
         try:
             if self._flushing.shares_commits and len(self._callers) >= _MIN_SHARING_CALLERS:
                 share = partial(self._waits.join_write, self._shared_group)
-                with limits.within(shard.options.commit_wait):  # It covers both kinds of group.
+                with sql_limits.within(shard.options.commit_wait):  # It covers both kinds of group.
                     return await committer.set_shared(
                         io, shard, request, send, share, join, self._load
                     )

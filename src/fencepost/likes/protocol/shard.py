@@ -11,8 +11,8 @@ from fencepost._core.keys import LikeShard, shard_number
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import UnknownItem
+from fencepost.journal.flushing.rescue import Role
 from fencepost.journal.protocol import ShardEpoch, ShardId, ensure_open, open_shard
-from fencepost.journal.rescue import Role
 from fencepost.journal.scripts import Closed
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.scripts import SCRIPTS, Scripts

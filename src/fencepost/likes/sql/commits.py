@@ -38,9 +38,9 @@ from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, Id, Ids, ItemBatch
 from fencepost.sql import dialects, failures
 from fencepost.sql import fence as fencing
-from fencepost.sql.allowance import Allowance, IdleTimeout
 from fencepost.sql.controls import TransactionLost, attempt, fails_without_values
 from fencepost.sql.transactions import Work, not_applied
+from fencepost.sql.user_code.allowance import Allowance, IdleTimeout
 
 T = TypeVar("T")
 Run = Callable[[Work[Any]], Awaitable[Any]]

@@ -44,9 +44,10 @@ from fencepost.likes.sql.sqlite import NotEncodable
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.sql.times import unix_time
 from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, Id, Ids, ItemBatch
-from fencepost.sql import allowance, conflicts, dialects
+from fencepost.sql import dialects
 from fencepost.sql import fence as fencing
 from fencepost.sql.fence import fences
+from fencepost.sql.user_code import allowance, conflicts
 
 Version = tuple[int, int]
 Isolate = Callable[[Connection, Changes], Committed]

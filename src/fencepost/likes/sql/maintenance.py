@@ -13,8 +13,8 @@ from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.rows import call_hook
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Id, Inspected
-from fencepost.sql import allowance
 from fencepost.sql import fence as fencing
+from fencepost.sql.user_code import allowance
 
 
 class Maintenance:

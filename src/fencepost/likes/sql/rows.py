@@ -16,7 +16,7 @@ from typing import Any, Final
 from sqlalchemy import Column, Connection, and_, bindparam, delete, insert, update
 from sqlalchemy.exc import DBAPIError
 
-from fencepost._core.limits import Watched
+from fencepost._core.sql_limits import Watched
 from fencepost.errors import Refused
 from fencepost.journal.policy import describe
 from fencepost.likes.sql.reads import Reads
@@ -24,7 +24,8 @@ from fencepost.likes.sql.sqlite import NotEncodable
 from fencepost.likes.sql.tables import LikeTables, Pairs
 from fencepost.likes.sql.values import PerLike
 from fencepost.likes.store import Change, Id
-from fencepost.sql import conflicts, failures
+from fencepost.sql import failures
+from fencepost.sql.user_code import conflicts
 
 Changes = dict[Id, list[Change]]
 Times = Mapping[tuple[int, int], datetime.datetime | int]

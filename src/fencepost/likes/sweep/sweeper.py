@@ -16,11 +16,11 @@ from typing import Final
 
 from fencepost._context import ClientContext
 from fencepost._core.background import FailureLog
-from fencepost._core.limits import Limit
 from fencepost._core.script import Call, OtherServer
+from fencepost._core.sql_limits import Limit
 from fencepost.errors import ClientClosed, FencepostError
-from fencepost.journal.background import Flushers
-from fencepost.journal.flusher import Periodic
+from fencepost.journal.flushing.background import Flushers
+from fencepost.journal.flushing.flusher import Periodic
 from fencepost.journal.protocol import retries_exhausted
 from fencepost.likes.budget import MemoryBudget
 from fencepost.likes.capacity import read_memory, risk_of_defaults

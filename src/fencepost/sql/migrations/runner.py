@@ -20,9 +20,10 @@ from sqlalchemy import Column, Connection, Engine, Table, delete, func, inspect,
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.schema import CreateTable, SchemaItem
 
-from fencepost._core.limits import Watched
+from fencepost._core.sql_limits import Watched
 from fencepost.errors import Refused, Unavailable
-from fencepost.sql import dialects, engines, failures
+from fencepost.sql import dialects, failures
+from fencepost.sql.connections import engines
 from fencepost.sql.migrations.schema import Schema, SchemaStatus, database_schema
 
 if TYPE_CHECKING:

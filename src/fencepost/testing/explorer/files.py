@@ -16,7 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fencepost._core.hints import lazy_signature
+from fencepost._core.serialization.hints import lazy_signature
 from fencepost.errors import Refused
 from fencepost.testing.sim.scenario import Scenario
 

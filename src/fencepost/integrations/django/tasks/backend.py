@@ -25,7 +25,7 @@ from django.utils.module_loading import import_string
 from fencepost import Denied, FencepostError, OutcomeUnknown, Refused, Unavailable
 from fencepost._core import validate
 from fencepost._core.aio import call_function
-from fencepost._core.hints import lazy_signature
+from fencepost._core.serialization.hints import lazy_signature
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.clients import (
     get_client,

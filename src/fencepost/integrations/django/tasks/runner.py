@@ -19,8 +19,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import reset_queries
 
 from fencepost import FencepostError
-from fencepost._core.hints import lazy_signature
 from fencepost._core.iterables import causes
+from fencepost._core.serialization.hints import lazy_signature
 from fencepost._core.text import printable
 from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Unavailable
 from fencepost.integrations.django.clients import get_client

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from django.conf import settings
 
-from fencepost._core.hints import lazy_signature
+from fencepost._core.serialization.hints import lazy_signature
 from fencepost.errors import Refused
 from fencepost.integrations.django.tasks.backend import FencepostBackend
 from fencepost.integrations.django.tasks.framework import base

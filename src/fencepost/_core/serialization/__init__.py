@@ -1,0 +1,6 @@
+"""Turn the application's values into bytes and keys, so that they come back unchanged.
+
+``codec`` chooses a format, and ``values`` checks what that format does to a value. ``exact`` keeps
+the types that msgpack would change, with the help of ``instances``, ``orm_rows`` and ``columns``.
+``hints`` resolves annotations, and ``call_keys`` builds a key from a call's arguments.
+"""

@@ -1,0 +1,166 @@
+"""Resolve the annotations of functions and classes, for caches, locks and jobs."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import enum
+import functools
+import hashlib
+import inspect
+import operator
+import sys
+import types
+import typing
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+
+from fencepost._core.serialization import orm_rows
+
+CONTAINERS: Final = (list, tuple, set, frozenset, dict)
+
+
+def lazy_signature(function: Any) -> inspect.Signature:
+    """Return a signature even if an annotation names something that is not defined yet."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
+
+
+def resolve_hints(function: Any, unresolved: Any = Any) -> dict[str, Any]:
+    """Return the annotations of a callable by parameter name, and its result's as ``"return"``.
+
+    Each annotation is evaluated alone. One that fails, such as a name imported under
+    ``TYPE_CHECKING``, gives ``unresolved``. Call this on first use, when later classes exist.
+    """
+    declared = lazy_signature(function)
+    written = {name: parameter.annotation for name, parameter in declared.parameters.items()}
+    written["return"] = declared.return_annotation
+    while isinstance(function := inspect.unwrap(function), functools.partial):
+        function = function.func
+    if not inspect.isroutine(function):
+        function = type(function).__call__
+    local_names = {name.__name__: name for name in getattr(function, "__type_params__", ())}
+    for index, cell in enumerate(getattr(function, "__closure__", None) or ()):
+        with contextlib.suppress(ValueError):
+            local_names[function.__code__.co_freevars[index]] = cell.cell_contents
+    hints = {}
+    for name, annotation in written.items():
+        if annotation is declared.empty:
+            continue
+        holder = types.SimpleNamespace(__annotations__={name: annotation})
+        try:
+            found = typing.get_type_hints(holder, getattr(function, "__globals__", {}), local_names)
+            hints[name] = _replace_self(found[name], function)
+        except Exception:  # An annotation is an arbitrary expression.
+            hints[name] = unresolved
+    return hints
+
+
+def _replace_self(annotation: Any, function: Any) -> Any:
+    """Replace ``Self`` with the class that defines the method."""
+    if annotation is typing.Self:
+        outer, *inner = function.__qualname__.split(".")[:-1] or [""]
+        return functools.reduce(getattr, inner, function.__globals__.get(outer, object))
+    args = typing.get_args(annotation)
+    replaced = tuple(_replace_self(arg, function) for arg in args)
+    if replaced == args:
+        return annotation
+    origin: Any = typing.get_origin(annotation)
+    return (
+        functools.reduce(operator.or_, replaced) if origin is types.UnionType else origin[replaced]
+    )
+
+
+@functools.lru_cache(maxsize=1024)
+def field_names(cls: Any) -> tuple[str, ...] | None:
+    """Return the fields of a dataclass, attrs class, Struct or pydantic model, or else None."""
+    if hasattr(cls, "model_validate"):
+        return (*cls.model_fields, "__pydantic_extra__", "__pydantic_private__")
+    if dataclasses.is_dataclass(cls):
+        return tuple(field.name for field in dataclasses.fields(cls))
+    if hasattr(cls, "__attrs_attrs__"):
+        return tuple(attribute.name for attribute in cls.__attrs_attrs__)
+    return cls.__struct_fields__ if issubclass(cls, msgspec.Struct) else None
+
+
+def fields_fingerprint(annotation: Any) -> bytes:
+    """Hash the fields and enum members of every class that an annotation mentions.
+
+    The containers around a class do not count, so ``User`` and ``User | None`` have one fingerprint.
+    """
+    classes = {cls for _, cls in declared_types(annotation)}
+    layouts = sorted(repr(layout) for cls in classes if (layout := _layout(cls)))
+    return hashlib.sha256(repr(layouts).encode()).digest()[:8]
+
+
+def _layout(cls: Any) -> list[Any]:
+    """Describe everything that decides how the stored form of an instance is read."""
+    if issubclass(cls, enum.Enum):
+        return [(m.name, m.value if isinstance(m.value, int | str) else "") for m in cls]
+    fields = [
+        (name, sorted({text for text, part in declared_types(hint) if part is not types.UnionType}))
+        for name, hint in _field_types(cls).items()
+    ]
+    stored_names = [*getattr(cls, "__struct_encode_fields__", ())]
+    if issubclass(cls, tuple):
+        stored_names = [*getattr(cls, "_fields", ())]
+    elif hasattr(cls, "model_validate"):
+        stored_names = [
+            (field.serialization_alias, field.validation_alias)
+            for _, field in sorted(cls.model_fields.items())
+        ]
+        stored_names += sorted(cls.__private_attributes__)
+    return [*sorted(fields), *stored_names]
+
+
+def declared_types(annotation: Any, seen: set[type] | None = None) -> Iterator[tuple[str, Any]]:
+    """Yield every type that an annotation mentions, including the types of fields.
+
+    Each type comes with a description that is the same in every process. ``Any`` stands for a part
+    whose type is not declared.
+    """
+    seen = set() if seen is None else seen
+    origin, args = typing.get_origin(annotation), typing.get_args(annotation)
+    cls = origin or annotation
+    if origin is typing.Literal:
+        yield from ((repr(value), type(value)) for value in args)
+        return
+    if origin is typing.Annotated:
+        args = args[:1]
+    elif cls is object or isinstance(cls, typing.TypeVar) or (cls in CONTAINERS and not args):
+        yield str(cls), Any
+    elif isinstance(cls, type):
+        yield cls.__qualname__, cls
+        if cls not in seen:
+            seen.add(cls)
+            for name, field_type in _field_types(cls).items():
+                yield name, cls
+                yield from declared_types(field_type, seen)
+    elif hasattr(cls, "__supertype__"):  # It is a NewType.
+        args = (cls.__supertype__,)
+    elif hasattr(cls, "__value__") and cls not in seen:  # It comes from a type statement.
+        seen.add(cls)
+        args = (cls.__value__, *args)
+    for arg in args:
+        yield from declared_types(arg, seen)
+
+
+def _field_types(cls: Any) -> dict[str, Any]:
+    mapped = {} if orm_rows.mapper_of(cls) is None else orm_rows.attribute_types(cls)
+    if hasattr(cls, "model_validate"):
+        # Forward references are otherwise resolved only by the first validation.
+        cls.model_rebuild(raise_errors=False)
+        fields = {name: field.annotation for name, field in cls.model_fields.items()}
+        return mapped | fields | {"__pydantic_extra__": Any}
+    if mapped or (field_names(cls) is None and not issubclass(cls, tuple | dict)):
+        return mapped
+    try:
+        return typing.get_type_hints(cls, localns={cls.__name__: cls})
+    except Exception:  # An annotation is an arbitrary expression.
+        keys = [*getattr(cls, "__required_keys__", ()), *getattr(cls, "__optional_keys__", ())]
+        return dict.fromkeys(field_names(cls) or sorted(keys), Any)

@@ -1,0 +1,112 @@
+"""Passes a caller's time limit down to the code that waits for a SQL database.
+
+A limit interrupts nothing by itself. Once it is over, ``sql/connections/watchdog.py`` ends the waits for a database
+that is unresponsive. Application code and the statements of a live database continue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from typing import Final, Self
+
+Report = Callable[[Exception], None]
+_current: Final[ContextVar[Limit | None]] = ContextVar("fencepost_limit", default=None)
+_watched: Final[ContextVar[Watched | None]] = ContextVar("fencepost_watched", default=None)
+current: Final = _current.get
+watched: Final = _watched.get
+
+
+class Limit:
+    """Applies to a ``with`` block, in addition to any enclosing limit.
+
+    Args:
+        is_over: Returns whether the time has run out. Another thread calls it.
+        on_stuck: Reports a long wait for the database while it lasts. Another thread calls it.
+
+    Attributes:
+        abandoned: Whether nobody waits for the block's thread any more. This outlasts the block.
+        has_cut: Whether the limit has already ended a wait.
+    """
+
+    __slots__ = ("_active", "_is_over", "_on_stuck", "_outer", "abandoned", "has_cut")
+
+    def __init__(
+        self, is_over: Callable[[], bool] = lambda: False, on_stuck: Report | None = None
+    ) -> None:
+        self._is_over = is_over
+        self._on_stuck = on_stuck
+        self._outer = current()
+        self._active = False
+        self.abandoned = False
+        self.has_cut = False
+
+    def detached(self) -> Self:
+        """Drop the enclosing limits, which a task has only inherited from the code that started it."""
+        self._outer = None
+        return self
+
+    def __enter__(self) -> Self:
+        self._active = True
+        _current.set(self)
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._active = False  # A task that the block has started keeps a copy of the context.
+        if current() is self:  # The garbage collector closes a coroutine in any context.
+            _current.set(self._outer)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether this limit itself has run out."""
+        return self.abandoned or (self._active and self._is_over())
+
+    @property
+    def on_stuck(self) -> Report | None:
+        """The function that reports a long wait, while the block runs."""
+        return self._on_stuck if self._active else None
+
+    def chain(self) -> Iterator[Limit]:
+        """Yield the enclosing limits, outermost first, and then this one."""
+        if self._outer is not None:
+            yield from self._outer.chain()
+        yield self
+
+
+def within(seconds: float, on_stuck: Report | None = None) -> Limit:
+    """Return a limit that is over after ``seconds``."""
+    end = time.monotonic() + seconds
+    return Limit(lambda: time.monotonic() >= end, on_stuck)
+
+
+class Watched:
+    """A ``with`` block whose SQL calls are made for fencepost, so that the watchdog sees them.
+
+    Args:
+        by_application: Whether the application has written the statements, which may then be slow.
+
+    Attributes:
+        active: Whether calls in this context are watched.
+        was_cut: Whether the watchdog has ended one of them.
+    """
+
+    active = False
+    was_cut = False
+
+    def __init__(self, *, by_application: bool = False) -> None:
+        self.by_application = by_application
+
+    def __enter__(self) -> Self:
+        self._outer = _watched.get()
+        self.active = True
+        _watched.set(self)
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        # A task that the block has started keeps a copy of the context. So does the thread of a
+        # cancelled call, which is still doing the block's work.
+        self.active = kind is asyncio.CancelledError
+        if _watched.get() is self:  # The garbage collector closes a coroutine in any context.
+            _watched.set(self._outer)

@@ -1,0 +1,173 @@
+"""Limits the wait for a new database connection.
+
+A driver does not expose its socket until it has connected, and few drivers limit the whole handshake.
+The attempt therefore runs in a thread or a task that the caller can leave behind.
+
+A suspended database accepts the TCP connection at once, and answers when it has resumed. The caller's
+limit therefore ends an attempt only if the host also ignores a second TCP connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import contextvars
+import math
+import os
+import socket
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+from sqlalchemy.util import greenlet_spawn
+
+from fencepost._core import sql_limits, uwsgi
+from fencepost._core.aio import new_task
+from fencepost.sql.connections import watchdog
+
+Address = tuple[str, int]
+TIMEOUT = 25
+"""The seconds for connecting. A suspended database needs some of them to resume."""
+GRACE = 2.0
+"""The seconds in which a host must accept a TCP connection after the caller's limit."""
+_POLL: Final = 0.1
+
+
+def address_of(vendor: str, parameters: dict[str, Any]) -> Address | None:
+    """Return the server in a driver's ``parameters``, if they name exactly one TCP address."""
+    host = parameters.get("hostaddr") or parameters.get("host")
+    default = os.environ.get("PGPORT", "5432") if vendor == "postgresql" else "3306"
+    port = str(parameters.get("port") or default)
+    if not isinstance(host, str) or not host or host[0] in "/@" or "," in host:
+        return None
+    if not port.isdecimal() or parameters.keys() & {"unix_sock", "unix_socket", "sock"}:
+        return None
+    if not parameters.get("port") and parameters.keys() & {"service", "read_default_file"}:
+        return None  # The file may name another port.
+    return host, int(port)
+
+
+def apply_timeout(driver: str, arguments: Sequence[Any], parameters: dict[str, Any]) -> float:
+    """Return the time for an attempt. It is infinite if the driver's ``parameters`` now limit it."""
+    if "connect_timeout" in parameters or "timeout" in parameters:
+        return math.inf
+    if not driver.startswith("psycopg"):
+        return TIMEOUT
+    # libpq's own timeout applies per host, so it goes on to the next one. A service file may set it.
+    given = " ".join(map(str, (*arguments, *parameters)))
+    in_environment = "PGCONNECT_TIMEOUT" in os.environ or "PGSERVICE" in os.environ
+    if not (in_environment or "connect_timeout" in given or "service" in given):
+        parameters["connect_timeout"] = TIMEOUT
+    return math.inf
+
+
+def connect(
+    open_connection: Callable[[], Any],
+    address: Address | None,
+    timeout: float,
+    error: type[Exception],
+) -> Any:
+    """Return a sync driver's connection. Raise ``error`` after ``timeout`` or the caller's limit."""
+    attempt: concurrent.futures.Future[Any] = concurrent.futures.Future()
+    context = contextvars.copy_context()
+
+    def run() -> None:
+        try:
+            attempt.set_result(context.run(open_connection))
+        except BaseException as failure:
+            attempt.set_exception(failure)
+
+    is_limited = timeout < math.inf or sql_limits.current() is not None
+    if not is_limited or _sockets_belong_to_one_thread() or not _start_thread(run):
+        return open_connection()
+    try:
+        with watchdog.Wait(None) as wait:
+            for seconds in _polls(wait, address, timeout, error):
+                if concurrent.futures.wait([attempt], seconds).done:
+                    break
+    except BaseException:
+        attempt.add_done_callback(_close)
+        raise
+    return attempt.result()
+
+
+async def connect_async(
+    open_connection: Callable[[], Any],
+    address: Address | None,
+    timeout: float,
+    error: type[Exception],
+) -> Any:
+    """Return SQLAlchemy's adapter for an async driver's connection, with the limits of ``connect``."""
+    attempt = new_task(greenlet_spawn(open_connection))
+    try:
+        with watchdog.Wait(None, task=asyncio.current_task()) as wait:
+            for seconds in _polls(wait, address, timeout, error):
+                await asyncio.wait([attempt], timeout=seconds)
+                if attempt.done():
+                    break
+    except (Exception, asyncio.CancelledError):
+        attempt.cancel()
+        await asyncio.wait([attempt])
+        if not attempt.cancelled():
+            await greenlet_spawn(_close, attempt)
+        raise
+    return attempt.result()
+
+
+def _sockets_belong_to_one_thread() -> bool:
+    """Return whether gevent would bind a new socket to the event loop of a native helper thread."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is None:
+        return False
+    return bool(monkey.is_module_patched("socket") and not monkey.is_module_patched("threading"))
+
+
+def _start_thread(run: Callable[[], None]) -> bool:
+    if uwsgi.is_loading():
+        return False
+    try:
+        threading.Thread(target=run, name="fencepost-sql-connect", daemon=True).start()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _polls(
+    wait: watchdog.Wait, address: Address | None, timeout: float, error: type[Exception]
+) -> Iterator[float]:
+    """Yield times to wait, and then raise. A blocked loop or a frozen process uses up only one."""
+    waited = 0.0
+    give_up_at = math.inf
+    answered = threading.Event()
+    while waited < timeout:
+        yield _POLL
+        waited += _POLL
+        limit = wait.expired_limit()
+        if limit is None or answered.is_set():
+            continue
+        if waited >= give_up_at:
+            limit.has_cut = True
+            break
+        if give_up_at == math.inf:
+            is_probing = address is not None and _start_thread(partial(_probe, address, answered))
+            if limit.has_cut:  # A gateway may have dropped only that connection.
+                give_up_at = waited + GRACE / 4
+            elif is_probing:
+                give_up_at = waited + GRACE
+    raise error(f"the database has not responded to a new connection for {waited:.1f} s")
+
+
+def _probe(address: Address, answered: threading.Event) -> None:
+    """Set ``answered`` if the host accepts or refuses a TCP connection. No data is sent."""
+    with contextlib.suppress(OSError):
+        with contextlib.suppress(ConnectionError):
+            socket.create_connection(address, GRACE).close()
+        answered.set()
+
+
+def _close(attempt: concurrent.futures.Future[Any] | asyncio.Task[Any]) -> None:
+    with contextlib.suppress(Exception):
+        attempt.result().close()

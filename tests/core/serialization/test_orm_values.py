@@ -1,0 +1,196 @@
+"""Values as drivers and ORMs return them survive the codec."""
+
+import datetime as dt
+import enum
+import gc
+import uuid
+from decimal import Decimal
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from asyncpg.pgproto.pgproto import UUID as DriverUUID
+from sqlalchemy import orm
+from sqlalchemy.ext.mutable import MutableDict
+from sqlmodel import Field, Relationship, SQLModel
+
+from fencepost._core.serialization import orm_rows
+from fencepost._core.serialization.call_keys import encode_argument
+from fencepost._core.serialization.codec import Codec
+from fencepost.errors import Refused
+from support.values import NOON, describe
+
+
+class Model(SQLModel, registry=orm.registry()):
+    pass
+
+
+class Shelf(Model, table=True):
+    id: uuid.UUID = Field(default_factory=uuid.uuid4, primary_key=True)
+    books: list["Book"] = Relationship(back_populates="shelf")
+
+
+class Book(Model, table=True):
+    id: int = Field(primary_key=True)
+    shelf_id: uuid.UUID = Field(foreign_key="shelf.id")
+    shelf: Shelf = Relationship(back_populates="books")
+
+
+class Base(orm.MappedAsDataclass, orm.DeclarativeBase):
+    pass
+
+
+class Size(enum.Enum):
+    SMALL = 1
+
+
+class Part(Base):
+    __tablename__ = "part"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    product_id: orm.Mapped[int] = orm.mapped_column(sa.ForeignKey("product.id"))
+
+
+class Product(Base):
+    __tablename__ = "product"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    size: orm.Mapped[Size]
+    details: orm.Mapped[dict] = orm.mapped_column(MutableDict.as_mutable(sa.JSON()))
+    parts: orm.Mapped[list[Part]] = orm.relationship()
+
+
+@pytest.fixture
+def session():
+    engine = sa.create_engine("sqlite://")
+    Model.metadata.create_all(engine)
+    Base.metadata.create_all(engine)
+    with orm.Session(engine) as session:
+        session.add(Shelf(books=[Book(id=id) for id in range(5)]))
+        session.commit()
+        session.expunge_all()
+        yield session
+    engine.dispose()
+
+
+def annotated(annotation):
+    return Codec().for_function("f", annotation, b"")
+
+
+def round_trip(annotation, value, make_codec=annotated):
+    return make_codec(annotation).decode(*make_codec(annotation).encode(value))
+
+
+@pytest.mark.parametrize("make_codec", [annotated, Codec])
+def test_loaded_relationships_come_back_with_their_cycles(session, make_codec, caplog):
+    shelf = session.scalar(sa.select(Shelf))
+    assert all(book.shelf is shelf for book in shelf.books)
+    copy = round_trip(Shelf, shelf, make_codec)
+    assert [book.model_dump() for book in copy.books] == [b.model_dump() for b in shelf.books]
+    assert all(book.shelf is copy for book in copy.books)
+    assert session.merge(copy) is shelf
+    assert not caplog.records
+    plain = Codec(Shelf)
+    assert plain.decode_plain(plain._encode(shelf)).books == []  # The negative control.
+
+
+@pytest.mark.parametrize("make_codec", [annotated, Codec])
+def test_unloaded_relationship_raises_instead_of_looking_empty(session, make_codec):
+    copy = round_trip(Shelf, session.scalar(sa.select(Shelf)), make_codec)
+    with pytest.raises(orm.exc.DetachedInstanceError):
+        len(copy.books)
+
+
+@pytest.mark.parametrize("annotation", [Shelf, object])
+def test_row_that_a_commit_expired_keeps_its_columns(session, annotation):
+    shelf = session.scalar(sa.select(Shelf))
+    session.commit()
+    assert round_trip(annotation, shelf).id == shelf.id
+
+
+def test_dataclass_row_comes_back_equal(session, caplog):
+    session.add(product := Product(1, Size.SMALL, {"a": 1}, [Part(2, 1)]))
+    session.commit()
+    assert round_trip(Product | None, product) == product
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("added", [False, True])
+@pytest.mark.parametrize("attribute", ["details", "parts"])
+def test_change_that_no_session_saves_logs_one_warning(
+    session, attribute, added, caplog, monkeypatch
+):
+    monkeypatch.setattr(orm_rows._UnsavedChanges, "_reported", set())
+    session.add(Product(1, Size.SMALL, {}, []))
+    for number in (1, 2):
+        copy = round_trip(Product, session.get(Product, 1))
+        session.commit()
+        session.expunge_all()
+        if attribute == "details":
+            copy.details = {"number": number}
+        else:
+            copy.parts.append(Part(number, 1))
+        if added:
+            session.add(copy)
+        session.commit()
+    del copy
+    gc.collect()
+    assert bool(getattr(session.get(Product, 1), attribute)) == added
+    warning = f"a Product row was discarded with changes to {attribute}."
+    assert caplog.text.count(warning) == (0 if added else 1)
+
+
+def test_result_mappings_come_back_as_dicts(session):
+    rows = session.execute(sa.select(Shelf.id)).mappings().all()
+    assert round_trip(list[dict], rows) == [{"id": rows[0]["id"]}]
+
+
+@pytest.mark.parametrize("annotation", [list[sa.Row], list[tuple[uuid.UUID, int, int]]])
+def test_result_rows_keep_their_names_and_types(session, annotation, caplog):
+    rows = session.execute(sa.select(Book.shelf_id, Book.id.label("n"), Book.id + 1)).all()
+    copy = round_trip(annotation, rows)
+    assert (copy, type(copy[0])) == (rows, sa.Row)
+    assert [describe(row._asdict()) for row in copy] == [describe(row._asdict()) for row in rows]
+    assert not caplog.records
+
+
+def test_result_row_can_hold_a_mapped_row(session):
+    row = session.execute(sa.select(Book, Book.id).order_by(Book.id)).first()
+    assert round_trip(sa.Row[tuple[Book, int]], row).Book.shelf_id == row.Book.shelf_id
+
+
+def test_row_without_a_declared_type_is_refused_with_advice(session):
+    with pytest.raises(Refused, match="return annotation"):
+        round_trip(Any, session.execute(sa.select(Book.id)).first())
+
+
+@pytest.mark.parametrize("make_codec", [annotated, Codec])
+def test_collection_of_a_relationship_comes_back_as_a_list(session, make_codec, caplog):
+    shelf = session.scalar(sa.select(Shelf))
+    assert all(book.shelf is shelf for book in shelf.books)
+    copy = round_trip(list[Book], shelf.books, make_codec)
+    assert (type(copy), [book.shelf.id for book in copy]) == (list, [shelf.id] * 5)
+    assert not caplog.records
+
+
+def subclass(base):
+    return type("Driver", (base,), {})
+
+
+@pytest.mark.parametrize(
+    ("value", "standard"),
+    [
+        (DriverUUID(bytes(16)), uuid.UUID(int=0)),
+        (subclass(Decimal)("1.50"), Decimal("1.50")),
+        (subclass(dt.datetime).fromisoformat(NOON.isoformat()), NOON),
+        (subclass(dt.date)(2026, 1, 2), dt.date(2026, 1, 2)),
+        (subclass(dt.time)(1, 2), dt.time(1, 2)),
+        (subclass(dt.timedelta)(3), dt.timedelta(3)),
+        (memoryview(b"ab"), b"ab"),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_driver_type_counts_as_the_standard_type(value, standard):
+    assert encode_argument(value) == encode_argument(standard)
+    assert describe(round_trip(type(standard), value)) == describe(standard)
+    for make_codec in (annotated, Codec):
+        copy = round_trip(dict[str, Any], {"value": value, "total": Decimal(1)}, make_codec)
+        assert describe(copy) == describe({"value": standard, "total": Decimal(1)})
