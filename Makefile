@@ -24,7 +24,7 @@ marked = $(shell grep -rlsE --include='*.py' 'mark\.$(1)\b' tests)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help serve test test-quick test-extended test-all test-previous rehearse coverage docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
+.PHONY: help serve test test-quick test-extended test-all test-previous long-tests rehearse coverage docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
 
 help: ## show this
 	@echo "Everything below does its own set-up; nothing but Python 3.11 or newer is needed."
@@ -45,12 +45,17 @@ test: lint ## lint, then test every feature (ARGS="-k likes" selects tests)
 	$(PYTEST) -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
 
 test-quick: setup-test ## test one folder without lint (ARGS=tests/lock)
-	$(PYTEST) -q -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
+	$(PYTEST) -q --with-long -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
 
 test-extended: setup-test
 	$(PYTEST) -m "extended and not ($(DEEP))" $(PARALLEL) $(ARGS)
 
-test-all: test test-extended ## run make test and then the long tests
+test-all: lint ## lint, then run the tests of make test and the long ones
+	$(PYTEST) -m "not ($(DEEP))" $(PARALLEL) $(ARGS)
+
+long-tests: setup-test ## time the tests, and list those that make test leaves out
+	$(PYTEST) -q --with-long -m "not (extended or $(DEEP))" $(PARALLEL) --junitxml=build/durations.xml
+	PYTHONPATH=tests $(BIN)/python -m support.long_tests build/durations.xml
 
 test-previous: setup-test ## run the last release's own tests against this source
 	PYTHONPATH=tests $(BIN)/python -m compat.previous -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
@@ -58,9 +63,9 @@ test-previous: setup-test ## run the last release's own tests against this sourc
 rehearse: setup-test ## compare the same sites on the last release and on this source
 	PYTHONPATH=tests $(BIN)/python -m rehearsal $(ARGS)
 
-coverage: setup-test ## report the code that make test does not run, in build/coverage/html
+coverage: setup-test ## report the code that the tests do not run, in build/coverage/html
 	rm -rf build/coverage
-	-$(BIN)/coverage run -m pytest -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
+	-$(BIN)/coverage run -m pytest --with-long -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage report
 	$(BIN)/coverage html --directory build/coverage/html

@@ -21,6 +21,14 @@ from fencepost.server import start
 pytest_plugins = ["support.flushers", "support.garbage", "support.network.plugin"]
 
 
+def pytest_addoption(parser):
+    parser.addoption(
+        "--with-long",
+        action="store_true",
+        help="do not mark the tests in tests/support/long_tests.txt as extended",
+    )
+
+
 def pytest_xdist_auto_num_workers():
     """Start two workers per core, because tests spend much of their time waiting for servers."""
     return 2 * (os.cpu_count() or 1)

@@ -25,6 +25,7 @@ from fencepost.lock import sweep
 from fencepost.testing import ScratchServer
 from support.defaults import NEWEST
 from support.engines import keep_connections_of_disposed_engines
+from support.long_tests import mark_long_tests
 from support.loops import ASYNCIO, UVLOOP, Backend, has_uvloop
 from support.require import require, required
 from support.servers.cluster import ClusterProcess
@@ -73,6 +74,8 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(config, items):
     if not config.option.keyword:
         keep_one_variant(items)
+        if not config.option.with_long:
+            mark_long_tests(items)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

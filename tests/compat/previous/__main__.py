@@ -28,6 +28,7 @@ def main():
         print(f"Left out {prune(suite)} test functions that use internals.", flush=True)
     for name in REPLACED:
         shutil.copyfile(ROOT / name, tree / name)
+    (tree / "tests/support/long_tests.txt").write_text("")  # The long tests run too.
     shutil.rmtree(tree / "src")
     (tree / "src").symlink_to(ROOT / "src")
     (tree / ".git").symlink_to(ROOT / ".git")  # Some tests extract still earlier releases.
