@@ -167,7 +167,7 @@ async def test_shards_flush_alone_after_a_shared_transaction_that_was_slow_to_fa
 
     monkeypatch.setattr(flusher, "_flush_pass", count_pass)
     if control:
-        monkeypatch.setattr(flusher, "_noting_failures", lambda together, failed: together)
+        monkeypatch.setattr(flusher, "_noting_failures", lambda together, *_: together)
     items = add_items(engine, range(2, 22))
     store = SlowCommits(engine, **TABLES)
     likes = open_likes(store, shards=4, flush_delay=0, claim_time=3600)

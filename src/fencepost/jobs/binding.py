@@ -50,7 +50,7 @@ class QueueBinding:
         if any(job.moves for job in jobs):
             advice = _DEBOUNCED_MAY_RUN
             jobs = [_as_direct(job) if job.moves else job for job in jobs]
-            # Without a connection, the handshake shows that the server has not stalled.
+            # Without a connection, the server's clock is unknown, and the send counts from its arrival.
             if (now_ms := self.client.transport().known_server_ms()) is not None:
                 sent_by_ms = int(now_ms) + _CLOCK_ERROR_MS
         try:

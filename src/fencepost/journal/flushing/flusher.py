@@ -406,10 +406,11 @@ async def _flush_pass(
     if failure is not None:  # The shards on the other nodes of a cluster are still flushed.
         on_error(failure)
     next_pass, source_failed, finished = listed_at + _PASS_INTERVAL, False, []
-    postponed: set[int] = set()
+    failed_claims: dict[int, float] = {}
     if together is not None and not stopped():
         lists = {n: due.items for n, due in enumerate(due_lists) if not isinstance(due, Exception)}
-        finished = await _flush_short_lists(shards, lists, _noting_failures(together, postponed))
+        together = _noting_failures(together, io, failed_claims)
+        finished = await _flush_short_lists(shards, lists, together)
     for number, shard in enumerate(shards):
         if stopped():
             break
@@ -419,8 +420,6 @@ async def _flush_pass(
         try:
             read_at, unfinished = listed_at, number not in finished
             stale = started - listed_at > max(_DUE_LIST_TTL, due.wait_ms / 1000)
-            # A failed shared transaction has postponed its items, so a new list would lack them.
-            stale = stale and number not in postponed
             # Items that became due during a slow pass need not wait for another one, unless they
             # can share that one's transaction.
             if stale and unfinished and (due.items or due.wait_ms >= 0):
@@ -428,6 +427,9 @@ async def _flush_pass(
             if due.wait_ms >= 0:
                 next_pass = min(next_pass, read_at + due.wait_ms / 1000)
             items: Sequence[str] = due.items if unfinished else ()
+            if started - failed_claims.get(number, -math.inf) < shard.options.claim_time:
+                # A failed shared transaction has postponed its items, so a new list lacks them.
+                items = [*dict.fromkeys([*due_lists[number].items, *items])][: max_items(shard)]
             if not items and pressure.level >= Level.EAGER:
                 items = await dirty_items(io, shard, max_items(shard))
             if items:
@@ -447,13 +449,14 @@ async def _flush_pass(
     return next_pass - io.now(), source_failed
 
 
-def _noting_failures(together: FlushTogether, failed: set[int]) -> FlushTogether:
-    """Wrap ``together`` so that it adds the shards that it tried and did not save to ``failed``."""
+def _noting_failures(together: FlushTogether, io: Port, failed: dict[int, float]) -> FlushTogether:
+    """Wrap ``together`` so that ``failed`` shows when it claimed each shard that it did not save."""
 
     async def flush(group: Mapping[int, Sequence[str]]) -> Mapping[int, Any]:
-        failed.update(group)
+        failed.update(dict.fromkeys(group, io.now()))
         reports = await together(group)
-        failed.difference_update(reports)
+        for number in reports:
+            del failed[number]
         return reports
 
     return flush
