@@ -18,6 +18,7 @@ POOLER_TIMEOUTS = {  # The manual recommends these.
     "tcp_keepintvl": 5,
     "server_connect_timeout": 5,
     "server_login_retry": 2,
+    "query_wait_timeout": 20,
 }
 
 
