@@ -6,6 +6,10 @@ event loop. None of that may affect a job. A filter therefore takes each record 
 context variables. The thread ends soon after the last record.
 
 A job's own thread handles its routine records itself, because there may be several for every job.
+
+A failed attempt waits up to 1 s for its record, so that the record shows the job's local variables and
+survives a later job that kills the process. A handler that has spent 5 s on one record counts as
+stalled, and only the exit of the process still waits for it.
 """
 
 from __future__ import annotations

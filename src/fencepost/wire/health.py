@@ -10,6 +10,8 @@ connections if they have any. It applies the owed invalidations before it ends t
 resume cannot return a value that this process has removed.
 
 The same thread closes the connections of a past burst, because an idle process makes no call that would.
+
+Probes run about five times a second. A connection is surplus when it has not been needed for 10 s.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Hosted plans limit connections, and credentials can expire while older connections stay valid. A pool
 that is refused stops growing for a while. A pool without a connection borrows one from its *peers*,
 the pools that carry the client's requests. A refusal is an outage only if there is nothing to share.
+
+A refused pool tries to grow again after 5 s.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ The queue's head hash has two fields per schedule::
 Workers repeat the first one, and ``_last_run.lua`` writes the second. A schedule is removed when
 workers keep polling without declaring it. Its watermark stays, because the worker that has the
 schedule may only be down.
+
+The removal follows 25 s after the last declaration.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ has met slow code, because a drain can stay on one busy shard for long.
 
 Neither side waits for one that has stopped making progress. This only saves time and repeats, because
 the fence keeps any overlap safe.
+
+The head start lasts 1.5 s. A drain stops waiting for a flush when a statement has taken a second, or
+when application code has sent none for 80 s.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Such a *reader* can be a console or a report with older code, whose store lacks the site's hooks. It
 therefore leaves the changes to the writers' flushers for as long as those make progress.
+
+Without a writer's flusher, one reader saves after about 2 s. Beside a frozen or failing one, it waits
+about 12 s, unless a lock blocks that flusher. A reader that ends also saves what is a second overdue,
+and does not try that again for 30 s after a failure.
 """
 
 from __future__ import annotations

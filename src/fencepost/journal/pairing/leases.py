@@ -1,4 +1,7 @@
-"""The leases that live processes renew in a journal's database. ``checks.py`` explains their use."""
+"""The leases that live processes renew in a journal's database. ``checks.py`` explains their use.
+
+A lease lasts 30 s, and is renewed every 10 s.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,9 @@ rows of many items thus does not wait long enough to stall them or to cause a de
 A row that many short transactions lock in turn may never be free. A blocked item therefore gets a
 *turn*: a transaction of its own that queues for its locks, as a like in plain SQL would. Turns that
 time out may use only a small share of the time, because other items wait meanwhile.
+
+A batch waits 20 ms on PostgreSQL, and not at all on MariaDB. MySQL does not wait for an item's row, but
+its minimum for other rows is 1 s. A turn waits up to 2 s, and failed turns get a fifth of the time.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ shutting its socket down. Every driver reports that as a lost connection. A call
    host answers, the driver gets ``DEAD_AFTER`` seconds to cancel the statement on the server.
 
 A late reply proves nothing. The database may be busy, resuming, or behind a pooler's queue.
+
+A slow call sends a keepalive every second, and restores the socket's options when it ends.
 """
 
 from __future__ import annotations

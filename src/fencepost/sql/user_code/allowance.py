@@ -11,6 +11,9 @@ All processes share this time through one row per journal in the fence table:
 
 The row only saves repeats, so it is written on a best-effort basis. Earlier releases never read it.
 Each process also remembers its own recent runs, so code that slows down gradually is not repeated.
+
+An estimate expires after 20 s. The row's scope starts with ``slow:``. A flusher that takes over during
+the very first slow run finds no row yet, and can lose an attempt of its own.
 """
 
 from __future__ import annotations
