@@ -94,14 +94,12 @@ def cache(configure):
     return caches["default"]
 
 
-@pytest.fixture
-def database(database_url, configure):
-    """A migrated default database, with the outbox and two like caches."""
+def database_settings(database_url, options):
     url = make_url(database_url)
     vendor = url.get_backend_name()
     if vendor in ("mysql", "mariadb"):
         pymysql.install_as_MySQLdb()
-    config = {
+    return {
         "ENGINE": "django.db.backends."
         + {"sqlite": "sqlite3", "mariadb": "mysql"}.get(vendor, vendor),
         "NAME": url.database,
@@ -109,8 +107,21 @@ def database(database_url, configure):
         "PASSWORD": url.password or "",
         "HOST": url.host or "",
         "PORT": url.port or "",
-        "OPTIONS": dict(url.query),
+        "OPTIONS": {**url.query, **options},
     }
+
+
+@pytest.fixture
+def connect_database(configure):
+    """A function that makes a URL the default database until the test ends."""
+    yield lambda url, **options: use_database(database_settings(url, options))
+    get_engine().dispose()
+    use_database({})
+
+
+@pytest.fixture
+def database(database_url, configure, connect_database):
+    """A migrated default database, with the outbox and two like caches."""
     likes = {
         "posts": {"MODEL": "forum.Post_fans", "ITEM": "post", "USER": "member"},
         "photos": {
@@ -121,11 +132,8 @@ def database(database_url, configure):
         },
     }
     configure(FENCEPOST={**settings.FENCEPOST, "OUTBOX": "default", "LIKES": likes})
-    use_database(config)
+    connect_database(database_url)
     call_command("migrate", run_syncdb=True, verbosity=0)
-    yield
-    get_engine().dispose()
-    use_database({})
 
 
 def use_database(config):

@@ -7,7 +7,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from fencepost import Unavailable
+from fencepost import AsyncClient, Unavailable
+from fencepost._core import sql_limits
 from fencepost.sql.connections import reserve
 from fencepost.sql.transactions import transact, transact_async
 from support.servers.databases import async_url
@@ -69,6 +70,38 @@ def test_application_never_gets_the_reserve(impatient):
         transact(impatient, select_one, write=True)
         with pytest.raises(sa.exc.TimeoutError):
             impatient.connect()
+
+
+@pytest.fixture(params=["sync", "async"])
+def load_from_full_pool(request, impatient, client, server_url, namespace):
+    """A function that misses a cache, whose loader needs a connection."""
+
+    def load():
+        try:
+            impatient.connect().close()
+        except sa.exc.TimeoutError:
+            return "timed out"
+        return "connected"
+
+    async def get():
+        if request.param == "sync":
+            return await asyncio.to_thread(client.cache("rows", ttl=60).get, "key", load)
+        async with AsyncClient.from_url(server_url, namespace=namespace) as async_client:
+            return await async_client.cache("rows", ttl=60).get("key", load)
+
+    with impatient.connect():
+        transact(impatient, select_one, write=False)
+        yield get
+
+
+async def test_loader_never_gets_the_reserve(load_from_full_pool):
+    assert await load_from_full_pool() == "timed out"
+
+
+async def test_control_unmarked_loader_gets_the_reserve(load_from_full_pool, monkeypatch):
+    watched = sql_limits.Watched
+    monkeypatch.setattr(sql_limits, "Watched", lambda **_: watched())
+    assert await load_from_full_pool() == "connected"
 
 
 def test_reserve_runs_listeners_that_were_added_later(impatient):

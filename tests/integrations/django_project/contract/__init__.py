@@ -1,0 +1,1 @@
+"""The application on which Django runs the contract in ``tests/likes/contract``."""

@@ -1,0 +1,95 @@
+"""The contract's application on Django."""
+
+from django.apps import apps
+from django.conf import settings
+from django.core.management import call_command
+from django.db import transaction
+from django.test import override_settings
+
+from fencepost.integrations.django import get_async_client, get_client
+from fencepost.integrations.django.likes import get_async_likes, get_likes
+from likes.contract.sites import Site
+from likes.contract.tables import PHOTO, POST
+
+
+def model(name):
+    return apps.get_model("contract", name)
+
+
+def report(_connection, added, removed):
+    for pairs, step in ((added, 1), (removed, -1)):
+        for item, user in pairs:
+            model("Report").objects.create(item=item, liker=user, step=step)
+
+
+SETTINGS = {
+    "plain": {"MODEL": "contract.Plain", "ITEM": "post", "LIKED_AT": "liked_at"},
+    "vote": {"MODEL": "contract.Vote", "ITEM": "post", "WHERE": {"value": 1}, "ON_FLUSH": report},
+    "generic": {
+        "MODEL": "contract.Generic",
+        "ITEM": "target",
+        "ITEM_MODEL": "contract.Post",
+        "COUNT": None,
+        "LIKED_AT": "liked_at",
+        "ON_FLUSH": report,
+    },
+    "soft": {
+        "MODEL": "contract.Soft",
+        "ITEM": "post",
+        "LIKED_AT": "liked_at",
+        "WHERE": {"deleted": None},
+        "ON_UNLIKE": {"deleted": 1},
+        "ON_FLUSH": report,
+    },
+}
+IN_VIEWS = {
+    *("like", "unlike", "set", "forget_item", "forget_user", "invalidate"),
+    *("status", "status_many", "attach", "likers", "likers_many", "liked_by", "count_liked_by"),
+}
+
+
+class DjangoSite(Site):
+    """With the API ``"atomic"``, each call of a view has a transaction, as in ``ATOMIC_REQUESTS``."""
+
+    def start(self):
+        likes = {self.table.name: SETTINGS[self.table.name] | {"OPTIONS": self.options}}
+        self.enter_context(override_settings(FENCEPOST=settings.FENCEPOST | {"LIKES": likes}))
+        types = apps.get_model("contenttypes", "ContentType").objects
+        if self.database.is_new:
+            call_command("migrate", run_syncdb=True, verbosity=0)
+            types.all().delete()
+            types.create(id=POST, app_label="contract", model="post")
+            types.create(id=PHOTO, app_label="contract", model="photo")
+        types.clear_cache()
+        self.callback(types.clear_cache)
+        return self._open()
+
+    def connect(self, url, **client_options):
+        changes = {"LOCATION": url, "OPTIONS": settings.FENCEPOST["OPTIONS"] | client_options}
+        with override_settings(FENCEPOST=settings.FENCEPOST | changes):
+            return self._open()
+
+    def _open(self):
+        self.callback(get_client().close)  # No background load may outlive the database.
+        if self.portal:
+            self.callback(self.portal.call, get_async_client().aclose)
+        return self.open_cache()
+
+    def open_cache(self):
+        get_cache = get_async_likes if self.portal else get_likes
+        return get_cache(self.table.name)
+
+    def post(self, item):
+        return model("Post")(id=item)
+
+    def delete(self, *, items=(), users=(), commit=True):
+        with transaction.atomic():
+            model("Post").objects.filter(id__in=items).delete()
+            model("User").objects.filter(id__in=users).delete()
+            transaction.set_rollback(not commit)
+
+    def call(self, cache, operation, *args, **kwargs):
+        if self.api != "atomic" or operation not in IN_VIEWS:
+            return super().call(cache, operation, *args, **kwargs)
+        with transaction.atomic():
+            return super().call(cache, operation, *args, **kwargs)

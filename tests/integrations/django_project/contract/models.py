@@ -1,0 +1,54 @@
+from django.contrib.contenttypes.fields import GenericForeignKey, GenericRelation
+from django.contrib.contenttypes.models import ContentType
+from django.db import models
+
+from fencepost.integrations.django.fields import LikeCountField
+from fencepost.integrations.django.models import AbstractLike
+
+
+class User(models.Model):
+    pass
+
+
+class Generic(models.Model):
+    content_type = models.ForeignKey(ContentType, models.CASCADE)
+    object_id = models.CharField(max_length=20)
+    target = GenericForeignKey()
+    user = models.ForeignKey(User, models.CASCADE)
+    liked_at = models.DateTimeField()
+
+    class Meta:
+        unique_together = (("content_type", "object_id", "user"),)
+
+
+class Post(models.Model):
+    like_count = LikeCountField()
+    generic_likes = GenericRelation(Generic)
+
+
+class PostRow(models.Model):
+    post = models.ForeignKey(Post, models.CASCADE)
+    user = models.ForeignKey(User, models.CASCADE)
+    liked_at = models.DateTimeField(null=True)
+
+    class Meta:
+        abstract = True
+        unique_together = (("post", "user"),)
+
+
+class Plain(PostRow, AbstractLike):
+    pass
+
+
+class Vote(PostRow, AbstractLike):
+    value = models.IntegerField()
+
+
+class Soft(PostRow):
+    deleted = models.IntegerField(null=True)
+
+
+class Report(models.Model):
+    item = models.IntegerField()
+    liker = models.IntegerField()
+    step = models.IntegerField()

@@ -1,0 +1,3 @@
+from likes.contract.database import databases
+
+__all__ = ["databases"]

@@ -1,0 +1,53 @@
+"""Collects the cases of a contract, and combines them with tables, databases and APIs."""
+
+import pytest
+
+
+class Contract:
+    def __init__(self, checker, tables):
+        self._checker = checker
+        self._tables = tables
+        self._cases = {}
+
+    def case(self, *operations):
+        """Register a case that states what these public operations do. It must call each one."""
+
+        def register(case):
+            self._cases[case] = {*operations}
+            return case
+
+        return register
+
+    def missing_from(self, cache_class):
+        """Return the public operations of a class that no case states."""
+        public = {name for name in dir(cache_class) if not name.startswith("_")}
+        operations = {name for name in public if callable(getattr(cache_class, name))}
+        return operations.difference(*self._cases.values())
+
+    def run(self, case, site):
+        check = self._checker(site)
+        case(check)
+        uncalled = self._cases[case] - site.called
+        assert not uncalled, f"{case.__name__} never calls {uncalled}"
+        check.finish()
+
+    def parametrize(self, *apis):
+        """Run each case on each table and database. All but SQLite are ``extended``.
+
+        The APIs take turns. Each one runs every case on every database, and on every table.
+        """
+        params = [
+            pytest.param(
+                case,
+                table,
+                database,
+                apis[(i + j + k) % len(apis)],
+                marks=() if database == "sqlite" else pytest.mark.extended,
+            )
+            for i, case in enumerate(self._cases)
+            for j, table in enumerate(self._tables)
+            for k, database in enumerate(("sqlite", "postgres", "mariadb"))
+        ]
+        return pytest.mark.parametrize(
+            ("case", "table", "vendor", "api"), params, ids=lambda each: getattr(each, "name", None)
+        )

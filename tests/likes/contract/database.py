@@ -1,0 +1,100 @@
+"""Reads and writes a site's tables without fencepost and without the site's ORM."""
+
+from collections import Counter
+from datetime import datetime, timedelta
+
+import pytest
+import sqlalchemy as sa
+
+from likes.contract.tables import Row
+
+LONG_AGO = datetime(2020, 1, 1, microsecond=1)
+
+
+@pytest.fixture(scope="module")
+def databases(request, tmp_path_factory):
+    """A function that returns the "sqlite", "postgres" or "mariadb" database of a like table.
+
+    A module's tests share it. Tables do not, because ``track_deletions`` lasts for the process.
+    """
+    opened = {}
+
+    def database(name, table):
+        key = name, table.name
+        if key not in opened:
+            if name == "sqlite":
+                url = f"sqlite:///{tmp_path_factory.mktemp('contract') / 'site.db'}"
+            else:
+                url = request.getfixturevalue(name).create_database()
+            opened[key] = Database(url)
+        return opened[key]
+
+    yield database
+    for each in opened.values():
+        each.engine.dispose()
+
+
+def connect_args(url):
+    """Let SQLite wait for its lock on a machine that stalls."""
+    return {"timeout": 60} if url.startswith("sqlite") else {}
+
+
+class Database:
+    def __init__(self, url):
+        self.url = url
+        self.engine = sa.create_engine(url, connect_args=connect_args(url))
+        self._metadata = sa.MetaData()
+
+    @property
+    def is_new(self):
+        return not self._metadata.tables
+
+    def __getitem__(self, name):
+        return self._metadata.tables[f"contract_{name}"]
+
+    def run(self, *statements):
+        with self.engine.begin() as connection:
+            for statement in statements:
+                connection.execute(statement)
+
+    def select(self, name):
+        with self.engine.connect() as connection:
+            return connection.execute(self[name].select().order_by("id")).all()
+
+    def reset(self, model):
+        """Replace the application's rows with those of a model."""
+        if self.is_new:
+            self._metadata.reflect(self.engine, only=lambda name, _: name.startswith("contract_"))
+        tables = reversed(self._metadata.sorted_tables)
+        self.run(
+            *(table.delete() for table in tables if table.name.startswith("contract_")),
+            self["user"].insert().values([(user,) for user in model.users]),
+            self["post"].insert().values(model.item_rows()),
+        )
+        self.insert(model.table, model.rows)
+
+    def insert(self, table, rows, since=LONG_AGO):
+        likes = self[table.name]
+        item_type = likes.c[table.item_column].type.python_type
+        values = [
+            {table.item_column: item_type(row.item), "user_id": row.user}
+            | {"liked_at": since + timedelta(days=days)}
+            | ({table.kind_column: row.kind} if table.kind_column else {})
+            for days, row in enumerate(rows)
+        ]
+        with self.engine.begin() as connection:
+            connection.execute(likes.insert(), values)
+
+    def set_count(self, item, count):
+        self.run(self["post"].update().filter_by(id=item).values(like_count=count))
+
+    def rows(self, table):
+        """Return each ``Row`` of a like table, with the values of all its columns."""
+        found = [row._asdict() for row in self.select(table.name)]
+        return {
+            Row(int(row[table.item_column]), row["user_id"], row.get(table.kind_column)): row
+            for row in found
+        }
+
+    def reported(self):
+        return Counter(row[1:] for row in self.select("report"))

@@ -1,0 +1,67 @@
+"""What the contract needs from an application, whichever ORM and API it uses."""
+
+import contextlib
+import inspect
+from abc import ABC, abstractmethod
+from functools import partial
+
+from anyio.from_thread import start_blocking_portal
+
+# No timer flushes, throttles or fails a call, however long the machine stalls.
+OPTIONS = {
+    "shards": 2,
+    "flush_delay": 3600,
+    "max_age_dirty": 86_400,
+    "load_timeout": 60,
+    "commit_wait": 60,
+    "dead_letter_after": 0,
+}
+
+
+class Site(contextlib.ExitStack, ABC):
+    """An application with one like table. Leaving it closes its clients."""
+
+    def __init__(self, table, database, api):
+        super().__init__()
+        self.table = table
+        self.database = database
+        self.api = api
+        self.options = OPTIONS | table.options
+        self.called = set()
+        self.portal = self.enter_context(start_blocking_portal()) if api == "async" else None
+
+    @abstractmethod
+    def start(self):
+        """Create the tables, and return the cache of a process that follows the ORM's deletions."""
+
+    @abstractmethod
+    def connect(self, url, **client_options):
+        """Return the same cache in another process, which reaches Redis at ``url``."""
+
+    @abstractmethod
+    def post(self, item):
+        """Return an ORM object with this id."""
+
+    @abstractmethod
+    def delete(self, *, items=(), users=(), commit=True):
+        """Delete items and users through the ORM, in one transaction."""
+
+    def call(self, cache, operation, *args, **kwargs):
+        self.called.add(operation)
+        method = partial(getattr(cache, operation), *args, **kwargs)
+        if inspect.iscoroutinefunction(method):
+            return self.portal.call(method)
+        result = method()
+        if isinstance(result, contextlib.AbstractAsyncContextManager):
+            return self.portal.wrap_async_context_manager(result)
+        return result
+
+
+class Blocking:
+    """Gives a site's sync or async cache the sync API."""
+
+    def __init__(self, site, cache):
+        self._call = partial(site.call, cache)
+
+    def __getattr__(self, operation):
+        return partial(self._call, operation)

@@ -1,0 +1,165 @@
+"""The contract's application on SQLAlchemy."""
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import mysql
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Session
+
+from fencepost import AsyncClient, Client
+from fencepost.integrations.sqlalchemy import track_deletions
+from fencepost.likes import AsyncSqlLikes, SqlLikes
+from likes.contract.database import connect_args
+from likes.contract.sites import Site
+from likes.contract.tables import POST
+from support.defaults import NEWEST
+from support.servers.databases import async_url
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class User(Base):
+    __tablename__ = "contract_user"
+    id = sa.Column(sa.Integer, primary_key=True)
+
+
+class Post(Base):
+    __tablename__ = "contract_post"
+    id = sa.Column(sa.Integer, primary_key=True)
+    like_count = sa.Column(sa.Integer, nullable=False)
+
+
+class Report(Base):
+    __tablename__ = "contract_report"
+    id = sa.Column(sa.Integer, primary_key=True)
+    item = sa.Column(sa.Integer)
+    liker = sa.Column(sa.Integer)
+    step = sa.Column(sa.Integer)
+
+
+def report(connection, added, removed):
+    for pairs, step in ((added, 1), (removed, -1)):
+        for item, user in pairs:
+            connection.execute(sa.insert(Report), {"item": item, "liker": user, "step": step})
+
+
+def like_table(name, *columns, key=("post_id",), ondelete=None):
+    if "post_id" in key:
+        columns += (
+            sa.Column("post_id", sa.ForeignKey(Post.id, ondelete=ondelete), nullable=False),
+        )
+    return sa.Table(
+        f"contract_{name}",
+        Base.metadata,
+        sa.Column("id", sa.Integer, primary_key=True),
+        sa.Column("user_id", sa.ForeignKey(User.id, ondelete=ondelete), nullable=False),
+        sa.Column(
+            "liked_at", sa.DateTime().with_variant(mysql.DATETIME(fsp=6), "mysql", "mariadb")
+        ),
+        *columns,
+        sa.UniqueConstraint(*key, "user_id"),
+    )
+
+
+# A cascade would hide a like that fencepost fails to delete, so only tables that need one have it.
+STORES = {
+    "plain": {"likes": like_table("plain"), "count": Post.like_count},
+    "vote": {
+        "likes": like_table(
+            "vote", sa.Column("value", sa.Integer, nullable=False), ondelete="CASCADE"
+        ),
+        "count": Post.like_count,
+        "liked_at": None,
+        "where": {"value": 1},
+        "on_flush": report,
+    },
+    "generic": {
+        "likes": like_table(
+            "generic",
+            sa.Column("content_type_id", sa.Integer, nullable=False),
+            sa.Column("object_id", sa.String(20), nullable=False),
+            key=("content_type_id", "object_id"),
+            ondelete="CASCADE",
+        ),
+        "count": None,
+        "like_item": "object_id",
+        "where": {"content_type_id": POST},
+        "on_flush": report,
+    },
+    "soft": {
+        "likes": like_table("soft", sa.Column("deleted", sa.Integer)),
+        "count": Post.like_count,
+        "where": {"deleted": None},
+        "on_unlike": {"deleted": 1},
+        "on_flush": report,
+    },
+}
+
+
+def set_up_sqlite(connection, _record):
+    cursor = connection.cursor()
+    cursor.execute("PRAGMA foreign_keys = ON")
+    cursor.execute("PRAGMA synchronous = OFF")
+    cursor.close()
+
+
+class SqlAlchemySite(Site):
+    def __init__(self, table, database, api, server_url, namespace):
+        super().__init__(table, database, api)
+        self._server_url = server_url
+        self._namespace = namespace
+        url = database.url
+        if self.portal:
+            self.engine = create_async_engine(async_url(url), connect_args=connect_args(url))
+            self.callback(self.portal.call, self.engine.dispose)
+        else:
+            self.engine = sa.create_engine(url, connect_args=connect_args(url))
+            self.callback(self.engine.dispose)
+        if self.engine.name == "sqlite":
+            sa.event.listen(self.engine.pool, "connect", set_up_sqlite)
+        store = AsyncSqlLikes if self.portal else SqlLikes
+        self._store = store(self.engine, item=Post.id, **STORES[table.name])
+
+    def start(self):
+        if self.database.is_new:
+            Base.metadata.create_all(self.database.engine)
+            self.call(self._store, "create_tables")
+        cache = self.connect(self._server_url)
+        track_deletions(cache)
+        return cache
+
+    def connect(self, url, **client_options):
+        options = {"namespace": self._namespace, "defaults": NEWEST, **client_options}
+        if self.portal:
+            client = AsyncClient.from_url(url, **options)
+            self.callback(self.portal.call, client.aclose)
+        else:
+            client = self.enter_context(Client.from_url(url, **options))
+        return self.open_cache(client)
+
+    def open_cache(self, client):
+        return client.likes("posts", store=self._store, **self.options)
+
+    def post(self, item):
+        return Post(id=item)
+
+    def delete(self, *, items=(), users=(), commit=True):
+        def delete(session):
+            objects = [session.get(Post, item) for item in items]
+            objects += [session.get(User, user) for user in users]
+            for each in objects:
+                session.delete(each)
+            session.flush()
+            if commit:
+                session.commit()
+
+        async def delete_async():
+            async with AsyncSession(self.engine) as session:
+                await session.run_sync(delete)
+
+        if self.portal:
+            self.portal.call(delete_async)
+        else:
+            with Session(self.engine) as session:
+                delete(session)

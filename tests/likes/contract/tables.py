@@ -1,0 +1,76 @@
+"""The kinds of like table, with the rows that each one starts with."""
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+ITEMS = (1, 2, 3, 4)
+USERS = ANN, BOB, CY, DEE = (1, 2, 3, 4)  # They equal the items' ids, as they do on a real site.
+NO_ITEM = 9
+POST, PHOTO = 101, 102  # The content types of the generic table.
+
+# The oldest come first, and neither id follows that order. Item 2 has one like, and item 4 none.
+LIKES = [(3, ANN), (1, BOB), (1, CY), (1, ANN), (2, ANN), (3, BOB)]
+OTHERS = [(1, DEE), (2, BOB), (2, CY), (3, CY), (4, ANN)]
+
+
+class Row(NamedTuple):
+    """A row of a like table. Its kind is the value that decides whether it is a like."""
+
+    item: int
+    user: int
+    kind: object
+
+
+@dataclass(frozen=True)
+class Table:
+    """Describes a table to the model. Each site declares the same table in its own ORM."""
+
+    name: str
+    item_column: str = "post_id"
+    kind_column: str | None = None
+    like: object = None
+    """The kind of a like."""
+    other: object = None
+    """The kind of the rows that are no likes."""
+    is_generic: bool = False
+    """Whether those rows belong to the items of another table. The unique key then has the kind."""
+    marks_unlikes: bool = False
+    has_count: bool = True
+    has_time: bool = True
+    has_hook: bool = True
+    options: dict = field(default_factory=dict)
+    """Options of the cache. They differ between tables, to cover each way of caching an item."""
+
+    def first_rows(self):
+        rows = [Row(*pair, self.like) for pair in LIKES]
+        if self.kind_column:
+            rows += [Row(*pair, self.other) for pair in OTHERS]
+        if self.is_generic:
+            rows += [Row(*pair, self.other) for pair in LIKES]
+        return rows
+
+
+# Without a hook, PostgreSQL flushes a plain table in one statement.
+PLAIN = Table("plain", has_hook=False, options={"keep_warm": True})
+VOTE = Table(
+    "vote", kind_column="value", like=1, other=-1, has_time=False, options={"trust_count": False}
+)
+GENERIC = Table(
+    "generic",
+    item_column="object_id",
+    kind_column="content_type_id",
+    like=POST,
+    other=PHOTO,
+    is_generic=True,
+    has_count=False,
+    options={"keep_warm": True},
+)
+SOFT = Table(
+    "soft",
+    kind_column="deleted",
+    like=None,
+    other=1,
+    marks_unlikes=True,
+    options={"full_max": 2, "memory": 1_000_000},
+)
+TABLES = [PLAIN, VOTE, GENERIC, SOFT]
