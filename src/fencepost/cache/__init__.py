@@ -1,5 +1,8 @@
 """A read-through cache with stampede protection, in which outdated loads cannot store values."""
 
+# `view` decides whether a loader has read outdated data. For that, `sessions` observes SQLAlchemy,
+# and `requests` dates the reads of a Django request.
+
 from typing import TYPE_CHECKING
 
 from fencepost import _lazy

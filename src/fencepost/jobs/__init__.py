@@ -1,5 +1,9 @@
 """Background jobs with delays, retries, schedules and at-least-once delivery."""
 
+# `cron.registry` publishes the schedules for the command line and the dashboard. `log_thread`
+# passes the log records of workers and relays to their handlers, so that no handler can affect a
+# job.
+
 from fencepost.jobs.api import AsyncDead, AsyncJobs, Jobs
 from fencepost.jobs.dead import AsyncDeadJobs, DeadJob, DeadJobs
 from fencepost.jobs.handles import AsyncJobHandle, JobHandle

@@ -3,6 +3,10 @@
 Likes and write-behind caches are built on it. The keys of a shard share one hash slot: an epoch
 record, a journal per item, and two sorted sets that list the dirty items. A flusher claims
 entries, saves them under a fencing token that the source checks, and then acknowledges them.
+
+``protocol`` opens shards. A process's first call opens those of one server in shared round trips,
+unless they need a write. ``flushing`` saves changes, ``policy`` handles those that fail, and
+``pairing`` checks that a process has the right database and server.
 """
 
 from typing import TYPE_CHECKING

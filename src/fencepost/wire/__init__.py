@@ -3,6 +3,11 @@
 ``aio`` multiplexes the calls of an event loop over one connection per server. ``sync`` gives
 threads a connection pool. ``cluster`` routes calls over either, and ``push`` receives pub/sub and
 invalidation messages. ``retry`` decides for all of them which calls may be sent again.
+
+``health`` is the one record of which servers are down, and ``owed`` is the one queue of failed
+invalidations. ``sharing`` shares open connections when a server refuses more, and ``background``
+combines the calls of background threads. ``tcp`` keeps the kernel from delivering a request late.
+``sentinel`` follows the highest configuration epoch.
 """
 
 from typing import TYPE_CHECKING
