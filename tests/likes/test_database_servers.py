@@ -134,10 +134,10 @@ def test_many_items_go_in_one_transaction_each_with_its_own_delta(lab: Lab) -> N
         lab.like(item, "z")
     lab.unlike(items[0], "a")
     lab.unlike(items[2], "c")
-    sent: list[str] = []
-    event.listen(lab.engine, "before_cursor_execute", lambda *seen: sent.append(seen[2]))
+    commits: list[Connection] = []
+    event.listen(lab.engine, "commit", commits.append)
     lab.do(lab.flush(*items))
-    assert len(sent) == 1, "one statement, which commits by itself"
+    assert len(commits) == 1
     for item, likers in zip(items, ({"b", "z"}, {"z"}, {"z"}), strict=True):
         lab.assert_likers(item, likers)
 
@@ -202,7 +202,6 @@ def test_control_read_then_write_hits_a_duplicate_key(
 ) -> None:
     store = opened(engine)
     add_item(engine, 1)
-    monkeypatch.setattr(store._flush, "single_statement", None)
     monkeypatch.setattr(store._flush, "_postgres", None)
     changes = [batch(1, ("both", True, 1), ("ours", True, 2))]
     seen: list[BaseException] = []
@@ -326,22 +325,7 @@ def test_flush_follows_schema_translate_map(postgres_url: str, engine: Engine) -
     tenant.dispose()
 
 
-# -- stale snapshots in the single-statement flush
-
-
-def remove_guard(engine: Engine, guard: str) -> None:
-    """Replace a condition of the single-statement flush with TRUE."""
-    found: list[str] = []
-
-    def alter(*seen: Any) -> tuple[str, Any]:
-        statement, parameters = seen[2], seen[3]
-        if statement.startswith("WITH held AS"):
-            found.append(statement)
-            assert statement.count(guard) == 1, statement
-            statement = statement.replace(guard, "TRUE")
-        return statement, parameters
-
-    event.listen(engine, "before_cursor_execute", alter, retval=True)
+# -- flushes that wait for a lock
 
 
 def behind_another_flush(engine: Engine, store: SqlLikes) -> Committed:
@@ -360,26 +344,12 @@ def behind_another_flush(engine: Engine, store: SqlLikes) -> Committed:
         return running.result()
 
 
-FENCE_UNCHANGED = (
-    "fencepost_fence.fence = (SELECT before.fence \nFROM fencepost_fence AS before "
-    "\nWHERE before.scope = %(of_scope)s::VARCHAR)"
-)
-
-
 @on_both
 def test_flush_sees_the_rows_of_the_flush_that_blocked_it(engine: Engine) -> None:
-    """Its snapshot predates the wait, so it must fall back and read again."""
     done = behind_another_flush(engine, opened(engine))
     assert (done.changed, done.skipped) == (1, 0)
     assert rows_of(engine, 1) == {"a"}
     assert not drifted(engine)
-
-
-def test_control_without_the_fence_check_an_unlike_is_lost(engine: Engine) -> None:
-    store = opened(engine)
-    remove_guard(engine, FENCE_UNCHANGED)
-    behind_another_flush(engine, store)
-    assert rows_of(engine, 1) == {"a", "u"}
 
 
 def behind_a_writer(engine: Engine, store: SqlLikes) -> Committed:
@@ -401,13 +371,6 @@ def test_flush_sees_the_rows_of_the_writer_that_blocked_it(engine: Engine) -> No
     assert behind_a_writer(engine, opened(engine)).changed == 2
     assert rows_of(engine, 1) == {"u"}
     assert not drifted(engine)
-
-
-def test_control_without_the_row_version_check_an_unlike_is_lost(engine: Engine) -> None:
-    store = opened(engine)
-    remove_guard(engine, "activities.xmin = seen.xmin")
-    behind_a_writer(engine, store)
-    assert rows_of(engine, 1) == {"u", "x"}
 
 
 @on_both
@@ -654,7 +617,7 @@ def test_flush_without_any_reply_is_unknown_and_applied_once(
         item = lab.item("a")
         lab.like(item, "u")
         lab.unlike(item, "a")
-        for _ in range(transactions._TRIES + 1):  # The last one is the isolating transaction.
+        for _ in range(2):  # The last one is the isolating transaction.
             cutter.cut(when)
         with pytest.raises(OutcomeUnknown) as raised:
             lab.flush_now(item)

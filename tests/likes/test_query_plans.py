@@ -90,9 +90,9 @@ def test_every_statement_uses_an_index(store):
         changes = (Change(f"new{fence}", True, (1, fence)), Change(f"u{fence}", False, (1, fence)))
         batches = [ItemBatch(item, True, changes) for item in (1, small)]
         assert store.commit(SHARD, 1, fence, batches).changed == 3
-        store._flush.single_statement = (
-            None  # The second commit uses PostgreSQL's multi-statement path.
-        )
+    for seq, liked in ((3, True), (4, False)):
+        alone = ItemBatch(1, True, (Change("alone", liked, (1, seq)),))
+        assert store.commit(SHARD, 1, 2, [alone]).changed == 1
     for item in (1, small):
         store.snapshot(SHARD, item, "u5", 100)
     store.snapshot_many([SnapshotRequest(SHARD, item, "u5", 100) for item in (1, small, small + 1)])

@@ -396,9 +396,8 @@ def test_orm_attributes_are_accepted_as_columns(client: Client, engine: Engine) 
     [
         ("ALTER TABLE hearts DROP CONSTRAINT hearts_pkey", "no unique or exclusion constraint"),
         ("ALTER TABLE hearts ALTER user_id TYPE uuid USING NULL", "of type uuid"),
-        ("ALTER TABLE posts RENAME TO p; CREATE VIEW posts AS SELECT * FROM p", "xmin"),
     ],
-    ids=["no unique pair", "another type", "a view"],
+    ids=["no unique pair", "another type"],
 )
 def test_unusable_tables_are_refused_before_the_first_like(
     client: Client, postgres_url: str, change: str, message: str

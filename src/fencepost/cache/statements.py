@@ -29,13 +29,14 @@ _READ: Final = re.compile(
         (?!.*[^A-Z_](?:INTO|INSERT|UPDATE|DELETE|MERGE|CREATE|CALL|EXECUTE|ATOMIC)\b) )""",
     _FLAGS,
 )
+_PLAIN_WRITE: Final = re.compile(r"(?:WITH \w+ AS\s+\()?(?:INSERT|UPDATE|DELETE) ")
 _ROW_LOCK: Final = re.compile(r"\bFOR \s+ (?:NO\s+KEY\s+)? UPDATE\b", _FLAGS)
 _CHANGE: Final = re.compile(r"\b(?:INSERT|UPDATE|DELETE|MERGE|TRUNCATE|REPLACE(?!\s*\())\b", _FLAGS)
 
 
 def changes_rows(sql: str) -> bool:
     """Return whether ``sql`` visibly changes rows, unlike a lock, a cursor or a procedure call."""
-    if sql.startswith(("INSERT ", "UPDATE ", "DELETE ")):
+    if _PLAIN_WRITE.match(sql):
         return True
     return may_write(sql) and _CHANGE.search(_ROW_LOCK.sub(" ", sql)) is not None
 
@@ -44,7 +45,7 @@ def may_write(sql: str) -> bool:
     """Return false only if every statement in ``sql`` is of a kind that changes no rows."""
     if sql.startswith("SELECT ") and ";" not in sql and "into" not in sql.lower():
         return False
-    if sql.startswith(("INSERT ", "UPDATE ", "DELETE ")):
+    if _PLAIN_WRITE.match(sql):
         return True
     if _AMBIGUOUS.search(sql):
         # Any semicolon may begin a statement, and that statement may extend to the end.

@@ -32,6 +32,7 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import dead_letters
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.flush import BatchWriter, GroupWriter
+from fencepost.likes.sql.postgres_single import was_rejected
 from fencepost.likes.sql.row_locks import BRIEF_WAIT, LockedItems, lock_conflict
 from fencepost.likes.sql.rows import AFTER_COMMIT, Changes, HookFailed
 from fencepost.likes.sql.tables import LikeTables
@@ -72,13 +73,15 @@ class Commits:
         lock_wait: float | None = None,
     ) -> Committed:
         """Implement ``LikeStore.commit``. ``lock_wait`` limits each wait for the application."""
-        claim = (shard, epoch, fence, batches)
+        claim = CommitRequest(shard, epoch, fence, batches)
         write = partial(self._writer.commit, lock_wait=lock_wait)
         try:
             done = await self._try_single_statement(claim, lock_wait)
             result = done if done else await self.transact(shard, lambda db: write(db, *claim))
         except Exception as error:
-            if not _may_concern_a_change(error):
+            # A repeat settles a lost COMMIT, but the application's code waits for the next flush.
+            can_settle = isinstance(error, OutcomeUnknown) and self._writer.writes_in_sql
+            if not (can_settle or _may_concern_a_change(error)):
                 raise
             isolate = partial(self._isolate, shard, batches, {})
             try:
@@ -95,20 +98,26 @@ class Commits:
         return await Allowance(shard.scope, self._transact).transact(work)
 
     async def _try_single_statement(
-        self, claim: tuple[ShardId, int, int, Sequence[ItemBatch]], lock_wait: float | None
+        self, request: CommitRequest, lock_wait: float | None
     ) -> Committed | None:
-        writer = self._writer
-        if writer.single_statement is None:
+        """Save a lone change quickly. After None, nothing was applied and the hook has not run."""
+        statement = self._writer.single_statement
+        if statement is None or not statement.accepts(request):
             return None
-        done: Committed | None = None
+        if lock_wait not in (None, BRIEF_WAIT):  # The item is known to be blocked.
+            return None
+        has_hook = self._tables.on_flush is not None
+        run: Run = partial(self.transact, request.place) if has_hook else self._autocommit
         try:
-            with nullcontext() if lock_wait is None else dialects.brief_lock_waits(BRIEF_WAIT):
-                done = await self._autocommit(lambda db: writer.try_single_statement(db, *claim))
-        except Unavailable as error:
-            # Only a transaction can wait longer for another flusher than for the application.
-            if lock_wait is None or not lock_conflict(error):
+            with nullcontext() if lock_wait is None else dialects.brief_lock_waits(lock_wait):
+                saved = await run(partial(self._writer.save_single, request))
+        except (Unavailable, DBAPIError) as error:
+            # After a brief wait, the transaction can wait longer for another flusher.
+            has_waited = lock_wait is None and lock_conflict(error)
+            if has_waited or not was_rejected(error):
                 raise
-        return done
+            return None
+        return Committed(changed=1) if saved else None
 
     async def commit_unlocked(
         self, shard: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
@@ -124,10 +133,8 @@ class Commits:
         free = {n: r for n, r in enumerate(requests) if not self._locked.recent(r.batches)}
         if not free:
             return [None] * len(requests)
-        work = partial(self._groups.commit, [*free.values()])
         try:
-            with dialects.brief_lock_waits():
-                applied = await self.transact(requests[0].place, work)
+            applied = await self._commit_free([*free.values()])
         except Unavailable as error:
             if self._tables.dialect.name == "sqlite" or not lock_conflict(error):
                 raise
@@ -136,6 +143,13 @@ class Commits:
         self.record_success(batches, sum(done.changed for done in applied if done))
         results: dict[int, Committed | None] = dict(zip(free, applied, strict=True))
         return [*map(results.get, range(len(requests)))]
+
+    async def _commit_free(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
+        first, *others = requests
+        if not others and (done := await self._try_single_statement(first, BRIEF_WAIT)):
+            return [done]
+        with dialects.brief_lock_waits():
+            return await self.transact(first.place, partial(self._groups.commit, requests))
 
     def record_success(self, batches: Sequence[ItemBatch], changed: int) -> None:
         """Count a commit as evidence that the database works, if it has inserted a row."""

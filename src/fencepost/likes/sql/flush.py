@@ -32,13 +32,13 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import access, dead_letters
 from fencepost.likes.sql.effects import NoEffect, may_hide_rows, require_absent
 from fencepost.likes.sql.epochs import scope_of
-from fencepost.likes.sql.ids import array_element_type
+from fencepost.likes.sql.ids import array_element_type, fits_array
 from fencepost.likes.sql.lookup import ids_in, rows_in
 from fencepost.likes.sql.postgres import PostgresWriter, array_literal, unnested
-from fencepost.likes.sql.postgres_single import Claim, SingleStatementFlush
+from fencepost.likes.sql.postgres_single import SingleChange
 from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.row_locks import BRIEF_WAIT, can_skip_locked
-from fencepost.likes.sql.rows import BeforeDelete, Changes, RowWriter
+from fencepost.likes.sql.rows import BeforeDelete, Changes, RowWriter, call_hook
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.sqlite import NotEncodable
 from fencepost.likes.sql.tables import LikeTables
@@ -76,14 +76,22 @@ class BatchWriter:
         self.uses_arrays = reads.postgres is not None
         self._rows = RowWriter(tables, reads, before_delete)
         self._postgres: PostgresWriter | None = None
-        self.single_statement: SingleStatementFlush | None = None
+        self.single_statement: SingleChange | None = None
         # One statement can write a batch only if the table holds nothing but likes, and if no
         # Python code has to run for its rows.
         runs_python = tables.has_python_defaults or tables.on_flush or before_delete
         is_plain = not (tables.values or tables.keys.is_deferrable or runs_python)
         if self.uses_arrays and is_plain and tables.counts is not None:
             self._postgres = PostgresWriter(tables, tables.counts)
-            self.single_statement = SingleStatementFlush(tables, tables.counts)
+        # Like PostgresWriter, and unlike RowWriter, the statement bypasses the type of liked_at.
+        same_times = self._postgres or tables.liked_at is None or fits_array(tables.liked_at)
+        if self.uses_arrays and same_times:
+            self.single_statement = SingleChange(tables, ids, has_dependents=bool(before_delete))
+
+    @property
+    def writes_in_sql(self) -> bool:
+        """Whether a batch needs none of the application's Python code."""
+        return self._postgres is not None
 
     def raise_epoch(self, connection: Connection, shard: ShardId, seen: int, epoch: int) -> bool:
         """Open a new epoch, but only if the tables can take the likes that it will accept."""
@@ -98,9 +106,7 @@ class BatchWriter:
         if not self._tables.keys.read(connection).on_pair:
             return True
         try:  # An empty flush makes PostgreSQL check the statement against the real tables.
-            if self.single_statement is not None:
-                self.single_statement.commit(connection, Claim("", 0, 0), [], self._ids, {})
-            elif self._postgres is not None:
+            if self._postgres is not None:
                 self._postgres.apply(connection, {}, {})
         except ProgrammingError as error:
             raise Refused(
@@ -148,31 +154,21 @@ class BatchWriter:
             )
         return replace(done, skipped=skipped, orphans=orphans, poison=rejected)
 
-    def try_single_statement(
-        self,
-        connection: Connection,
-        shard: ShardId,
-        epoch: int,
-        fence: int,
-        batches: Sequence[ItemBatch],
-    ) -> Committed | None:
-        """Apply a batch in one statement, or return None if the caller must use ``commit``."""
-        if self.single_statement is None or not self._tables.keys.read(connection).on_pair:
-            return None
-        batches = sorted(batches, key=lambda batch: batch.item)
-        result = self.single_statement.commit(
-            connection,
-            Claim(scope_of(shard), epoch, fence),
-            batches,
-            self._ids,
-            self._timestamps(connection, (batch.changes for batch in batches)),
-        )
-        if result is None or not result.skipped:
-            return result
-        return replace(
-            result,
-            poison=dead_letters.recorded_earlier(connection, self._ids, shard.scope, batches),
-        )
+    def save_single(self, request: CommitRequest, connection: Connection) -> bool:
+        """Apply a request that ``single_statement`` accepts. Return false if it needs ``commit``."""
+        (batch,) = request.batches
+        (change,) = batch.changes
+        statement = self.single_statement
+        times = self._timestamps(connection, [batch.changes])
+        with conflicts.raising(connection):
+            if statement is None or not statement.save(connection, request, times):
+                return False
+        pairs = [(batch.item, change.user)]
+        added, removed = (pairs, []) if change.liked else ([], pairs)
+        # The statement sets the usual idle limit, so the allowance must follow it.
+        with allowance.application_code(connection):
+            call_hook(connection, self._tables, added, removed)
+        return True
 
     def lock_items(
         self, connection: Connection, scope: str, items: Sequence[Id], *, nowait: bool = False

@@ -103,7 +103,7 @@ class PostgresWriter:
         if tables.liked_at is not None:
             types["at"] = tables.liked_at.type
         changes = select(unnested("given", types, one_plan=False)).cte("want")
-        changed_rows, counts_updated = write_ctes(changes, tables, counts)
+        changed_rows, counts_updated = _write_ctes(changes, tables, counts)
         counted = select(func.count()).select_from(changed_rows).scalar_subquery()
         self._statement = select(counted, counts_updated)
         self._items = tables.items
@@ -179,12 +179,12 @@ def _bound_values(compiled: SQLCompiler) -> dict[str, Any]:
     values, dialect = dict(compiled.params or {}), compiled.dialect
     for bound, name in compiled.bind_names.items():
         convert = bound.type.dialect_impl(dialect).bind_processor(dialect)
-        if convert is not None and values.get(name) is not None:
+        if convert is not None and not bound.required:
             values[name] = convert(bound.effective_value)
     return values
 
 
-def write_ctes(changes: CTE, tables: LikeTables, counts: Counts) -> tuple[Any, Any]:
+def _write_ctes(changes: CTE, tables: LikeTables, counts: Counts) -> tuple[Any, Any]:
     """Build the common table expressions that write a batch.
 
     ``changes`` has the columns ``item``, ``member``, ``liked`` and, with ``liked_at``, ``at``.

@@ -1,291 +1,216 @@
-"""Flush a batch to PostgreSQL in one statement and one round trip, including the commit.
+"""Saves a journal's only change to PostgreSQL in one statement. Most committed likes are that.
 
-The multi-statement flush is safe because it reads like rows after locking the fence and the items.
-A single statement reads one snapshot, taken when it starts. If it had to wait for a lock, that
-snapshot is stale. The statement detects this: the fence that it updates and each item row that it
-locks must be the version in its snapshot. Otherwise it changes nothing except possibly the fence,
-which is harmless, and the caller falls back to the multi-statement flush. It also falls back if
-row-level security may have hidden a row, and it fails if a write was silently skipped.
+The statement's snapshot is stale if it has waited for a lock, so the snapshot only decides whether to
+try. Each step is a lock or a write, which acts on the latest row, and needs the step before it:
 
-The statement is resent if its connection breaks. That is safe because it sets absolute states, and
-the fence and item versions turn a repeat into a no-op.
+1. Store the fencing token, unless it is outdated.
+2. Lock the item, if the snapshot shows that the like row must be added or removed.
+3. Raise the item's version, unless the change was saved before.
+4. Write the like row and the count, and delete the pair's dead letter.
+
+If one of the first three steps finds no row, at most the token is stored. A resent statement ends there,
+so it fires no row trigger. If the fourth writes nothing, the statement fails. In both cases the usual
+transaction follows, and finds the reason.
 """
 
 from __future__ import annotations
 
-import datetime
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, Final
 
 from sqlalchemy import (
     BigInteger,
-    Boolean,
     Column,
+    ColumnElement,
     Connection,
     Integer,
     Text,
-    and_,
     bindparam,
     case,
     cast,
     delete,
     exists,
     func,
-    or_,
+    literal_column,
     select,
     true,
     tuple_,
+    type_coerce,
     update,
 )
 from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.sql.expression import ColumnClause
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.types import TypeEngine
 
-from fencepost.likes.sql.counts import Counts
-from fencepost.likes.sql.effects import NO_EFFECT, qualified_name
+from fencepost.likes.sql.counts import is_python_default
+from fencepost.likes.sql.effects import NO_EFFECT
+from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.ids import array_element_type
-from fencepost.likes.sql.postgres import Precompiled, array_literal, unnested, write_ctes
+from fencepost.likes.sql.postgres import Precompiled
 from fencepost.likes.sql.schema import poisoned, versions
 from fencepost.likes.sql.tables import LikeTables
-from fencepost.likes.store import Committed, Ids, ItemBatch
+from fencepost.likes.store import CommitRequest, Ids
 from fencepost.sql.dialects import wait_timeout
 from fencepost.sql.fence import fences
 
-
-@dataclass(frozen=True, slots=True)
-class Claim:
-    """The shard scope, epoch and fencing token under which a batch was claimed."""
-
-    scope: str
-    epoch: int
-    fence: int
-
-    @property
-    def journal(self) -> str:
-        """The scope of the whole like cache, under which its dead letters are stored."""
-        return self.scope.rpartition(":")[0]
+_ONE: Final = literal_column("1", Integer())
+_ZERO: Final = literal_column("0", Integer())
+_SCOPE: Final = bindparam("of_scope", type_=Text())
+_ITEM_KEY: Final = bindparam("given_key", type_=Text())
+_VERSION: Final = [bindparam(f"given_{name}", type_=BigInteger()) for name in ("epoch", "seq")]
 
 
-class SingleStatementFlush:
-    """The flush statement of one store, whose tables ``PostgresWriter`` could write."""
+class SingleChange:
+    """The statements of one store. ``has_dependents`` means that Python code precedes a deletion."""
 
-    def __init__(self, tables: LikeTables, counts: Counts) -> None:
-        item, like_item, like_user = counts.item, tables.like_item, tables.like_user
-        liked_at = tables.liked_at
-        self._has_timestamp = liked_at is not None
-        items = item.table
-        self._tables = {"items_table": items, "likes_table": like_item.table}
-        before, seen = fences.alias("before"), items.alias("seen")
+    def __init__(self, tables: LikeTables, ids: Ids, *, has_dependents: bool) -> None:
+        self._tables = tables
+        self._ids = ids
+        self._can_like = not tables.has_python_defaults
+        self._can_unlike = not (has_dependents or _unlike_runs_python(tables))
+        self._is_unique = True  # Until the database's keys have been read.
+        self._statements: dict[bool, Precompiled] = {}
 
-        snapshot_fence = select(before.c.fence).where(before.c.scope == bindparam("of_scope"))
-        held = (
-            update(fences)
-            .where(
-                fences.c.scope == bindparam("of_scope"),
-                fences.c.epoch == bindparam("of_epoch"),
-                fences.c.fence <= bindparam("of_fence"),
-                fences.c.fence == snapshot_fence.scalar_subquery(),  # unchanged since the snapshot
-                wait_timeout().is_not(None),  # set before the first row is locked
-            )
-            .values(fence=bindparam("of_fence"))
-            .returning(fences.c.scope)
-            .cte("held")
-        )
-        requested = unnested(
-            "requested",
-            {
-                "id": array_element_type(item),
-                "key": Text(),
-                "epoch": BigInteger(),
-                "seq": BigInteger(),
-            },
-            one_plan=False,
-        )
-        version = and_(
-            versions.c.scope == bindparam("of_scope"), versions.c.item == requested.c.key
-        )
-        # The join makes the statement lock the fence before the items, like every other flush.
-        joined = (
-            held.join(requested, true())
-            .join(items, item == requested.c.id)
-            .join(seen, seen.c[item.key] == requested.c.id)
-            .outerjoin(versions, version)
-        )
-        locked = (
-            select(
-                item.label("id"),
-                requested.c.key,
-                requested.c.epoch,
-                requested.c.seq,
-                func.coalesce(versions.c.epoch, 0).label("past_epoch"),
-                func.coalesce(versions.c.seq, 0).label("past_seq"),
-                (_written_by(items) == _written_by(seen)).label("same"),
-            )
-            .select_from(joined)
-            .order_by(item)
-            .with_for_update(of=items, key_share=True)
-            .cte("locked")
-        )
-        all_found = _count(locked) == bindparam("item_count", type_=Integer())
-        snapshot_is_current = and_(
-            ~exists(select(locked.c.id).where(~locked.c.same)),
-            or_(all_found, ~_may_hide_rows("items_table")),
-            or_(bindparam("only_likes", type_=Boolean()), ~_may_hide_rows("likes_table")),
-        )
+    def accepts(self, request: CommitRequest) -> bool:
+        """Return whether a request has only one change, for whose row no Python code has to run."""
+        if len(request.batches) != 1 or not self._is_unique:
+            return False
+        batch = request.batches[0]
+        if len(batch.changes) != 1 or not batch.whole:
+            return False
+        return self._can_like if batch.changes[0].liked else self._can_unlike
 
-        types: dict[str, TypeEngine[Any]] = {
-            "item": array_element_type(item),
-            "member": array_element_type(like_user),
-            "member_key": Text(),
-            "liked": Boolean(),
-            "epoch": BigInteger(),
-            "seq": BigInteger(),
+    def save(
+        self, connection: Connection, request: CommitRequest, times: Mapping[Any, Any]
+    ) -> bool:
+        """Return whether an accepted request has changed its like. ``times`` are keyed by version."""
+        tables = self._tables
+        keys = tables.keys.read(connection)
+        # Only a unique key stops the insert of a row that is newer than the snapshot.
+        self._is_unique = keys.on_pair or (keys.unique and tables.keys.is_declared)
+        if not self._is_unique:
+            return False
+        (batch,) = request.batches
+        ((user, liked, version),) = batch.changes
+        if liked not in self._statements:
+            self._statements[liked] = Precompiled(_statement(tables, keys.conflict, liked=liked))
+        parameters = {
+            "of_journal": request.place.scope,
+            "of_scope": scope_of(request.place),
+            "of_epoch": request.epoch,
+            "of_fence": request.fence,
+            "given_item": str(batch.item),
+            "given_key": self._ids.item_key(batch.item),
+            "given_member": str(user),
+            "given_member_key": self._ids.user_key(user),
+            "given_epoch": version[0],
+            "given_seq": version[1],
         }
-        if liked_at is not None:
-            types["at"] = liked_at.type
-        given = unnested("given", types, one_plan=False)
-        changes = (
-            select(*given.c, locked.c.key)
-            .select_from(given.join(locked, locked.c.id == given.c.item))
-            .where(snapshot_is_current, _newer(given.c, locked.c))
-            .cte("want")
-        )
-        changed_rows, counts_updated = write_ctes(changes, tables, counts)
-        newest = select(bindparam("of_scope", type_=Text()), *(locked.c[n] for n in _VERSION))
-        new = insert(versions).from_select(
-            ["scope", "item", "epoch", "seq"],
-            newest.where(snapshot_is_current, locked.c.epoch > 0, _newer(locked.c, locked.c)),
-        )
-        upsert_versions = (
-            new.on_conflict_do_update(
-                index_elements=["scope", "item"],
-                set_={"epoch": new.excluded.epoch, "seq": new.excluded.seq},
-            )
-            .returning(versions.c.item)
-            .cte("remembered")
-        )
-        statement = select(
-            _count(held),
-            select(snapshot_is_current).scalar_subquery(),
-            select(func.array_agg(locked.c.key)).scalar_subquery(),
-            _count(changed_rows),
-            _count(changes),
-            _require(
-                and_(counts_updated, _all_written(changes, changed_rows, like_item, like_user))
-            ),
-        ).add_cte(upsert_versions, _supersede_dead_letters(changes))
-        self._statement = Precompiled(statement)
-
-    def commit(
-        self,
-        connection: Connection,
-        claim: Claim,
-        batches: Sequence[ItemBatch],
-        ids: Ids,
-        times: Mapping[tuple[int, int], datetime.datetime],
-    ) -> Committed | None:
-        """Commit a batch, or return None if the caller must use the multi-statement flush.
-
-        Args:
-            connection: A connection in autocommit mode.
-            claim: The batch's epoch and fencing token.
-            batches: One batch per item, sorted by item.
-            ids: Converts ids to keys.
-            times: The timestamp of each change, by version.
-        """
-        newest = [
-            max((change.version for change in batch.changes), default=(0, 0))
-            if batch.whole
-            else (0, 0)
-            for batch in batches
-        ]
-        rows = [change for batch in batches for change in batch.changes]
-        members, liked, given_versions = zip(*rows, strict=True) if rows else ((), (), ())
-        keys = [ids.item_key(batch.item) for batch in batches]
-        parameters: dict[str, Any] = {
-            **{name: qualified_name(connection, table) for name, table in self._tables.items()},
-            "item_count": len(batches),
-            "only_likes": all(liked),
-            "of_journal": claim.journal,
-            "of_scope": claim.scope,
-            "of_epoch": claim.epoch,
-            "of_fence": claim.fence,
-            "requested_id": array_literal([batch.item for batch in batches]),
-            "requested_key": array_literal(keys),
-            "requested_epoch": array_literal([epoch for epoch, _ in newest]),
-            "requested_seq": array_literal([seq for _, seq in newest]),
-            "given_item": array_literal([batch.item for batch in batches for _ in batch.changes]),
-            "given_member": array_literal(members),
-            "given_member_key": array_literal([*map(ids.user_key, members)]),
-            "given_liked": array_literal([*map(int, liked)]),
-            "given_epoch": array_literal([epoch for epoch, _ in given_versions]),
-            "given_seq": array_literal([seq for _, seq in given_versions]),
-        }
-        if self._has_timestamp:
-            moments = map(times.__getitem__, given_versions)
-            parameters["given_at"] = array_literal([*map(str, moments)])
-        held, snapshot_is_current, found, changed, applied, _ = self._statement.one(
-            connection, parameters
-        )
-        if not held or not snapshot_is_current:
-            return None
-        existing: set[str] = set(found or ())  # Compare keys: drivers differ in their UUID types.
-        items = list(zip(keys, batches, strict=True))
-        orphans = tuple(batch.item for key, batch in items if key not in existing)
-        submitted = sum(len(batch.changes) for key, batch in items if key in existing)
-        return Committed("", changed, submitted - applied, orphans)
+        if times:
+            parameters["given_at"] = str(times[version])
+        return bool(self._statements[liked].one(connection, parameters)[0])
 
 
-_VERSION = ("key", "epoch", "seq")
+def was_rejected(error: BaseException) -> bool:
+    """Return whether the database has answered the statement itself with this error."""
+    cause = error if isinstance(error, DBAPIError) else error.__cause__
+    if not isinstance(cause, DBAPIError) or cause.connection_invalidated:
+        return False
+    return NO_EFFECT in (cause.statement or "")
 
 
-def _count(rows: Any) -> Any:
-    return select(func.count()).select_from(rows).scalar_subquery()
+def _unlike_runs_python(tables: LikeTables) -> bool:
+    if tables.counts is not None and tables.counts.has_python_onupdate:
+        return True
+    if not tables.on_unlike:
+        return False
+    has_onupdate = any(is_python_default(column.onupdate) for column in tables.likes.c)
+    return has_onupdate or any(map(callable, tables.on_unlike.values()))
 
 
-def _may_hide_rows(parameter: str) -> Any:
-    name = cast(bindparam(parameter, type_=Text()), Text())
-    return func.row_security_active(name, type_=Boolean())
+def _statement(tables: LikeTables, conflict: ColumnElement[bool] | None, *, liked: bool) -> Any:
+    """Build the statement. psycopg parses one of over 4,096 bytes again for each execution."""
+    item_id = _given("item", array_element_type(tables.item))
+    user_id = _given("member", array_element_type(tables.like_user))
+    pair = (tables.like_item == item_id) & (tables.like_user == user_id)
+    differs: ColumnElement[bool] = exists().where(pair, tables.is_like)
+    if liked:  # The transaction converts a row that holds the like's key.
+        in_the_way = tables.is_like if conflict is None else tables.is_like | conflict
+        differs = ~exists().where(pair, in_the_way)
 
-
-def _all_written(
-    changes: Any, changed_rows: Any, like_item: Column[Any], like_user: Column[Any]
-) -> Any:
-    """Return the condition that every change which differs from the snapshot has written a row."""
-    # A count is looked up in the index per change. EXISTS could be planned as a scan of the table.
-    rows = select(func.count()).where(like_item == changes.c.item, like_user == changes.c.member)
-    has_row = rows.correlate(changes).scalar_subquery() > 0
-    needed = select(func.count()).select_from(changes).where(changes.c.liked != has_row)
-    written = _count(changed_rows)
-    return case((written == _count(changes), true()), else_=written >= needed.scalar_subquery())
-
-
-def _require(condition: Any) -> Any:
-    """Return an expression that fails the statement unless ``condition`` holds. SQL has no RAISE."""
-    return cast(case((condition, "0"), else_=NO_EFFECT), Integer())
-
-
-def _supersede_dead_letters(changes: Any) -> Any:
-    """Build the CTE that deletes the dead letters which the changes make obsolete."""
-    letters = poisoned.c
-    obsolete = delete(poisoned).where(
-        letters.scope == bindparam("of_journal"),
-        letters.item == changes.c.key,
-        letters.member == changes.c.member_key,
-        tuple_(letters.epoch, letters.seq) <= tuple_(changes.c.epoch, changes.c.seq),
+    held = _wrote(_store_token(), "held")
+    lock = select(_SCOPE, _ITEM_KEY, *_VERSION).where(held, tables.item == item_id, differs)
+    remembered = _wrote(_raise_version(lock.with_for_update(key_share=True)), "remembered")
+    if liked:
+        row = _new_row(tables, item_id, user_id)
+        write = insert(tables.likes).from_select([*row], select(*row.values()).where(remembered))
+    else:
+        write = _removal(tables).where(remembered, pair, tables.is_like)
+    complete = _wrote(write, "changed")
+    if (counts := tables.counts) is not None:
+        before = func.coalesce(counts.count, _ZERO)
+        after = func.greatest(before + _ONE if liked else before - _ONE, _ZERO)
+        move = update(counts.item.table).where(complete, counts.item == item_id)
+        complete = _wrote(move.values({counts.count: after}), "moved")
+    # SQL has no RAISE, so a failed cast ends the statement.
+    outcome = case(
+        (~remembered, literal_column("'0'")),
+        (complete, literal_column("'1'")),
+        else_=literal_column(f"'{NO_EFFECT}'"),
     )
-    return obsolete.returning(letters.item).cte("superseded")
+    superseded = _delete_dead_letter().where(remembered).cte("superseded")
+    return select(cast(outcome, Integer())).add_cte(superseded)
 
 
-def _written_by(table: Any) -> ColumnClause[Any]:
-    """Return the system column that identifies the transaction which wrote a row version."""
-    return ColumnClause("xmin", _selectable=table)
-
-
-def _newer(change: Any, past: Any) -> Any:
-    """Return the condition that a change is newer than the item's committed version."""
-    return or_(
-        change.epoch > past.past_epoch,
-        and_(change.epoch == past.past_epoch, change.seq > past.past_seq),
+def _store_token() -> Any:
+    current = update(fences).where(
+        fences.c.scope == _SCOPE,
+        fences.c.epoch == bindparam("of_epoch"),
+        fences.c.fence <= bindparam("of_fence"),
+        wait_timeout().is_not(None),  # It is set before the first row is locked.
     )
+    return current.values(fence=bindparam("of_fence"))
+
+
+def _raise_version(row: Any) -> Any:
+    new = insert(versions).from_select(["scope", "item", "epoch", "seq"], row)
+    return new.on_conflict_do_update(
+        index_elements=["scope", "item"],
+        set_={"epoch": new.excluded.epoch, "seq": new.excluded.seq},
+        where=tuple_(versions.c.epoch, versions.c.seq) < tuple_(*_VERSION),
+    )
+
+
+def _new_row(tables: LikeTables, item_id: Any, user_id: Any) -> dict[Column[Any], Any]:
+    row = {tables.like_item: item_id, tables.like_user: user_id}
+    if tables.liked_at is not None:
+        row[tables.liked_at] = _given("at", tables.liked_at.type)
+    return row | _expressions(tables.values)
+
+
+def _removal(tables: LikeTables) -> Any:
+    if not tables.on_unlike:
+        return delete(tables.likes)
+    return update(tables.likes).values(_expressions(tables.on_unlike))
+
+
+def _delete_dead_letter() -> Any:
+    return delete(poisoned).where(
+        poisoned.c.scope == bindparam("of_journal"),
+        poisoned.c.item == _ITEM_KEY,
+        poisoned.c.member == bindparam("given_member_key"),
+        tuple_(poisoned.c.epoch, poisoned.c.seq) <= tuple_(*_VERSION),
+    )
+
+
+def _expressions(values: Mapping[Column[Any], Any]) -> dict[Column[Any], Any]:
+    return {column: type_coerce(value, column.type) for column, value in values.items()}
+
+
+def _given(name: str, type_: TypeEngine[Any]) -> Any:
+    return cast(bindparam(f"given_{name}", type_=Text()), type_)
+
+
+def _wrote(statement: Any, name: str) -> ColumnElement[bool]:
+    """Return the condition that a statement has written a row. Evaluating it runs the statement."""
+    return exists().select_from(statement.returning(true()).cte(name))

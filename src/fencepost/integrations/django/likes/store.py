@@ -16,7 +16,7 @@ from django.db import transaction
 
 from fencepost._core.iterables import batches
 from fencepost.integrations.django import undocumented
-from fencepost.integrations.django.database import get_engine
+from fencepost.integrations.django.database import check_destination, get_engine
 from fencepost.integrations.django.like_models import LikeModels, Pairs
 from fencepost.integrations.django.likes import orm, queries, tables, values
 from fencepost.journal.protocol import ShardId
@@ -145,6 +145,10 @@ class ModelStore(SqlLikes):
 
     def _write(self, work: Callable[[sa.Connection, *Args], T], *args: *Args) -> T:
         return orm.transact(self.engine, lambda connection: work(connection, *args))
+
+    def _write_statement(self, work: Callable[[sa.Connection], T]) -> T:
+        check_destination(self.engine)
+        return super()._write_statement(work)
 
     def _call_hook(self, connection: sa.Connection, added: Pairs, removed: Pairs) -> None:
         with orm.lent(connection):

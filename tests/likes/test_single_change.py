@@ -1,0 +1,216 @@
+"""PostgreSQL saves a lone change in one statement, with the results of the usual transaction."""
+
+import datetime
+import enum
+import random
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from fencepost.likes import AsyncSqlLikes, SqlLikes
+from fencepost.likes.store import Change, Committed, ItemBatch, ShardId
+from support.servers.databases import wait_for_lock
+from support.servers.postgres import CommitCutter
+
+SHARD = ShardId("likes:x", 0, 1)
+Kind = enum.Enum("Kind", "up down")
+metadata = sa.MetaData()
+posts = sa.Table(
+    "posts",
+    metadata,
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("likes", sa.Integer, server_default="0"),
+)
+votes = sa.Table(
+    "votes",
+    metadata,
+    sa.Column("post_id", sa.ForeignKey(posts.c.id), primary_key=True),
+    sa.Column("user_id", sa.Integer, primary_key=True),
+    sa.Column("kind", sa.Enum(Kind)),
+    sa.Column("extra", sa.JSON),
+    sa.Column("deleted_at", sa.DateTime),
+    sa.Column("liked_at", sa.DateTime),
+)
+TABLES = {"item": posts.c.id, "count": posts.c.likes, "likes": votes}
+SCHEMAS = {
+    "count": {},
+    "rows": {"count": None},
+    "where": {"where": {"kind": Kind.up}, "values": {"extra": {"share": "5%"}}},
+    "soft": {
+        "where": {"deleted_at": None},
+        "values": {"extra": None},
+        "on_unlike": {"deleted_at": datetime.datetime(2000, 1, 1), "kind": Kind.down},
+    },
+}
+
+
+@pytest.fixture
+def engine(postgres_url):
+    engine = sa.create_engine(postgres_url)
+    metadata.create_all(engine)
+    store = make_store(engine)
+    store.create_tables()
+    store.raise_epoch(SHARD, 0, 1)
+    run(engine, "INSERT INTO posts VALUES (1), (2)")
+    yield engine
+    engine.dispose()
+
+
+def make_store(engine, **options):
+    return SqlLikes(engine, **TABLES | options)
+
+
+def run(engine, statement):
+    with engine.begin() as connection:
+        result = connection.exec_driver_sql(statement)
+        return result.all() if result.returns_rows else None
+
+
+def claim(seq, liked=True, *, post=1, user=7, fence=1, epoch=1):
+    return SHARD, epoch, fence, [ItemBatch(post, True, (Change(user, liked, (1, seq)),))]
+
+
+def state(engine, post=1):
+    rows = f"SELECT user_id, kind, extra::text, deleted_at FROM votes WHERE post_id = {post}"
+    ((count,),) = run(engine, f"SELECT likes FROM posts WHERE id = {post}")
+    return count, sorted(run(engine, rows))
+
+
+def record_statements(engine):
+    sent = []
+    sa.event.listen(engine, "before_cursor_execute", lambda *seen: sent.append(seen[2]))
+    return sent
+
+
+@pytest.mark.anyio
+async def test_each_driver_sends_one_short_statement(engine):
+    async def commit(store, *request):
+        done = store.commit_unlocked(*request)
+        return done if isinstance(done, Committed) else await done
+
+    seq = 0
+    for driver in ("psycopg", "psycopg2", "pg8000", "asyncpg"):
+        is_async = driver == "asyncpg"
+        url = engine.url.set(drivername=f"postgresql+{driver}")
+        if driver == "pg8000":
+            url = url.set(query={"unix_sock": f"{url.query['host']}/.s.PGSQL.5432"})
+        own = (create_async_engine if is_async else sa.create_engine)(url)
+        sent = record_statements(getattr(own, "sync_engine", own))
+        for name, options in SCHEMAS.items():
+            store = (AsyncSqlLikes if is_async else SqlLikes)(own, **TABLES | options)
+            seq += 3
+            await commit(store, *claim(seq, user=seq))  # It may read the table's keys.
+            sent.clear()
+            assert (await commit(store, *claim(seq + 1, False, user=seq))).changed == 1
+            assert (await commit(store, *claim(seq + 2, user=seq + 2))).changed == 1
+            assert [len(text) < 4096 for text in sent] == [True, True], (driver, name)
+        await own.dispose() if is_async else own.dispose()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("schema", SCHEMAS)
+def test_results_and_hook_calls_equal_those_of_the_transaction(engine, schema):
+    def history(post, single):
+        seen = []
+
+        def hook(_, added, removed):
+            seen.append(([user for _, user in added], [user for _, user in removed]))
+
+        store = make_store(engine, on_flush=hook, **SCHEMAS[schema])
+        if not single:
+            store._flush.single_statement = None
+        run(engine, f"INSERT INTO votes VALUES ({post}, 0, 'down')")
+        rng = random.Random(1)
+        for seq in range(5, 35):
+            flaw = rng.choice([{}] * 6 + [{"fence": -1}, {"epoch": 2}, {"post": 9}, {"seq": 1}])
+            change = {"seq": seq, "liked": rng.random() < 0.6, "user": rng.randrange(3)}
+            seen.append(store.commit(*claim(**change | {"post": post} | flaw)))
+            seen.append(state(engine, post))
+        return seen
+
+    assert history(1, single=True) == history(2, single=False)
+
+
+@pytest.mark.parametrize("guarded", [True, False])
+def test_older_change_does_not_undo_a_newer_one(engine, guarded):
+    @sa.event.listens_for(engine, "before_cursor_execute", retval=True)
+    def remove_guard(connection, cursor, statement, parameters, *_):
+        return statement if guarded else statement.replace("seq) < (", "seq) <> ("), parameters
+
+    store = make_store(engine)
+    store.commit(*claim(2))
+    store.commit(*claim(1, False))
+    assert state(engine)[0] == guarded
+
+
+@pytest.mark.parametrize("rival", ["flush", "application"])
+def test_change_that_waited_acts_on_the_latest_row(engine, rival):
+    store = make_store(engine)
+    cases = [(True, False), (True, True), (False, True), (False, False)]
+    for turn, (theirs, ours) in enumerate(cases, 1):
+        with ThreadPoolExecutor(1) as pool, engine.begin() as other:
+            if rival == "flush":
+                store._flush.commit(other, *claim(2 * turn, theirs))
+            else:
+                other.execute(posts.update().values(likes=int(theirs)))
+                other.execute(votes.insert().values((1, 7)) if theirs else votes.delete())
+            running = pool.submit(store.commit, *claim(2 * turn + 1, ours))
+            wait_for_lock(engine, running)
+        assert running.result() == Committed(changed=int(theirs != ours))
+        count, rows = state(engine)
+        assert count == len(rows) == ours
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_trigger_counts_a_resent_or_repeated_like_once(engine, postgres, postgres_url, when):
+    run(
+        engine,
+        "CREATE FUNCTION bump() RETURNS trigger LANGUAGE plpgsql AS "
+        "'BEGIN UPDATE posts SET likes = likes + 1; RETURN NEW; END';"
+        "CREATE TRIGGER bump BEFORE INSERT ON votes FOR EACH ROW EXECUTE FUNCTION bump()",
+    )
+    with CommitCutter(postgres) as cutter:
+        cut_off = sa.create_engine(cutter.database(postgres_url), poolclass=sa.NullPool)
+        store = make_store(cut_off, count=None)
+        cutter.cut(when)
+        assert store.commit(*claim(1)).changed == (when == "before")
+        assert store.commit(*claim(2)).changed == 0
+    assert (state(engine)[0], cutter.left) == (1, 0)
+
+
+def test_table_that_rejects_the_statement_gets_the_transaction(engine):
+    run(engine, "CREATE RULE bump AS ON INSERT TO votes DO ALSO UPDATE posts SET likes = likes + 1")
+    assert make_store(engine, count=None).commit(*claim(1)) == Committed(changed=1)
+    assert state(engine)[0] == 1
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("statement", ["SELECT 1 / 0", "UPDATE posts SET likes = 5 WHERE id = 2"])
+def test_failing_or_blocked_hook_runs_no_more_often(engine, statement):
+    def runs(single):
+        calls = []
+
+        def hook(connection, added, removed):
+            calls.append(added)
+            connection.exec_driver_sql(statement)
+
+        store = make_store(engine, on_flush=hook)
+        if not single:
+            store._flush.single_statement = None
+        assert store.commit_unlocked(*claim(1)).changed == 0
+        return len(calls)
+
+    with engine.begin() as other:
+        other.execute(posts.update().where(posts.c.id == 2).values(likes=1))
+        assert runs(single=True) == runs(single=False) == 2
+
+
+def test_items_may_be_an_updatable_view(engine):
+    run(engine, "ALTER TABLE posts RENAME TO stored; CREATE VIEW posts AS SELECT * FROM stored")
+    store = make_store(engine)
+    assert store.raise_epoch(SHARD, 1, 1)
+    assert store.commit(*claim(1)).changed == 1
+    assert store.commit(SHARD, 1, 1, claim(2, user=8)[3] + claim(3, post=2)[3]).changed == 2
+    assert state(engine)[0] == 2
