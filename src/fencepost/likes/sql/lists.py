@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import functools
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -11,8 +12,10 @@ from sqlalchemy import (
     Column,
     ColumnElement,
     Connection,
+    Integer,
     String,
     and_,
+    bindparam,
     func,
     literal,
     literal_column,
@@ -24,7 +27,7 @@ from sqlalchemy import (
 from sqlalchemy.types import TypeDecorator
 
 from fencepost._core.iterables import batches
-from fencepost.likes.sql.lookup import equals
+from fencepost.likes.sql.lookup import equals_parameter
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.sql.times import MICROSECONDS, UNIX_EPOCH, unix_time
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like
@@ -51,7 +54,8 @@ def page(
         after: The last row of the previous page.
     """
     rows: list[Like] = []
-    id_column, at, where = _entries(connection, tables, id_column, where)
+    unique = tables.keys.read(connection).unique
+    id_column, at, where = _entries(tables, id_column, where, unique=unique)
     nullable = tables.liked_at is not None and tables.liked_at.nullable
     unit = tables.liked_at_unit
     if at is not None and not (nullable and after is not None and after.at_us == NO_TIME):
@@ -79,27 +83,41 @@ def first_likers(
 
     Each item has a subquery with its own LIMIT. A window function would read all likes of an item.
     """
-    pages: list[list[Like]] = [[] for _ in limits]
-    for batch in batches(enumerate(limits), _ITEMS_PER_QUERY):
-        parts = []
-        for number, (item, limit) in batch:
-            for query in _likers_queries(connection, tables, item):
-                first = query.limit(limit).subquery()
-                parts.append(select(literal_column(str(number)).label("fencepost_page"), first))
-        rows = union_all(*parts).subquery()
-        _, user, *times = rows.c
-        order = [key for at in times for key in (at.is_(None), at.desc())]
-        for row in connection.execute(select(rows).order_by(*order, user.desc())):
-            time = row[2] if times else None
+    unique = tables.keys.read(connection).unique
+    pages: list[list[Like]] = []
+    for batch in batches(limits, _ITEMS_PER_QUERY):
+        found: list[list[Like]] = [[] for _ in batch]
+        parameters = {f"fencepost_item_{n}": item for n, (item, _) in enumerate(batch)}
+        parameters |= {f"fencepost_limit_{n}": limit for n, (_, limit) in enumerate(batch)}
+        query = _first_likers_query(tables, len(batch), unique=unique)
+        for number, user, *times in connection.execute(query, parameters).all():
+            time = times[0] if times else None
             at_us = NO_TIME if time is None else _micros(time, tables.liked_at_unit)
-            pages[row[0]].append(Like(row[1], at_us))
+            found[number].append(Like(user, at_us))
+        pages += found
     return [likes[:limit] for likes, (_, limit) in zip(pages, limits, strict=True)]
 
 
-def _likers_queries(connection: Connection, tables: LikeTables, item: Id) -> list[Any]:
+@functools.lru_cache(
+    maxsize=64
+)  # Building the statement costs several times as much as running it.
+def _first_likers_query(tables: LikeTables, items: int, *, unique: bool) -> Any:
+    parts = []
+    for number in range(items):
+        limit = bindparam(f"fencepost_limit_{number}", type_=Integer())
+        for query in _likers_queries(tables, f"fencepost_item_{number}", unique=unique):
+            first = query.limit(limit).subquery()
+            parts.append(select(literal_column(str(number)).label("fencepost_page"), first))
+    rows = union_all(*parts).subquery()
+    _, user, *times = rows.c
+    order = [key for at in times for key in (at.is_(None), at.desc())]
+    return select(rows).order_by(*order, user.desc())
+
+
+def _likers_queries(tables: LikeTables, parameter: str, *, unique: bool) -> list[Any]:
     """Return ordered queries for an item's likers, with their times if the table has any."""
-    of_item = equals(connection, tables.like_item, item)
-    user, at, where = _entries(connection, tables, tables.like_user, of_item)
+    of_item = equals_parameter(tables.dialect, tables.like_item, parameter, tables.item_ids.kind)
+    user, at, where = _entries(tables, tables.like_user, of_item, unique=unique)
     if tables.liked_at is None:
         return [_untimed(user, at, where)]
     if tables.liked_at.nullable:
@@ -108,14 +126,14 @@ def _likers_queries(connection: Connection, tables: LikeTables, item: Id) -> lis
 
 
 def _entries(
-    connection: Connection, tables: LikeTables, id_column: Any, where: ColumnElement[bool]
+    tables: LikeTables, id_column: Any, where: ColumnElement[bool], *, unique: bool
 ) -> tuple[Any, Any, ColumnElement[bool]]:
     """Return the id column, the time column or None, and the condition of a list's entries."""
     at = tables.liked_at
     where = and_(where, tables.is_like)
     if id_column.nullable:
         where = and_(where, id_column.is_not(None))
-    if tables.keys.read(connection).unique:
+    if unique:
         return id_column, at, where
     # List duplicate rows once, at their latest time.
     latest = [] if at is None else [func.max(at).label(at.name)]

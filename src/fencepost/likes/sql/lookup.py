@@ -20,6 +20,7 @@ from sqlalchemy import (
     String,
     Text,
     and_,
+    bindparam,
     cast,
     literal,
 )
@@ -36,9 +37,19 @@ _VALUES_PER_QUERY: Final = 400  # A pair takes two parameters, and older SQLite 
 
 def equals(connection: Connection, column: Column[Any], value: Id) -> ColumnElement[bool]:
     """Return the condition that ``column`` holds exactly ``value``."""
-    if not _is_collated(connection, column, value):
+    if not _is_collated(connection.dialect, column, type(value)):
         return column == value
     return and_(column == value, _utf8_bytes(column) == _utf8_bytes(literal(value, column.type)))
+
+
+def equals_parameter(
+    dialect: Dialect, column: Column[Any], name: str, kind: type[Any]
+) -> ColumnElement[bool]:
+    """Return the condition of ``equals`` for a named parameter, whose ids have the type ``kind``."""
+    given = bindparam(name, type_=column.type)
+    if not _is_collated(dialect, column, kind):
+        return column == given
+    return and_(column == given, _utf8_bytes(column) == _utf8_bytes(given))
 
 
 def holds(dialect: Dialect, column: Column[Any], value: Any) -> ColumnElement[bool]:
@@ -70,7 +81,7 @@ def rows_in(
     rows: list[Any] = []
     for chunk in batches(values, _VALUES_PER_QUERY):
         found = _select_in(connection, query, column, chunk)
-        if exact and _is_collated(connection, column, chunk[0]):
+        if exact and _is_collated(connection.dialect, column, type(chunk[0])):
             wanted = set(chunk)
             found = [row for row in found if row[0] in wanted]
         rows += found
@@ -94,10 +105,8 @@ def _select_in(connection: Connection, query: Any, column: Any, values: Sequence
     return [row for half in halves for row in _select_in(connection, query, column, half)]
 
 
-def _is_collated(connection: Connection, column: Column[Any], value: object) -> bool:
-    return (
-        isinstance(value, str) and dialects.is_mysql(connection.dialect) and not holds_uuids(column)
-    )
+def _is_collated(dialect: Dialect, column: Column[Any], kind: type[Any]) -> bool:
+    return issubclass(kind, str) and dialects.is_mysql(dialect) and not holds_uuids(column)
 
 
 def _utf8_bytes(text: ColumnElement[Any]) -> ColumnElement[bytes]:
