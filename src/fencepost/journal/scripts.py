@@ -59,6 +59,11 @@ class Due:
     wait_ms: int
     items: tuple[str, ...]
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the shard has no pending item at all."""
+        return self.wait_ms < 0 and not self.items
+
 
 @dataclass(frozen=True, slots=True)
 class Journal:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
@@ -152,11 +152,15 @@ class Backpressure:
         return range(start, min(start + _SHARDS_PER_POLL, self.shards))
 
 
-async def read_level(io: Port, shards: Sequence[Shard], pressure: Backpressure) -> None:
-    """Poll the backlog in one round trip and update ``pressure``."""
+async def read_level(
+    io: Port, shards: Sequence[Shard], pressure: Backpressure, empty: Container[int] = ()
+) -> None:
+    """Update ``pressure`` in one round trip. The shards in ``empty`` are known to have no items."""
     # Set first, so that other callers do not poll too.
     pressure.next_poll = io.now() + POLL_INTERVAL
-    numbers, throttle = pressure.next_shards(), pressure.throttle
+    throttle = pressure.throttle
+    polled = pressure.next_shards()
+    numbers = [number for number in polled if number not in empty]
     calls = [
         commands.read("TIME"),
         *(commands.read("ZCARD", shards[n].keys.due) for n in numbers),
@@ -172,6 +176,8 @@ async def read_level(io: Port, shards: Sequence[Shard], pressure: Backpressure) 
     if throttle:
         throttle.active = replies.pop() is not None
     sizes, oldest = replies[: len(numbers)], replies[len(numbers) :]
+    for number in set(polled).difference(numbers):
+        pressure.record(number, 0, None)
     for number, size, first in zip(numbers, sizes, oldest, strict=True):
         pressure.record(number, size, float(score_of(first)) / 1000 if first else None)
     now = int(seconds) + int(micros) / 1e6
@@ -180,5 +186,5 @@ async def read_level(io: Port, shards: Sequence[Shard], pressure: Backpressure) 
     late = [number for number, first in pairs if first and float(score_of(first)) <= cutoff_ms]
     stalls = await read_stalls(io, [shards[number].keys for number in late]) if late else []
     rejecting = {n for n, stall in zip(late, stalls, strict=True) if stall and stall.rejected}
-    pressure.rejecting = pressure.rejecting.difference(numbers) | rejecting
+    pressure.rejecting = pressure.rejecting.difference(polled) | rejecting
     pressure.update_level(now)

@@ -398,8 +398,9 @@ async def _flush_pass(
     listed_at = io.now()
     failure = next((due for due in due_lists if isinstance(due, Exception)), None)
     if failure is None and listed_at >= pressure.next_poll:
+        empty = {number for number, due in enumerate(due_lists) if due.is_empty}
         try:
-            await read_level(io, shards, pressure)
+            await read_level(io, shards, pressure, empty)
         except FencepostError as error:
             on_error(error)
             return _PASS_INTERVAL, False

@@ -7,6 +7,7 @@
 local due = KEYS[1]
 local limit, longest_ms = tonumber(ARGV[1]), tonumber(ARGV[2])
 
+if redis.call('ZCARD', due) == 0 then return {-1} end -- Most shards of a quiet site are empty.
 local at = now()
 local items = redis.call('ZRANGEBYSCORE', due, '-inf', at, 'LIMIT', 0, limit)
 if #items < limit then
