@@ -333,3 +333,13 @@ async def test_previews_and_totals_include_pending_changes(open_likes, engine, k
         assert await likes.likers_many([1, 2, 3], 2) == {1: ["b", "a"], 2: ["b", "a"], 3: ["a"]}
         assert [await likes.count_liked_by(user) for user in "abc"] == [3, 2, 0]
         await likes.drain()
+
+
+def test_previews_reuse_their_statement(likes, engine):
+    statements = []
+    likes.likers_many([1, 2], limit=2)
+    event.listen(engine, "before_execute", lambda *seen: statements.append(seen[1]))
+    likes.likers_many([3, 4], limit=3)
+    likes.likers_many([5, 1], limit=1)
+    first, second = (each for each in statements if "UNION" in str(each))
+    assert first is second

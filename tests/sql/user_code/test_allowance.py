@@ -358,6 +358,8 @@ def test_other_slow_code_of_a_flush_gets_more_time(site, source):
     if source == "listener":
         sa.event.listen(engine, "before_cursor_execute", before_insert)
     options = {} if source == "default" else {"values": {"note": values}}
+    if source == "listener":  # Without a hook, it would run before the transaction has a limit.
+        options["on_flush"] = lambda *_: None
     site.seconds = 11
     done = SqlLikes(engine, **TABLES | {"likes": likes}, **options).commit(*site.claim())
     assert (done.changed, done.poison, site.limits) == (1, (), [10, 22])

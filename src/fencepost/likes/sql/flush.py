@@ -160,13 +160,11 @@ class BatchWriter:
         (change,) = batch.changes
         statement = self.single_statement
         times = self._timestamps(connection, [batch.changes])
-        with conflicts.raising(connection):
+        with allowance.application_code(connection), conflicts.raising(connection):
             if statement is None or not statement.save(connection, request, times):
                 return False
-        pairs = [(batch.item, change.user)]
-        added, removed = (pairs, []) if change.liked else ([], pairs)
-        # The statement sets the usual idle limit, so the allowance must follow it.
-        with allowance.application_code(connection):
+            pairs = [(batch.item, change.user)]
+            added, removed = (pairs, []) if change.liked else ([], pairs)
             call_hook(connection, self._tables, added, removed)
         return True
 

@@ -138,7 +138,7 @@ def _statement(tables: LikeTables, conflict: ColumnElement[bool] | None, *, like
         in_the_way = tables.is_like if conflict is None else tables.is_like | conflict
         differs = ~exists().where(pair, in_the_way)
 
-    held = _wrote(_store_token(), "held")
+    held = _wrote(_store_token(tables), "held")
     lock = select(_SCOPE, _ITEM_KEY, *_VERSION).where(held, tables.item == item_id, differs)
     remembered = _wrote(_raise_version(lock.with_for_update(key_share=True)), "remembered")
     if liked:
@@ -162,13 +162,14 @@ def _statement(tables: LikeTables, conflict: ColumnElement[bool] | None, *, like
     return select(cast(outcome, Integer())).add_cte(superseded)
 
 
-def _store_token() -> Any:
+def _store_token(tables: LikeTables) -> Any:
     current = update(fences).where(
         fences.c.scope == _SCOPE,
         fences.c.epoch == bindparam("of_epoch"),
         fences.c.fence <= bindparam("of_fence"),
-        wait_timeout().is_not(None),  # It is set before the first row is locked.
     )
+    if tables.on_flush is None:  # A hook's transaction has its own limits.
+        current = current.where(wait_timeout().is_not(None))  # This precedes the first row lock.
     return current.values(fence=bindparam("of_fence"))
 
 
