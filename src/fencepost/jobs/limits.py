@@ -31,6 +31,7 @@ import hashlib
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
+from inspect import Parameter
 from operator import attrgetter, itemgetter, methodcaller
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple
@@ -39,6 +40,7 @@ from fencepost._core import validate
 from fencepost._core.keys import shorten
 from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
+from fencepost.jobs.key_functions import compute_key
 
 DEBOUNCED: Final = "d"
 NO_LIMITS: Final = "-"
@@ -125,10 +127,14 @@ class TaskLimit(NamedTuple):
     prefix: str
     key: Callable[..., Key] | None
     suffix: str
+    parameters: Sequence[Parameter] = ()
 
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Return the stored form of the limit for a job with these arguments."""
-        key = validate.key("the key of a limit", self.key(*args, **kwargs)) if self.key else ""
+        if self.key is None:
+            return self.prefix + self.suffix
+        computed = compute_key(self.key, args, kwargs, self.parameters)
+        key = validate.key("the key of a limit", computed)
         return self.prefix + _stored_part(key) + self.suffix
 
 
@@ -138,7 +144,10 @@ def _stored_part(text: str) -> str:
 
 
 def task_limits(
-    task: str, concurrency: ConcurrencyLimit | int | None, rate: RateLimit | None
+    task: str,
+    concurrency: ConcurrencyLimit | int | None,
+    rate: RateLimit | None,
+    parameters: Sequence[Parameter] = (),
 ) -> list[TaskLimit]:
     """Return a task's limits in their stored order."""
     if isinstance(concurrency, int):
@@ -149,6 +158,7 @@ def task_limits(
             f"{kind}:{_stored_part(limit.name or task)}:",
             limit.key,
             f":{limit.limit}:{period}",
+            parameters,
         )
         for kind, limit, period in (("r", rate, period_ms), ("c", concurrency, 0))
         if limit is not None

@@ -21,6 +21,7 @@ from fencepost.jobs.arguments import ArgumentConverter, unknown_fields
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.digest import call_digest, with_exact_copies
 from fencepost.jobs.job import Job
+from fencepost.jobs.key_functions import compute_key
 from fencepost.jobs.limits import DEBOUNCED, TaskLimit, ordering_key, stamp_of, task_limits
 from fencepost.jobs.options import MAX_DELAY, TaskOptions, as_seconds, total_delay, unix_ms
 from fencepost.jobs.protocol import NewJob, ms
@@ -109,7 +110,11 @@ class Task(Generic[P, R]):
         if options.debounce is not None and key is None:
             raise Refused(f"debounce needs a key= function to identify duplicates of {self.name!r}")
         self._key = key
-        self.limits = task_limits(self.name, options.concurrency, options.rate_limit)
+        self._signature = lazy_signature(function)
+        self._parameters = tuple(self._signature.parameters.values())
+        self.limits = task_limits(
+            self.name, options.concurrency, options.rate_limit, self._parameters
+        )
         self.has_limits = bool(self.limits or options.debounce)
         unique = options.unique or ("running" if options.debounce is None else "pending")
         self._window = unique[0] if isinstance(unique, str) else str(ms(as_seconds(unique)))
@@ -120,7 +125,6 @@ class Task(Generic[P, R]):
         self._is_compared = key is not None and may_be_replaced and not asks_for_new_work
         self._when = relative_time(options.debounce or 0)
         self._expires = "" if options.expires is None else relative_time(options.expires)
-        self._signature = lazy_signature(function)
         self.__name__ = self.name
         self.__doc__ = function.__doc__
         self.__wrapped__ = function
@@ -155,7 +159,8 @@ class Task(Generic[P, R]):
         plain = self.converter.is_plain(args, kwargs)
         header = self._header
         if self._key is not None:
-            key = validate.key("the unique key", self._key(*args, **kwargs))
+            computed = compute_key(self._key, args, kwargs, self._parameters)
+            key = validate.key("the unique key", computed)
             header = self._encode_header(self._window, bounded(key))
         expires = expires or self._expires
         declared = not plain and bool(self.converter.fields)
@@ -403,7 +408,7 @@ class Tasks:
         """Register a task, or raise ``Refused`` if its name is taken."""
         if task.name in self.by_name:
             raise Refused(f"a task named {task.name!r} already exists; pass a different name=")
-        for prefix, _, suffix in task.limits:
+        for prefix, _, suffix, _ in task.limits:
             if self._limit_values.setdefault(prefix, suffix) != suffix:
                 raise Refused(
                     f"task {task.name!r} shares the limit {unescape(prefix[2:-1])!r} with another "

@@ -364,6 +364,14 @@ def test_duplicate_returns_the_result_of_the_queued_task(options, value):
     assert (status(second), tasks.calls, len(stored_records())) == ("SUCCESSFUL", [value], 1)
 
 
+def test_keys_can_name_a_parameter_with_a_default(work):
+    limit = RateLimit(1, per=3600, key=lambda value: f"{value}")
+    task_options(key=lambda value: f"{value}", rate_limit=limit)(tasks.echo)
+    assert tasks.echo.enqueue().id == tasks.echo.enqueue(None).id != tasks.echo.enqueue(1).id
+    work()
+    assert set(tasks.calls) == {None, 1}
+
+
 def test_key_belongs_to_one_task_and_can_outlast_it(work):
     for task in (tasks.echo, tasks.fail_until):
         task_options(key=lambda value: value, unique=600)(task)

@@ -76,7 +76,7 @@ class Sorter:
         rows = []
         for task in list(self._tasks.by_name.values()):
             rates = [limit for limit in task.limits if limit.prefix[0] == "r"]
-            rate = "".join(prefix + "*" * bool(key) + suffix for prefix, key, suffix in rates)
+            rate = "".join(each.prefix + "*" * bool(each.key) + each.suffix for each in rates)
             rows.append((task.name, task.stamp, rate))
         overruled: set[str] = set()
         for batch in batches(rows, MAX_BATCH):

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from inspect import Parameter
 from typing import Any, Final, Literal, TypedDict, TypeVar, Unpack
 
 from fencepost._core import validate
+from fencepost._core.serialization.hints import lazy_signature
 from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
 from fencepost.integrations.django.tasks.framework import base
 from fencepost.integrations.django.tasks.records import TaskCall
 from fencepost.jobs import Backoff, ConcurrencyLimit, RateLimit, TaskOptions
+from fencepost.jobs.key_functions import compute_key
 from fencepost.jobs.options import ExceptionTypes
 
 T = TypeVar("T")
@@ -84,6 +87,17 @@ def _unique_key(key: Callable[..., Key]) -> Callable[[TaskCall], Key]:
 def _key_of_call(key: Callable[..., Key]) -> Callable[[TaskCall], Key]:
     def key_of_call(call: TaskCall) -> Key:
         args, kwargs = json.loads(call.arguments)
-        return key(*args, **kwargs)
+        return compute_key(key, args, kwargs, _parameters(call))
 
     return key_of_call
+
+
+def _parameters(call: TaskCall) -> Iterator[Parameter]:
+    """Yield the parameters that a sender fills. Their defaults are JSON values, as arguments are."""
+    task = call.task()
+    parameters = list(lazy_signature(task.func).parameters.values())
+    for parameter in parameters[1:] if task.takes_context else parameters:
+        try:
+            yield parameter.replace(default=json.loads(json.dumps(parameter.default)))
+        except (TypeError, ValueError):  # It has no default, or one that no sender can pass.
+            yield parameter
