@@ -84,7 +84,7 @@ def _parse_size(_context: click.Context, _option: click.Parameter, value: str | 
     "--restart-on-hang",
     is_flag=True,
     help="Replace this process when a thread has run for ten times its time limit, and at least "
-    "30 s. Other jobs get --grace.",
+    "30 s. Running jobs first get up to ten minutes to finish.",
 )
 @click.option("--name", help="Name of the workers.  [default: host:pid]")
 @click.option("--burst", is_flag=True, help="Exit as soon as no job is due.")

@@ -304,7 +304,7 @@ def test_metrics_include_what_handlers_do(work, queue, mode):
 @pytest.mark.extended
 def test_restart_ends_a_hung_thread_after_the_other_jobs(work, queue, client, marked, tmp_path):
     other = client.jobs("second").task("waits").send()
-    worker = work(*OTHER_QUEUES, "--restart-on-hang", "--grace", "1h", app=SLOW_APP)
+    worker = work(*OTHER_QUEUES, "--restart-on-hang", "--grace", "1", app=SLOW_APP)
     marked("second")
     hung = queue.task("hangs_once", expires=3600).send()
     until_sync(lambda: run_sync(inspect.hung(client.port, queue.binding.context)))

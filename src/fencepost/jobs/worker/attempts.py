@@ -24,6 +24,7 @@ from fencepost.jobs.verdicts import (
     LEFT_TO_OTHERS,
     Verdict,
 )
+from fencepost.jobs.worker.blocked_loop import loop_monitor
 from fencepost.jobs.worker.execution import Executor
 from fencepost.jobs.worker.isolation import is_suspect, isolation
 from fencepost.jobs.worker.maintenance import Maintenance
@@ -62,6 +63,10 @@ class Poller(Protocol):
     burst: bool
     stop_requested: bool
     maintenance: Maintenance
+
+    @property
+    def hang_remedy(self) -> str:
+        """What will or could end a hung job, for the log."""
 
     def wake(self) -> None:
         """Poll soon."""
@@ -109,6 +114,7 @@ class Attempts:
         self._executor = executor
         self._reporter = reporter
         self._loop = asyncio.get_running_loop()
+        self.loop_monitor = loop_monitor()
         self.running: dict[int, Job] = {}
         self.overrunning: dict[Job, float] = {}
         self.hung: set[Job] = set()
@@ -203,6 +209,7 @@ class Attempts:
         finally:
             if job in self._timers:
                 self._timers.pop(job).cancel()
+                self.loop_monitor.hangs_at.pop(job, None)
                 self._awaited.discard(job)
             if outcome.verdict in LEFT_TO_OTHERS and metadata.expires.startswith("+"):
                 outcome = self._keep_deadline(job, metadata, outcome)
@@ -390,6 +397,8 @@ class Attempts:
     def _start_timer(self, job: Job, task: Task[..., Any], limit: float) -> asyncio.TimerHandle:
         """Plan for a handler that the executor cannot stop at its time limit."""
         options = task.options
+        if task.is_async:
+            self.loop_monitor.hangs_at[job] = clock() + _hang_time(limit)
         if options.wait_on_timeout:
             self._awaited.add(job)
             delay = limit + CANCEL_TIMEOUT if task.is_async else limit
@@ -400,7 +409,7 @@ class Attempts:
 
     def _overrun(self, job: Job, options: TaskOptions, limit: float) -> None:
         """Ask a handler to stop, but keep its claim and its slot, and wait for its outcome."""
-        hangs_at = job.started_at + max(HANG_FACTOR * limit, MIN_HANG_TIME)
+        hangs_at = job.started_at + _hang_time(limit)
         self._timers[job] = self._loop.call_later(hangs_at - clock(), self._hang, job, options)
         if job.fence not in self.running:
             return
@@ -418,7 +427,7 @@ class Attempts:
         if job.fence not in self.running:
             return
         error = time_limit_error(options, _stack_of(job))
-        self._reporter.hung(job, error)
+        self._reporter.hung(job, error, self._poller.hang_remedy)
         self.hung.add(job)
         self._poller.on_hang(job, raised(job, options, error))
         self._poller.wake()
@@ -465,6 +474,10 @@ class Attempts:
                 await asyncio.wait(tasks, timeout=1.0)
         finally:
             self.return_unfinished(immediately=self.forced)
+
+
+def _hang_time(limit: float) -> float:
+    return max(HANG_FACTOR * limit, MIN_HANG_TIME)
 
 
 def _stack_of(job: Job) -> TracebackType | None:

@@ -34,7 +34,7 @@ from fencepost.jobs.worker.maintenance import Maintenance
 from fencepost.jobs.worker.outcome import Outcome
 from fencepost.jobs.worker.renewer import Renewer
 from fencepost.jobs.worker.reporting import Reporter
-from fencepost.jobs.worker.restart import HANDOVER_LEASE, Restart
+from fencepost.jobs.worker.restart import HANDOVER_LEASE, MAX_WAIT, Restart
 from fencepost.jobs.worker.scheduler import Scheduler
 from fencepost.jobs.worker.signals import contain_exits
 from fencepost.jobs.worker.slots import SharedSlots
@@ -96,6 +96,7 @@ class WorkerLoop:
         self._restart = restart
         if restart:
             self.attempts.acks += restart.take_acks(self._queue.context)
+            restart.watch(self.attempts.running)
         self._claiming = False
         self._reported_alone = False
         self._reported_abandoned = 0
@@ -233,13 +234,25 @@ class WorkerLoop:
             attempts.return_unfinished(immediately=self._forced.done())
             await _first(polling, seconds=2.0)
 
+    @property
+    def hang_remedy(self) -> str:
+        """What will or could end a hung job, for the log."""
+        if self._restart is None:
+            return "--restart-on-hang or --processes ends such a job"
+        if self.stop_requested:
+            return "the process is already stopping"
+        return (
+            "the process will restart when the other jobs that are running now have finished, "
+            f"or in {MAX_WAIT:.0f} s"
+        )
+
     def on_hang(self, job: Job, failure: Outcome) -> None:
-        """Start to replace the process, if the worker's command asks for that."""
+        """Plan to replace the process, if the worker's command asks for that."""
         if self._restart is None:
             return
         if job.expires_ms and failure.name == "retry":
             self.attempts.fix_deadline(job, failure)
-        self._restart.request(functools.partial(self._hand_over, self._restart, job, failure))
+        self._restart.request(job, functools.partial(self._hand_over, self._restart, job, failure))
 
     async def _hand_over(self, restart: Restart, job: Job, failure: Outcome) -> None:
         """Leave the claim and the failure of a job that still hangs to the next process."""
@@ -283,6 +296,8 @@ class WorkerLoop:
             self._woken.clear()
             self._poll_wanted = False
             self._stop_if_client_closed()
+            if self._restart:
+                self._restart.stop_if_due()
             # Set this before reading `isolation`, which other threads change.
             self._claiming = True
             slots = self._free_slots()
@@ -318,6 +333,8 @@ class WorkerLoop:
     async def _stays_idle(self) -> bool:
         """Try to replace a timed poll with an idle check, and return whether that sufficed."""
         if self._poll_wanted or self.burst or not self._idle.applies:
+            return False
+        if self._restart and self._restart.pending:
             return False
         if self.attempts.acks or self.occupied or self.exhausted or self._queue.client.closed:
             return False
@@ -427,6 +444,8 @@ class WorkerLoop:
             self._failures.failed(error)
         if self._shared:
             self._shared.withdraw(self)
+        if self._restart:
+            self._restart.stop_if_due()
         return retry
 
     async def _run_once(self, step: Callable[[], Awaitable[object]]) -> None:

@@ -119,6 +119,7 @@ class Renewer:
             self._failures.failed(error)
         for job in ended:
             self._release(job)
+        attempts.loop_monitor.check()
         if self._closing and not attempts.lingering:
             self._connections.release_renewals(self)
             return None

@@ -87,13 +87,10 @@ class Reporter:
             logging.ERROR, message, *args, traceback=format_traceback(error), topic=job.name
         )
 
-    def hung(self, job: Job, error: TimeoutError) -> None:
+    def hung(self, job: Job, error: TimeoutError, remedy: str) -> None:
         """Report a handler that may never end, and still has its claim."""
-        message = (
-            "job %s of %s is hung after %.0f s, so its worker is unhealthy; "
-            "--restart-on-hang or --processes ends such a job"
-        )
-        args = (job.id, job.name, clock() - job.started_at)
+        message = "job %s of %s is hung after %.0f s, so its worker is unhealthy; %s"
+        args = (job.id, job.name, clock() - job.started_at, remedy)
         self._outcome_log.write(
             logging.ERROR, message, *args, traceback=format_traceback(error), topic=job.name
         )

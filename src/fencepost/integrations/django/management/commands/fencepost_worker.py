@@ -65,7 +65,7 @@ class Command(BaseCommand):
             "--restart-on-hang",
             action="store_true",
             help="Replace this process when a thread has run for ten times its time limit, and at "
-            "least 30 s. Other tasks get --grace.",
+            "least 30 s. Running tasks first get up to ten minutes to finish.",
         )
         add("--burst", action="store_true", help="Exit as soon as no task is due.")
         add("--reload", action="store_true", help="Restart when the code changes (development).")
