@@ -10,6 +10,7 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, Self, Type
 from fencepost._core.port import run_sync
 from fencepost._core.serialization.call_keys import CallSignature
 from fencepost._core.serialization.codec import Codec
+from fencepost._core.serialization.hints import resolve_hints
 from fencepost._core.validate import Duration
 from fencepost.cache.arguments import tag_names
 from fencepost.cache.entry import Entry, Loaded, Missing
@@ -191,8 +192,8 @@ class _CachedFunction:
         self._key = self.keys.build
         if inspect.isfunction(function):
             self._key = object_first(function, self._key)
-        self._type = functools.partial(return_type, function, cache.options.keep_types)
-        self._key = cache._function_codecs.add(self._type, self.keys, cache._codec, self._key)  # noqa: SLF001
+        type_of = functools.partial(return_type, self.keys.declared.hints, cache.options.keep_types)
+        self._key = cache._function_codecs.add(type_of, self.keys, cache._codec, self._key)  # noqa: SLF001
         self.refreshes_in_background = bool(stale or cache.options.stale)
         self.tags_of = with_all_arguments(self.keys.signature, tags) if callable(tags) else None
         fixed_tags = None if callable(tags) else tag_names(tags) or None
@@ -214,7 +215,9 @@ class _CachedFunction:
     def cache(self) -> Any:
         """The cache with this function's codec. It is lazy so that forward references resolve."""
         identity, codec = self.keys.identity, self._base._codec  # noqa: SLF001
-        codec = codec.for_function(identity.name, self._type(), identity.origin)
+        hints = functools.partial(resolve_hints, self.function)
+        value_type = return_type(hints, self._base.options.keep_types)
+        codec = codec.for_function(identity.name, value_type, identity.origin)
         return self._base._with_codec(codec)  # noqa: SLF001
 
     def key(self, /, *args: Any, **kwargs: Any) -> str:

@@ -240,7 +240,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         Later calls raise ``ClientClosed`` until ``async with`` opens the client again.
         """
         await self.services.aclose()
-        self._closed = True
+        self._mark_closed()
         self._last = _NO_LOOP
         transports = self._detach(asyncio.get_running_loop())
         for loop in list(self._servers):

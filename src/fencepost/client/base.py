@@ -42,6 +42,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _MAX_UNREFERENCED_CACHES: Final = 100
+_open_with_caches: Final[set[BaseClient]] = set()
+"""These clients stay alive until they close, because their caches may have unfinished work."""
 
 
 class _Closers(Service):
@@ -311,7 +313,14 @@ class BaseClient(ABC):
                 if (cache := self._caches_by_settings.get(settings)) is None:
                     cache = self._caches_by_settings[settings] = self._register(create())
                     self._recent_caches.append(cache)
+                    if not self._closed:
+                        _open_with_caches.add(self)
         return cache
+
+    def _mark_closed(self) -> None:
+        with self._lock:
+            self._closed = True
+            _open_with_caches.discard(self)
 
     def _start_embedded(self) -> Address:
         """Return the embedded server's address. Starting the server blocks for a few seconds."""
@@ -348,6 +357,8 @@ class BaseClient(ABC):
         self._subscriber = self._lock_services = None
         self.services.reopen()
         self._closed = False
+        if self._recent_caches:
+            _open_with_caches.add(self)
         for cache in list(self._caches):
             cache._reopen()  # noqa: SLF001
 

@@ -189,7 +189,7 @@ class Client(BaseClient, LockMethods):
         Later calls raise ``ClientClosed`` until ``with`` opens the client again.
         """
         self.services.close()
-        self._closed = True
+        self._mark_closed()
         with self._lock:  # No further connection can be opened after this.
             transports = [*self._others.values(), self._server]
         for transport in transports:

@@ -9,10 +9,11 @@ import functools
 import hashlib
 import inspect
 import operator
+import re
 import sys
 import types
 import typing
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -20,6 +21,7 @@ import msgspec
 from fencepost._core.serialization import orm_rows
 
 CONTAINERS: Final = (list, tuple, set, frozenset, dict)
+_VARIABLE: Final = re.compile(r"(?<![\w.])\w+")
 
 
 def lazy_signature(function: Any) -> inspect.Signature:
@@ -37,37 +39,71 @@ def resolve_hints(function: Any, unresolved: Any = Any) -> dict[str, Any]:
     Each annotation is evaluated alone. One that fails, such as a name imported under
     ``TYPE_CHECKING``, gives ``unresolved``. Call this on first use, when later classes exist.
     """
-    declared = lazy_signature(function)
-    written = {name: parameter.annotation for name, parameter in declared.parameters.items()}
-    written["return"] = declared.return_annotation
-    while isinstance(function := inspect.unwrap(function), functools.partial):
-        function = function.func
-    if not inspect.isroutine(function):
-        function = type(function).__call__
-    local_names = {name.__name__: name for name in getattr(function, "__type_params__", ())}
-    for index, cell in enumerate(getattr(function, "__closure__", None) or ()):
-        with contextlib.suppress(ValueError):
-            local_names[function.__code__.co_freevars[index]] = cell.cell_contents
-    hints = {}
-    for name, annotation in written.items():
-        if annotation is declared.empty:
-            continue
-        holder = types.SimpleNamespace(__annotations__={name: annotation})
-        try:
-            found = typing.get_type_hints(holder, getattr(function, "__globals__", {}), local_names)
-            hints[name] = _replace_self(found[name], function)
-        except Exception:  # An annotation is an arbitrary expression.
-            hints[name] = unresolved
-    return hints
+    return _Annotations(function, lazy_signature(function)).resolve(unresolved)
 
 
-def _replace_self(annotation: Any, function: Any) -> Any:
+def deferred_hints(function: Any, signature: inspect.Signature) -> Callable[..., dict[str, Any]]:
+    """Return ``resolve_hints`` for one callable, without keeping alive the objects that it captured."""
+    if inspect.isfunction(function) and "<" not in function.__code__.co_qualname:
+        return functools.partial(resolve_hints, function)
+    annotations = _Annotations(function, signature)
+    annotations.drop_unused_variables()
+    return annotations.resolve
+
+
+class _Annotations:
+    """The annotations of a callable as they were written, and the scopes that give them a meaning."""
+
+    def __init__(self, function: Any, signature: inspect.Signature) -> None:
+        written = {name: parameter.annotation for name, parameter in signature.parameters.items()}
+        written["return"] = signature.return_annotation
+        self._written = {
+            name: hint for name, hint in written.items() if hint is not signature.empty
+        }
+        while isinstance(function := inspect.unwrap(function), functools.partial):
+            function = function.func
+        if not inspect.isroutine(function):
+            function = type(function).__call__
+        self._qualname = getattr(function, "__qualname__", "")
+        self._globals = getattr(function, "__globals__", {})
+        self._type_params = getattr(function, "__type_params__", ())
+        cells = enumerate(getattr(function, "__closure__", None) or ())
+        self._cells = {function.__code__.co_freevars[index]: cell for index, cell in cells}
+
+    def drop_unused_variables(self) -> None:
+        """Keep only the captured variables that an annotation names, and classes for its aliases."""
+        hints = [hint for hint in self._written.values() if not isinstance(hint, type)]
+        used = set(_VARIABLE.findall(repr(hints)))
+        used.update(name for name, value in self._locals().items() if issubclass(type(value), type))
+        self._cells = {name: cell for name, cell in self._cells.items() if name in used}
+
+    def _locals(self) -> dict[str, Any]:
+        names = {parameter.__name__: parameter for parameter in self._type_params}
+        for name, cell in self._cells.items():
+            with contextlib.suppress(ValueError):  # The variable is not assigned yet.
+                names[name] = cell.cell_contents
+        return names
+
+    def resolve(self, unresolved: Any = Any) -> dict[str, Any]:
+        local_names = self._locals()
+        hints = {}
+        for name, annotation in self._written.items():
+            holder = types.SimpleNamespace(__annotations__={name: annotation})
+            try:
+                found = typing.get_type_hints(holder, self._globals, local_names)
+                hints[name] = _replace_self(found[name], self._qualname, self._globals)
+            except Exception:  # An annotation is an arbitrary expression.
+                hints[name] = unresolved
+        return hints
+
+
+def _replace_self(annotation: Any, qualname: str, global_names: dict[str, Any]) -> Any:
     """Replace ``Self`` with the class that defines the method."""
     if annotation is typing.Self:
-        outer, *inner = function.__qualname__.split(".")[:-1] or [""]
-        return functools.reduce(getattr, inner, function.__globals__.get(outer, object))
+        outer, *inner = qualname.split(".")[:-1] or [""]
+        return functools.reduce(getattr, inner, global_names.get(outer, object))
     args = typing.get_args(annotation)
-    replaced = tuple(_replace_self(arg, function) for arg in args)
+    replaced = tuple(_replace_self(arg, qualname, global_names) for arg in args)
     if replaced == args:
         return annotation
     origin: Any = typing.get_origin(annotation)

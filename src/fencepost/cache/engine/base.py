@@ -6,7 +6,6 @@ import contextlib
 import copy
 import logging
 import math
-import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -79,7 +78,7 @@ class CacheBase(ABC, Generic[T]):
         self._io: Port = client.port
         prefix = keys.cache_prefix(client.namespace, name)
         self._local = LocalState(client, prefix, options)
-        weakref.finalize(self, self._local.stop_tracking).atexit = False
+        self._local.stop_tracking_with(self)
         self._codec = codec
         self._components = client.components
         self._function_keys = KeyRegistry((id(client), name))

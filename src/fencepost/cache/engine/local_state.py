@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
@@ -70,6 +71,18 @@ class LocalState:
         if self.near is not None:
             with contextlib.suppress(ClientClosed):  # The read that follows raises it.
                 self._stop_tracker = self._client.track(self._prefix, self.near)
+
+    def stop_tracking_with(self, cache: object) -> None:
+        """Stop tracking when ``cache`` is garbage collected."""
+        # A finalizer is a global root, and this object leads through the client back to the cache.
+        # The weak reference suffices, because a running tracker keeps this object alive.
+        reference = weakref.ref(self)
+
+        def stop() -> None:
+            if (state := reference()) is not None:
+                state.stop_tracking()
+
+        weakref.finalize(cache, stop).atexit = False
 
     def stop_tracking(self) -> None:
         """Close the tracking connection of a cache that is being garbage collected."""
@@ -190,8 +203,11 @@ class RecentFailures:
         """Record that a refresh cached nothing. ``error`` is the loader's exception, if any."""
         if not self._error_ttl:
             error = None  # Its traceback would keep the loader's resources alive.
-        while len(self._by_key) >= _MAX_KEYS:
-            self._by_key.popitem(last=False)
+        self.discard(key)  # The failures stay in order of time.
+        expired = now - max(self._error_ttl, _MIN_RETRY_DELAY)
+        with contextlib.suppress(StopIteration, RuntimeError, KeyError):  # Threads share the table.
+            while len(self._by_key) >= _MAX_KEYS or next(iter(self._by_key.values())).at < expired:
+                self._by_key.popitem(last=False)
         self._by_key[key] = _Failure(now, error, None if error is None else error.__traceback__)
 
     def discard(self, key: str) -> None:

@@ -14,9 +14,9 @@ from collections.abc import Callable, Hashable
 from typing import Any, Final
 
 from fencepost._core.serialization.codec import Codec
-from fencepost._core.serialization.hints import resolve_hints
 from fencepost.cache.entry import Loaded, NotModified
 from fencepost.cache.functions.keys import FunctionKeys
+from fencepost.cache.scope import KeyScope
 
 _MAX_KEYS: Final = 10_000
 _CodecOf = Callable[[], Codec[Any] | None]
@@ -26,7 +26,7 @@ class FunctionCodecs:
     """The functions of one cache, by the pattern of their keys and by recent results of ``key()``."""
 
     def __init__(self) -> None:
-        self._by_prefix: dict[str, dict[str, tuple[FunctionKeys, _CodecOf]]] = {}
+        self._by_prefix: dict[str, dict[str, tuple[KeyScope, _CodecOf]]] = {}
         self._prefixes: tuple[str, ...] = ()
         self._by_key: dict[int, _CodecOf] = {}
 
@@ -38,16 +38,17 @@ class FunctionCodecs:
         key_of: Callable[..., str],
     ) -> Callable[..., str]:
         """Register a function. Return a form of ``key_of`` that records each key as the function's."""
+        function_name = keys.identity.name  # `keys` would keep a closure's request alive.
 
         @functools.cache
         def codec_of() -> Codec[Any] | None:
-            codec = base.for_function(keys.identity.name, type_of(), b"")
+            codec = base.for_function(function_name, type_of(), b"")
             return None if codec == base else codec
 
         # A template without a prefix, or a key function, could match any key.
         if keys.prefix and len(self._by_prefix) < _MAX_KEYS:
             functions = self._by_prefix.setdefault(keys.prefix, {})
-            functions.setdefault(keys.identity.name, (keys, codec_of))
+            functions.setdefault(function_name, (keys.scope, codec_of))
             if len(self._prefixes) != len(self._by_prefix):
                 self._prefixes = tuple(self._by_prefix)
             return key_of
@@ -65,8 +66,8 @@ class FunctionCodecs:
         """Return the codec for a key, or None if the cache's own codec applies."""
         if key.startswith(self._prefixes):
             for prefix in filter(key.startswith, self._prefixes):
-                for keys, codec_of in list(self._by_prefix[prefix].values()):
-                    if keys.scope.covers(key):
+                for scope, codec_of in list(self._by_prefix[prefix].values()):
+                    if scope.covers(key):
                         return codec_of()
         recorded = self._by_key.get(hash(key)) if self._by_key else None
         return None if recorded is None else recorded()
@@ -80,7 +81,7 @@ def function_codecs(scope: Hashable) -> FunctionCodecs:
     return _by_scope.setdefault(scope, FunctionCodecs())
 
 
-def return_type(function: Any, keep_types: bool) -> Any:
+def return_type(hints: Callable[..., dict[str, Any]], keep_types: bool) -> Any:
     """Return the value type in a function's return annotation, or ``Any`` if it has none.
 
     An annotation that cannot be resolved, such as a name imported under ``TYPE_CHECKING``, gives
@@ -88,7 +89,7 @@ def return_type(function: Any, keep_types: bool) -> Any:
     function without an annotation.
     """
     try:
-        declared = _value_type(resolve_hints(function, unresolved=object).get("return", Any))
+        declared = _value_type(hints(unresolved=object).get("return", Any))
     except TypeError:
         return object
     return object if keep_types and declared is Any else declared

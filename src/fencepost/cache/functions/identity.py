@@ -3,17 +3,21 @@
 Two closures from one factory share a name, and so do the bound methods of two objects. They differ in
 what they captured. A constant such as a string can be compared across processes. Any other object can
 be compared only by identity within one process.
+
+A cache remembers identities for longer than a request lasts, so they refer to objects weakly.
 """
 
 from __future__ import annotations
 
 import contextlib
+import copy
 import dis
 import functools
 import hashlib
 import inspect
 import os
 import types
+import weakref
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
@@ -56,7 +60,7 @@ class FunctionIdentity:
         self._inner = inner = inspect.unwrap(function, stop=inspect.ismethod)
         if captures:
             self._visit_callable(function, 0)
-        del self._inner
+        del self._inner, self._in_key
         self.digest = _hash(self._code, self._constants).hex()
         self.constants_digest = _hash(self._constants)
         # Code is otherwise left out of the origin, so that entries survive a deployment.
@@ -88,6 +92,17 @@ class FunctionIdentity:
             (self.location, self.digest) == (other.location, other.digest)
             and (self._contents == other._contents or self.has_same_objects(other))
         )
+
+    def without_strong_references(self) -> FunctionIdentity:
+        """Return an identity to remember for one key, without the objects that have no weak reference.
+
+        They stay if the callable reads a small container, which must be recognized after it changes.
+        """
+        if self._contents or all(type(each) is weakref.ref for each in self._objects):
+            return self
+        identity = copy.copy(self)
+        identity._objects = [object()]  # noqa: SLF001
+        return identity
 
     def _visit_callable(self, function: Any, depth: int) -> None:
         if isinstance(function, functools.partial):
@@ -129,7 +144,7 @@ class FunctionIdentity:
             if not inspect.isfunction(value) or "<" in value.__code__.co_qualname:
                 self._visit_callable(value, depth + 1)
         elif not (_is_immutable(value) and _record(self._constants, name, value)):
-            self._objects.append(value)
+            self._objects.append(_reference(value))
             self._visit_state(name, value, [user, type(value).__call__], depth)
 
     def _visit_state(self, name: str, value: Any, users: list[Any], depth: int) -> None:
@@ -148,6 +163,14 @@ class FunctionIdentity:
                 continue
             if depth < _MAX_DEPTH and not (inspect.isroutine(part) or inspect.ismodule(part)):
                 self._visit_state(path, part, users, depth + 1)
+
+
+def _reference(value: object) -> object:
+    """Return a stand-in with one identity per object. Python reuses an object's weak reference."""
+    try:
+        return weakref.ref(value)
+    except TypeError:  # A dict, for example, must stay alive, or another object could get its id.
+        return value
 
 
 def _record(descriptions: list[str], name: str, value: object) -> bool:

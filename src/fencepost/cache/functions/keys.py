@@ -216,6 +216,8 @@ class FunctionKeys:
             raise Refused(f"key must be a template, a function or None, got {key!r}")
         self.scope = KeyScope(self.prefix, self._literals)
         self._join(self._owner)
+        # The registry already holds the owner of a template.
+        self._key_owner = self._owner if template else self.identity.without_strong_references()
 
     def _join(self, owner: FunctionIdentity) -> bool:
         """Share the results of ``owner`` if it is the same function, and return whether it is."""
@@ -261,7 +263,9 @@ class FunctionKeys:
             for name in self.must_be_sessions:
                 if self.declared.classes(name) and not self.declared.is_session(name):
                     raise self._left_out(name)
-        first = self._owner = self._registry.claim_template(tuple(template.literals), identity)
+        # A template without fields is one key, and often comes from an f-string.
+        owner = identity if template.fields else identity.without_strong_references()
+        first = self._owner = self._registry.claim_template(tuple(template.literals), owner)
         if first.name != identity.name and first.location != identity.location:
             raise Refused(
                 f"{identity.name} and {first.name} would share their results, because both have "
@@ -296,7 +300,7 @@ class FunctionKeys:
             return True
         identity, owner = self.identity, self._owner
         if owner.resembles(identity):
-            owner = self._registry.claim_key(key, identity)
+            owner = self._registry.claim_key(key, self._key_owner)
             if self._join(owner):
                 return True
         self._registry.warn_once(

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
 from fencepost._core.serialization.call_keys import CallSignature, encode_argument
-from fencepost._core.serialization.hints import resolve_hints
+from fencepost._core.serialization.hints import deferred_hints
 from fencepost.cache.sessions import view_factory
 from fencepost.errors import Refused
 
@@ -40,13 +40,15 @@ class Parameters:
     def __init__(
         self, function: Callable[..., Any], signature: CallSignature, in_key: Collection[str]
     ) -> None:
-        self._function, self._signature, self._in_key = function, signature, in_key
+        self.hints = deferred_hints(function, signature.signature)
+        self._signature = signature
+        self._in_key = in_key
         self._seen: dict[str, set[type]] = {name: set() for name in signature.parameters}
         self.enums: frozenset[type] = frozenset()
 
     @functools.cached_property
     def _declared(self) -> dict[str, set[type]]:
-        return {name: _classes(hint) for name, hint in resolve_hints(self._function).items()}
+        return {name: _classes(hint) for name, hint in self.hints().items()}
 
     def classes(self, name: str) -> set[type]:
         """Return the known classes of a parameter, apart from that of None."""
