@@ -69,6 +69,7 @@ def doctor(
 
     The checks cover version, eviction, memory, persistence, replication, Sentinel failover,
     permissions, clock offset, schema versions, unfinished upgrades of likes and the database role.
+    Notes give the estimated sizes of the keys and tables.
     Pass the URLs that the application uses. Without --url, the server of the data folder is checked.
 
     The exit status is 1 if any finding is a danger, 2 for a usage error, and 0 otherwise.

@@ -14,6 +14,7 @@ from fencepost._core.keys import unescape
 from fencepost.doctor.exposure import check_exposure
 from fencepost.doctor.findings import Finding, Level
 from fencepost.doctor.schemas import installed_schemas, load_schema
+from fencepost.doctor.table_sizes import estimate_tables
 from fencepost.errors import FencepostError
 from fencepost.journal.protocol import ERA
 from fencepost.sql import dialects, roles, urls
@@ -71,7 +72,12 @@ def _check(engine: Engine, tables: Sequence[str]) -> list[Finding]:
         if tables or "fence" in names:
             findings += _check_application_tables(connection, tables, names)
         findings += check_exposure(connection, _SQL_FEATURES)
-        return [*findings, *_check_settings(connection)]
+        findings += _check_settings(connection)
+        for name in names:
+            findings += estimate_tables(
+                connection, load_schema(name).tables, _SCHEMA_FEATURES[name]
+            )
+        return findings
 
 
 def _danger(problem: roles.Problem, features: tuple[str, ...]) -> Finding:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from time import monotonic
 from typing import Final
@@ -11,6 +12,7 @@ from fencepost._core.port import run_sync
 from fencepost.client import Client
 from fencepost.doctor.budgets import check_budgets
 from fencepost.doctor.findings import Finding
+from fencepost.doctor.key_sizes import estimate_keys
 from fencepost.doctor.node import Node
 from fencepost.doctor.permissions import check_permissions
 from fencepost.doctor.server import check_server
@@ -41,6 +43,9 @@ def check_servers(url: str, namespace: str, *, embedded: bool = False) -> list[F
                     results = run_sync(check_server(Node(client.port, key), embedded=embedded))
                 except FencepostError as error:
                     results = [_connection_failure(error)]
+                else:
+                    with suppress(FencepostError):  # A size must not fail the check.
+                        results += run_sync(estimate_keys(Node(client.port, key), namespace))
                 findings += [replace(finding, node=name) for finding in results]
             # The permission probes are writes, which a server with these problems rejects anyway.
             blocking = ("connection", "replication", "persistence")

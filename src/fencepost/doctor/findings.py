@@ -37,3 +37,13 @@ class Finding:
 def worst_first(findings: Iterable[Finding]) -> list[Finding]:
     """Sort findings by level, keeping their order within a level."""
     return sorted(findings, key=lambda finding: get_args(Level).index(finding.level))
+
+
+def size_note(
+    subject: str, count: int, noun: str, size: int | None, features: tuple[str, ...]
+) -> Finding:
+    """Describe a number of keys or rows, and their bytes if those are known."""
+    text = f"{subject}: about {count:,} {noun}{'' if count == 1 else 's'}"
+    if size is not None:
+        text += f" in {size / 1e6:,.1f} MB" if size >= 1e6 else f" in {size / 1e3:.1f} kB"
+    return Finding("note", "size", f"{text}.", features=features)
