@@ -10,6 +10,7 @@ at most a fraction of the time that the previous batch took, and never for over 
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import copy
 import threading
 from collections import deque
@@ -115,7 +116,8 @@ class AsyncGroupCommit(Generic[A, R]):
                 timer.cancel()
         deadlines.append((deadline, future, position, within))
         if state.timer is None:
-            state.timer = loop.call_at(deadline, _sweep, loop, state)
+            # The timer outlasts this caller, whose context may hold a request.
+            state.timer = loop.call_at(deadline, _sweep, loop, state, context=contextvars.Context())
         return await future
 
     async def _serve(self, state: _LoopState[A, R]) -> None:

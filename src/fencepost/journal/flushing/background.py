@@ -281,7 +281,8 @@ class _Automatic(Service):
                 other.flusher.wakeups.stop()
         name = flushers.plan.shards[0].name
         services.add(self)
-        _running_in.set(self)  # This context becomes that of the thread or task.
+        # This context becomes that of the thread or task. Its timers must not keep the client alive.
+        _running_in.set(weakref.ref(self))
         try:
             if isinstance(flushers.client.port, AsyncPort):
                 self._start_task(name)
@@ -305,7 +306,7 @@ class _Automatic(Service):
     @property
     def _is_caller(self) -> bool:
         """Whether a hook or a log handler of this flusher has called."""
-        return _running_in.get() is self
+        return _running_in.get() == weakref.ref(self)
 
     def request_stop(self, *, exiting: bool) -> None:
         """Begin the last flush. All waits for it share one deadline."""
