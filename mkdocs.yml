@@ -62,7 +62,7 @@ nav:
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, cron.md]
   - Integrations: [django.md, django-orm.md, sqlalchemy.md, migrating.md]
-  - Production: [production.md, defaults.md, deployment.md, embedded.md, operations.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
+  - Production: [production.md, defaults.md, deployment.md, embedded.md, operations.md, stored-data.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
   - Testing: [testing.md, explorer.md]
   - Guarantees:
       - guarantees/client.md

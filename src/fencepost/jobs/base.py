@@ -124,6 +124,7 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
 
         Args:
             key: Computes a job's unique key from its arguments. All tasks of the queue share keys.
+                If it requires an argument that a send omits, it gets the task's default.
             **options: Retries, time limit, priority and the other fields of ``TaskOptions``.
 
         Raises:
