@@ -331,7 +331,7 @@ async def test_shedding_keeps_items_with_pending_changes(open_likes, engine, cac
     await likes.preload(items)
     await likes.like(2, "cy")
     parts = engine_of(likes.api)
-    assert await parts.source.loader.budget.shed(parts.waits.io, parts.shards.all[0])
+    assert await parts.source.loader.budget.shed(parts.waits.io, parts.shards[0])
     assert cached() == {2: 3}
 
 

@@ -80,7 +80,7 @@ class Calls:
         return s.TOMBSTONE((self.head, self.log), ("t1", f"{self.epoch} gone", 60_000))
 
     def reserve(self, item: str, size: int) -> Call[Any]:
-        return SCRIPTS.reserve((self.lab.shard.reservations,), (100, 3_600_000, item, size))
+        return SCRIPTS.reserve((self.lab.keys.reservations,), (100, 3_600_000, item, size))
 
     def probe(self, *users: str) -> Call[Any]:
         fields = [[*map(field, users)]] if users else []

@@ -13,7 +13,7 @@ from fencepost._core.port import Port
 from fencepost._core.tick_batch import TickBatcher
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.protocol.cached import PageKeys, Route, Values, read_merged, read_split
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shard, Shards
 from fencepost.likes.protocol.state import Changes, send_changes
 from fencepost.likes.scripts import SetReply
 
@@ -44,7 +44,7 @@ class LikeBatcher(TickBatcher[_Key, _Arguments, _Replies]):
 class PageBatcher(TickBatcher[Route, tuple[Port, PageKeys], Values]):
     """Lets concurrent pages share their requests, where each needs one per shard."""
 
-    def __init__(self, shards: Sequence[Shard]) -> None:
+    def __init__(self, shards: Shards) -> None:
         super().__init__(max_batch=32)  # The server reads one batch while the next is prepared.
         self._shards = shards
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
 from typing import Final, NamedTuple
 
 from fencepost._core import commands
@@ -18,7 +17,7 @@ from fencepost.errors import FencepostError
 from fencepost.likes.capacity import DEFAULT_SHARE, read_evictions, read_memory
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.layout import drop, read_heads
-from fencepost.likes.protocol.shard import Shard, shard_of
+from fencepost.likes.protocol.shard import Shard, Shards
 from fencepost.likes.scripts import HEADROOM
 from fencepost.likes.sweep.record import read_progress
 from fencepost.wire.retry import with_fallback
@@ -53,14 +52,13 @@ class MemoryBudget:
         learned_limit: The last result of ``learn_limit`` in any process, or 0.
     """
 
-    def __init__(self, shards: Sequence[Shard]) -> None:
+    def __init__(self, shards: Shards) -> None:
         self.refusals = 0
         self.learned_limit = 0
         self._shards = shards
-        self._shard_of = partial(shard_of, shards)
-        self._options = shards[0].options
+        self._options = shards.options
         self.is_default = self._options.memory is None and not self._options.popular_memory
-        self._key = shards[0].reservations
+        self._key = shards.home.keys.reservations
         self._cursor = b"0"
         self._next_collection = 0.0
         self._reserved = 0  # The shares that were requested since the last collection.
@@ -81,7 +79,7 @@ class MemoryBudget:
         """Return the budget, or 0 if a small server may lower it. This opens no shard."""
         budget = self._options.memory_budget
         if self.is_default and self._options.keep_warm:
-            size = (await read_memory(io, self._shards[0])).limit
+            size = (await read_memory(io, self._shards.home)).limit
             if size and size * DEFAULT_SHARE < budget:
                 return 0
         return budget
@@ -159,7 +157,7 @@ class MemoryBudget:
         fitting = {}
         by_server = {}
         for item, size in sizes.items():
-            shard = self._shard_of(item)
+            shard = self._shards.of(item)
             if (server := self._server_of(shard)) not in room:
                 room[server] = await self._headroom(io, shard, sweeping=sweeping)
             if size <= room[server]:
@@ -185,7 +183,7 @@ class MemoryBudget:
             return []
         shares: list[str | int] = [part for share in sizes.items() for part in share]
         arguments = (limit, milliseconds(self._options.max_age), *shares)
-        return await io.run(self._shards[0].scripts.reserve((self._key,), arguments))
+        return await io.run(self._shards.home.scripts.reserve((self._key,), arguments))
 
     async def _read_server_limit(self, io: Port) -> float:
         """Return the budget at which the smallest server has given its share to this like cache."""
@@ -193,11 +191,11 @@ class MemoryBudget:
         for shard in self._shards:
             by_server.setdefault((await shard.open(io)).server, []).append(shard)
         limit = math.inf
-        for shards in by_server.values():
-            if size := (await read_memory(io, shards[0])).limit:
-                limit = min(limit, size * DEFAULT_SHARE * len(self._shards) / len(shards))
+        for on_server in by_server.values():
+            if size := (await read_memory(io, on_server[0])).limit:
+                limit = min(limit, size * DEFAULT_SHARE * len(self._shards) / len(on_server))
         if limit == math.inf:
-            progress, _ = await read_progress(io, self._shards[0].keys)
+            progress, _ = await read_progress(io, self._shards.home.keys)
             self.learned_limit = progress.learned_limit or self.learned_limit
             return self.learned_limit or limit
         return limit
@@ -210,18 +208,18 @@ class MemoryBudget:
         """Drop some loaded items from the full server of ``shard``. Return whether there were any."""
         sample = await self.sample(io, _PAGE)
         server = self._server_of(shard)
-        items = [i for i in sample if self._server_of(self._shard_of(i)) == server]
+        items = [i for i in sample if self._server_of(self._shards.of(i)) == server]
         dropped = await self.evict(io, items)
         await io.sleep(_FREE_DELAY)
         return dropped > 0
 
     async def evict(self, io: Port, items: Sequence[str]) -> int:
         """Drop the items that have no pending changes, and free their shares. Return their number."""
-        journals = [self._shard_of(item).keys.journal(item) for item in items]
+        journals = [self._shards.of(item).keys.journal(item) for item in items]
         dirty = await io.all([commands.read("EXISTS", journal) for journal in journals])
         # An item with pending changes would have to be flushed before its next like.
         clean = [item for item, pending in zip(items, dirty, strict=True) if not pending]
-        await drop(io, [(self._shard_of(item), item) for item in clean])
+        await drop(io, [(self._shards.of(item), item) for item in clean])
         await self._set(io, dict.fromkeys(clean, 0))
         return len(clean)
 
@@ -234,7 +232,7 @@ class MemoryBudget:
         items = _items(flat[::2])
         unloaded = await self._without_buckets(io, items)
         logs = await io.all(
-            [commands.read("EXISTS", self._shard_of(i).keys.log(i)) for i in unloaded]
+            [commands.read("EXISTS", self._shards.of(i).keys.log(i)) for i in unloaded]
         )
         # A load removes its log only after it has stored the head, so the heads are read again.
         idle = [item for item, loading in zip(unloaded, logs, strict=True) if not loading]
@@ -242,12 +240,12 @@ class MemoryBudget:
         return int(self._cursor) != 0
 
     async def _without_buckets(self, io: Port, items: Sequence[str]) -> list[str]:
-        heads = await read_heads(io, [(self._shard_of(item), None, item) for item in items])
+        heads = await read_heads(io, [(self._shards.of(item), None, item) for item in items])
         return [item for item, head in zip(items, heads, strict=True) if head is None]
 
     def _one_shard_per_server(self) -> list[Shard]:
         opened = {shard.known.server: shard for shard in self._shards if shard.known}
-        return [*opened.values()] or [self._shards[0]]
+        return [*opened.values()] or [self._shards.home]
 
     def _server_of(self, shard: Shard) -> str:
         known = shard.known

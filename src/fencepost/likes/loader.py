@@ -35,7 +35,7 @@ from fencepost.likes.protocol.layout import read_buckets, read_heads
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemUnsaved, load_many
 from fencepost.likes.protocol.load_buckets import load_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows
-from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard, shard_of
+from fencepost.likes.protocol.shard import OLD_FORMAT, Shards
 from fencepost.likes.sweep.newest import displace, read_newest
 from fencepost.likes.sweep.record import ask_for_room, read_progress
 from fencepost.likes.tombstones import Tombstones
@@ -80,10 +80,9 @@ class Loader(PerProcess):
         after_load: Runs after each batch of background loads.
     """
 
-    def __init__(self, shards: Sequence[Shard]) -> None:
+    def __init__(self, shards: Shards) -> None:
         self._shards = shards
-        self._options = shards[0].options
-        self._shard_of = partial(shard_of, shards)
+        self._options = shards.options
         self.budget = MemoryBudget(shards)
         self.misses = 0
         self.large = 0
@@ -93,7 +92,7 @@ class Loader(PerProcess):
         self._highest_swept = math.inf
         self._uncharged = _Charge(0.0, self._options.full_max)
         self._has_memory = bool(self._options.memory_budget)
-        self._counts_rows = "counts_rows" in shards[0].extensions
+        self._counts_rows = shards.supports("counts_rows")
         super().__init__()
 
     def _init_process_state(self) -> None:
@@ -208,7 +207,7 @@ class Loader(PerProcess):
         wanted = dict.fromkeys(items)
         is_bulk = len(wanted) > MAX_LOAD_BATCH  # A few chosen items are about to get likes.
         for unique in batches(wanted, MAX_LOAD_BATCH):
-            shards = {item: self._shard_of(item) for item in unique}
+            shards = {item: self._shards.of(item) for item in unique}
             rows = await read_rows(io, RowQuery(shards, set(shards)))
             left = {item: count for item in shards if (count := rows.counts[item]) is not None}
             while batch := first_batch(left):
@@ -235,12 +234,12 @@ class Loader(PerProcess):
         flush_wait: float = 0.0,
     ) -> tuple[int, list[str]]:
         """Try once to cache the likers. Return how many items have them, and those worth a retry."""
-        requests = [await self._request(io, item) for item in items]
+        requests = await self._shards.load_requests(io, items)
         usable = [request for request in requests if request.known.format != OLD_FORMAT]
         await self._load_counts(io, [r.item for r in requests if r.known.format == OLD_FORMAT])
         if not usable or not self._has_memory:
             return 0, []
-        scan &= self._options.loads_large_items and "scan_likers" in self._shards[0].extensions
+        scan &= self._options.loads_large_items and self._shards.supports("scan_likers")
         reserve = partial(self._reserve, io)
         loads = await load_likers(io, usable, reserve, scan=scan, take_over=take_over, quiet=quiet)
         done = 0
@@ -271,7 +270,7 @@ class Loader(PerProcess):
         refused = await self.budget.reserve(io, sizes)
         if not self._options.keep_warm:
             return [*refused.all]
-        keys = self._shards[0].keys
+        keys = self._shards.home.keys
         progress, _ = await read_progress(io, keys)
         self._loads_at_once = not progress.boundary
         self._highest_swept = _number(progress.highest)
@@ -291,7 +290,7 @@ class Loader(PerProcess):
             self._refusals.clear()
             self._refusals_until = io.now() + _REFUSAL_WINDOW
         self._refusals.update(refused.keys())
-        newest = await read_newest(io, self._shards[0], self.budget, limit)
+        newest = await read_newest(io, self._shards, self.budget, limit)
         urgent = {
             item: size
             for item, size in refused.items()
@@ -301,7 +300,7 @@ class Loader(PerProcess):
 
     async def _load_counts(self, io: Port, items: Sequence[str]) -> bool:
         """Return whether an item was left out because it is waiting for a flusher."""
-        requests = [await self._request(io, item) for item in items]
+        requests = await self._shards.load_requests(io, items)
         errors = await load_many(io, requests, wait=False) if requests else []
         for error in errors:
             if error is not None and not isinstance(error, UnknownItem | ItemUnsaved):
@@ -310,7 +309,7 @@ class Loader(PerProcess):
 
     async def _incomplete(self, io: Port, items: Sequence[str]) -> list[str]:
         """Return the items whose likers are not all cached. Another process may have loaded some."""
-        places = [(await self._request(io, item))[:3] for item in items]
+        places = [request[:3] for request in await self._shards.load_requests(io, items)]
         return [
             item
             for (shard, _, item), head in zip(places, await read_heads(io, places), strict=True)
@@ -325,12 +324,8 @@ class Loader(PerProcess):
         log.warning(
             "likes %r: the likers of items above full_max are not cached, because full_max or "
             "pairs_max is set without a budget; pass memory= to cache them",
-            self._shards[0].name,
+            self._shards.name,
         )
-
-    async def _request(self, io: Port, item: str) -> LoadRequest:
-        shard = self._shard_of(item)
-        return LoadRequest(shard, await shard.open(io), item, None)
 
 
 def _number(item: str) -> float:

@@ -36,7 +36,7 @@ async def _check_unless_down(engine: LikeEngine) -> None:
     try:
         # The check itself starts background work, which must not inherit the fallback.
         with with_fallback():
-            await io.all([commands.read("ZCARD", shard.keys.due) for shard in shards.all])
+            await io.all([commands.read("ZCARD", shard.keys.due) for shard in shards])
         await shards.check(io)
         await engine.sweeper.check()
     except FencepostError as error:

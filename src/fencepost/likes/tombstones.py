@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from fencepost._core.port import Port
 from fencepost.likes.protocol.load_buckets import load_tombstones
-from fencepost.likes.protocol.shard import LoadRequest, Shard, shard_of
+from fencepost.likes.protocol.shard import Shards
 from fencepost.likes.sweep.record import read_progress
 
 LIFETIME = 10.0
@@ -28,7 +28,7 @@ _MAX_STORED: Final = 200  # Per lifetime. Made-up ids must not fill the server.
 class Tombstones:
     """One process's record of unknown ids. Its length is the number of tombstones that are due."""
 
-    def __init__(self, shards: Sequence[Shard]) -> None:
+    def __init__(self, shards: Shards) -> None:
         self._shards = shards
         self._lock = threading.Lock()
         self._missing: dict[str, tuple[float, float]] = {}  # The first and last counted miss.
@@ -62,10 +62,10 @@ class Tombstones:
         with self._lock:
             ages = self._queue
             self._queue = {}
-        items_before = self._shards[0].optional("items_before")
+        items_before = self._shards.optional("items_before")
         if not ages or items_before is None:
             return
-        progress, _ = await read_progress(io, self._shards[0].keys)
+        progress, _ = await read_progress(io, self._shards.home.keys)
         items = [
             item
             for item, age in ages.items()
@@ -74,17 +74,16 @@ class Tombstones:
         if not items:
             return
         highest = await io.call(items_before, 1, None)
-        requests = []
+        gone = []
         for item in items:
-            shard = shard_of(self._shards, item)
-            item_id = shard.store.item_id(item)
+            item_id = self._shards.store.item_id(item)
             if not isinstance(item_id, int) or (highest and item_id < highest[0]):
-                requests.append(LoadRequest(shard, await shard.open(io), item, None))
-        if requests:
+                gone.append(item)
+        if requests := await self._shards.load_requests(io, gone):
             await load_tombstones(io, requests, LIFETIME)
 
     def _is_below(self, item: str, other: str) -> bool:
-        store = self._shards[0].store
+        store = self._shards.store
         item_id = store.item_id(item)
         other_id = store.item_id(other) if other else None
         return isinstance(item_id, int) and isinstance(other_id, int) and item_id < other_id

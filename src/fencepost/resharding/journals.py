@@ -12,7 +12,7 @@ from fencepost.cache.protocol.behind import JournalShard, NoGate
 from fencepost.cache.protocol.clear import clear
 from fencepost.errors import Refused
 from fencepost.likes.protocol.lifecycle import invalidate_all
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shard, Shards
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class LikeJournal:
         shard_id = self.first.shard_id
         scopes = [scope_of(replace(shard_id, shard=number)) for number in span]
         await sql.switch(io, _engine(self.first.store), shard_id, scopes, count, epoch)
-        await invalidate_all(io, [replace(self.first, keys=self.keys(number)) for number in span])
+        await invalidate_all(io, Shards(replace(self.first, keys=self.keys(n)) for n in span))
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from typing import Any
 
 from fencepost.likes.protocol import lifecycle
 from fencepost.likes.protocol.load import load_many
-from fencepost.likes.protocol.shard import LoadRequest
+from fencepost.likes.protocol.shard import LoadRequest, Shards
 from fencepost.likes.scripts import Filled
 from fencepost.testing import Faults, Scenario, SimPort, View, delete, expiry, failover
 from likes.explored import cached
@@ -160,7 +160,7 @@ def load_and_invalidation_of_all(**options: Any) -> Scenario:
 
     async def writes(io: SimPort) -> None:
         await io.call(w.insert, 0)
-        await lifecycle.invalidate_all(Scanning(io, w.shard), [w.shard])
+        await lifecycle.invalidate_all(Scanning(io, w.shard), Shards([w.shard]))
         await io.call(w.on_invalidate)
 
     return w.scenario(b=w.load(), o=writes, d=w.lookup(0))

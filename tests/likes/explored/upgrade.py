@@ -7,6 +7,7 @@ from typing import Any
 
 from fencepost.errors import Overloaded
 from fencepost.journal.protocol import open_now
+from fencepost.likes.protocol.shard import Shards
 from fencepost.likes.protocol.upgrade import switch_format
 from fencepost.testing import Scenario, SimPort, View, expiry, failover, flush_all
 from fencepost.testing.models.loads import read_through
@@ -59,7 +60,7 @@ class MixedWorld(LikesWorld):
             def reopen(number: int) -> Any:
                 return open_now(io, self.shard, wanted_format=wanted)
 
-            await switch_format(Scanning(io, self.shard), [self.shard], reopen)
+            await switch_format(Scanning(io, self.shard), Shards([self.shard]), reopen)
             if then is not None:
                 await then(io)
 

@@ -26,7 +26,7 @@ from fencepost.likes.protocol.load import load_many
 from fencepost.likes.protocol.load_buckets import Sizes, load_likers
 from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.rows import RowQuery
-from fencepost.likes.protocol.shard import LoadRequest, Masks
+from fencepost.likes.protocol.shard import LoadRequest, Masks, Shards
 from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Done, Same, Scripts
 from fencepost.likes.store import Committed, ItemBatch, ShardId, Statuses, StatusRequest
@@ -349,8 +349,8 @@ class LikesWorld:
         shared = SimpleNamespace(
             look_up=look_up, load=partial(load_many, io), charge=lambda *_: None
         )
-        cache = CacheReader([shard], per_shard=False)
-        reader = PageReader([shard], cache, shared)
+        cache = CacheReader(Shards([shard]), per_shard=False)
+        reader = PageReader(Shards([shard]), cache, shared)
         found, _ = await reader.read(
             io, cache.locate(self.items), None if user is None else str(user)
         )
@@ -445,7 +445,7 @@ class LikesWorld:
                 return results[0]
 
             async def share(change: committer.AppliedChange) -> str:
-                outcome, done = await committer.commit_together(io, [shard], [change])
+                outcome, done = await committer.commit_together(io, Shards([shard]), [change])
                 await acknowledge(io, done)
                 return outcome
 

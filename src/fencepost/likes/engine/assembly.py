@@ -66,13 +66,13 @@ class LikeEngine:
         self.waits = waits
         self.shards = shards = ShardSet(client, name, store, options, waits)
         self.cache = CacheReader(
-            shards.all,
+            shards,
             per_shard=isinstance(client.endpoint, Slots),
             with_fallback=with_fallback if options.on_down == "load" else contextlib.nullcontext,
-            send_split=PageBatcher(shards.all).put if waits.is_async else None,
+            send_split=PageBatcher(shards).put if waits.is_async else None,
         )
         self.source = source = SqlReads(shards, self.cache, waits)
-        self.sweeper = Sweeper(client, shards.all, source.loader.budget, waits)
+        self.sweeper = Sweeper(client, shards, source.loader.budget, waits)
         self.flushing = Flushing(client, shards, waits, self.sweeper.polls())
         source.loader.after_load = partial(self.sweeper.poll_after_miss, self.flushing.flushers)
         self.fallback = fallback = ReadFallback(shards, source, client.endpoint)

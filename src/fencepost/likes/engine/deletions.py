@@ -82,7 +82,7 @@ class DeletionCleanup:
         io = self._io
         try:
             await self._shards.check(io)  # It fails if the journal belongs to another database.
-            pending = [key for shard in self._shards.all for key in await all_dirty(io, shard)]
+            pending = [key for shard in self._shards for key in await all_dirty(io, shard)]
             letters = await self._maintenance.dead_letters(MAX_DEAD_LETTERS)
             items = {*map(self._store.item_id, pending), *(letter.item for letter in letters)}
             await self._apply(io, items, users=set(), changed=set())
@@ -117,7 +117,7 @@ class DeletionCleanup:
             await self._invalidate(io, batch, item_keys)
         if not item_keys and not user_keys:
             return
-        shard_id = self._shards.all[0].shard_id
+        shard_id = self._shards.home.shard_id
         letters = await io.call(store.poison, shard_id, MAX_DEAD_LETTERS)
         for item_id in items & {letter.item for letter in letters}:
             await io.call(store.forget_poison, shard_id, item_id, None)
@@ -132,7 +132,7 @@ class DeletionCleanup:
         found: set[str] = set()
         if not users:
             return found
-        for shard in self._shards.all:
+        for shard in self._shards:
             for batch in batches(await all_dirty(io, shard)):
                 calls = [commands.read("HKEYS", shard.keys.journal(item)) for item in batch]
                 unlikes = [

@@ -96,9 +96,7 @@ class ReadFallback:
         # Each node of a cluster is read separately, so that its failure affects only its own items.
         groups: dict[object, list[Item]] = {}
         for item in items:
-            server = endpoint_for_key(
-                self._endpoint, self._shards.all[item.shard].keys.epoch_record
-            )
+            server = endpoint_for_key(self._endpoint, self._shards[item.shard].keys.epoch_record)
             groups.setdefault(server, []).append(item)
         statuses: dict[str, LikeStatus | None] = {}
         for group in groups.values():

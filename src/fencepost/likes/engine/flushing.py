@@ -45,11 +45,11 @@ class Flushing:
         polls: Sequence[Periodic] = (),
     ) -> None:
         options = shards.options
-        self.shards = shards.all
+        self.shards = shards
         self.shares_commits = shards.supports("commit_many", "snapshot_many")
         self.stats = FlushStats(FlushReport())
         self.throttle = Throttle(
-            f"{shards.all[0].keys.tag}:T", options.throttle_after, options.batch_changes
+            f"{shards.home.keys.tag}:T", options.throttle_after, options.batch_changes
         )
         self.pressure = Backpressure(options, options.shards, throttle=self.throttle)
         self._owner = shards.owner
@@ -108,7 +108,7 @@ class Flushing:
             *polls,
         )
         together = self.flush_together if self.shares_commits else None
-        requests = [requests_key(shards[0].keys)]
+        requests = [requests_key(shards.home.keys)]
         return FlushPlan(
             shards, self.flush, self.stats, self.pressure, periodic, together, requests
         )

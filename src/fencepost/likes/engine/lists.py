@@ -59,10 +59,10 @@ class Lists:
         async def overlay() -> dict[Id, bool]:
             await self._shards.check_format(io, [key])
             self._flushers.ensure()
-            return await lists.overlay(io, self._shards.all[number], key)
+            return await lists.overlay(io, self._shards[number], key)
 
         pending = await self._fallback.journal(io, overlay) or {}
-        return await lists.likers(io, self._shards.all[number], key, limit, cursor, pending)
+        return await lists.likers(io, self._shards[number], key, limit, cursor, pending)
 
     async def likers_many(self, items: Iterable[Any], limit: int) -> dict[Any, list[Id]]:
         """Return the newest likers of each item."""
@@ -78,7 +78,7 @@ class Lists:
         async def overlays() -> dict[str, dict[Id, bool]]:
             await self._shards.check_format(io, distinct)
             self._flushers.ensure()
-            return await lists.overlays(io, self._shards.all, distinct)
+            return await lists.overlays(io, self._shards, distinct)
 
         previews = {}
         if distinct:
@@ -96,7 +96,7 @@ class Lists:
             new = [user for user, liked in changes.items() if liked]
             requests.append((store.item_id(key), limit + len(changes) - len(new), new))
         results: Sequence[Listed]
-        if read_many := self._shards.all[0].optional("likers_many"):
+        if read_many := self._shards.optional("likers_many"):
             results = await self._io.call(read_many, requests)
         else:
             results = [
@@ -126,7 +126,7 @@ class Lists:
         return total
 
     async def _count_rows(self, user: Id, without: Sequence[Id]) -> int:
-        if count := self._shards.all[0].optional("count_liked_by"):
+        if count := self._shards.optional("count_liked_by"):
             return int(await self._io.call(count, user, without))
         total = 0
         cursor = None
@@ -188,12 +188,12 @@ class Lists:
         return _Search(await self._changes(recent, user), complete=False)
 
     async def _search_journals(self, user: str) -> _Search:
-        recent, complete = await lists.recently_dirty(self._io, self._shards.all)
+        recent, complete = await lists.recently_dirty(self._io, self._shards)
         return _Search(await self._changes(recent, user), complete)
 
     async def _changes(self, items: Sequence[str], user: str) -> dict[Id, bool]:
         await self._shards.check_format(self._io, items)
-        return await lists.pending_changes(self._io, self._shards.all, items, user)
+        return await lists.pending_changes(self._io, self._shards, items, user)
 
     async def _existing(self, items: list[Id]) -> Sequence[Id]:
         """Leave out deleted items, whose likes can remain if there is no foreign key."""

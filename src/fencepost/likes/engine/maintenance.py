@@ -67,46 +67,46 @@ class Maintenance:
 
     async def forget_item(self, item: Any, remove: Callable[[], Any] | None) -> None:
         key, number = self._shards.find(item)
-        shard = self._shards.all[number]
+        shard = self._shards[number]
         await lifecycle.forget_item(self._io, shard, key, remove)
         await self.free_memory(self._io, [key])
         await lifecycle.forget_dead_letters(self._io, shard, key)
         await marks.remove_obsolete(self._io, [shard])
 
     async def forget_user(self, user: Any) -> int:
-        removed = await users.forget_user(self._io, self._shards.all, self._store.user_key(user))
-        await marks.remove_obsolete(self._io, self._shards.all)
+        removed = await users.forget_user(self._io, self._shards, self._store.user_key(user))
+        await marks.remove_obsolete(self._io, self._shards)
         return removed
 
     async def dead_letters(self, limit: int) -> list[DeadLetter]:
         validate.integer("limit", limit, 1)
-        return list(await self._io.call(self._store.poison, self._shards.all[0].shard_id, limit))
+        return list(await self._io.call(self._store.poison, self._shards.home.shard_id, limit))
 
     async def audit(
         self, sample: int | None, repair: bool, progress: Callable[[int], None] | None
     ) -> AuditReport:
         if sample is not None:
             validate.integer("sample", sample, 1)
-        report = await audit_all(self._io, self._shards.all, sample, repair, progress)
+        report = await audit_all(self._io, self._shards, sample, repair, progress)
         self._shards.counters.totals["differences"] += len(report.differences)
         return report
 
     async def replay_dead_letters(self, item: Id | None, user: Id | None) -> int:
-        return await replay.replay(self._io, self._shards.all, item, user)
+        return await replay.replay(self._io, self._shards, item, user)
 
     async def discard_dead_letters(self, item: Id | None, user: Id | None) -> int:
-        return await replay.discard(self._io, self._shards.all, item, user)
+        return await replay.discard(self._io, self._shards, item, user)
 
     async def usage(self) -> CacheUsage:
         limit = await self._source.loader.budget.known_limit(self._io)
-        return await read_usage(self._io, self._shards.all[0].keys, limit)
+        return await read_usage(self._io, self._shards.home.keys, limit)
 
     async def free_memory(self, io: Port, items: Iterable[str]) -> None:
         """Return the shares of dropped items to the memory budget."""
         await self._source.loader.budget.release(io, items)
 
     async def backlog(self) -> Backlog:
-        return await read_backlog(self._io, self._shards.all)
+        return await read_backlog(self._io, self._shards)
 
     async def _drop(self, io: Port, items: Iterable[str]) -> None:
         for key in items:

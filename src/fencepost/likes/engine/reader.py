@@ -50,7 +50,7 @@ class Reader:
     ) -> None:
         self._shards = shards
         self._cache = cache
-        self._pages = PageReader(shards.all, cache, source)
+        self._pages = PageReader(shards, cache, source)
         self._fallback = fallback
         self._flushing = flushing
         self._accesses = accesses

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import compress, islice
 from typing import Any, Final
@@ -21,7 +21,7 @@ from fencepost.likes.engine.waits import Waits
 from fencepost.likes.ledger import Ledger, report_lost
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import lifecycle, marks, upgrade
-from fencepost.likes.protocol.shard import NEW_FORMAT, OLD_FORMAT, Masks, Shard, shard_of
+from fencepost.likes.protocol.shard import NEW_FORMAT, OLD_FORMAT, Masks, Shard, Shards
 from fencepost.likes.stats import LikeCounters
 from fencepost.likes.store import LikeStore
 from fencepost.observe import Hook, OnceAMinute
@@ -34,12 +34,10 @@ _MAX_MASKS: Final = 100_000
 _MAX_NEIGHBOURS: Final = 63  # Bounds the statement and the pipeline of an opening.
 
 
-class ShardSet:
+class ShardSet(Shards):
     """Opens the shards, and notices when one of them has lost data.
 
     Attributes:
-        all: The shards by number.
-        epochs: The last known epoch of each shard, or None if it must be opened.
         unopened: The numbers of the shards whose last attempt to open has not succeeded.
         owner: Keeps the journal with its server and its database.
         role: Whether this process is a writer. Otherwise its reads flush only abandoned items.
@@ -52,15 +50,11 @@ class ShardSet:
         self, client: ClientContext, name: str, store: LikeStore, options: LikeOptions, waits: Waits
     ) -> None:
         count = options.shards
-        self.name = name
         self.namespace = client.namespace
-        self.store = store
-        self.options = options
         self.counters = LikeCounters(client.hook)
         self.role = Role()
         self.on_outgrown: list[Callable[[str, int], None]] = []
         self.ledger = Ledger(count)
-        self.epochs: list[ShardEpoch | None] = [None] * count
         self.unopened: set[int] = set()
         self._waits = waits
         self._endpoint = client.endpoint
@@ -69,21 +63,21 @@ class ShardSet:
         self._last_opened = [""] * count  # Unlike `epochs`, this is kept when an epoch ends.
         self._checking_all_shards = False
         self._upgrade_logged = False
-        self.all = self._make_shards()
-        self.role.writers = Writers(client, self.all)
-        self.owner = owner_of(self.all, client, pauses=bool(options.pause_when_idle))
+        super().__init__(self._make_shards(name, store, options))
+        self.role.writers = Writers(client, self)
+        self.owner = owner_of(self, client, pauses=bool(options.pause_when_idle))
         self.owner.epochs = self.epochs
 
-    def _make_shards(self) -> list[Shard]:
+    def _make_shards(self, name: str, store: LikeStore, options: LikeOptions) -> Iterator[Shard]:
         # The scope includes the namespace, so that two namespaces can share a database.
-        scope = f"likes:{keys.escape(self.namespace)}:{keys.escape(self.name)}"
+        scope = f"likes:{keys.escape(self.namespace)}:{keys.escape(name)}"
         make = partial(
             Shard,
-            name=self.name,
-            store=self.store,
-            options=self.options,
+            name=name,
+            store=store,
+            options=options,
             hook=Hook(self.counters.record),
-            epochs=self.epochs,
+            epochs=[None] * options.shards,
             role=self.role,
             on_outgrown=self.on_outgrown,
             masks=Masks(_MAX_MASKS),
@@ -91,29 +85,18 @@ class ShardSet:
             stall_log=OnceAMinute(),
             orphan_log=OnceAMinute(),
         )
-        shards = []
-        for number in range(self.options.shards):
+        for number in range(options.shards):
             group = self._waits.group(partial(self._open_for_callers, number))
-            shard = make(
-                keys=keys.like_shard(self.namespace, self.name, number),
-                shard_id=ShardId(scope, number, self.options.shards),
+            yield make(
+                keys=keys.like_shard(self.namespace, name, number),
+                shard_id=ShardId(scope, number, options.shards),
                 shared_open=partial(self._waits.join_read, group, None),
             )
-            shards.append(shard)
-        return shards
-
-    def supports(self, *extensions: str) -> bool:
-        """Return whether the store has these members of ``LikeStoreExtensions``."""
-        return self.all[0].extensions.issuperset(extensions)
-
-    def of(self, key: str) -> Shard:
-        """Return the shard that holds an item's key."""
-        return shard_of(self.all, key)
 
     def find(self, item: Any) -> tuple[str, int]:
         """Return an item's key and its shard number."""
         key = self.store.item_key(item)
-        return key, keys.shard_number(key, len(self.all))
+        return key, keys.shard_number(key, len(self))
 
     def is_possible(self, item: Any) -> bool:
         """Return whether the item's column can store its id."""
@@ -129,20 +112,19 @@ class ShardSet:
 
     async def check_format(self, io: Port, items: Iterable[str] | None = None) -> None:
         """Reject a newer journal format in the items' shards, or in all. This does not need SQL."""
-        count = len(self.all)
+        count = len(self)
         numbers = range(count) if items is None else {keys.shard_number(i, count) for i in items}
         for number in numbers:
             if self.epochs[number] is None:
-                await read_record(io, self.all[number])
+                await read_record(io, self[number])
 
     async def invalidate_all(self, io: Port) -> None:
         """Drop the cached state of every item."""
         await self.check_format(io)
-        first = self.all[0].keys
         # In this order, an item that is loaded meanwhile keeps its share, or is swept again.
-        await io.run(commands.read("UNLINK", first.reservations))
-        await lifecycle.invalidate_all(io, self.all)
-        await io.run(commands.read("UNLINK", first.sweep))
+        await io.run(commands.read("UNLINK", self.home.keys.reservations))
+        await lifecycle.invalidate_all(io, self)
+        await io.run(commands.read("UNLINK", self.home.keys.sweep))
 
     async def finish_upgrade(self, io: Port, undo: bool) -> None:
         """Open every shard in the new format, or with ``undo`` in the old one."""
@@ -150,9 +132,9 @@ class ShardSet:
         async def reopen(number: int) -> ShardEpoch | None:
             wanted = OLD_FORMAT if undo else NEW_FORMAT
             known = await self._open(io, number, wanted)
-            return known and self.all[number].remember(known)
+            return known and self[number].remember(known)
 
-        await upgrade.switch_format(io, self.all, reopen)
+        await upgrade.switch_format(io, self, reopen)
 
     async def adopt_database(self, io: Port) -> None:
         """Move the journal to the store's database."""
@@ -162,12 +144,11 @@ class ShardSet:
     async def discard_journal(self, io: Port) -> int:
         """Drop all pending changes and cached items. Return the number of items with changes."""
         await self.check_format(io)
-        await self.owner.reject_other_processes(
-            io
-        )  # Staging must not delete the likes of production.
-        await io.call(self.store.epoch, self.all[0].shard_id)  # It fails without usable tables.
+        # Staging must not delete the likes of production.
+        await self.owner.reject_other_processes(io)
+        await io.call(self.store.epoch, self.home.shard_id)  # It fails without usable tables.
         discarded = 0
-        for shard in self.all:
+        for shard in self:
             discarded += await lifecycle.discard_journal(io, shard)
         await self.check(io)
         with contextlib.suppress(Denied):  # Without SCAN, a reset has ended every epoch anyway.
@@ -177,8 +158,8 @@ class ShardSet:
     async def check(self, io: Port) -> None:
         """Verify the setup, and open every shard."""
         if self.options.replicated == "aof":
-            await self._waits.check_replication(self.all[0].keys.barrier)
-        pending = await io.all([commands.read("ZCARD", shard.keys.due) for shard in self.all])
+            await self._waits.check_replication(self.home.keys.barrier)
+        pending = await io.all([commands.read("ZCARD", shard.keys.due) for shard in self])
         await self.check_format(io)
         problems = await self._warn_about_role(io)
         await self.owner.examine(io)
@@ -186,7 +167,7 @@ class ShardSet:
         # Start with the largest backlog. It rejects a wrong database before anything is changed.
         for number in sorted(range(len(pending)), key=lambda number: -pending[number]):
             try:
-                await self.all[number].open(io, verify=known_before[number] is not None)
+                await self[number].open(io, verify=known_before[number] is not None)
             except Unavailable:
                 # Opening a new shard writes to SQL. A process that only reads leaves that to others.
                 if not problems:
@@ -199,7 +180,7 @@ class ShardSet:
 
     async def _warn_about_role(self, io: Port) -> Sequence[str]:
         """Log and return the reasons why the store's database role cannot flush."""
-        examine = self.all[0].optional("write_problems")
+        examine = self.optional("write_problems")
         problems: Sequence[str] = await io.call(examine) if examine else ()
         for problem in problems:
             log.warning(
@@ -213,7 +194,7 @@ class ShardSet:
         return [await self._open(self._waits.request_io, number)] * len(callers)
 
     async def _open(self, io: Port, number: int, wanted_format: str = "") -> ShardEpoch | None:
-        shard = self.all[number]
+        shard = self[number]
         self.unopened.add(number)
         neighbours = [] if wanted_format else self._neighbours(number)
         known, *others = await open_together(
@@ -251,27 +232,27 @@ class ShardSet:
             return []
 
         def server_of(n: int) -> object:
-            return endpoint_for_key(self._endpoint, self.all[n].keys.epoch_record)
+            return endpoint_for_key(self._endpoint, self[n].keys.epoch_record)
 
         server = server_of(number)
         nearby = (n for n in sorted(self._unread) if server_of(n) == server)
         taken = [*islice(nearby, _MAX_NEIGHBOURS)]
         self._unread.difference_update(taken)
-        return [self.all[n] for n in taken]
+        return [self[n] for n in taken]
 
     def _start_loss_report(self, number: int) -> None:
         self._waits.spawn(self._report_losses(self._waits.io, number))
 
     async def _report_losses(self, io: Port, number: int) -> None:
         """Report a shard's lost changes, and check the other shards, which may be idle."""
-        await report_lost(io, self.all[number], self.ledger)
+        await report_lost(io, self[number], self.ledger)
         if self._checking_all_shards:
             return
         self._checking_all_shards = True
         try:
-            for other in range(len(self.all)):
+            for other in range(len(self)):
                 if self.ledger.has_changes(other):
                     with contextlib.suppress(FencepostError):  # Its next caller will retry.
-                        await self.all[other].open(io, verify=True)
+                        await self[other].open(io, verify=True)
         finally:
             self._checking_all_shards = False

@@ -36,9 +36,9 @@ class SqlReads:
     """
 
     def __init__(self, shards: ShardSet, cache: CacheReader, waits: Waits) -> None:
-        self.loader = Loader(shards.all)
+        self.loader = Loader(shards)
         shards.on_outgrown.append(self._reload)
-        self._shards = shards.all
+        self._shards = shards
         self._store = shards.store
         self._cache = cache
         self._waits = waits
@@ -82,12 +82,8 @@ class SqlReads:
 
     async def flush_uncached(self, items: Sequence[Item]) -> None:
         """Flush the items whose pending changes prevent a load, even if this process only reads."""
-        requests = []
-        for item in items:
-            shard = self._shards[item.shard]
-            known = await shard.open(self._io)
-            requests.append(UrgentLoad(shard, known, item.key, None))
-        for error in await self.load(requests):
+        requests = await self._shards.load_requests(self._io, [item.key for item in items])
+        for error in await self.load([UrgentLoad(*request) for request in requests]):
             if error is not None and not isinstance(error, UnknownItem):
                 raise copy_error(error)
 

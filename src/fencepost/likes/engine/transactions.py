@@ -100,7 +100,7 @@ class InTransaction:
         store = self._store
         key = store.user_key(user)
         items = {*self._deferred(), *saved}
-        for shard in self._shards.all:
+        for shard in self._shards:
             items.update(map(store.item_id, run_sync(pending_items(self._io, shard, key))))
         if not self._deferred() and not self.caller.may_hold_locks([*items]):
             return None

@@ -91,7 +91,7 @@ class Writer:
         self._accesses.count_write(key)
 
         io = self._io
-        shard = self._shards.all[number]
+        shard = self._shards[number]
         flushing = self._flushing
         pressure = flushing.pressure
         if flushing.throttle.active and durability != "committed":

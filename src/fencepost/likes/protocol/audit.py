@@ -33,7 +33,7 @@ from fencepost.likes.protocol import layout
 from fencepost.likes.protocol.flush import shard_batches
 from fencepost.likes.protocol.load_buckets import join_ids, scan_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows_and_likers
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shard, Shards
 from fencepost.likes.store import MAX_DEAD_LETTERS, Id, Inspected
 
 _PAGE_SIZE: Final = 1_000
@@ -81,13 +81,13 @@ class ItemState(NamedTuple):
 
 async def audit_all(
     io: Port,
-    shards: Sequence[Shard],
+    shards: Shards,
     sample: int | None,
     repair: bool,
     progress: Callable[[int], None] | None,
 ) -> AuditReport:
     """Audit all items or a sample. Dirty items come first, because they may not exist in SQL."""
-    store = shards[0].store
+    store = shards.store
     found: list[Difference] = []
     compared = 0
 

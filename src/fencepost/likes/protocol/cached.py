@@ -33,7 +33,7 @@ from fencepost.likes.protocol.layout import (
     tombstone,
     viewer_of,
 )
-from fencepost.likes.protocol.shard import OLD_FORMAT, Shard
+from fencepost.likes.protocol.shard import OLD_FORMAT, Shards
 from fencepost.likes.protocol.upgrade import old_count
 from fencepost.likes.store import Id
 
@@ -105,7 +105,7 @@ class CacheReader:
 
     def __init__(
         self,
-        shards: Sequence[Shard],
+        shards: Shards,
         per_shard: bool,
         with_fallback: Callable[[], AbstractContextManager[None]] = nullcontext,
         send_split: SendSplit | None = None,
@@ -114,9 +114,9 @@ class CacheReader:
         self.with_fallback = with_fallback
         self._send_split = send_split or partial(read_split, shards)
         self._shards = shards
-        self._epochs = shards[0].epochs
-        self._masks = shards[0].masks
-        self._store = shards[0].store
+        self._epochs = shards.epochs
+        self._masks = shards.masks
+        self._store = shards.store
         self._heads = [shard.keys.head("") for shard in shards]
         self._buckets = [f"{shard.keys.tag}:L:" for shard in shards]
         self._route = Route([], [], "")
@@ -259,13 +259,13 @@ class CacheReader:
         self._remembered[item.id] = Item(*location, head.mask, stored, *meaning)
 
 
-async def read_split(shards: Sequence[Shard], io: Port, route: Route, page: PageKeys) -> Values:
+async def read_split(shards: Shards, io: Port, route: Route, page: PageKeys) -> Values:
     """Read a page's keys with a request per shard."""
     return (await read_merged(shards, io, route, [page]))[0]
 
 
 async def read_merged(
-    shards: Sequence[Shard], io: Port, route: Route, pages: Sequence[PageKeys]
+    shards: Shards, io: Port, route: Route, pages: Sequence[PageKeys]
 ) -> list[Values]:
     """Do what ``read_split`` does for several pages, which share their requests."""
     wanted: list[list[tuple[Item, str, int]]] = [[] for _ in shards]

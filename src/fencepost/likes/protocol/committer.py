@@ -36,7 +36,7 @@ from fencepost.likes.protocol.flush import (
 )
 from fencepost.likes.protocol.load import SharedLoad
 from fencepost.likes.protocol.rows import read_pairs
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shard, Shards
 from fencepost.likes.protocol.state import LikeResult, SendChanges, set_like
 from fencepost.likes.store import CommitRequest, Committed
 
@@ -78,7 +78,7 @@ class Committer:
         on_flush: Receives the totals of each shard's commit.
     """
 
-    shards: Sequence[Shard]
+    shards: Shards
     make_waiter: Callable[[str, str], Waiter]
     on_outcomes: Callable[[Sequence[str]], None] = lambda _: None
     on_flush: Callable[[FlushReport], None] = lambda _: None
@@ -86,7 +86,7 @@ class Committer:
     @property
     def keys(self) -> tuple[str, str, str]:
         """The keys of the turn, the queue and the receipts. The first is also the channel."""
-        turn = f"{self.shards[0].keys.tag}:C"
+        turn = f"{self.shards.home.keys.tag}:C"
         return turn, f"{turn}:Q", f"{turn}:R"
 
     async def commit(self, io: Port, changes: Sequence[AppliedChange]) -> Sequence[str]:
@@ -179,7 +179,7 @@ async def set_shared(
 
 
 async def commit_together(
-    io: Port, shards: Sequence[Shard], changes: Sequence[AppliedChange]
+    io: Port, shards: Shards, changes: Sequence[AppliedChange]
 ) -> tuple[str, list[FlushedBatch]]:
     """Claim and commit the changes' items. Return the outcomes and what must be acknowledged."""
     numbers = [shard_number(change.item, len(shards)) for change in changes]
@@ -202,7 +202,7 @@ async def commit_together(
 
 
 async def flush_together(
-    io: Port, shards: Sequence[Shard], due: Mapping[int, Sequence[str]]
+    io: Port, shards: Shards, due: Mapping[int, Sequence[str]]
 ) -> dict[int, FlushReport]:
     """Flush the due items of several shards in one transaction. Return the finished shards' totals.
 
@@ -211,7 +211,7 @@ async def flush_together(
     wanted = [
         (shards[n], known, [*items]) for n, items in due.items() if (known := shards[n].known)
     ]
-    limit = max(1, max_changes(shards[0]) // len(due))
+    limit = max(1, max_changes(shards.home) // len(due))
     commits = [c for c in await _claim_and_commit(io, wanted, limit) if isinstance(c, FlushedBatch)]
     await acknowledge(io, commits)
     return {commit.claim.shard.shard_id.shard: commit.report for commit in commits}

@@ -23,7 +23,7 @@ from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.marks import add_marks
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shard, Shards
 from fencepost.likes.store import Change, Committed, ItemBatch, LikeStore
 from fencepost.observe import Flushed, FlushRefused, SetAside
 
@@ -136,7 +136,7 @@ class ItemAck(NamedTuple):
 
 
 def shard_batches(
-    shards: Sequence[Shard],
+    shards: Shards,
     values: Iterable[T],
     item_of: Callable[[T], str] = str,
     limit: int = journals.MAX_BATCH,
@@ -145,7 +145,7 @@ def shard_batches(
     by_shard: dict[int, list[T]] = {}
     for value in values:
         by_shard.setdefault(shard_number(item_of(value), len(shards)), []).append(value)
-    size = min(journals.max_items(shards[0]), limit)
+    size = min(journals.max_items(shards.home), limit)
     for number, members in by_shard.items():
         for batch in batches(members, size):
             yield shards[number], batch

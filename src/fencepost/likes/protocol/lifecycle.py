@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from fencepost._core import commands
@@ -23,7 +23,7 @@ from fencepost.errors import FencepostError, OutcomeUnknown
 from fencepost.journal.protocol import ShardEpoch, all_dirty, retries_exhausted
 from fencepost.likes.protocol.flush import claim_call
 from fencepost.likes.protocol.layout import drop
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shard, Shards
 from fencepost.likes.scripts import DISCARD
 
 
@@ -32,10 +32,10 @@ async def invalidate(io: Port, shard: Shard, item: str) -> None:
     await drop(io, [(shard, item)])
 
 
-async def invalidate_all(io: Port, shards: Sequence[Shard]) -> None:
+async def invalidate_all(io: Port, shards: Shards) -> None:
     """Drop the cached state of every item. Pending changes are kept."""
     tags = {shard.keys.tag for shard in shards}
-    prefix = re.sub(r"[\\*?\[\]]", r"\\\g<0>", shards[0].keys.tag.rpartition(":")[0])
+    prefix = re.sub(r"[\\*?\[\]]", r"\\\g<0>", shards.home.keys.tag.rpartition(":")[0])
     # Tokens and logs go first. Otherwise an earlier load could fill a head behind the scan's cursor.
     for kinds in ("GW", "NLH"):
         cursor = b"0"

@@ -32,7 +32,7 @@ from fencepost._core.keys import field_of, user_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.errors import Refused
-from fencepost.likes.protocol.shard import Shard, shard_of
+from fencepost.likes.protocol.shard import Shard, Shards
 from fencepost.likes.scripts import read_version
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like, Listed
 
@@ -188,19 +188,17 @@ async def overlay(io: Port, shard: Shard, item: str) -> dict[Id, bool]:
     return _by_user(shard, await io.run(commands.hgetall(journal)))
 
 
-async def overlays(
-    io: Port, shards: Sequence[Shard], items: Sequence[str]
-) -> dict[str, dict[Id, bool]]:
+async def overlays(io: Port, shards: Shards, items: Sequence[str]) -> dict[str, dict[Id, bool]]:
     """Return the ``overlay`` of each item that has one."""
     found = {}
     for part in batches(items, _PIPELINE_SIZE):
-        journals = {item: shard_of(shards, item).keys.journal(item) for item in part}
+        journals = {item: shards.of(item).keys.journal(item) for item in part}
         sizes = await io.all([commands.read("HLEN", journals[item]) for item in part])
         dirty = [item for item, size in zip(part, sizes, strict=True) if 0 < size <= _MAX_PENDING]
         if dirty:
             replies = await io.all([commands.hgetall(journals[item]) for item in dirty])
             for item, entries in zip(dirty, replies, strict=True):
-                found[item] = _by_user(shards[0], entries)
+                found[item] = _by_user(shards.home, entries)
     return found
 
 
@@ -210,12 +208,12 @@ def _by_user(shard: Shard, entries: dict[str, str]) -> dict[Id, bool]:
 
 
 async def pending_changes(
-    io: Port, shards: Sequence[Shard], items: Sequence[str], user: str
+    io: Port, shards: Shards, items: Sequence[str], user: str
 ) -> dict[Id, bool]:
     """Return the user's pending state for each of ``items`` that has one."""
-    states = await pending_states(io, [(shard_of(shards, item), item, user) for item in items])
+    states = await pending_states(io, [(shards.of(item), item, user) for item in items])
     return {
-        shards[0].store.item_id(item): state
+        shards.store.item_id(item): state
         for item, state in zip(items, states, strict=True)
         if state is not None
     }
@@ -231,7 +229,7 @@ async def pending_states(io: Port, pairs: Sequence[tuple[Shard, str, str]]) -> l
     return [read_version(entry)[0] if entry else None for (entry,) in entries]
 
 
-async def recently_dirty(io: Port, shards: Sequence[Shard]) -> tuple[list[str], bool]:
+async def recently_dirty(io: Port, shards: Shards) -> tuple[list[str], bool]:
     """Return a bounded number of dirty items, the latest first, and whether there are no others."""
     last = _MAX_PENDING // len(shards)
     replies = await io.all(

@@ -96,13 +96,14 @@ async def remove_obsolete(io: Port, shards: Sequence[Shard]) -> None:
 
 async def sync_marks(io: Port, shards: Sequence[Shard]) -> None:
     """Make the shards' marks match the dead letters in SQL."""
-    store, count = shards[0].store, shards[0].shard_id.shards
-    if REPLAY not in shards[0].extensions:
+    any_shard = shards[0]  # These may be only some of the cache's shards.
+    store, count = any_shard.store, any_shard.shard_id.shards
+    if REPLAY not in any_shard.extensions:
         return
     # Read the marks first. A mark is written after its row, so a missing row was really deleted.
     stored = [await _read(io, shard.keys) for shard in shards]
     letters: dict[int, list[DeadLetter]] = {}
-    for letter in await all_dead_letters(io, shards[0]):
+    for letter in await all_dead_letters(io, any_shard):
         letters.setdefault(shard_number(store.item_key(letter.item), count), []).append(letter)
     for shard, old in zip(shards, stored, strict=True):
         new = _encode(store, letters.get(shard.shard_id.shard, ()))

@@ -67,7 +67,7 @@ async def look_up(io: Port, per_shard: bool, lookups: Sequence[Lookup]) -> list[
     again = partial(look_up, io, per_shard)
     if len(query.shards) > _MAX_ITEMS and (half := len(lookups) // 2):
         return await again(lookups[:half]) + await again(lookups[half:])
-    known = [*next(iter(query.shards.values())).epochs]
+    known = [*query.any_shard.epochs]
     found = Found()
     probe = _Probe(known, [lookup.query for lookup in lookups if lookup.probe], found)
     if probe.items:

@@ -16,7 +16,7 @@ from fencepost.likes.protocol.layout import LikeStatus, status_of
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH
 from fencepost.likes.protocol.misses import Found, Lookup
 from fencepost.likes.protocol.rows import RowQuery
-from fencepost.likes.protocol.shard import LoadRequest, LoadResult, Shard
+from fencepost.likes.protocol.shard import LoadRequest, LoadResult, Shards
 from fencepost.likes.scripts import Moved
 
 
@@ -55,7 +55,7 @@ class PageReader:
         misses: Serves the others.
     """
 
-    def __init__(self, shards: Sequence[Shard], cache: CacheReader, misses: Misses) -> None:
+    def __init__(self, shards: Shards, cache: CacheReader, misses: Misses) -> None:
         self._shards = shards
         self._cache = cache
         self._misses = misses
@@ -79,7 +79,7 @@ class PageReader:
         """Replace the answers at these positions with statuses, or None for unknown items."""
         # At first, an item is likely to be dirty because a like has just cached it.
         was_dirty = False
-        for _ in range(self._shards[0].options.rounds):
+        for _ in range(self._shards.options.rounds):
             moved, uncached = self._follow_moves(read, missed)
             closed, dirty = await self._answer_from_sql(read, uncached)
             if dirty and was_dirty:
@@ -89,7 +89,7 @@ class PageReader:
             missed = await self._read_again(io, read, moved + closed + dirty)
             if not missed:
                 return
-        raise retries_exhausted(self._shards[0], "a status read")
+        raise retries_exhausted(self._shards.home, "a status read")
 
     def _follow_moves(self, read: _Read, missed: list[int]) -> tuple[list[int], list[int]]:
         """Correct the items that were read with a wrong mask. Return their positions, and the rest."""
@@ -132,7 +132,7 @@ class PageReader:
                 counts[key] = status.count
             elif len(read.items) > 1:
                 unknown.append(key)
-        if unknown and self._shards[0].options.keep_warm:
+        if unknown and self._shards.options.keep_warm:
             self._cache.note_omitted(unknown, read.items)
         if read.charge and (counts or unknown):
             self._misses.charge(counts, found.rows.items, unknown)
@@ -158,11 +158,7 @@ class PageReader:
 
     async def _flush(self, io: Port, read: _Read, dirty: list[int]) -> list[int]:
         """Try once to flush uncached items that have pending changes. Return those that exist."""
-        requests = []
-        for n in dirty:
-            item = read.items[n]
-            shard = self._shards[item.shard]
-            requests.append(LoadRequest(shard, await shard.open(io), item.key, None))
+        requests = await self._shards.load_requests(io, [read.items[n].key for n in dirty])
         errors = await self._misses.load(requests)
         for error in errors:
             if error is not None and not isinstance(error, UnknownItem):

@@ -8,7 +8,6 @@ flusher that starts later never runs one whose sender died.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
 from typing import Final, Literal
 
 import msgspec
@@ -20,7 +19,7 @@ from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.journal.policy import describe
 from fencepost.journal.protocol import ensure_open
 from fencepost.likes.protocol import replay
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shards
 
 Action = Literal["replay", "discard"]
 TIMEOUT: Final = 12.0
@@ -78,21 +77,21 @@ async def send(io: Port, first: LikeShard, action: Action, pair: tuple[str, str]
     raise OutcomeUnknown(f"a flusher has not finished the {action} yet; check the list again")
 
 
-async def serve(io: Port, shards: Sequence[Shard]) -> None:
+async def serve(io: Port, shards: Shards) -> None:
     """Run the waiting requests."""
-    key = requests_key(shards[0].keys)
+    key = requests_key(shards.home.keys)
     for request_id, stored in (await io.run(commands.hgetall(key))).items():
         with contextlib.suppress(msgspec.DecodeError):  # It is meant for a newer version.
             request = msgspec.json.decode(stored, type=_Request)
-            await ensure_open(io, shards[0])  # A flusher of another database must not take it.
+            await ensure_open(io, shards.home)  # A flusher of another database must not take it.
             expired = await _server_ms(io) > request.deadline_ms
             if not expired and await io.run(commands.raw("HDEL", key, request_id)):
                 reply = msgspec.json.encode(await _run(io, shards, request))
                 await io.run(commands.raw("SET", f"{key}:{request_id}", reply, "PX", _TTL_MS))
 
 
-async def _run(io: Port, shards: Sequence[Shard], request: _Request) -> _Reply:
-    store, pair = shards[0].store, request.pair
+async def _run(io: Port, shards: Shards, request: _Request) -> _Reply:
+    store, pair = shards.store, request.pair
     operation = replay.replay if request.action == "replay" else replay.discard
     try:
         item, user = (store.item_id(pair[0]), store.user_id(pair[1])) if pair else (None, None)

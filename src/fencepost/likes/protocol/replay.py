@@ -20,13 +20,13 @@ from fencepost.likes.protocol import marks
 from fencepost.likes.protocol.flush import shard_batches
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.lists import pending_states
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shard, Shards
 from fencepost.likes.store import Change, Committed, DeadLetter, Id, ItemBatch
 
 
-async def replay(io: Port, shards: Sequence[Shard], item: Id | None, user: Id | None) -> int:
+async def replay(io: Port, shards: Shards, item: Id | None, user: Id | None) -> int:
     """Save the dead letters of an item, a user or both. Return how many were saved."""
-    store, letters = shards[0].store, await _select(io, shards[0], item, user)
+    store, letters = shards.store, await _select(io, shards.home, item, user)
     # If this process dies after a commit, a mark without a row makes a flusher invalidate the item.
     await marks.sync_marks(io, shards)
     saved = 0
@@ -36,11 +36,11 @@ async def replay(io: Port, shards: Sequence[Shard], item: Id | None, user: Id | 
     return saved
 
 
-async def discard(io: Port, shards: Sequence[Shard], item: Id | None, user: Id | None) -> int:
+async def discard(io: Port, shards: Shards, item: Id | None, user: Id | None) -> int:
     """Delete the dead letters of an item, a user or both. Return how many there were."""
-    store: Any = shards[0].store
-    letters = await _select(io, shards[0], item, user)
-    await io.call(store.discard_dead_letters, shards[0].shard_id, letters)
+    store: Any = shards.store
+    letters = await _select(io, shards.home, item, user)
+    await io.call(store.discard_dead_letters, shards.home.shard_id, letters)
     await marks.sync_marks(io, shards)
     return len(letters)
 

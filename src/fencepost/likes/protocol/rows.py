@@ -36,6 +36,11 @@ class RowQuery(Struct, gc=False):
     counted: Collection[str]
     pairs: Collection[Pair] = ()
 
+    @property
+    def any_shard(self) -> Shard:
+        """One of the shards. They all have the same store, options and table of epochs."""
+        return next(iter(self.shards.values()))
+
 
 @dataclass(slots=True)
 class Rows:
@@ -58,11 +63,11 @@ class Rows:
 
 async def read_rows(io: Port, query: RowQuery, *, exact: bool = True) -> Rows:
     """Read counts and single rows, without any list of likers if the store can avoid that."""
-    first = next(iter(query.shards.values()))
-    store, options = first.store, first.options
+    any_shard = query.any_shard
+    store, options = any_shard.store, any_shard.options
     exact_up_to = None if options.trust_count or not exact else int(options.full_max)
-    if (statuses := first.optional("statuses")) is None:
-        rows = await _read_snapshots(io, first, query, exact_up_to or 0)
+    if (statuses := any_shard.optional("statuses")) is None:
+        rows = await _read_snapshots(io, query, exact_up_to or 0)
         rows.likers.clear()
         return rows
     shard_ids = {shard.shard_id.shard: shard.shard_id for shard in query.shards.values()}
@@ -92,12 +97,12 @@ async def read_pairs(io: Port, shards: dict[str, Shard], pairs: set[Pair]) -> Ro
 
 async def read_rows_and_likers(io: Port, query: RowQuery) -> Rows:
     """Do what ``read_rows`` does, and read all likers of the counted items up to ``full_max``."""
-    first = next(iter(query.shards.values()))
-    return await _read_snapshots(io, first, query, int(first.options.full_max))
+    return await _read_snapshots(io, query, int(query.any_shard.options.full_max))
 
 
-async def _read_snapshots(io: Port, first: Shard, query: RowQuery, full_max: int) -> Rows:
-    store = first.store
+async def _read_snapshots(io: Port, query: RowQuery, full_max: int) -> Rows:
+    any_shard = query.any_shard
+    store = any_shard.store
     users: dict[str, list[str]] = {item: [] for item in query.shards}
     for item, user in sorted(query.pairs):
         users[item].append(user)
@@ -111,7 +116,7 @@ async def _read_snapshots(io: Port, first: Shard, query: RowQuery, full_max: int
         for item, shard in query.shards.items()
     }
     rows = Rows(len(requests))
-    for item, snapshots in (await _snapshots(io, first, requests)).items():
+    for item, snapshots in (await _snapshots(io, any_shard, requests)).items():
         number, last = query.shards[item].shard_id.shard, snapshots[-1]
         for snapshot in snapshots:
             if rows.epochs.setdefault(number, snapshot.epoch) != snapshot.epoch:
@@ -124,7 +129,7 @@ async def _read_snapshots(io: Port, first: Shard, query: RowQuery, full_max: int
         # A row whose user was set to NULL still counts, but only the head can represent it.
         if last.likers is not None and None not in last.likers and item in query.counted:
             rows.likers[item] = last.likers
-            if not first.options.trust_count:  # A miss follows the same rule.
+            if not any_shard.options.trust_count:  # A miss follows the same rule.
                 rows.counts[item] = len(last.likers)
         if last.likers is not None and users[item]:
             liked = set(last.likers)
@@ -133,17 +138,17 @@ async def _read_snapshots(io: Port, first: Shard, query: RowQuery, full_max: int
 
 
 async def _snapshots(
-    io: Port, first: Shard, requests: Mapping[str, Sequence[SnapshotRequest]]
+    io: Port, any_shard: Shard, requests: Mapping[str, Sequence[SnapshotRequest]]
 ) -> dict[str, list[Snapshot]]:
     """Return each item's snapshots. They end early if one of them answers for all users."""
     flat = [request for of_item in requests.values() for request in of_item]
-    if len(flat) > 1 and (read_all := first.optional("snapshot_many")):
+    if len(flat) > 1 and (read_all := any_shard.optional("snapshot_many")):
         snapshots = iter(await io.call(read_all, flat))
         return {item: [next(snapshots) for _ in of_item] for item, of_item in requests.items()}
     found: dict[str, list[Snapshot]] = {item: [] for item in requests}
     for item, of_item in requests.items():
         for request in of_item:
-            snapshot: Snapshot = await io.call(first.store.snapshot, *request)
+            snapshot: Snapshot = await io.call(any_shard.store.snapshot, *request)
             found[item].append(snapshot)
             if snapshot.count is None or snapshot.likers is not None:
                 break

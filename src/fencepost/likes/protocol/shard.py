@@ -1,9 +1,9 @@
-"""The context that the like protocols receive for one shard."""
+"""The context that the like protocols receive: one shard, or all of them."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, MutableSequence, Sequence
+from collections.abc import Awaitable, Callable, Iterable, MutableSequence, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -129,11 +129,6 @@ class Shard:
             self.forget(known)
         return None
 
-    @property
-    def reservations(self) -> str:
-        """The key that records each item's share of the memory budget. Only shard 0 has it."""
-        return self.keys.reservations
-
     def head(self, known: ShardEpoch, item: str) -> str:
         """Return the key that holds an item's count in the epoch's format."""
         return self.keys.old_head(item) if known.format == OLD_FORMAT else self.keys.head(item)
@@ -159,9 +154,36 @@ class UrgentLoad(LoadRequest):
     __slots__ = ()
 
 
-def shard_of(shards: Sequence[Shard], item: str) -> Shard:
-    """Return the shard that holds an item."""
-    return shards[shard_number(item, len(shards))]
+class Shards(list[Shard]):
+    """The shards of one like cache by number, and what they all share.
+
+    Attributes:
+        home: The shard whose keys also hold the records of the whole cache, such as its memory budget.
+            Its id stands for the whole cache in the store's methods for dead letters.
+    """
+
+    def __init__(self, shards: Iterable[Shard]) -> None:
+        super().__init__(shards)
+        self.home = home = self[0]
+        self.name = home.name
+        self.store = home.store
+        self.options = home.options
+        self.epochs = home.epochs
+        self.masks = home.masks
+        self.optional = home.optional
+
+    def supports(self, *extensions: str) -> bool:
+        """Return whether the store has these members of ``LikeStoreExtensions``."""
+        return self.home.extensions.issuperset(extensions)
+
+    def of(self, item: str) -> Shard:
+        """Return the shard that holds an item."""
+        return self[shard_number(item, len(self))]
+
+    async def load_requests(self, io: Port, items: Iterable[str]) -> list[LoadRequest]:
+        """Open the items' shards, and return a request without a user for each item."""
+        located = [(self.of(item), item) for item in items]
+        return [LoadRequest(shard, await shard.open(io), item, None) for shard, item in located]
 
 
 def unknown_item(item: str) -> UnknownItem:

@@ -14,14 +14,14 @@ scripts fail at the old epoch, so none of their changes can go unnoticed. A new 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.journal.protocol import ShardEpoch, retries_exhausted
 from fencepost.likes.protocol.lifecycle import invalidate_all
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shard, Shards
 
 UNFINISHED: Final = (
     "reads use SQL, because processes of release 0.5 or earlier may share this journal (format 1). "
@@ -43,7 +43,7 @@ def old_count(shard: Shard, known: ShardEpoch, item: str) -> Call[int | None]:
 
 
 async def switch_format(
-    io: Port, shards: Sequence[Shard], reopen: Callable[[int], Awaitable[ShardEpoch | None]]
+    io: Port, shards: Shards, reopen: Callable[[int], Awaitable[ShardEpoch | None]]
 ) -> None:
     """Open every shard in another format, which ``reopen`` selects. It is safe to call again."""
     for number, shard in enumerate(shards):

@@ -19,7 +19,7 @@ from fencepost.likes.protocol.flush import flush_batch, shard_batches
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.lists import pending_states
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
-from fencepost.likes.protocol.shard import OLD_FORMAT, Shard, UrgentLoad
+from fencepost.likes.protocol.shard import OLD_FORMAT, Shard, Shards, UrgentLoad
 from fencepost.likes.protocol.state import LikeResult
 from fencepost.likes.scripts import read_version
 from fencepost.likes.store import MAX_DEAD_LETTERS
@@ -27,7 +27,7 @@ from fencepost.likes.store import MAX_DEAD_LETTERS
 _PAGE_SIZE: Final = 5_000
 
 
-async def forget_user(io: Port, shards: Sequence[Shard], user: str) -> int:
+async def forget_user(io: Port, shards: Shards, user: str) -> int:
     """Remove a user's likes and dead letters. Return the number of likes removed.
 
     Raises:
@@ -35,7 +35,7 @@ async def forget_user(io: Port, shards: Sequence[Shard], user: str) -> int:
         OutcomeUnknown: Some likes may have been removed. It is safe to call again.
         Refused: The database rejected some deletions. All other likes were removed.
     """
-    store, shard_id = shards[0].store, shards[0].shard_id
+    store, shard_id = shards.store, shards.home.shard_id
     user_id, removal = store.user_id(user), UserRemoval(shards, user)
     # Read the journals before the rows. A like that is flushed in between is then in the rows.
     items = []
@@ -80,7 +80,7 @@ class UserRemoval:
         rejected: The database's error for each like that could not be deleted.
     """
 
-    shards: Sequence[Shard]
+    shards: Shards
     user: str
     started: bool = False
     unliked: dict[str, LikeResult] = field(default_factory=dict)
@@ -148,7 +148,7 @@ class UserRemoval:
 
     async def verify(self, io: Port) -> int:
         """Return the number of likes removed, or raise ``Refused`` if some remain."""
-        store, shard_id = self.shards[0].store, self.shards[0].shard_id
+        store, shard_id = self.shards.store, self.shards.home.shard_id
         # An unlike also leaves the journal when a flusher dead-letters it.
         for change in await io.call(store.poison, shard_id, MAX_DEAD_LETTERS):
             item = store.item_key(change.item)

@@ -10,7 +10,7 @@ from typing import Final
 from fencepost._core.port import Port
 from fencepost.errors import Refused, UnknownItem
 from fencepost.likes.budget import MemoryBudget
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shards
 from fencepost.likes.store import Id, LikeStore
 
 MIN_ITEM_BYTES: Final = 260
@@ -20,12 +20,12 @@ _SAMPLE: Final = 500
 _ATTEMPTS: Final = 8  # Other processes may take the room first.
 
 
-async def read_newest(io: Port, shard: Shard, budget: MemoryBudget, limit: int) -> set[str]:
+async def read_newest(io: Port, shards: Shards, budget: MemoryBudget, limit: int) -> set[str]:
     """Return the items with the highest ids, which no older item may displace."""
-    items_before = shard.optional("items_before")
+    items_before = shards.optional("items_before")
     if items_before is None:
         return set()
-    items = item_keys(shard.store, await io.call(items_before, _MAX_NEWEST, None))
+    items = item_keys(shards.store, await io.call(items_before, _MAX_NEWEST, None))
     newest = set()
     left = _SHARE * limit
     for item, share in zip(items, await budget.shares(io, items), strict=True):

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import math
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from fencepost._context import ClientContext
@@ -25,7 +25,7 @@ from fencepost.journal.protocol import retries_exhausted
 from fencepost.likes.budget import MemoryBudget
 from fencepost.likes.capacity import read_memory, risk_of_defaults
 from fencepost.likes.engine.waits import Waits
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.shard import Shards
 from fencepost.likes.sweep.record import Progress, Turn, TurnLost, ask_for_room, read_progress
 from fencepost.likes.sweep.walk import PERIOD, EpochEnded, Walk
 from fencepost.wire.retry import with_fallback
@@ -45,11 +45,11 @@ class Sweeper:
     """One process's part in the sweeps of a like cache. Between sweeps, it asks only Redis."""
 
     def __init__(
-        self, client: ClientContext, shards: Sequence[Shard], budget: MemoryBudget, waits: Waits
+        self, client: ClientContext, shards: Shards, budget: MemoryBudget, waits: Waits
     ) -> None:
         self._shards = shards
-        self._keys = shards[0].keys
-        self._options = shards[0].options
+        self._keys = shards.home.keys
+        self._options = shards.options
         self._budget = budget
         self._io = waits.request_io
         self._is_enabled = self._options.keep_warm and self._options.memory_budget > 0
@@ -57,7 +57,7 @@ class Sweeper:
         self._next_poll = math.inf
         self._polls = 0
         self._working_since = 0.0
-        name = shards[0].name
+        name = shards.name
         self._is_checked = not budget.is_default
         # Django wraps its client again for each like cache, but the wrappers share its services.
         self._default_budgets = _default_budgets.setdefault(client.services, set())
@@ -110,11 +110,10 @@ class Sweeper:
             await self._warn_of_default()
 
     async def _warn_of_default(self) -> None:
-        first = self._shards[0]
-        server = await read_memory(self._io, first)
+        server = await read_memory(self._io, self._shards.home)
         self._is_checked = True
         if risk := risk_of_defaults(server.limit, len(self._default_budgets)):
-            log.warning("likes %r: %s; pass memory= to each like cache", first.name, risk)
+            log.warning("likes %r: %s; pass memory= to each like cache", self._shards.name, risk)
 
     async def sweep_now(self, report: Callable[[int, int], None] | None) -> int:
         """Run a whole sweep without rests. Return the number of items whose likers are cached."""
@@ -167,7 +166,7 @@ class Sweeper:
                 return
             await walk.epochs(verify=True)
             await walk.restart()
-        raise retries_exhausted(self._shards[0], "a sweep")
+        raise retries_exhausted(self._shards.home, "a sweep")
 
     @contextlib.asynccontextmanager
     async def _turn(

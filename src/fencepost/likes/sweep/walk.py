@@ -16,7 +16,6 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
 from itertools import takewhile
 from typing import Final, NamedTuple
 
@@ -33,7 +32,7 @@ from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.load import load_many
 from fencepost.likes.protocol.load_buckets import Load, Reserve, load_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows
-from fencepost.likes.protocol.shard import OLD_FORMAT, LoadRequest, Shard, shard_of
+from fencepost.likes.protocol.shard import OLD_FORMAT, Shards
 from fencepost.likes.scripts import EXPIRING, Filled, Watching
 from fencepost.likes.store import Id
 from fencepost.likes.sweep.newest import (
@@ -80,7 +79,7 @@ class Walk:
     def __init__(
         self,
         io: Port,
-        shards: Sequence[Shard],
+        shards: Shards,
         budget: MemoryBudget,
         progress: Progress,
         pause: Callable[[], Awaitable[None]],
@@ -89,10 +88,9 @@ class Walk:
         self.cached = 0
         self._io = io
         self._shards = shards
-        self._shard_of = partial(shard_of, shards)
-        self._store = shards[0].store
-        self._options = shards[0].options
-        self._items_before = shards[0].optional("items_before")
+        self._store = shards.store
+        self._options = shards.options
+        self._items_before = shards.optional("items_before")
         self._budget = budget
         self._pause = pause
         self._server_evictions: float | None = None
@@ -109,7 +107,7 @@ class Walk:
         progress = self.progress
         progress.epochs = await self.epochs(verify=False)
         progress.limit = await self._budget.limit(io, sweeping=True)
-        if count_items := self._shards[0].optional("count_items"):
+        if count_items := self._shards.optional("count_items"):
             progress.total = await io.call(count_items, progress.limit // MIN_ITEM_BYTES)
         progress.due_at = io.server_ms() + milliseconds(PERIOD * self._options.lifetime)
         progress.is_default = self._budget.is_default and self._options.keep_warm
@@ -118,7 +116,7 @@ class Walk:
         progress.visited = 0
         progress.cursor = ""
         # Format 1 caches no likers. finish_upgrade() starts new epochs, and with them a sweep.
-        progress.finished = any(k and k.format == OLD_FORMAT for k in self._shards[0].epochs)
+        progress.finished = any(k and k.format == OLD_FORMAT for k in self._shards.epochs)
         self.cached = 0
         await self._pause()
         while await self._budget.collect(io):
@@ -166,7 +164,7 @@ class Walk:
                 return
 
     async def _newest(self) -> set[str]:
-        return await read_newest(self._io, self._shards[0], self._budget, self.progress.limit)
+        return await read_newest(self._io, self._shards, self._budget, self.progress.limit)
 
     async def _evict_at_random(self, target: float, newest: set[str]) -> None:
         """Evict items that were read. They turn over about once per ``ttl``, as without a sweep."""
@@ -196,7 +194,7 @@ class Walk:
             log.warning(
                 "likes %r: the sweep has stopped after %d items, because the server is short of "
                 "memory. It begins again when the server has room",
-                self._shards[0].name,
+                self._shards.name,
                 progress.visited,
             )
         progress.finished = True
@@ -220,7 +218,7 @@ class Walk:
             log.warning(
                 "likes %r: the server hides its maxmemory, and has evicted or refused keys during a "
                 "sweep. The budget is now %.1f MB; pass memory= to choose it",
-                self._shards[0].name,
+                self._shards.name,
                 limit / 1e6,
             )
         self.progress.limit = limit
@@ -240,7 +238,7 @@ class Walk:
         log.warning(
             "likes %r: the server is evicting keys during a sweep. If it holds data that must stay, "
             "such as sessions, lower memory= (now %.1f MB) or raise maxmemory",
-            self._shards[0].name,
+            self._shards.name,
             self.progress.limit / 1e6,
         )
         self._server_evictions = math.inf  # One warning is enough.
@@ -251,7 +249,7 @@ class Walk:
             log.warning(
                 "likes %r: only %d items fit in the memory for likes (at most %.1f MB). Pages with "
                 "other items read SQL; raise memory= to cache more",
-                self._shards[0].name,
+                self._shards.name,
                 self.progress.visited,
                 self.progress.limit / 1e6,
             )
@@ -263,7 +261,7 @@ class Walk:
     async def _expiring(self, items: Sequence[str]) -> list[str]:
         by_shard: dict[int, list[str]] = {}
         for item in items:
-            by_shard.setdefault(self._shard_of(item).shard_id.shard, []).append(item)
+            by_shard.setdefault(self._shards.of(item).shard_id.shard, []).append(item)
         min_ttl = milliseconds(_FRESH * self._options.lifetime)
         due: set[str] = set()
         for number, own in by_shard.items():
@@ -278,7 +276,7 @@ class Walk:
             self._server_evictions = await self._budget.evictions(self._io)
             if await self._budget.is_guess(self._io):
                 self._max_likers = _CAUTIOUS_LIKERS
-        shards = {item: self._shard_of(item) for item in items}
+        shards = {item: self._shards.of(item) for item in items}
         rows = await read_rows(self._io, RowQuery(shards, items), exact=False)
         counts = {item: count for item in items if (count := rows.counts[item]) is not None}
         while batch := first_batch(counts, self._max_likers):
@@ -317,7 +315,7 @@ class Walk:
 
     async def _load_large(self, item: str, reserve: Reserve) -> None:
         """Load an item whose rows are read in pages."""
-        shard = self._shard_of(item)
+        shard = self._shards.of(item)
         if not self._options.loads_large_items or "scan_likers" not in shard.extensions:
             return
 
@@ -328,7 +326,9 @@ class Walk:
         # Such a load keeps a cached count and its deadline, so only a new head renews the item.
         try:
             await drop(self._io, [(shard, item)])
-            await load_many(self._io, [await self._request(item)], wait=False)
+            await load_many(
+                self._io, await self._shards.load_requests(self._io, [item]), wait=False
+            )
             await self._load([item], pause_and_reserve, scan=True)
         except ClientClosed:
             raise
@@ -340,7 +340,7 @@ class Walk:
 
     async def _load(self, items: Sequence[str], reserve: Reserve, *, scan: bool) -> list[Load]:
         """Try each item once. One that is in use and cannot be loaded now is left to its next miss."""
-        requests = [await self._request(item) for item in items]
+        requests = await self._shards.load_requests(self._io, items)
         # The process that began this sweep may have died in the middle of these loads.
         loads = await load_likers(
             self._io, requests, reserve, scan=scan, take_over=True, quiet=True
@@ -404,10 +404,6 @@ class Walk:
         self.progress.boundary = items[-1]
         await self._pause()
         return True
-
-    async def _request(self, item: str) -> LoadRequest:
-        shard = self._shard_of(item)
-        return LoadRequest(shard, await shard.open(self._io), item, None)
 
     def _id(self, key: str) -> Id | None:
         return self._store.item_id(key) if key else None

@@ -168,7 +168,7 @@ class ModelLikes(Likes):
         if not store.in_transaction():
             super().forget_item(item, remove)
             return
-        (remove or partial(store.remove_item, self._shards[0].shard_id, item))()
+        (remove or partial(store.remove_item, self._shards.home.shard_id, item))()
         like_deletions.after_commit(store.schema, partial(submit_deletions, self), items=[item])
 
     def forget_user(self, user: User) -> int:
