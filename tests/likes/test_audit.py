@@ -12,7 +12,7 @@ from sqlalchemy import Engine, delete, insert, update
 from fencepost import Client
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, SqlLikes
-from fencepost.likes.protocol import audit, lifecycle
+from fencepost.likes.protocol import lifecycle
 from fencepost.likes.protocol.audit import Difference, audit_items
 from fencepost.likes.store import Id, Inspected, ShardId
 from support.worlds.likes import (
@@ -114,7 +114,7 @@ def test_changes_at_any_step_are_not_differences(
 
 def long_journal(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> int:
     """Return an item whose journal is too long for one call."""
-    monkeypatch.setattr(audit, "_ENTRIES_PER_CALL", 2)
+    monkeypatch.setattr("fencepost.likes.pending.ENTRIES_PER_CALL", 2)
     item = warmed(lab, "u1", "u2")
     lab.unlike(item, "u1")
     for user in ("u3", "u4", "u5"):

@@ -195,7 +195,7 @@ def test_older_entry_of_the_user_does_not_confirm_the_change(lab: Lab) -> None:
 def test_control_older_entry_confirms_without_a_version_check(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(durable, "read_version", lambda version: (True, (9, 9)))
+    monkeypatch.setattr(durable, "read_entry", lambda version: (True, (9, 9)))
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")

@@ -104,6 +104,15 @@ async def test_reads_work_after_a_restart_while_the_database_is_read_only(
     assert await likes.status_many([1, 9]) == {1: LikeStatus(False, 1)}
 
 
+async def test_drifted_count_includes_the_viewer_in_an_outage_too(open_likes, engine, own_server):
+    run(engine, "INSERT INTO activities_likes (activity_id, user_id) VALUES (1, 'ann')")
+    likes = open_likes(url=own_server.url, on_down="load", trust_count=True)
+    assert await likes.status(1, "ann") == LikeStatus(True, 1)
+    own_server.kill()
+    assert await likes.status(1, "ann") == LikeStatus(True, 1)
+    assert await likes.status(1, "bob") == LikeStatus(False, 0)
+
+
 async def test_failed_snapshot_is_not_repeated(open_likes, engine):
     reads = []
 

@@ -354,7 +354,7 @@ CASES: list[Case] = [
         lambda c: c.inspect(),
         equals(
             s.Inspection(
-                1, True, 2, 1, 1, {field("u1"): "1", field("u7"): "0"}, {field("u2"): version(1, 1)}
+                1, True, 2, 1, 1, {"u1": True, "u7": False}, {"u2": (True, (int(FIRST), 1))}
             )
         ),
     ),

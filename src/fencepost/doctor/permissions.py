@@ -23,7 +23,7 @@ PROBE: Final = load_script(__package__, "probe", lambda reply: [text.decode() fo
 #: scripts they run, and the commands that they also send outside scripts.
 PACKAGES: Final = {
     "cache": (("cache", "write-behind"), ("journal",), "GET MGET HLEN HSCAN PTTL ZSCAN"),
-    "likes": (("likes",), ("journal",), "HKEYS HRANDFIELD MGET PTTL SET ZREMRANGEBYSCORE ZSCAN"),
+    "likes": (("likes",), ("journal",), "HRANDFIELD HSCAN MGET PTTL SET ZREMRANGEBYSCORE ZSCAN"),
     "lock": (("locks", "elections"), (), "GET"),
     "jobs": (("jobs",), (), "BLPOP EXISTS LRANGE PEXPIRE ZCOUNT ZMSCORE ZREVRANGE"),
     "hotkeys": (("hotkeys",), (), "GET"),

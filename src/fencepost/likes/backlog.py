@@ -9,6 +9,7 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.journal.protocol import dirty_items
 from fencepost.journal.stalls import read_failure, score_of
+from fencepost.likes import pending
 from fencepost.likes.protocol.shard import OLD_FORMAT, Shard
 
 
@@ -44,8 +45,8 @@ async def read_backlog(io: Port, shards: Sequence[Shard]) -> Backlog:
     changes = 0
     for shard, size in zip(shards, sizes, strict=True):
         if size:
-            journals = map(shard.keys.journal, await dirty_items(io, shard))
-            changes += sum(await io.all([commands.read("HLEN", key) for key in journals]))
+            items = await dirty_items(io, shard)
+            changes += sum((await pending.sizes(io, shard.keys.journal, items)).values())
     now = int(seconds) + int(micros) / 1e6
     ages = [now - float(score_of(reply)) / 1000 for reply in oldest if reply]
     failure = await read_failure(io, [shard.keys for shard in shards]) if ages else ""

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
+from fencepost.likes import pending
 from fencepost.likes.capacity import DEFAULT_SHARE, read_evictions, read_memory
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.layout import drop, read_heads
@@ -215,10 +216,9 @@ class MemoryBudget:
 
     async def evict(self, io: Port, items: Sequence[str]) -> int:
         """Drop the items that have no pending changes, and free their shares. Return their number."""
-        journals = [self._shards.of(item).keys.journal(item) for item in items]
-        dirty = await io.all([commands.read("EXISTS", journal) for journal in journals])
+        dirty = set(await pending.dirty(io, self._shards.journal, items))
         # An item with pending changes would have to be flushed before its next like.
-        clean = [item for item, pending in zip(items, dirty, strict=True) if not pending]
+        clean = [item for item in items if item not in dirty]
         await drop(io, [(self._shards.of(item), item) for item in clean])
         await self._set(io, dict.fromkeys(clean, 0))
         return len(clean)

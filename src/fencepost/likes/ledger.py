@@ -13,12 +13,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from fencepost._core import commands
-from fencepost._core.keys import field_of
 from fencepost._core.port import Port
 from fencepost._core.text import printable
+from fencepost.likes.pending import holds, read_changes, read_entry
 from fencepost.likes.protocol.shard import Shard
-from fencepost.likes.scripts import read_version
 from fencepost.likes.store import Inspected
 from fencepost.observe import LikesLost
 
@@ -91,9 +89,7 @@ async def report_lost(io: Port, shard: Shard, ledger: Ledger) -> None:
 
 async def _count_lost(io: Port, shard: Shard, item: str, changes: Sequence[tuple[str, str]]) -> int:
     # Read the journal first. A change that is flushed between the reads is then found in SQL.
-    entries = await io.run(
-        commands.hmget(shard.keys.journal(item), *(field_of(user) for user, _ in changes))
-    )
+    pending = await read_changes(io, shard.keys.journal, [(item, user) for user, _ in changes])
     users = [shard.store.user_id(user) for user, _ in changes]
     sql: Inspected = await io.call(
         shard.store.inspect, shard.shard_id, 0, None, shard.store.item_id(item), users, False
@@ -101,8 +97,8 @@ async def _count_lost(io: Port, shard: Shard, item: str, changes: Sequence[tuple
     if sql.count is None:
         return 0  # The item was deleted along with its likes.
     lost, has_row = 0, set(sql.liked)
-    for (_, acknowledged), user, pending in zip(changes, users, entries, strict=True):
-        liked, version = read_version(acknowledged)
-        if pending is None and version > sql.version and liked != (user in has_row):
-            lost += 1
+    for (key, acknowledged), user in zip(changes, users, strict=True):
+        change, version = read_entry(acknowledged)
+        if (item, key) not in pending and version > sql.version:
+            lost += not holds(change, user in has_row)
     return lost

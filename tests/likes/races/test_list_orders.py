@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fencepost.likes.protocol import lists
+from fencepost.likes.protocol.shard import Shards
 from likes.test_protocol import every_order
 from support.worlds.likes import Lab, must_fail
 
@@ -13,14 +14,18 @@ if TYPE_CHECKING:
     from likes.test_protocol import Choose
 
 
-async def first_page(io: Any, lab: Lab, item: int) -> Page[Any]:
-    return await lists.likers(io, lab.shard, str(item), 2, None)
+async def overlay(io: Any, lab: Lab, item: int) -> dict[Any, bool]:
+    return (await lists.overlays(io, Shards([lab.shard]), [str(item)])).get(str(item), {})
+
+
+async def journal_first(io: Any, lab: Lab, item: int, limit=2, cursor=None) -> Page[Any]:
+    return await lists.likers(io, lab.store, str(item), limit, cursor, await overlay(io, lab, item))
 
 
 async def rows_first(io: Any, lab: Lab, item: int) -> Page[Any]:
     """A wrong implementation that reads the rows before the journal."""
     rows = (await io.call(lab.store.likers, item, 3, None)).rows
-    pending = await lists.overlay(io, lab.shard, str(item))
+    pending = await overlay(io, lab, item)
     in_sql = {row.id for row in rows}
     new = [user for user, liked in pending.items() if liked and user not in in_sql]
     return lists.Page([*new, *(row.id for row in rows[:2])], lists.write_cursor(rows[1]))
@@ -28,7 +33,7 @@ async def rows_first(io: Any, lab: Lab, item: int) -> Page[Any]:
 
 async def in_two_readings(io: Any, lab: Lab, item: int) -> Page[Any]:
     """A wrong implementation that looks up pending likes separately from the page."""
-    pending = await lists.overlay(io, lab.shard, str(item))
+    pending = await overlay(io, lab, item)
     new = [user for user, liked in pending.items() if liked]
     in_sql = (await io.call(lab.store.likers, item, 1, None, new)).there
     rows = (await io.call(lab.store.likers, item, 3, None)).rows
@@ -55,7 +60,7 @@ def list_during_flush(lab: Lab, read_page: Any) -> int:
             play.run(f"{name}.{play.waits_at(name)}")
         page = play.result("r")
         cursor = lists.read_cursor(page.after, 2)
-        rest = lab.do(lambda io: lists.likers(io, lab.shard, str(item), 100, cursor))
+        rest = lab.do(lambda io: journal_first(io, lab, item, 100, cursor))
         found = [*page.items, *rest.items]
         assert sorted(found) == ["u1", "u2", "u3", *new], f"{found} after {play}"
 
@@ -63,7 +68,7 @@ def list_during_flush(lab: Lab, read_page: Any) -> int:
 
 
 def test_each_liker_is_listed_once_in_every_order(lab: Lab) -> None:
-    assert list_during_flush(lab, first_page) >= 15
+    assert list_during_flush(lab, journal_first) >= 15
 
 
 def test_control_rows_first(lab: Lab) -> None:

@@ -13,17 +13,15 @@ from collections.abc import Callable, Coroutine, Iterable
 from collections.abc import Set as AbstractSet
 from concurrent.futures import CancelledError
 from functools import partial
-from itertools import compress
 from typing import Any, Final
 
-from fencepost._core import commands
 from fencepost._core.aio import AsyncPort
 from fencepost._core.iterables import batches
-from fencepost._core.keys import user_of
 from fencepost._core.outage import deferrable, is_temporary
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError, OutcomeUnknown, Refused
 from fencepost.journal.protocol import TRANSIENT_ERRORS, all_dirty
+from fencepost.likes import pending
 from fencepost.likes.engine.maintenance import Maintenance
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.protocol import layout, lifecycle
@@ -82,9 +80,9 @@ class DeletionCleanup:
         io = self._io
         try:
             await self._shards.check(io)  # It fails if the journal belongs to another database.
-            pending = [key for shard in self._shards for key in await all_dirty(io, shard)]
+            dirty = [key for shard in self._shards for key in await all_dirty(io, shard)]
             letters = await self._maintenance.dead_letters(MAX_DEAD_LETTERS)
-            items = {*map(self._store.item_id, pending), *(letter.item for letter in letters)}
+            items = {*map(self._store.item_id, dirty), *(letter.item for letter in letters)}
             await self._apply(io, items, users=set(), changed=set())
             await self._shards.invalidate_all(io)
         except FencepostError as error:
@@ -134,11 +132,11 @@ class DeletionCleanup:
             return found
         for shard in self._shards:
             for batch in batches(await all_dirty(io, shard)):
-                calls = [commands.read("HKEYS", shard.keys.journal(item)) for item in batch]
+                journals = await pending.read_journals(io, shard.keys.journal, batch)
                 unlikes = [
                     ChangeRequest(item, user, False)
-                    for item, fields in zip(batch, await io.all(calls), strict=True)
-                    for user in users.intersection(user_of(field.decode()) for field in fields)
+                    for item, journal in journals.items()
+                    for user in users.intersection(journal)
                 ]
                 if unlikes:
                     await set_all(io, shard, unlikes)  # forget_user repeats those that fail.
@@ -146,12 +144,10 @@ class DeletionCleanup:
         return found
 
     async def _invalidate(self, io: Port, items: list[str], deleted: set[str]) -> None:
-        shards = {item: self._shards.of(item) for item in items}
-        if gone := [item for item in items if item in deleted]:
-            calls = [commands.read("EXISTS", shards[item].keys.journal(item)) for item in gone]
-            for item in compress(gone, await io.all(calls)):
-                await lifecycle.discard(io, shards[item], item)
-        await layout.drop(io, [(shard, item) for item, shard in shards.items()])
+        shards = self._shards
+        for item in await pending.dirty(io, shards.journal, deleted.intersection(items)):
+            await lifecycle.discard(io, shards.of(item), item)
+        await layout.drop(io, [(shards.of(item), item) for item in items])
         await self._maintenance.free_memory(io, items)
 
 

@@ -12,14 +12,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from fencepost._core import commands
 from fencepost._core.iterables import batches
-from fencepost._core.keys import user_of
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import (
@@ -31,14 +28,14 @@ from fencepost.errors import (
     ServerError,
     Unavailable,
 )
+from fencepost.likes import pending
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import WouldBlock
 from fencepost.likes.protocol.cached import Item
+from fencepost.likes.protocol.layout import LikeStatus, status_of
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked, ItemUnsaved
 from fencepost.likes.protocol.rows import RowQuery
-from fencepost.likes.protocol.state import LikeStatus
-from fencepost.likes.scripts import read_version
 from fencepost.observe import LogLimit
 from fencepost.wire.endpoint import Endpoint, endpoint_for_key
 from fencepost.wire.retry import from_server, with_fallback
@@ -47,10 +44,6 @@ T = TypeVar("T")
 PageStatuses = Sequence[LikeStatus | None]
 """A status per item, or None for an item that does not exist."""
 Read = Callable[[list[Item]], Awaitable[tuple[PageStatuses, bool]]]
-Pending = Mapping[tuple[str, str], bool]
-"""The unflushed state of each (item, user)."""
-Entries = Mapping[tuple[str, str], tuple[bool, tuple[int, int]]]
-"""The same, with each change's epoch and sequence number."""
 
 log = logging.getLogger("fencepost.likes")
 _MAX_PENDING: Final = 2_000  # Every reader repeats the query, so it must stay cheap.
@@ -142,13 +135,15 @@ class ReadFallback:
             # The first error names the cause.
             with contextlib.suppress(Unavailable, OutcomeUnknown, Overloaded):
                 # A change that leaves the journal after this read is in the snapshot.
-                entries = await self.journal(io, partial(self._entries, io, keys, _MAX_PENDING))
-                if entries is None:
+                journals = await self.journal(
+                    io, partial(self.read_journals, io, keys, _MAX_PENDING)
+                )
+                if journals is None:
                     return None
-                if self._can_help(keys, entries, error):
+                if self._can_help(keys, journals, error):
                     if _is_rejection(error):
                         self._warn(io, "and the journal", error)
-                    return await self._from_sql(keys, user, _states(entries))
+                    return await self._from_sql(keys, user, journals)
             if self._loads and _is_rejection(error):
                 break
             if not isinstance(error, ItemLocked | ItemUnsaved):
@@ -184,68 +179,52 @@ class ReadFallback:
             message = "likes %r: reading SQL %s; the server cannot be used: %s"
             log.warning(message, self._shards.name, how, printable(error))
 
-    def _can_help(self, items: Sequence[str], pending: Entries, error: Exception) -> bool:
+    def _can_help(self, items: Sequence[str], journals: pending.Journals, error: Exception) -> bool:
         """Return whether a snapshot and the journal can do better than the load that failed."""
-        if pending and not self._shards.supports("snapshot_many"):
+        if journals and not self._shards.supports("snapshot_many"):
             return False  # A flush between separate transactions would be counted twice.
-        if isinstance(error, ItemUnsaved) and self._may_be_superseded(pending):
+        if isinstance(error, ItemUnsaved) and self._may_be_superseded(journals):
             return False
         # Opening a shard writes to SQL too. Without any write, the snapshot itself has failed.
         closed = any(
             self._shards.of(item).shard_id.shard in self._shards.unopened for item in items
         )
-        return bool(pending) or closed or isinstance(error, Overloaded) or _is_rejection(error)
+        return bool(journals) or closed or isinstance(error, Overloaded) or _is_rejection(error)
 
-    def _may_be_superseded(self, entries: Entries) -> bool:
+    def _may_be_superseded(self, journals: pending.Journals) -> bool:
         """Return whether a change dates from an earlier epoch, as after a restart from a snapshot.
 
         SQL may then have a later one. Only a flush compares their versions.
         """
-        epochs = {(item, epoch) for (item, _), (_, (epoch, _)) in entries.items()}
+        epochs = {(item, epoch) for item in journals for _, (epoch, _) in journals[item].values()}
         known = ((self._shards.of(item).known, epoch) for item, epoch in epochs)
         return any(current is None or epoch < int(current.epoch) for current, epoch in known)
 
-    async def pending(self, io: Port, items: Sequence[str]) -> Pending:
-        """Return the items' unflushed states."""
-        return _states(await self._entries(io, items, math.inf))
-
-    async def _entries(self, io: Port, items: Sequence[str], limit: float) -> Entries:
-        """Return the items' journals, or raise ``Overloaded`` if they exceed ``limit`` changes."""
+    async def read_journals(self, io: Port, items: Sequence[str], limit: float) -> pending.Journals:
+        """Return the journals that exist, or raise ``Overloaded`` if they exceed ``limit`` changes."""
         await self._shards.check_format(io, items)
-        journals = {item: self._shards.of(item).keys.journal(item) for item in items}
-        sizes = await io.all([commands.read("HLEN", key) for key in journals.values()])
-        if sum(sizes) > limit:
+        sizes = await pending.sizes(io, self._shards.journal, items)
+        if sum(sizes.values()) > limit:
             raise Overloaded("too many changes are pending to read these items without the cache")
-        dirty = [item for item, size in zip(journals, sizes, strict=True) if size]
-        replies = await io.all([commands.hgetall(journals[item]) for item in dirty])
-        return {
-            (item, user_of(field)): read_version(entry)
-            for item, entries in zip(dirty, replies, strict=True)
-            for field, entry in entries.items()
-        }
+        journals = await pending.read_journals(io, self._shards.journal, filter(sizes.get, sizes))
+        return {item: journal for item, journal in journals.items() if journal}
 
     async def _from_sql(
-        self, items: Sequence[str], user: str | None, pending: Pending
+        self, items: Sequence[str], user: str | None, journals: pending.Journals
     ) -> PageStatuses:
-        unique = [*dict.fromkeys(items)]
         found: dict[str, LikeStatus] = {}
-        for batch in map(dict.fromkeys, batches(unique, MAX_LOAD_BATCH)):
-            changes = {pair: liked for pair, liked in pending.items() if pair[0] in batch}
+        viewers = [] if user is None else [user]
+        for batch in batches(dict.fromkeys(items), MAX_LOAD_BATCH):
             shards = {item: self._shards.of(item) for item in batch}
-            own = set() if user is None else {(item, user) for item in batch}
-            rows = await self._source.rows(RowQuery(shards, set(batch), {*own, *changes}))
-            counts = {item: n for item in batch if (n := rows.counts[item]) is not None}
-            for pair, liked in changes.items():
-                if pair[0] in counts:
-                    counts[pair[0]] += liked - (pair in rows.liked)
-            for item, count in counts.items():
-                liked = user is not None and changes.get((item, user), (item, user) in rows.liked)
-                found[item] = LikeStatus(liked, max(count, 0))
+            pairs = {(item, each) for item in batch for each in (*viewers, *journals.get(item, ()))}
+            rows = await self._source.rows(RowQuery(shards, set(batch), pairs))
+            for item in batch:
+                if (count := rows.counts[item]) is not None:
+                    changes = {(item, u): entry[0] for u, entry in journals.get(item, {}).items()}
+                    own: Any = item, user
+                    state = pending.after(changes.get(own), rows.states.get(own))
+                    found[item] = status_of(state, pending.count_after(count, changes, rows.states))
         return [*map(found.get, items)]
-
-
-def _states(entries: Entries) -> Pending:
-    return {pair: liked for pair, (liked, _) in entries.items()}
 
 
 def _hides_journal(error: Exception) -> bool:

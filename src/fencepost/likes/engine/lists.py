@@ -15,6 +15,7 @@ from fencepost.likes.engine.reader import StatusReader
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.transactions import InTransaction
 from fencepost.likes.engine.waits import Waits
+from fencepost.likes.pending import read_changes
 from fencepost.likes.protocol import lists
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.store import Id, Listed
@@ -52,21 +53,13 @@ class Lists:
 
     async def likers(self, item: Any, limit: int, after: str | None) -> Page[Id]:
         """Return a page of the users who like an item."""
-        io = self._io
-        key, number = self._shards.find(item)
+        key = self._store.item_key(item)
         cursor = lists.read_cursor(after, limit)
-
-        async def overlay() -> dict[Id, bool]:
-            await self._shards.check_format(io, [key])
-            self._flushers.ensure()
-            return await lists.overlay(io, self._shards[number], key)
-
-        pending = await self._fallback.journal(io, overlay) or {}
-        return await lists.likers(io, self._shards[number], key, limit, cursor, pending)
+        changes = (await self._overlays([key]))[key]
+        return await lists.likers(self._io, self._store, key, limit, cursor, changes)
 
     async def likers_many(self, items: Iterable[Any], limit: int) -> dict[Any, list[Id]]:
         """Return the newest likers of each item."""
-        io = self._io
         store = self._store
         validate.integer("limit", limit, 1, lists.MAX_PAGE)
         if isinstance(items, str | bytes) or not isinstance(items, Iterable):
@@ -74,17 +67,19 @@ class Lists:
         given = list(items)
         keys = {item: store.item_key(item) for item in given if self._shards.is_possible(item)}
         distinct = list(dict.fromkeys(keys.values()))
-
-        async def overlays() -> dict[str, dict[Id, bool]]:
-            await self._shards.check_format(io, distinct)
-            self._flushers.ensure()
-            return await lists.overlays(io, self._shards, distinct)
-
-        previews = {}
-        if distinct:
-            found = await self._fallback.journal(io, overlays) or {}
-            previews = await self._previews({key: found.get(key, {}) for key in distinct}, limit)
+        previews = await self._previews(await self._overlays(distinct), limit) if keys else {}
         return {item: previews[keys[item]][:limit] if item in keys else [] for item in given}
+
+    async def _overlays(self, items: Sequence[str]) -> dict[str, dict[Id, bool]]:
+        """Return each item's pending changes. They must be read before its rows."""
+
+        async def read() -> dict[str, dict[Id, bool]]:
+            await self._shards.check_format(self._io, items)
+            self._flushers.ensure()
+            return await lists.overlays(self._io, self._shards, items)
+
+        found = await self._fallback.journal(self._io, read) or {}
+        return {item: found.get(item, {}) for item in items}
 
     async def _previews(
         self, pending: Mapping[str, Mapping[Id, bool]], limit: int
@@ -193,7 +188,8 @@ class Lists:
 
     async def _changes(self, items: Sequence[str], user: str) -> dict[Id, bool]:
         await self._shards.check_format(self._io, items)
-        return await lists.pending_changes(self._io, self._shards, items, user)
+        found = await read_changes(self._io, self._shards.journal, [(item, user) for item in items])
+        return {self._store.item_id(item): change for (item, _), change in found.items()}
 
     async def _existing(self, items: list[Id]) -> Sequence[Id]:
         """Leave out deleted items, whose likes can remain if there is no foreign key."""

@@ -7,14 +7,14 @@ import logging
 import math
 from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
-from itertools import compress
 from typing import Final
 
-from fencepost._core import commands, keys
+from fencepost._core import keys
 from fencepost._core.background import FailureLog
 from fencepost._core.group_commit import copy_error
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError, UnknownItem
+from fencepost.likes import pending
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.waits import CallerLocks, Waits, WouldBlock
 from fencepost.likes.loader import Loader
@@ -140,9 +140,8 @@ class SqlReads:
         """Load for a caller in a transaction. A shared load could flush an item that it has locked."""
         if caller.blocks_reads():
             raise WouldBlock
-        journals = [commands.read("EXISTS", r.shard.keys.journal(r.item)) for r in requests]
-        pending = compress(requests, await self._io.all(journals))
-        items = self._cache.locate([self._store.item_id(request.item) for request in pending])
+        dirty = await pending.dirty(self._io, self._shards.journal, [r.item for r in requests])
+        items = self._cache.locate([*map(self._store.item_id, dirty)])
         # An item that has pending changes but no head is flushed before it is loaded.
         _, uncached = await self._cache.read(self._io, items)
         if uncached and caller.may_hold_locks([items[n].id for n in uncached]):

@@ -12,6 +12,7 @@ takes another path:
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -25,6 +26,7 @@ from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.waits import CallerLocks, WouldBlock
 from fencepost.likes.engine.writer import LikeWriter, validate_change
 from fencepost.likes.options import Durability
+from fencepost.likes.pending import after, changes_of, counted, holds
 from fencepost.likes.protocol.shard import unknown_item
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.protocol.users import pending_items
@@ -130,7 +132,8 @@ class InTransaction:
         if before is None:
             raise unknown_item(store.item_key(item))
         self.caller.on_commit(DeferredChange(self, item, user, liked, durability))
-        return LikeResult(liked, max(0, before.count + liked - before.liked), liked != before.liked)
+        count = counted(before.count, liked, before.liked)
+        return LikeResult(after(liked, before.liked), count, not holds(liked, before.liked))
 
     async def status_many(
         self, items: Iterable[ItemT], user: Any, *, charge: bool = True
@@ -162,11 +165,10 @@ class InTransaction:
         io = self._io
         store = self._store
         deferred = self._deferred()
-        keys = [*map(store.item_key, items)]
-        journals = await self._fallback.journal(io, partial(self._fallback.pending, io, keys))
-        pending: dict[Id, dict[Id, bool]] = {item: {} for item in items}
-        for (item, liker), liked in (journals or {}).items():
-            pending[store.item_id(item)][store.user_id(liker)] = liked
+        keys = {item: store.item_key(item) for item in items}
+        read = partial(self._fallback.read_journals, io, [*keys.values()], math.inf)
+        journals = await self._fallback.journal(io, read) or {}
+        pending = {item: changes_of(journals.get(keys[item], {}), store.user_id) for item in items}
         return self.caller.statuses({i: pending[i] | deferred.get(i, {}) for i in items}, user)
 
     def _warm(self, items: Sequence[Any], user: Id | None) -> None:

@@ -22,12 +22,12 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from fencepost._core import commands
 from fencepost._core.iterables import batches
-from fencepost._core.keys import field_of, user_of
+from fencepost._core.keys import field_of
 from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
 from fencepost.journal.protocol import all_dirty, dirty_items, retries_exhausted
+from fencepost.likes import pending
 from fencepost.likes import scripts as s
 from fencepost.likes.protocol import layout
 from fencepost.likes.protocol.flush import shard_batches
@@ -38,7 +38,6 @@ from fencepost.likes.store import MAX_DEAD_LETTERS, Id, Inspected
 
 _PAGE_SIZE: Final = 1_000
 _SUSPECTS_PER_READ: Final = 500
-_ENTRIES_PER_CALL = 2_000  # This keeps a read of a journal within a few milliseconds.
 _FIELDS_PER_BATCH: Final = 5_000  # Bounds the time for which a batch blocks the shard's flushes.
 
 
@@ -95,8 +94,7 @@ async def audit_all(
         nonlocal compared
         results: dict[str, list[Difference]] = {}
         for shard, members in shard_batches(shards, items):
-            sizes = await io.all([commands.read("HLEN", shard.keys.journal(i)) for i in members])
-            for batch in _batches(shard, members, sizes):
+            for batch in _batches(shard, await pending.sizes(io, shard.keys.journal, members)):
                 results |= await audit_items(io, shard, batch, repair)
                 for _ in batch:
                     compared += 1
@@ -124,11 +122,11 @@ async def audit_all(
         after = ids[-1]
 
 
-def _batches(shard: Shard, items: Sequence[str], sizes: Sequence[int]) -> Iterator[list[str]]:
+def _batches(shard: Shard, sizes: dict[str, int]) -> Iterator[list[str]]:
     singly = "inspect_many" not in shard.extensions
     batch: list[str] = []
     fields = 0
-    for item, size in zip(items, sizes, strict=True):
+    for item, size in sizes.items():
         if batch and (singly or fields + size > _FIELDS_PER_BATCH):
             yield batch
             batch, fields = [], 0
@@ -197,10 +195,10 @@ async def _suspects(
         for ids in slices or ():
             users = ids.split(b" ")[:-1]
             differing ^= {user for user in users if zlib.crc32(user) & head.mask in buckets}
-        for field, entry in states[item].cached.journal.items():  # An entry overrides its row.
-            user = layout.stored_id(user_of(field))
+        for key, (change, _) in states[item].cached.journal.items():  # An entry overrides its row.
+            user = layout.stored_id(key)
             differing.discard(user)
-            if s.read_version(entry)[0] != (user in cached):
+            if not pending.holds(change, user in cached):
                 differing.add(user)
         suspects[item] = head.mask, sorted(u.replace(b"\1", b" ").decode() for u in differing)
     return suspects
@@ -226,41 +224,37 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
         return differences
     if sql.count != sql.rows:
         report("rows", sql.rows, sql.count, "rows or the count column were changed directly in SQL")
-    has_row = {field_of(store.user_key(user)) for user in sql.liked}
-    changes = {field: s.read_version(entry) for field, entry in cached.journal.items()}
+    saved = dict.fromkeys(map(store.user_key, sql.liked), True)
     # A flush would skip these. An entry that awaits its acknowledgement is old too, but it either
     # agrees with its row or is a dead letter.
     superseded = {
-        field
-        for field, (liked, version) in changes.items()
-        if version <= sql.version and liked != (field in has_row)
+        user: (change, version)
+        for user, (change, version) in cached.journal.items()
+        if version <= sql.version and not pending.holds(change, saved.get(user))
     }
-    for letter in (
-        await io.call(store.poison, shard.shard_id, MAX_DEAD_LETTERS) if superseded else ()
-    ):
-        field = field_of(store.user_key(letter.user))
-        if store.item_key(letter.item) == item and changes.get(field) == (
-            letter.liked,
-            letter.version,
-        ):
-            superseded.discard(field)
+    letters = await io.call(store.poison, shard.shard_id, MAX_DEAD_LETTERS) if superseded else ()
+    for letter in letters:
+        user = store.user_key(letter.user)
+        entry = letter.liked, letter.version
+        if store.item_key(letter.item) == item and superseded.get(user) == entry:
+            del superseded[user]
     if superseded:
         cause = "the server came back with an older journal; a flush skips these changes"
         report("superseded", "newer changes only", f"{len(superseded)} outdated changes", cause)
     if cached.count is None:
         return differences
 
-    pending = {field: liked for field, (liked, _) in changes.items() if field not in superseded}
-    true_count = sql.rows + sum(liked - (field in has_row) for field, liked in pending.items())
+    changes = {user: entry[0] for user, entry in cached.journal.items() if user not in superseded}
+    true_count = pending.count_after(sql.rows, changes, saved)
     cause = "rows were changed directly in SQL; call invalidate() after such writes"
     if cached.listed and not cached.size:
         cause = "the server lost the item's journal, so these changes never reached SQL"
-    if abs(cached.count - true_count) > cached.size - len(changes):
+    if abs(cached.count - true_count) > cached.size - len(cached.journal):
         report("count", true_count, cached.count, cause)
-    for field, value in sorted(cached.states.items()):
-        shown, liked = value == "1", pending.get(field, field in has_row)
+    for user, shown in sorted(cached.states.items()):
+        liked = pending.after(changes.get(user), saved.get(user))
         if shown != liked:
-            report("heart", f"{store.user_id(user_of(field))}: {liked}", shown, cause)
+            report("heart", f"{store.user_id(user)}: {liked}", shown, cause)
     return differences
 
 
@@ -283,7 +277,7 @@ async def _read_states(
                     *(keys.epoch_record, shard.head(known, item), keys.journal(item), keys.due),
                     *(keys.bucket(item, layout.viewer_of(user).hash & mask) for user in users),
                 ),
-                (known.epoch, item, mask, _ENTRIES_PER_CALL, *map(field_of, users)),
+                (known.epoch, item, mask, pending.ENTRIES_PER_CALL, *map(field_of, users)),
                 known.server,
             )
             for item in items
@@ -296,7 +290,8 @@ async def _read_states(
             shard.forget(known)
             continue
         for item, reply in zip(items, cached, strict=True):
-            await _complete_journal(io, keys.journal(item), int(known.epoch), reply)
+            if len(reply.journal) < reply.size:
+                await _complete_journal(io, shard, item, int(known.epoch), reply)
         rows = await _inspect_sql(io, shard, int(known.epoch), items, cached, repair)
         if not rows[0].refused:
             return dict(zip(items, map(ItemState, cached, rows), strict=True))
@@ -306,16 +301,14 @@ async def _read_states(
     raise retries_exhausted(shard, "an audit")
 
 
-async def _complete_journal(io: Port, key: str, epoch: int, cached: s.Inspection) -> None:
+async def _complete_journal(
+    io: Port, shard: Shard, item: str, epoch: int, cached: s.Inspection
+) -> None:
     """Add the entries of a long journal that have not changed since its inspection."""
-    cursor = b"0"
-    while len(cached.journal) < cached.size:
-        cursor, flat = await io.run(commands.read("HSCAN", key, cursor, "COUNT", _ENTRIES_PER_CALL))
-        for field, entry in zip(flat[::2], flat[1::2], strict=True):
-            if s.read_version(entry.decode())[1] <= (epoch, cached.seq):
-                cached.journal[field.decode()] = entry.decode()
-        if not int(cursor):
-            break
+    journals = await pending.read_journals(io, shard.keys.journal, [item])
+    for user, (change, version) in journals[item].items():
+        if version <= (epoch, cached.seq):
+            cached.journal[user] = change, version
 
 
 async def _inspect_sql(
@@ -328,7 +321,7 @@ async def _inspect_sql(
 ) -> Sequence[Inspected]:
     store, fence = shard.store, min(reply.fence for reply in cached)
     users = {
-        store.item_id(item): [store.user_id(user_of(f)) for f in reply.states | reply.journal]
+        store.item_id(item): [*map(store.user_id, reply.states | reply.journal)]
         for item, reply in zip(items, cached, strict=True)
     }
     if len(items) > 1 and (inspect_many := shard.optional("inspect_many")):

@@ -24,6 +24,7 @@ from fencepost.errors import FencepostError
 from fencepost.journal.protocol import ShardEpoch, max_changes, max_items
 from fencepost.journal.scripts import Claimed
 from fencepost.likes import scripts as s
+from fencepost.likes.pending import holds
 from fencepost.likes.protocol import durable
 from fencepost.likes.protocol.durable import Outcome
 from fencepost.likes.protocol.flush import (
@@ -264,7 +265,7 @@ async def _rows_match(
     found = await read_pairs(io, shards, {change[:2] for _, _, change in rows})
     return [
         found.counts.get(change.item, 0) is not None
-        and (change[:2] in found.liked) == change.liked
+        and holds(change.liked, found.states.get(change[:2]))
         and found.epochs[shard.shard_id.shard] == int(known.epoch)
         for shard, known, change in rows
     ]

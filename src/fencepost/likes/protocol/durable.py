@@ -32,13 +32,13 @@ from fencepost.journal.scripts import Claimed, Closed
 from fencepost.journal.stalls import LOCK_ADVICE
 from fencepost.likes import scripts as s
 from fencepost.likes.options import MAX_CHANGES_PER_CALL
+from fencepost.likes.pending import holds, read_entry
 from fencepost.likes.protocol.flush import FlushedBatch, FlushReport, claim_call, flush_batch
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.load import SharedLoad, load
 from fencepost.likes.protocol.rows import read_pairs
 from fencepost.likes.protocol.shard import LoadRequest, Shard, unknown_item
 from fencepost.likes.protocol.state import LikeResult, result_of, set_call, wanted_state
-from fencepost.likes.scripts import read_version
 
 
 class Outcome(Enum):
@@ -384,7 +384,7 @@ def classify(flush: FlushedBatch, item: str, user: str, version: str) -> Decisio
         return Outcome.LOCKED, f"another transaction holds a lock that it needs. {LOCK_ADVICE}"
     if entry is None:
         return _ABSENT if flush.journals[item].whole else _LATER, ""
-    if entry != version and read_version(entry)[1] < read_version(version)[1]:
+    if entry != version and read_entry(entry)[1] < read_entry(version)[1]:
         return _ABSENT, ""  # The entry is older, so the caller's change was lost.
     for poison in done.poison:
         if store.item_key(poison.item) == item and store.user_key(poison.user) == user:
@@ -401,12 +401,12 @@ async def read_row(io: Port, shard: Shard, request: ChangeRequest, version: str)
         rows = await read_pairs(io, {request.item: shard}, {(request.item, request.user)})
         if rows.counts.get(request.item, 0) is None:
             return Outcome.GONE, ""
-        if bool(rows.liked) == request.liked:
+        if holds(request.liked, rows.states.get((request.item, request.user))):
             return _DONE, ""
         # Another flusher may have dead-lettered the change.
         dead_letters = await io.call(store.poison, shard.shard_id, 1, pair) if version else ()
     except FencepostError as error:
         return Outcome.UNKNOWN, str(error)
-    if dead_letters and dead_letters[0].version >= read_version(version)[1]:
+    if dead_letters and dead_letters[0].version >= read_entry(version)[1]:
         return Outcome.REFUSED, dead_letters[0].reason
     return Outcome.MISMATCH, ""

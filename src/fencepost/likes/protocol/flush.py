@@ -21,6 +21,7 @@ from fencepost.journal.scripts import Claimed, Closed, Journal
 from fencepost.journal.stalls import LOCK_ADVICE, record_stall
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
+from fencepost.likes.pending import read_entry
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.marks import add_marks
 from fencepost.likes.protocol.shard import Shard, Shards
@@ -237,7 +238,7 @@ def claim_call(
 
 def read_batch(store: LikeStore, item: str, journal: Journal, grace: float = 0.0) -> ItemBatch:
     """Convert claimed entries to the form that the store takes."""
-    user_id, parse = store.user_id, s.read_version
+    user_id, parse = store.user_id, read_entry
     changes = [Change(user_id(user_of(field)), *parse(entry)) for field, entry in journal.entries]
     return ItemBatch(store.item_id(item), journal.whole, tuple(changes), grace)
 

@@ -103,7 +103,7 @@ def fits_inline(buckets: Sequence[bytearray]) -> bool:
 
 @lru_cache(maxsize=4096)  # Most items have one of a few small counts.
 def status_of(liked: bool, count: int) -> LikeStatus:
-    """Return a shared status. A row can be newer than a cached count, which is then raised to 1."""
+    """Return a shared status. A count that is outdated or has drifted still includes the viewer."""
     return LikeStatus(liked, max(count, int(liked)))
 
 

@@ -20,28 +20,25 @@ import base64
 import reprlib
 import struct
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
 from fencepost._core import commands, validate
-from fencepost._core.iterables import batches
-from fencepost._core.keys import field_of, user_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.errors import Refused
-from fencepost.likes.protocol.shard import Shard, Shards
-from fencepost.likes.scripts import read_version
-from fencepost.likes.store import NO_TIME, Cursor, Id, Like, Listed
+from fencepost.likes import pending
+from fencepost.likes.protocol.shard import Shards
+from fencepost.likes.store import NO_TIME, Cursor, Id, Like, LikeStore, Listed
 
 T = TypeVar("T")
 MAX_PAGE: Final = 1_000
 HINT_MS: Final = 60_000
 _MAX_PENDING: Final = 2_000  # The pending changes, or dirty items, that one page examines.
 _MAX_SHOWN: Final = 500  # A cursor with that many checksums still fits in a request line of 4 KB.
-_PIPELINE_SIZE: Final = 2_500
 _END_OF_TIME_US: Final = 253_402_300_800_000_000  # The start of year 10000.
 _TOP_US: Final = (
     221_845_392_000_000_000  # The start of year 9000, which every time zone can express.
@@ -130,24 +127,21 @@ def _decode(text: str) -> bytes:
 
 async def likers(
     io: Port,
-    shard: Shard,
+    store: LikeStore,
     item: str,
     limit: int,
     after: Position | Cursor | None,
-    pending: dict[Id, bool] | None = None,
+    changes: Mapping[Id, bool],
 ) -> Page[Id]:
     """List an item's likers. Pending likes precede the rows, and pending unlikes are hidden.
 
-    ``pending`` is the item's ``overlay``, if the caller has already read it.
+    ``changes`` is the item's part of ``overlays``.
     """
-    if pending is None:
-        pending = await overlay(io, shard, item)  # This must precede the read of the rows.
-    store = shard.store
     start = Position.of(after)
-    new = [user for user, liked in pending.items() if liked and start.row is None]
+    new = [user for user, liked in changes.items() if liked and start.row is None]
     listed = await io.call(store.likers, store.item_id(item), start.to_read(limit), start.row, new)
     unflushed, rows, cursor = split_page(new, listed, limit, start)
-    return Page(unflushed + [row.id for row in rows if pending.get(row.id, True)], cursor)
+    return Page(unflushed + [row.id for row in rows if changes.get(row.id, True)], cursor)
 
 
 def split_page(
@@ -180,53 +174,12 @@ def _top_id(ids: Sequence[Any]) -> Id:
     return max(map(str, ids))
 
 
-async def overlay(io: Port, shard: Shard, item: str) -> dict[Id, bool]:
-    """Return an item's pending changes by user, newest first, unless there are too many."""
-    journal = shard.keys.journal(item)
-    if await io.run(commands.read("HLEN", journal)) > _MAX_PENDING:
-        return {}
-    return _by_user(shard, await io.run(commands.hgetall(journal)))
-
-
 async def overlays(io: Port, shards: Shards, items: Sequence[str]) -> dict[str, dict[Id, bool]]:
-    """Return the ``overlay`` of each item that has one."""
-    found = {}
-    for part in batches(items, _PIPELINE_SIZE):
-        journals = {item: shards.of(item).keys.journal(item) for item in part}
-        sizes = await io.all([commands.read("HLEN", journals[item]) for item in part])
-        dirty = [item for item, size in zip(part, sizes, strict=True) if 0 < size <= _MAX_PENDING]
-        if dirty:
-            replies = await io.all([commands.hgetall(journals[item]) for item in dirty])
-            for item, entries in zip(dirty, replies, strict=True):
-                found[item] = _by_user(shards.home, entries)
-    return found
-
-
-def _by_user(shard: Shard, entries: dict[str, str]) -> dict[Id, bool]:
-    newest = sorted(entries.items(), key=lambda entry: read_version(entry[1])[1], reverse=True)
-    return {shard.store.user_id(user_of(field)): read_version(entry)[0] for field, entry in newest}
-
-
-async def pending_changes(
-    io: Port, shards: Shards, items: Sequence[str], user: str
-) -> dict[Id, bool]:
-    """Return the user's pending state for each of ``items`` that has one."""
-    states = await pending_states(io, [(shards.of(item), item, user) for item in items])
-    return {
-        shards.store.item_id(item): state
-        for item, state in zip(items, states, strict=True)
-        if state is not None
-    }
-
-
-async def pending_states(io: Port, pairs: Sequence[tuple[Shard, str, str]]) -> list[bool | None]:
-    """Return the state that the journal holds for each item and user, or None if it holds none."""
-    entries = []
-    for part in batches(pairs, _PIPELINE_SIZE):
-        entries += await io.all(
-            [commands.hmget(shard.keys.journal(item), field_of(user)) for shard, item, user in part]
-        )
-    return [read_version(entry)[0] if entry else None for (entry,) in entries]
+    """Return the pending changes by item and user, newest first, unless an item has too many."""
+    sizes = await pending.sizes(io, shards.journal, items)
+    wanted = [item for item, size in sizes.items() if 0 < size <= _MAX_PENDING]
+    journals = await pending.read_journals(io, shards.journal, wanted)
+    return {item: pending.changes_of(journals[item], shards.store.user_id) for item in wanted}
 
 
 async def recently_dirty(io: Port, shards: Shards) -> tuple[list[str], bool]:

@@ -24,6 +24,7 @@ from fencepost.journal.scripts import Closed
 from fencepost.journal.stalls import LOCK_ADVICE
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
+from fencepost.likes.pending import write_change
 from fencepost.likes.protocol.flush import flush_batch
 from fencepost.likes.protocol.rows import RowQuery, Rows, read_rows
 from fencepost.likes.protocol.shard import (
@@ -209,7 +210,9 @@ def _fill_call(group: ItemLoad, token: s.Token, rows: Rows) -> Call[Any]:
     shard, known, item, users = group
     keys, options = shard.keys, shard.options
     count = rows.counts.get(item, 0)  # A cached count is never replaced.
-    states = [part for user in users for part in (field_of(user), int((item, user) in rows.liked))]
+    states: list[str] = []
+    for user in users:
+        states += field_of(user), write_change(rows.states.get((item, user), False))
     return shard.scripts.fill(
         (keys.epoch_record, shard.head(known, item), keys.journal(item), keys.tokens(item)),
         (

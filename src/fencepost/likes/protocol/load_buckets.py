@@ -25,6 +25,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import FencepostError, Refused
 from fencepost.journal.scripts import Closed
+from fencepost.likes import pending
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.layout import INLINE_MASK, fits_inline, stored_id, tombstone
@@ -78,7 +79,7 @@ class Load:
     count: int | None = None
     scanned: bool = False
     seen: int = 1
-    pending: dict[bytes, bytes] = field(default_factory=dict)
+    journal: dict[str, pending.Entry] = field(default_factory=dict)
     buckets: list[bytearray] = field(default_factory=list)
     room: int = 0
     compact: bool = False
@@ -91,16 +92,17 @@ class Load:
     def log(self) -> str:
         return self.request.shard.keys.log(self.request.item)
 
-    def apply(self, user_field: bytes, liked: bool) -> None:
+    def apply(self, user_key: str, change: pending.Change) -> None:
         """Put a user into the right bucket or remove it, and adjust the count."""
-        user = stored_id(user_of(user_field.decode()))
+        user = stored_id(user_key)
         bucket = self.buckets[zlib.crc32(user) & (len(self.buckets) - 1)]
         at = bucket.find(b" " + user + b" ")
+        liked = pending.after(change, at >= 0)
         if liked and at < 0:
             bucket += user + b" "
         elif not liked and at >= 0:
             del bucket[at : at + 1 + len(user)]
-        self.count = (self.count or 0) + liked - (at >= 0)
+        self.count = pending.counted(self.count or 0, change, at >= 0)
 
 
 async def load_likers(
@@ -211,17 +213,10 @@ async def _send(io: Port, loads: Sequence[Load], calls: Sequence[Call[Any]]) -> 
 
 
 async def _read_journals(io: Port, loads: Sequence[Load]) -> None:
-    cursors = [(load, b"0") for load in loads]
-    while cursors:
-        calls = [
-            commands.read("HSCAN", shard.keys.journal(item), cursor, "COUNT", 1000)
-            for load, cursor in cursors
-            for shard, _, item, _ in [load.request]
-        ]
-        replies = [*zip(cursors, await io.all(calls), strict=True)]
-        for (load, _), (_, flat) in replies:
-            load.pending.update(zip(flat[::2], flat[1::2], strict=True))
-        cursors = [(load, cursor) for (load, _), (cursor, _) in replies if int(cursor)]
+    keys = {load.request.item: load.request.shard.keys for load in loads}
+    journals = await pending.read_journals(io, lambda item: keys[item].journal(item), keys)
+    for load in loads:
+        load.journal = journals[load.request.item]
 
 
 async def _scan(io: Port, load: Load, reserve: Reserve, sizes: Sizes) -> list[bytes] | None:
@@ -305,8 +300,8 @@ async def _store(
         mask = load.reply.mask | (1 << (max(0, id_bytes - 1) // sizes.bucket).bit_length()) - 1
         load.buckets = await _spread(io, slices, mask)
         load.room = max(id_bytes, load.room)
-        for user_field, entry in load.pending.items():
-            load.apply(user_field, entry.startswith(b"1"))
+        for user, (change, _) in load.journal.items():
+            load.apply(user, change)
         needed[item] = _memory_for(load, id_bytes, mask + 1)
     refused = set(await reserve(needed)) if needed else ()
     # Each entry holds a load, its next bucket, and how often it has fallen behind its log.
@@ -334,7 +329,8 @@ async def _read_logs(io: Port, loads: Sequence[Load]) -> None:
         for load, entries in zip(loads, logs, strict=True):
             load.seen += len(entries)
             for entry in entries:
-                load.apply(entry.split(b" ", 3)[3], entry.startswith(b"1"))
+                change, _, _, user_field = entry.decode().split(" ", 3)
+                load.apply(user_of(user_field), pending.read_change(change))
         loads = [load for load, entries in zip(loads, logs, strict=True) if len(entries) == _SLICE]
 
 

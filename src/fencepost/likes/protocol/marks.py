@@ -18,6 +18,7 @@ from fencepost._core.keys import LikeShard, field_of, shard_number, user_of
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.journal.protocol import ShardEpoch, ensure_open
+from fencepost.likes.pending import read_change, write_change
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.scripts import MARK
@@ -58,7 +59,7 @@ async def read_marks(io: Port, keys: LikeShard) -> list[Mark]:
     for field, value in (await _read(io, keys)).items():
         _, item, user = field.split(":")
         liked, _, at, reason = value.split(" ", 3)
-        marks.append(Mark(item, user_of(user), liked == "1", int(at), reason))
+        marks.append(Mark(item, user_of(user), read_change(liked), int(at), reason))
     return marks
 
 
@@ -119,7 +120,9 @@ def _encode(store: LikeStore, letters: Sequence[DeadLetter]) -> dict[str, str]:
     for letter in letters:
         field = f"{_PREFIX}{store.item_key(letter.item)}:{field_of(store.user_key(letter.user))}"
         epoch, seq = letter.version
-        marks[field] = f"{letter.liked:d} {epoch}.{seq} {int(letter.at)} {letter.reason}"
+        marks[field] = (
+            f"{write_change(letter.liked)} {epoch}.{seq} {int(letter.at)} {letter.reason}"
+        )
     return marks
 
 

@@ -26,6 +26,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import Refused, ServerError, Unavailable
 from fencepost.journal.protocol import ShardEpoch
+from fencepost.likes.pending import Change, read_entry
 from fencepost.likes.protocol.rows import Pair, RowQuery, Rows, read_rows
 from fencepost.likes.protocol.shard import Shard
 
@@ -46,14 +47,14 @@ class Found:
     Attributes:
         rows: What SQL returned.
         dirty: Items with pending changes, whose rows are out of date.
-        pending: The states that the journal holds for the pairs of items with a cached count.
+        pending: The changes that the journal holds for the pairs of items with a cached count.
         closed: Items whose shard must be opened again.
         errors: The probe's failure for each item that it could not check.
     """
 
     rows: Rows = field(default_factory=Rows)
     dirty: set[str] = field(default_factory=set)
-    pending: dict[Pair, bool] = field(default_factory=dict)
+    pending: dict[Pair, Change] = field(default_factory=dict)
     closed: set[str] = field(default_factory=set)
     errors: dict[str, Exception] = field(default_factory=dict)
 
@@ -199,4 +200,4 @@ class _Probe:
             self._found.dirty.add(item)
             for user, entry in zip(self._viewers.get(item, ()), entries, strict=True):
                 if entry is not None:
-                    self._found.pending[item, user] = entry.startswith(b"1")
+                    self._found.pending[item, user] = read_entry(entry.decode())[0]

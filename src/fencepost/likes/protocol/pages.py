@@ -11,6 +11,7 @@ from fencepost._core.iterables import batches
 from fencepost._core.port import Port
 from fencepost.errors import UnknownItem
 from fencepost.journal.protocol import retries_exhausted
+from fencepost.likes.pending import after
 from fencepost.likes.protocol.cached import CacheReader, Item
 from fencepost.likes.protocol.layout import LikeStatus, status_of
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH
@@ -170,10 +171,11 @@ def _status_in(
     found: Found, item: str, user: str | None, cached_count: int | None
 ) -> LikeStatus | None:
     """Return an item's status, or None if it does not exist."""
-    liked = (item, user) in found.rows.liked
-    if cached_count is None:
-        count = found.rows.counts[item]
-        return None if count is None else status_of(liked, count)
-    if user is not None:  # A cached count includes the pending changes, so the state must too.
-        liked = found.pending.get((item, user), liked)
-    return status_of(liked, cached_count)
+    count = found.rows.counts[item] if cached_count is None else cached_count
+    if count is None:
+        return None
+    if user is None:
+        return status_of(False, count)
+    # A cached count includes the pending changes. Without one, the item has none.
+    pair = item, user
+    return status_of(after(found.pending.get(pair), found.rows.states.get(pair)), count)

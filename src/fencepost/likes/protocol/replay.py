@@ -16,10 +16,10 @@ from typing import Any
 from fencepost._core.port import Port
 from fencepost.errors import Refused
 from fencepost.journal.protocol import claim, ensure_open, retries_exhausted
+from fencepost.likes.pending import read_changes
 from fencepost.likes.protocol import marks
 from fencepost.likes.protocol.flush import shard_batches
 from fencepost.likes.protocol.layout import drop
-from fencepost.likes.protocol.lists import pending_states
 from fencepost.likes.protocol.shard import Shard, Shards
 from fencepost.likes.store import Change, Committed, DeadLetter, Id, ItemBatch
 
@@ -65,10 +65,11 @@ async def _select(io: Port, shard: Shard, item: Id | None, user: Id | None) -> l
 
 async def _replay_batch(io: Port, shard: Shard, letters: Sequence[DeadLetter]) -> int:
     store: Any = shard.store
-    pairs = [(shard, store.item_key(each.item), store.user_key(each.user)) for each in letters]
+    pairs = [(store.item_key(each.item), store.user_key(each.user)) for each in letters]
+    pending = await read_changes(io, shard.keys.journal, pairs)
     changes: dict[Id, list[Change]] = {}
-    for letter, pending in zip(letters, await pending_states(io, pairs), strict=True):
-        if pending is None:
+    for letter, pair in zip(letters, pairs, strict=True):
+        if pair not in pending:
             change = Change(letter.user, letter.liked, letter.version)
             changes.setdefault(letter.item, []).append(change)
     if not changes:

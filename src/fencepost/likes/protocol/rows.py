@@ -9,6 +9,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fencepost._core.port import Port
+from fencepost.likes.pending import State
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.store import (
     Id,
@@ -50,14 +51,14 @@ class Rows:
         items: The number of items that shared the read.
         epochs: The epoch of each shard by its number, or ``MIXED_EPOCHS`` if it changed meanwhile.
         counts: The count of each counted item, or None if the item does not exist.
-        liked: The requested pairs that have a row.
+        states: The state of each requested pair that has a row.
         likers: All likers of the items that have at most ``full_max``, if they were read.
     """
 
     items: int = 1
     epochs: dict[int, int] = field(default_factory=dict)
     counts: dict[str, int | None] = field(default_factory=dict)
-    liked: set[Pair] = field(default_factory=set)
+    states: dict[Pair, State] = field(default_factory=dict)
     likers: dict[str, Sequence[Id]] = field(default_factory=dict)
 
 
@@ -85,7 +86,7 @@ async def read_rows(io: Port, query: RowQuery, *, exact: bool = True) -> Rows:
         len(query.shards),
         dict(zip(shard_ids, found.epochs, strict=True)),
         dict(zip(counted, found.counts, strict=True)),
-        {pairs[index] for index in found.liked},
+        {pairs[index]: True for index in found.liked},
     )
 
 
@@ -133,7 +134,7 @@ async def _read_snapshots(io: Port, query: RowQuery, full_max: int) -> Rows:
                 rows.counts[item] = len(last.likers)
         if last.likers is not None and users[item]:
             liked = set(last.likers)
-        rows.liked.update((item, user) for user in users[item] if store.user_id(user) in liked)
+        rows.states |= {(item, user): True for user in users[item] if store.user_id(user) in liked}
     return rows
 
 

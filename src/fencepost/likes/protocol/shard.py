@@ -180,6 +180,10 @@ class Shards(list[Shard]):
         """Return the shard that holds an item."""
         return self[shard_number(item, len(self))]
 
+    def journal(self, item: str) -> str:
+        """Return the key of an item's journal."""
+        return self.of(item).keys.journal(item)
+
     async def load_requests(self, io: Port, items: Iterable[str]) -> list[LoadRequest]:
         """Open the items' shards, and return a request without a user for each item."""
         located = [(self.of(item), item) for item in items]

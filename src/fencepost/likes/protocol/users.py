@@ -14,14 +14,13 @@ from typing import Final
 from fencepost._core.port import Port
 from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable, UnknownItem
 from fencepost.journal.protocol import all_dirty, retries_exhausted
+from fencepost.likes.pending import read_changes, read_entry
 from fencepost.likes.protocol.durable import ChangeRequest, set_all
 from fencepost.likes.protocol.flush import flush_batch, shard_batches
 from fencepost.likes.protocol.layout import drop
-from fencepost.likes.protocol.lists import pending_states
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
 from fencepost.likes.protocol.shard import OLD_FORMAT, Shard, Shards, UrgentLoad
 from fencepost.likes.protocol.state import LikeResult
-from fencepost.likes.scripts import read_version
 from fencepost.likes.store import MAX_DEAD_LETTERS
 
 _PAGE_SIZE: Final = 5_000
@@ -66,8 +65,8 @@ async def pending_items(io: Port, shard: Shard, user: str) -> list[str]:
 
 
 async def _still_pending(io: Port, shard: Shard, items: Sequence[str], user: str) -> list[str]:
-    states = await pending_states(io, [(shard, item, user) for item in items])
-    return [item for item, state in zip(items, states, strict=True) if state is not None]
+    found = await read_changes(io, shard.keys.journal, [(item, user) for item in items])
+    return [item for item, _ in found]
 
 
 @dataclass(slots=True)
@@ -155,7 +154,7 @@ class UserRemoval:
             reply = self.unliked.get(item)
             if reply is None or not reply.version or store.user_key(change.user) != self.user:
                 continue
-            if not change.liked and change.version >= read_version(reply.version)[1]:
+            if not change.liked and change.version >= read_entry(reply.version)[1]:
                 self.rejected[item] = change.reason
         changed = {item for item, reply in self.unliked.items() if reply.changed}
         removed = len(changed - self.rejected.keys())

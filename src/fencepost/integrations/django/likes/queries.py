@@ -12,6 +12,9 @@ from django.db.models import Exists, F, OuterRef, Q, Value
 from fencepost._core.iterables import batches
 from fencepost.integrations.django.like_models import LikeModels
 from fencepost.likes import LikeStatus
+from fencepost.likes.pending import after as _after
+from fencepost.likes.pending import count_after
+from fencepost.likes.protocol.layout import status_of
 from fencepost.likes.sql.times import MICROSECONDS, UNIX_EPOCH, unix_time
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like, Listed
 
@@ -32,7 +35,7 @@ def statuses(schema: LikeModels, pending: Pending, user: Id | None) -> dict[Id, 
         for item, count, liked in schema.items(batch).values_list(
             key, schema.count_or_zero(), has_row
         ):
-            found[item] = LikeStatus(liked, count or 0)
+            found[item] = status_of(liked, count or 0)
     for item, changes in pending.items():
         if not changes:
             continue
@@ -41,8 +44,9 @@ def statuses(schema: LikeModels, pending: Pending, user: Id | None) -> dict[Id, 
         for count, rows, liked in schema.items([item]).values_list(
             schema.count_or_zero(), saved, has_row
         ):
-            total = max(0, (count or 0) - rows) + sum(changes.values())
-            found[item] = LikeStatus(user is not None and changes.get(user, liked), total)
+            of_others = max(0, (count or 0) - rows)
+            state = user is not None and _after(changes.get(user), liked)
+            found[item] = status_of(state, count_after(of_others, changes, {}))
     return found
 
 
