@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from fencepost._core import commands
+from fencepost._core.iterables import grouped
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.likes import pending
@@ -188,9 +189,7 @@ class MemoryBudget:
 
     async def _read_server_limit(self, io: Port) -> float:
         """Return the budget at which the smallest server has given its share to this like cache."""
-        by_server: dict[str, list[Shard]] = {}
-        for shard in self._shards:
-            by_server.setdefault((await shard.open(io)).server, []).append(shard)
+        by_server = grouped([((await shard.open(io)).server, shard) for shard in self._shards])
         limit = math.inf
         for on_server in by_server.values():
             if size := (await read_memory(io, on_server[0])).limit:

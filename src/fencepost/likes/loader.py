@@ -14,7 +14,6 @@ queued without waiting for misses, and joins the next batch.
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import threading
 from collections import Counter
@@ -39,8 +38,6 @@ from fencepost.likes.protocol.shard import OLD_FORMAT, Shards
 from fencepost.likes.sweep.newest import displace, read_newest
 from fencepost.likes.sweep.record import ask_for_room, read_progress
 from fencepost.likes.tombstones import Tombstones
-
-log = logging.getLogger("fencepost.likes")
 
 # CPU time in microseconds, of the client and the servers together. Only the ratios matter.
 _STATEMENT: Final = 1200.0
@@ -321,10 +318,9 @@ class Loader(PerProcess):
         if options.loads_large_items or options.popular_memory == 0 or self._explained:
             return
         self._explained = True
-        log.warning(
-            "likes %r: the likers of items above full_max are not cached, because full_max or "
+        self._shards.warn(
+            "the likers of items above full_max are not cached, because full_max or "
             "pairs_max is set without a budget; pass memory= to cache them",
-            self._shards.name,
         )
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final, TypeAlias, TypeVar
 
 from fencepost._core import commands
-from fencepost._core.iterables import batches
+from fencepost._core.iterables import batches, grouped
 from fencepost._core.keys import field_of, user_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call
@@ -125,9 +125,7 @@ async def read_changes(
     io: Port, key_of: KeyOf, pairs: Iterable[tuple[str, str]]
 ) -> dict[tuple[str, str], Change]:
     """Return the pending change of each (item, user) that has one."""
-    users: dict[str, list[str]] = {}
-    for item, user in pairs:
-        users.setdefault(item, []).append(user)
+    users = grouped(pairs)
     calls = {item: commands.hmget(key_of(item), *map(field_of, users[item])) for item in users}
     return {
         (item, user): read_entry(entry)[0]

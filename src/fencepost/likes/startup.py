@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from typing import Literal
 
@@ -14,7 +13,6 @@ from fencepost.errors import FencepostError, Refused
 from fencepost.likes import collisions
 from fencepost.likes.engine.assembly import LikeEngine
 
-log = logging.getLogger("fencepost.likes")
 OnDown = Literal["raise", "log"]
 
 
@@ -42,11 +40,7 @@ async def _check_unless_down(engine: LikeEngine) -> None:
     except FencepostError as error:
         if not is_temporary(error) or _database_rejects_setup(error):
             raise
-        log.warning(
-            "likes %r: the setup was not checked because of an outage: %s",
-            shards.name,
-            printable(error),
-        )
+        shards.warn("the setup was not checked because of an outage: %s", printable(error))
 
 
 def _database_rejects_setup(error: BaseException) -> bool:

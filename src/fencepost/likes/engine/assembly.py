@@ -75,7 +75,7 @@ class LikeEngine:
         self.sweeper = Sweeper(client, shards, source.loader.budget, waits)
         self.flushing = Flushing(client, shards, waits, self.sweeper.polls())
         source.loader.after_load = partial(self.sweeper.poll_after_miss, self.flushing.flushers)
-        self.fallback = fallback = ReadFallback(shards, source, client.endpoint)
+        self.fallback = fallback = ReadFallback(shards, source)
         accesses = Accesses(client, name, merges=waits.is_async)
         self._reader = Reader(shards, self.cache, source, fallback, self.flushing, accesses, waits)
         self._writer = Writer(shards, source, self.flushing, accesses, waits)

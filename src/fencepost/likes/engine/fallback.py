@@ -11,12 +11,11 @@ With ``on_down="load"``, a reader that cannot use Redis, for any reason, uses th
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from fencepost._core.iterables import batches
+from fencepost._core.iterables import batches, grouped
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import (
@@ -37,7 +36,6 @@ from fencepost.likes.protocol.layout import LikeStatus, status_of
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked, ItemUnsaved
 from fencepost.likes.protocol.rows import RowQuery
 from fencepost.observe import LogLimit
-from fencepost.wire.endpoint import Endpoint, endpoint_for_key
 from fencepost.wire.retry import from_server, with_fallback
 
 T = TypeVar("T")
@@ -45,7 +43,6 @@ PageStatuses = Sequence[LikeStatus | None]
 """A status per item, or None for an item that does not exist."""
 Read = Callable[[list[Item]], Awaitable[tuple[PageStatuses, bool]]]
 
-log = logging.getLogger("fencepost.likes")
 _MAX_PENDING: Final = 2_000  # Every reader repeats the query, so it must stay cheap.
 _LOCK_WAIT = 5.0  # With more pending changes, a reader waits for a lock as long as a flush would.
 _FLUSHER_WAIT = 2.0  # After that, a read that has no other way to answer flushes its items.
@@ -56,12 +53,11 @@ FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded, ServerError, Refused
 
 
 class ReadFallback:
-    """The fallback of one like cache. ``endpoint`` shows which server stores a shard."""
+    """The fallback of one like cache."""
 
-    def __init__(self, shards: ShardSet, source: SqlReads, endpoint: Endpoint) -> None:
+    def __init__(self, shards: ShardSet, source: SqlReads) -> None:
         self._shards = shards
         self._source = source
-        self._endpoint = endpoint
         self._loads = shards.options.on_down == "load"
         self._log = LogLimit(interval=60.0)
         self._refusal: Refused | None = None
@@ -87,10 +83,7 @@ class ReadFallback:
         if isinstance(error, ConfigMismatch):  # It concerns all nodes.
             return await self._from_sql([item.key for item in items], user, {})
         # Each node of a cluster is read separately, so that its failure affects only its own items.
-        groups: dict[object, list[Item]] = {}
-        for item in items:
-            server = endpoint_for_key(self._endpoint, self._shards[item.shard].keys.epoch_record)
-            groups.setdefault(server, []).append(item)
+        groups = grouped((self._shards.server_of(item.shard), item) for item in items)
         statuses: dict[str, LikeStatus | None] = {}
         for group in groups.values():
             keys = [item.key for item in group]
@@ -111,8 +104,8 @@ class ReadFallback:
         for item in items:  # An invalid id raises, because it is the caller's error.
             self._shards.is_possible(item)
         if self._log.due(io.now(), type(error)):
-            message = "likes %r: attach() is reading SQL without the pending changes: %s"
-            log.warning(message, self._shards.name, printable(error))
+            message = "attach() is reading SQL without the pending changes: %s"
+            self._shards.warn(message, printable(error))
         return read_rows()
 
     async def journal(self, io: Port, read: Callable[[], Awaitable[T]]) -> T | None:
@@ -176,8 +169,8 @@ class ReadFallback:
 
     def _warn(self, io: Port, how: str, error: Exception) -> None:
         if self._log.due(io.now(), (how, _is_rejection(error) and type(error))):
-            message = "likes %r: reading SQL %s; the server cannot be used: %s"
-            log.warning(message, self._shards.name, how, printable(error))
+            message = "reading SQL %s; the server cannot be used: %s"
+            self._shards.warn(message, how, printable(error))
 
     def _can_help(self, items: Sequence[str], journals: pending.Journals, error: Exception) -> bool:
         """Return whether a snapshot and the journal can do better than the load that failed."""

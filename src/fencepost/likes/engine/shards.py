@@ -106,6 +106,10 @@ class ShardSet(Shards):
             return False
         return True
 
+    def server_of(self, number: int) -> object:
+        """Return the endpoint of the server that stores a shard."""
+        return endpoint_for_key(self._endpoint, self[number].keys.epoch_record)
+
     def hint_key(self, user: str) -> str:
         """Return the key of a user's recent likes. See ``LikeOptions.hints``."""
         return keys.like_hint(self.namespace, self.name, user)
@@ -220,7 +224,7 @@ class ShardSet(Shards):
             self._start_loss_report(number)
         if known.format == OLD_FORMAT and not wanted_format and not self._upgrade_logged:
             self._upgrade_logged = True
-            log.warning("likes %r: %s", self.name, upgrade.UNFINISHED)
+            self.warn("%s", upgrade.UNFINISHED)
         return known
 
     def _neighbours(self, number: int) -> list[Shard]:
@@ -230,12 +234,8 @@ class ShardSet(Shards):
             return []
         if isinstance(self._endpoint, Slots) and not self._endpoint.ready:
             return []
-
-        def server_of(n: int) -> object:
-            return endpoint_for_key(self._endpoint, self[n].keys.epoch_record)
-
-        server = server_of(number)
-        nearby = (n for n in sorted(self._unread) if server_of(n) == server)
+        server = self.server_of(number)
+        nearby = (n for n in sorted(self._unread) if self.server_of(n) == server)
         taken = [*islice(nearby, _MAX_NEIGHBOURS)]
         self._unread.difference_update(taken)
         return [self[n] for n in taken]

@@ -22,7 +22,7 @@ from itertools import cycle
 from typing import Any, Final
 
 from fencepost._core.group_commit import NotStarted, copy_error
-from fencepost._core.iterables import batches
+from fencepost._core.iterables import batches, grouped
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
@@ -227,10 +227,7 @@ async def set_all(
         A result per request (``COLD``, ``APPLIED`` or an error), and the claim with its epoch.
         The claim is None if it failed or if there is nothing to claim.
     """
-    by_item: dict[str, list[int]] = {}
-    for n, request in enumerate(requests):
-        if request.applied is None:
-            by_item.setdefault(request.item, []).append(n)
+    by_item = grouped((r.item, n) for n, r in enumerate(requests) if r.applied is None)
     parts = [
         (item, batch)
         for item, indexes in by_item.items()

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec.json import encode
 
-from fencepost._core.iterables import batches
+from fencepost._core.iterables import batches, grouped
 from fencepost._core.keys import field_of, shard_number, user_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
@@ -143,9 +143,7 @@ def shard_batches(
     limit: int = journals.MAX_BATCH,
 ) -> Iterator[tuple[Shard, list[T]]]:
     """Divide values into batches that have one shard, fit one transaction, and keep their order."""
-    by_shard: dict[int, list[T]] = {}
-    for value in values:
-        by_shard.setdefault(shard_number(item_of(value), len(shards)), []).append(value)
+    by_shard = grouped((shard_number(item_of(value), len(shards)), value) for value in values)
     size = min(journals.max_items(shards.home), limit)
     for number, members in by_shard.items():
         for batch in batches(members, size):

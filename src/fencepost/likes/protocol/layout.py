@@ -37,7 +37,7 @@ from typing import Final
 from msgspec import Struct
 
 from fencepost._core import commands
-from fencepost._core.iterables import batches
+from fencepost._core.iterables import batches, grouped
 from fencepost._core.port import Port
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.protocol.shard import Shard
@@ -145,9 +145,7 @@ async def read_heads(
     io: Port, items: Sequence[tuple[Shard, ShardEpoch | None, str]]
 ) -> list[Head | None]:
     """Return each item's head if it has buckets, and otherwise None. A None epoch matches any."""
-    by_tag: dict[str, list[str]] = {}
-    for shard, _, item in items:
-        by_tag.setdefault(shard.keys.tag, []).append(shard.keys.head(item))
+    by_tag = grouped((shard.keys.tag, shard.keys.head(item)) for shard, _, item in items)
     replies = await io.all([*map(commands.mget, by_tag.values())])
     stored = {tag: iter(reply) for tag, reply in zip(by_tag, replies, strict=True)}
     heads = [(text := next(stored[shard.keys.tag])) and parse_head(text) for shard, _, _ in items]

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from fencepost._core import commands
-from fencepost._core.iterables import batches
+from fencepost._core.iterables import batches, grouped
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.errors import FencepostError, OutcomeUnknown
@@ -44,9 +44,7 @@ async def invalidate_all(io: Port, shards: Shards) -> None:
                 "SCAN", cursor, "MATCH", f"{prefix}:*}}:[{kinds}]:*", "COUNT", 1000
             )
             cursor, names = await io.run(scan)
-            by_tag: dict[str, list[bytes]] = {}
-            for name in names:
-                by_tag.setdefault(name[: name.index(b"}") + 1].decode(), []).append(name)
+            by_tag = grouped((name[: name.index(b"}") + 1].decode(), name) for name in names)
             if calls := [commands.read("UNLINK", *by_tag[tag]) for tag in tags & by_tag.keys()]:
                 await io.all(calls)
             if int(cursor) == 0:

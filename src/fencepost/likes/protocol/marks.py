@@ -13,7 +13,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from fencepost._core import commands
-from fencepost._core.iterables import batches
+from fencepost._core.iterables import batches, grouped
 from fencepost._core.keys import LikeShard, field_of, shard_number, user_of
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
@@ -103,9 +103,8 @@ async def sync_marks(io: Port, shards: Sequence[Shard]) -> None:
         return
     # Read the marks first. A mark is written after its row, so a missing row was really deleted.
     stored = [await _read(io, shard.keys) for shard in shards]
-    letters: dict[int, list[DeadLetter]] = {}
-    for letter in await all_dead_letters(io, any_shard):
-        letters.setdefault(shard_number(store.item_key(letter.item), count), []).append(letter)
+    dead = await all_dead_letters(io, any_shard)
+    letters = grouped((shard_number(store.item_key(each.item), count), each) for each in dead)
     for shard, old in zip(shards, stored, strict=True):
         new = _encode(store, letters.get(shard.shard_id.shard, ()))
         # A replay may have saved these changes, so their cached items can be out of date.

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from fencepost._core.iterables import grouped
 from fencepost._core.port import Port
 from fencepost.errors import Refused
 from fencepost.journal.protocol import claim, ensure_open, retries_exhausted
@@ -67,11 +68,8 @@ async def _replay_batch(io: Port, shard: Shard, letters: Sequence[DeadLetter]) -
     store: Any = shard.store
     pairs = [(store.item_key(each.item), store.user_key(each.user)) for each in letters]
     pending = await read_changes(io, shard.keys.journal, pairs)
-    changes: dict[Id, list[Change]] = {}
-    for letter, pair in zip(letters, pairs, strict=True):
-        if pair not in pending:
-            change = Change(letter.user, letter.liked, letter.version)
-            changes.setdefault(letter.item, []).append(change)
+    due = [letter for letter, pair in zip(letters, pairs, strict=True) if pair not in pending]
+    changes = grouped((each.item, Change(each.user, each.liked, each.version)) for each in due)
     if not changes:
         return 0
     batches = [ItemBatch(item, False, tuple(batch)) for item, batch in changes.items()]

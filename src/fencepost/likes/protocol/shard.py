@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Awaitable, Callable, Iterable, MutableSequence, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar
@@ -19,6 +20,7 @@ from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.likes.store import REPLACES, LikeStore, usable_extensions
 from fencepost.observe import Hook, OnceAMinute
 
+log = logging.getLogger("fencepost.likes")
 OLD_FORMAT: Final = "1"
 NEW_FORMAT: Final = "2"
 """The journal format in which likers are cached. ``upgrade.py`` describes the other one."""
@@ -175,6 +177,11 @@ class Shards(list[Shard]):
     def supports(self, *extensions: str) -> bool:
         """Return whether the store has these members of ``LikeStoreExtensions``."""
         return self.home.extensions.issuperset(extensions)
+
+    def warn(self, message: str, *args: object) -> None:
+        """Log a warning that begins with the name of the like cache."""
+        template = f"likes %r: {message}"
+        log.warning(template, self.name, *args, stacklevel=2)
 
     def of(self, item: str) -> Shard:
         """Return the shard that holds an item."""

@@ -113,7 +113,7 @@ class Sweeper:
         server = await read_memory(self._io, self._shards.home)
         self._is_checked = True
         if risk := risk_of_defaults(server.limit, len(self._default_budgets)):
-            log.warning("likes %r: %s; pass memory= to each like cache", self._shards.name, risk)
+            self._shards.warn("%s; pass memory= to each like cache", risk)
 
     async def sweep_now(self, report: Callable[[int, int], None] | None) -> int:
         """Run a whole sweep without rests. Return the number of items whose likers are cached."""

@@ -13,14 +13,13 @@ A store without ``items_before`` is walked in ascending order, and its items are
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import takewhile
 from typing import Final, NamedTuple
 
 from fencepost._core.backoff import Backoff
-from fencepost._core.iterables import batches
+from fencepost._core.iterables import batches, grouped
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import ClientClosed, FencepostError, Overloaded, ServerError
@@ -45,7 +44,6 @@ from fencepost.likes.sweep.newest import (
 from fencepost.likes.sweep.record import Progress
 from fencepost.wire.resp import is_out_of_memory
 
-log = logging.getLogger("fencepost.likes")
 PAGE = 1_000  # Ids per query.
 BATCH = 100  # Items per load. It bounds the time for which the server and the event loop are busy.
 _FILL: Final = 0.9  # The share of the budget up to which the sweep loads.
@@ -191,10 +189,9 @@ class Walk:
         io = self._io
         progress = self.progress
         if not progress.retries:
-            log.warning(
-                "likes %r: the sweep has stopped after %d items, because the server is short of "
+            self._shards.warn(
+                "the sweep has stopped after %d items, because the server is short of "
                 "memory. It begins again when the server has room",
-                self._shards.name,
                 progress.visited,
             )
         progress.finished = True
@@ -215,10 +212,9 @@ class Walk:
         if not limit:
             return False
         if not self.progress.learned_limit:
-            log.warning(
-                "likes %r: the server hides its maxmemory, and has evicted or refused keys during a "
+            self._shards.warn(
+                "the server hides its maxmemory, and has evicted or refused keys during a "
                 "sweep. The budget is now %.1f MB; pass memory= to choose it",
-                self._shards.name,
                 limit / 1e6,
             )
         self.progress.limit = limit
@@ -235,10 +231,9 @@ class Walk:
             return False
         if await self._learn_limit():
             return True
-        log.warning(
-            "likes %r: the server is evicting keys during a sweep. If it holds data that must stay, "
+        self._shards.warn(
+            "the server is evicting keys during a sweep. If it holds data that must stay, "
             "such as sessions, lower memory= (now %.1f MB) or raise maxmemory",
-            self._shards.name,
             self.progress.limit / 1e6,
         )
         self._server_evictions = math.inf  # One warning is enough.
@@ -246,10 +241,9 @@ class Walk:
 
     async def _finish(self, boundary: str) -> None:
         if boundary and (self.progress.retries or not self.progress.boundary):
-            log.warning(
-                "likes %r: only %d items fit in the memory for likes (at most %.1f MB). Pages with "
+            self._shards.warn(
+                "only %d items fit in the memory for likes (at most %.1f MB). Pages with "
                 "other items read SQL; raise memory= to cache more",
-                self._shards.name,
                 self.progress.visited,
                 self.progress.limit / 1e6,
             )
@@ -259,9 +253,7 @@ class Walk:
         await self._pause()
 
     async def _expiring(self, items: Sequence[str]) -> list[str]:
-        by_shard: dict[int, list[str]] = {}
-        for item in items:
-            by_shard.setdefault(self._shards.of(item).shard_id.shard, []).append(item)
+        by_shard = grouped((self._shards.of(item).shard_id.shard, item) for item in items)
         min_ttl = milliseconds(_FRESH * self._options.lifetime)
         due: set[str] = set()
         for number, own in by_shard.items():
@@ -335,8 +327,7 @@ class Walk:
         except FencepostError as error:  # One slow query must not hold up the rest of the table.
             if is_out_of_memory(error):
                 raise
-            message = "likes %r: the sweep skipped item %r: %s"
-            log.warning(message, shard.name, item, printable(error))
+            self._shards.warn("the sweep skipped item %r: %s", item, printable(error))
 
     async def _load(self, items: Sequence[str], reserve: Reserve, *, scan: bool) -> list[Load]:
         """Try each item once. One that is in use and cannot be loaded now is left to its next miss."""

@@ -14,7 +14,7 @@ from uuid import UUID
 import sqlalchemy as sa
 from django.db import transaction
 
-from fencepost._core.iterables import batches
+from fencepost._core.iterables import batches, grouped
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.database import check_destination, get_engine
 from fencepost.integrations.django.like_models import LikeModels, Pairs
@@ -155,11 +155,8 @@ class ModelStore(SqlLikes):
             self.schema.call_hook(added, removed)
 
     def _delete_dependents(self, connection: sa.Connection, pairs: Pairs) -> None:
-        users: dict[Id, list[Id]] = {}
-        for item, user in pairs:
-            users.setdefault(item, []).append(user)
         with orm.lent(connection):
-            for item, of_item in users.items():
+            for item, of_item in grouped(pairs).items():
                 for batch in batches(of_item):
                     self.schema.delete_dependents(self.schema.likes([item], batch))
 
