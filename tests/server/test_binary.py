@@ -105,7 +105,7 @@ def test_folder_that_no_installed_server_can_read_is_reported(monkeypatch, data)
 
 def test_windows_is_rejected(monkeypatch):
     monkeypatch.setattr(sys, "platform", "win32")
-    with pytest.raises(Unavailable, match="Windows"):
+    with pytest.raises(Unavailable, match=r"Windows.*WSL"):
         find_binary()
 
 

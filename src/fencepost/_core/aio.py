@@ -16,6 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fencepost._core.shutdown_limit import applying, current_cutoff
 from fencepost._core.sql_limits import Limit
+from fencepost._core.unix import require_unix
+
+require_unix()
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Sequence

@@ -21,7 +21,10 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from fencepost._core import uwsgi
+from fencepost._core.unix import require_unix
 from fencepost.observe import log
+
+require_unix()
 
 _Callback = Callable[[], object]
 _callbacks: Final[dict[int, _Callback]] = {}

@@ -81,7 +81,7 @@ def find_binary(data: Path | None = None) -> Path:
 def require_supported_platform() -> None:
     """Raise ``Unavailable`` on Windows."""
     if sys.platform == "win32":
-        raise Unavailable("there is no embedded server on Windows: set FENCEPOST_URL")
+        raise Unavailable("there is no embedded server on Windows; run your program in WSL")
 
 
 def _configured(name: str, writer: Release | None) -> Path:
