@@ -106,15 +106,29 @@ def test_threads_may_use_a_client_for_the_first_time_together() -> None:
     assert run.returncode == 0, run.stderr
 
 
-@pytest.mark.parametrize("module", ["click", "rich"])
-def test_command_without_its_extra_says_what_to_install(module: str) -> None:
+@pytest.mark.parametrize(
+    ("module", "command", "extras"),
+    [
+        ("click", "", "cli"),
+        ("rich", "jobs", "cli"),
+        ("click", "serve", "serve"),
+        ("click", "dashboard", "cli,dashboard"),
+        pytest.param("sqlalchemy", "serve", "serve", marks=pytest.mark.extended),
+        pytest.param("uvicorn", "serve", "serve", marks=pytest.mark.extended),
+    ],
+)
+def test_command_without_its_extra_says_what_to_install(module, command, extras, tmp_path):
     missing = f"import sys; sys.modules[{module!r}] = None; from fencepost.cli import main; main()"
     run = subprocess.run(
-        [sys.executable, "-c", missing], check=False, capture_output=True, text=True
+        [sys.executable, "-c", missing, *command.split()],
+        cwd=tmp_path,
+        check=False,
+        capture_output=True,
+        text=True,
     )
     assert run.returncode == 1
     assert run.stderr.splitlines() == [run.stderr.strip()]
-    assert "[cli]" in run.stderr
+    assert f"fencepost[{extras}]" in run.stderr
 
 
 def test_modules_have_no_import_cycle():

@@ -55,6 +55,5 @@ def make_settings(**options: Any) -> Settings:
 
 
 def missing_extras_error(error: ImportError) -> click.ClickException:
-    """Return the error that names the extras which campus needs."""
-    extras = "campus,cli,embedded,prometheus,sql"
-    return click.ClickException(f"{error}; campus needs these extras: fencepost[{extras}]")
+    """Return the error that names the one extra with all that campus needs."""
+    return click.ClickException(f"{error}; to use campus, install fencepost[serve]")
