@@ -80,6 +80,10 @@ def test_factory_takes_literal_arguments_and_runs_once_for_them() -> None:
     [
         ("loads()", "missing 1 required"),
         ("loads(production)", "must be literals"),
+        ("loads(*['1'])", "must be literals"),
+        ("loads(**options)", "once and without"),
+        ("loads('1', **{'strict': False})", "once and without"),
+        ("loads(s='1', s='2')", "once and without"),
         ("loads(", "expected package"),
         ("loads[0]", "expected package"),
     ],

@@ -133,9 +133,14 @@ def _call(factory: Any, call: ast.Call, path: str) -> Any:
     name = ast.unparse(call.func)
     if not callable(factory):
         raise click.BadParameter(f"{name!r} in {path!r} is not a function")
+    keywords = {each.arg: each.value for each in call.keywords if each.arg}
+    if len(keywords) < len(call.keywords):
+        raise click.BadParameter(
+            f"name each keyword argument in {path!r} once and without **, as in {name}(debug=True)"
+        )
     try:
         args = [ast.literal_eval(each) for each in call.args]
-        kwargs = {each.arg or "**": ast.literal_eval(each.value) for each in call.keywords}
+        kwargs = {keyword: ast.literal_eval(value) for keyword, value in keywords.items()}
     except (ValueError, TypeError):
         raise click.BadParameter(
             f'the arguments in {path!r} must be literals, as in {name}("production")'
