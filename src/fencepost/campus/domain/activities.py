@@ -8,12 +8,12 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import Any
 
-from sqlalchemy import Connection, Engine, Select, delete, func, insert, select, update
+from sqlalchemy import Connection, Engine, Row, Select, delete, func, insert, select, update
 
 from fencepost.campus.domain import change_notices, edits, seats
 from fencepost.campus.domain.detail_tables import descriptions
 from fencepost.campus.domain.schedule import ScheduleCursor
-from fencepost.campus.domain.search import fold
+from fencepost.campus.domain.search import Search
 from fencepost.campus.domain.tables import activities, once
 from fencepost.sql import guards
 from fencepost.sql.dialects import insert_if_absent, upsert
@@ -25,7 +25,7 @@ Cursor = ScheduleCursor | int | None
 ID_MAX = 2**63 - 1
 _COLUMNS = [column for column in activities.c if column.name not in ("like_count", "remind_at")]
 _DESCRIPTION = func.coalesce(descriptions.c.description, "").label("description")
-_ALL = select(*_COLUMNS, _DESCRIPTION).outerjoin_from(activities, descriptions)
+_ALL: Select[Any] = select(*_COLUMNS, _DESCRIPTION).outerjoin_from(activities, descriptions)
 _SEARCH_BATCH = 500
 
 
@@ -57,36 +57,36 @@ def _find(connection: Connection, activity_id: int) -> Activity | None:
     return next(iter(_load(connection, _ALL.where(activities.c.id == activity_id))), None)
 
 
-def _list(connection: Connection, after: Cursor, count: int) -> list[Activity]:
-    """Return the first ``count`` activities from a cursor on."""
+def _list(connection: Connection, after: Cursor, count: int) -> list[Row[Any]]:
+    """Return the rows of the first ``count`` activities from a cursor on."""
     if not isinstance(after, ScheduleCursor):
         newest = _ALL.order_by(activities.c.id.desc()).limit(count)
-        return _load(connection, newest if after is None else newest.where(activities.c.id < after))
-    rows: list[Activity] = []
+        if after is not None:
+            newest = newest.where(activities.c.id < after)
+        return list(connection.execute(newest).all())
+    rows: list[Row[Any]] = []
     for query in after.ranges(_ALL.limit(count)):
-        rows += _load(connection, query)
+        rows += connection.execute(query).all()
         if len(rows) >= count:
             break
     return rows[:count]
 
 
-def _following(after: Cursor, rows: list[Activity], limit: int) -> Cursor:
+def _following(after: Cursor, rows: list[Row[Any]], limit: int) -> Cursor:
     """Return the cursor of the rows beyond ``limit``, or None if there are none."""
     if len(rows) <= limit:
         return None
     if isinstance(after, ScheduleCursor):
         return ScheduleCursor(after.now, (rows[limit].starts_at, rows[limit].id))
-    return rows[limit - 1].id
+    return int(rows[limit - 1].id)
 
 
-def _matching(connection: Connection, after: Cursor, search: str) -> Iterator[Activity]:
-    """Yield the activities from a cursor on that contain every word of ``search``."""
-    words = fold(search).split()
+def _matching(connection: Connection, after: Cursor, search: Search) -> Iterator[Row[Any]]:
+    """Yield the rows from a cursor on that match. An ``Activity`` for each row would be slow."""
     while True:
         rows = _list(connection, after, _SEARCH_BATCH + 1)
         for row in rows[:_SEARCH_BATCH]:
-            text = fold(f"{row.title} {row.place} {row.description}")
-            if all(word in text for word in words):
+            if search.matches(f"{row.title} {row.place} {row.description}"):
                 yield row
         after = _following(after, rows, _SEARCH_BATCH)
         if after is None:
@@ -165,11 +165,12 @@ class Activities:
         """Return a page of the activities that match ``search``, and the next page's cursor, if any."""
         with reading(self._engine) as connection:
             if search:
-                rows = list(islice(_matching(connection, after, search), limit + 1))
+                rows = list(islice(_matching(connection, after, Search(search)), limit + 1))
             else:
                 rows = _list(connection, after, limit + 1)
         cursor = _following(after, rows, limit)
-        return rows[:limit], str(cursor) if isinstance(cursor, ScheduleCursor) else cursor
+        page = [Activity(**row._asdict()) for row in rows[:limit]]
+        return page, str(cursor) if isinstance(cursor, ScheduleCursor) else cursor
 
     def change(
         self, activity_id: int, changes: Mapping[str, Any], shown: Mapping[str, str] | None = None

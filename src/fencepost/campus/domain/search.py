@@ -1,4 +1,4 @@
-"""Compares text as people type it: in any case or width, without accents, and with any quotes.
+"""Compares text as people type it: in any case or width, without accents or exact punctuation.
 
 The comparison runs in Python, because the databases have no such collation in common.
 """
@@ -30,6 +30,9 @@ _VARIANTS: Final = {
 }
 _PLAIN: Final = {variant: plain for plain, variants in _VARIANTS.items() for variant in variants}
 _VARIANT: Final = re.compile(f"[{''.join(_PLAIN)}]")
+_SEPARATOR: Final = re.compile(r'[\s",;!?()\[\]{}¡¿、。「」『』\u060c\u061f]|\.{2,}')
+# These count inside a word, as in "18:30" and "R&B". A leading dot counts too, as in ".NET".
+_ENDINGS: Final = ".:&/-"
 
 
 def fold(text: str) -> str:
@@ -40,3 +43,25 @@ def fold(text: str) -> str:
     text = unicodedata.normalize("NFKD", text).casefold()
     text = _VARIANT.sub(lambda match: _PLAIN[match[0]], text)
     return unicodedata.normalize("NFC", _OPTIONAL.sub("", text))
+
+
+class Search:
+    """The words of a search, without the punctuation between them.
+
+    Apostrophes and hyphens are optional. Symbols are not, so "C++" does not find "C#".
+    """
+
+    def __init__(self, typed: str) -> None:
+        typed = fold(typed)
+        parts = _SEPARATOR.split(typed.replace("'", ""))
+        words = filter(None, (part.rstrip(_ENDINGS) for part in parts))
+        self._spellings = [(word.replace("-", ""), word.replace("-", " ")) for word in words]
+        self._as_typed = typed.split()
+
+    def matches(self, text: str) -> bool:
+        """Return whether the text contains every word. Punctuation alone must match as typed."""
+        text = fold(text)
+        if not self._spellings:
+            return all(mark in text for mark in self._as_typed)
+        text = text.replace("'", "").replace("-", "")
+        return all(joined in text or spaced in text for joined, spaced in self._spellings)
