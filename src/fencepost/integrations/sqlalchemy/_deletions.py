@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import cache, cached_property, partial
 from typing import Any, Final, cast
+from weakref import WeakSet
 
 from sqlalchemy import Column, Connection, Engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, async_session
@@ -34,6 +36,8 @@ from fencepost.sql.connections.engines import database_of
 log = logging.getLogger("fencepost.likes")
 _INFO_KEY: Final = "fencepost.removals"
 _trackers: Final[dict[object, _Tracker]] = {}
+_with_last_listener: Final = WeakSet[Mapper[Any]]()
+_listener_lock: Final = threading.Lock()
 
 
 def track_deletions(
@@ -65,6 +69,13 @@ def track_deletions(
     Raises:
         Refused: An argument is invalid.
     """
+    register(likes, user, bind)
+
+
+def register(
+    likes: Likes | AsyncLikes, user: ColumnRef | None, bind: Engine | AsyncEngine | None
+) -> _Tracker:
+    """Validate the arguments of ``track_deletions``, and return the new tracker."""
     if not isinstance(likes, Likes | AsyncLikes):
         raise Refused(f"likes must be the result of client.likes(), got {type(likes).__name__}")
     store: Any = engine_of(likes).shards.store
@@ -77,22 +88,32 @@ def track_deletions(
         raise Refused(f"bind must be an engine, got {type(bind).__name__}")
     database = database_of(bind or store.engine)
     tracker = _Tracker(likes, database, column)
+    key = database, tracker.tables.likes.fullname, likes.name
+    if (earlier := _trackers.get(key)) and earlier.likes is likes:
+        tracker.follows_changes = earlier.follows_changes
     # An application factory may run again, and two trackers would lower each count twice.
-    _trackers[database, tracker.tables.likes.fullname, likes.name] = tracker
+    _trackers[key] = tracker
     _listen()
+    return tracker
 
 
 class _Tracker:
-    """The deletions that concern one like cache."""
+    """The deletions that concern one like cache. ``track_changes`` sets ``follows_changes``."""
 
     def __init__(
         self, likes: Likes | AsyncLikes, database: object, user: Column[Any] | None
     ) -> None:
         self.database = database
-        self._likes = likes
+        self.likes = likes
         self._store = cast("Any", engine_of(likes).shards.store)
         self.tables: LikeTables = self._store._tables  # noqa: SLF001
         self._given_user = user
+        self.follows_changes = False
+
+    @property
+    def site_counts(self) -> bool:
+        """Whether the application keeps its own totals, so its listeners must still find the likes."""
+        return self.follows_changes and self.tables.count is None and self.tables.on_flush is None
 
     @property
     def _user(self) -> Column[Any] | None:
@@ -107,17 +128,30 @@ class _Tracker:
         columns = (self.tables.item, self._user, *self._cascades.children)
         return any(_has(mapper, column) for column in columns)
 
-    def lock(self, session: Session, connection: Connection, objects: Sequence[object]) -> Removal:
-        """Add objects to the removal of the session's current flush."""
-        if isinstance(self._likes, AsyncLikes) and async_session(session) is None:
+    def check_session(self, session: Session) -> None:
+        """Reject a session whose commit could not update the cache."""
+        if isinstance(self.likes, AsyncLikes) and async_session(session) is None:
             raise Refused(
-                f"the like cache {self._likes.name!r} is async, so its items and users must be "
+                f"the like cache {self.likes.name!r} is async, so its rows must be changed or "
                 "deleted in an AsyncSession; with a Session, track the result of Client.likes()"
             )
+
+    def invalidate_on_commit(self, session: Session, items: set[Id]) -> None:
+        """Invalidate the items that the set holds when the transaction commits."""
+
+        async def submit(_committed: bool) -> None:
+            await engine_of(self.likes).deletions.submit(set(), set(), items)
+
+        after_commit(session, partial(self._update_cache, session, submit))
+
+    def lock(self, session: Session, connection: Connection, objects: Sequence[object]) -> Removal:
+        """Add objects to the removal of the session's current flush."""
+        self.check_session(session)
         removals: dict[_Tracker, Removal] = session.info.setdefault(_INFO_KEY, {})
         if self not in removals:
             removals[self] = Removal(self.tables, self._user)
-            after_commit(session, partial(self._update_cache, session, removals[self]))
+            submit = partial(self._submit, removals[self])
+            after_commit(session, partial(self._update_cache, session, submit))
         removals[self].lock(connection, _ids(objects, self.tables.item), _ids(objects, self._user))
         return removals[self]
 
@@ -128,8 +162,10 @@ class _Tracker:
         users = removal.as_likers(_ids([instance], self._user)) - removal.users
         if not items and not users:
             return
-        # The list is read again, because a later before_flush listener can cancel a deletion.
-        batch = [instance, *(each for each in session.deleted if type(each) is type(instance))]
+        batch = [instance]
+        if not self.site_counts:
+            # The list is read again, because a later before_flush listener can cancel a deletion.
+            batch += [each for each in session.deleted if type(each) is type(instance)]
         self.lock(session, connection, batch)
         if items:
             removal.remove_items(connection, _ids(batch, self.tables.item))
@@ -172,31 +208,35 @@ class _Tracker:
         deletes = any(each.passive_deletes for each in related)
         return bool(column.nullable and related) and not deletes
 
-    def _update_cache(self, session: Session, removal: Removal, committed: bool) -> None:
-        work = self._submit(removal, committed)
+    def _update_cache(
+        self, session: Session, submit: Callable[[bool], Awaitable[None]], committed: bool
+    ) -> None:
+        async def work() -> None:
+            try:
+                await submit(committed)
+            except Exception:  # The caller of commit() might repeat a successful transaction.
+                log.exception("likes %r: the cache was not updated after a commit", self.likes.name)
+
         if async_session(session) is None:
-            run_sync(work)
-        elif isinstance(self._likes, Likes):
-            await_only(run_to_end(asyncio.to_thread(run_sync, work)))
+            run_sync(work())
+        elif isinstance(self.likes, Likes):
+            await_only(run_to_end(asyncio.to_thread(run_sync, work())))
         else:
-            await_only(run_to_end(work))
+            await_only(run_to_end(work()))
 
     async def _submit(self, removal: Removal, committed: bool) -> None:
-        deletions = engine_of(self._likes).deletions
-        try:
-            if committed:
-                await deletions.submit(removal.items, removal.users, removal.changed)
-                await self._remove_late_likes(removal.users)
-            else:  # The rows may still exist, so their pending likes must stay.
-                await deletions.submit(set(), set(), removal.items | removal.changed)
-        except Exception:  # The caller of commit() might repeat a transaction that has succeeded.
-            log.exception("likes %r: the cache was not updated after a deletion", self._likes.name)
+        deletions = engine_of(self.likes).deletions
+        if committed:
+            await deletions.submit(removal.items, removal.users, removal.changed)
+            await self._remove_late_likes(removal.users)
+        else:  # The rows may still exist, so their pending likes must stay.
+            await deletions.submit(set(), set(), removal.items | removal.changed)
 
     async def _remove_late_likes(self, users: set[Id]) -> None:
         """Remove what a flusher has saved since the commit, if no foreign key has stopped it."""
         if self.tables.user is not None and self.tables.dialect.name != "sqlite":
             return
-        engine = engine_of(self._likes)
+        engine = engine_of(self.likes)
         for user in users:
             if (await engine.waits.io.call(self._store.liked_by, user, 1, None)).rows:
                 await engine.maintenance.forget_user(user)
@@ -214,9 +254,13 @@ def _ids(objects: Sequence[object], column: Column[Any] | None) -> set[Id]:
     }
 
 
-def _trackers_of(session: Session, mapper: Mapper[Any]) -> list[tuple[_Tracker, Connection]]:
+def trackers_of(
+    session: Session,
+    mapper: Mapper[Any],
+    concerns: Callable[[_Tracker, Mapper[Any]], object] = _Tracker.concerns,
+) -> list[tuple[_Tracker, Connection]]:
     """Return the trackers of a mapper's table in the session's database, with its connection."""
-    candidates = [each for each in list(_trackers.values()) if each.concerns(mapper)]
+    candidates = [each for each in list(_trackers.values()) if concerns(each, mapper)]
     if not candidates:
         return []
     connection = session.connection(bind_arguments={"mapper": mapper})
@@ -230,8 +274,9 @@ def _trackers_of(session: Session, mapper: Mapper[Any]) -> list[tuple[_Tracker, 
 @cache
 def _warn_about_address(model: str) -> None:
     log.warning(
-        "the deletion of a %s was not tracked, because its session has another database address "
-        "than the like store. If it is the same database, give track_deletions() bind=",
+        "a change of a %s was not tracked, because its session has another database address "
+        "than the like store. If it is the same database, give track_deletions() or "
+        "track_changes() bind=",
         model,
     )
 
@@ -247,20 +292,35 @@ def _before_flush(session: Session, *_: object) -> None:
     session.info.pop(_INFO_KEY, None)
     deleted: dict[tuple[_Tracker, Connection], list[object]] = defaultdict(list)
     for instance in session.deleted:
-        for key in _trackers_of(session, object_mapper(instance)):
+        for key in trackers_of(session, object_mapper(instance)):
             deleted[key].append(instance)
     for (tracker, connection), objects in deleted.items():
         tracker.lock(session, connection, objects)
+        if tracker.site_counts:
+            for mapper in set(map(object_mapper, objects)):
+                _listen_last(mapper)
 
 
-def _before_delete(mapper: Mapper[Any], _: Connection, instance: object) -> None:
+def _listen_last(mapper: Mapper[Any]) -> None:
+    """Add a listener behind the application's. One for all mappers runs before those of a model."""
+    with _listener_lock:
+        if mapper not in _with_last_listener:
+            event.listen(mapper, "before_delete", partial(_before_delete, is_last=True))
+            _with_last_listener.add(mapper)
+
+
+def _before_delete(
+    mapper: Mapper[Any], _: Connection, instance: object, *, is_last: bool = False
+) -> None:
     if (session := object_session(instance)) is not None:
-        for tracker, connection in _trackers_of(session, mapper):
-            tracker.remove_likes(session, connection, instance)
-            tracker.expect_cascade(session, connection, instance)
+        for tracker, connection in trackers_of(session, mapper):
+            runs_last = tracker.site_counts and mapper in _with_last_listener
+            if runs_last == is_last:
+                tracker.remove_likes(session, connection, instance)
+                tracker.expect_cascade(session, connection, instance)
 
 
 def _after_delete(mapper: Mapper[Any], _: Connection, instance: object) -> None:
     if (session := object_session(instance)) is not None:
-        for tracker, connection in _trackers_of(session, mapper):
+        for tracker, connection in trackers_of(session, mapper):
             tracker.finish_cascade(session, connection)
