@@ -41,7 +41,8 @@ def check_settings(**_: object) -> list[Any]:
     return [
         checks.Warning(
             "save(), forms and the admin overwrite this like count with an old value.",
-            "Make it a fencepost.integrations.django.fields.LikeCountField.",
+            "Make it a fencepost.integrations.django.fields.LikeCountField. If your own view writes "
+            'the likes and keeps this count, set "COUNT": None instead.',
             obj=count,
             id="fencepost.W001",
         )

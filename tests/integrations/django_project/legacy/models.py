@@ -78,3 +78,17 @@ class Emoji(models.Model):
 
     class Meta:
         unique_together = (("story", "user"),)
+
+
+class Recipe(models.Model):
+    """The site's own code keeps its count."""
+
+    like_count = models.IntegerField(default=0)
+
+
+class Star(models.Model):
+    recipe = models.ForeignKey(Recipe, models.CASCADE)
+    user = models.ForeignKey(Person, models.CASCADE)
+
+    class Meta:
+        unique_together = (("recipe", "user"),)
