@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+import textwrap
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -99,6 +100,16 @@ class Site:
             connection.exec_driver_sql("INSERT INTO post (id) VALUES (1)")
             connection.exec_driver_sql(f'INSERT INTO "user" SELECT generate_series(1, {USERS[-1]})')
 
+    def fragment(self, title):
+        return re.search(rf"```py\n# {title}\n(.*?)```", self.text, re.DOTALL)[1]
+
+    def substitute(self, name, pattern, new):
+        self.replace(name, re.search(pattern, (self.folder / name).read_text(), re.DOTALL)[0], new)
+
+    def replace_view(self, name, imports):
+        view = self.fragment("Your own view")
+        self.substitute(name, r"(async )?def like\(.*?    return .*?\n", view + imports + "\n")
+
     def use_plain_check(self):
         self.replace(self.entry_point, 'check(on_down="log")', "check()")
 
@@ -166,6 +177,12 @@ class FlaskSite(Site):
         pytest.importorskip("flask_sqlalchemy")
         super().install()
 
+    def use_own_view(self):
+        setup = textwrap.indent(self.fragment("Your own setup"), "    ")
+        self.substitute("blog/__init__.py", r"    with app.app_context.*\(app.likes\)\n", setup)
+        self.replace("blog/__init__.py", "track_deletions", "track_changes")
+        self.replace_view("blog/views.py", "from .models import PostLike")
+
     def headers(self, user):
         app = flask.Flask("signer")
         app.secret_key = SECRET
@@ -189,6 +206,11 @@ class FastApiSite(Site):
 
     def command(self, fd):
         return [*self.printed_command("uvicorn"), f"--fd={fd}"]
+
+    def use_own_view(self):
+        self.substitute("blog.py", r"store = .*", self.fragment("Your own setup"))
+        self.replace("blog.py", "track_deletions", "track_changes")
+        self.replace_view("main.py", "from blog import PostLike, func")
 
     def headers(self, user):
         session = base64.b64encode(json.dumps({"user_id": user}).encode())
@@ -219,6 +241,14 @@ class DjangoSite(Site):
 
     def use_plain_check(self):
         self.append("mysite/wsgi.py", "from blog.views import likes\nlikes.check()\n")
+
+    def use_own_view(self):
+        self.append("mysite/settings.py", self.fragment("Your own setup"))
+        self.replace("blog/models.py", "LikeCountField()", "models.IntegerField(default=0)")
+        self.replace(
+            "blog/views.py", "import Post", "import Like, Post\nfrom django.db import transaction"
+        )
+        self.replace_view("blog/views.py", "from django.db.models import F")
 
     def headers(self, user):
         token = "a" * 32
@@ -268,6 +298,8 @@ def test_site_serves_bursts_and_starts_during_an_outage(site):
         until_sync(lambda: site.saved_likes() == len(USERS), interval=0.1)
         assert burst(site.status) == {(True, len(USERS))}
         assert site.like(1, post=2) == 404
+        if not isinstance(site, DjangoSite):  # Django's own authentication reads the user.
+            assert site.like(USERS[-1] + 1) == 401
         site.redis.kill()
         assert burst(site.status) == {(True, len(USERS))}
 
@@ -278,6 +310,22 @@ def test_site_serves_bursts_and_starts_during_an_outage(site):
         until_sync(lambda: site.like(1, liked=False) == site.success, timeout=90, interval=0.1)
         assert site.status(1) == (False, len(USERS) - 1)
         until_sync(lambda: site.saved_likes() == len(USERS) - 1, interval=0.1)
+
+
+@pytest.mark.robustness
+@pytest.mark.parametrize("site", [FlaskSite, FastApiSite, DjangoSite], indirect=True)
+def test_own_view_takes_clicks_during_an_outage(site):
+    site.use_own_view()
+    with site.serve():
+        assert burst(site.status) == {(False, 0)}
+        assert burst(lambda user: (site.like(user), site.status(user)[0])) == {(site.success, True)}
+        assert burst(site.status) == {(True, len(USERS))}
+        site.redis.kill()
+        assert site.like(1, liked=False) == site.success
+        assert site.status(1) == (False, len(USERS) - 1)
+        site.redis.restart()
+        assert site.like(2, liked=False) == site.success
+        assert {count for _, count in burst(site.status)} == {len(USERS) - 2}
 
 
 @pytest.mark.robustness
