@@ -12,6 +12,7 @@ from sqlalchemy.orm import DeclarativeBase, Session, backref, mapped_column, reg
 from fencepost import AsyncClient, Client, Refused
 from fencepost.integrations.sqlalchemy import _deletions, track_changes, track_deletions
 from fencepost.likes import AsyncSqlLikes, LikeStatus, SqlLikes
+from fencepost.likes.sweep import sweeper
 from integrations.own_view import OPTIONS, POSTS, USERS, Site, shown
 from support.servers.databases import async_url
 from support.servers.valkey import ServerProcess
@@ -149,6 +150,7 @@ def test_click_runs_only_the_statements_of_the_site(site, likes, session):
 
 
 @on_postgres
+@pytest.mark.extended
 def test_only_the_outermost_commit_invalidates(site, likes, session):
     with session.begin_nested():
         session.add(site.Like(post_id=1, user_id=1))
@@ -240,6 +242,7 @@ def test_many_to_many_collection_of_users_who_like_users(
     assert shown(likes) == set()
 
 
+@pytest.mark.extended
 def test_each_of_several_racing_users_sees_every_own_click(site, client):
     site.count_in_listeners()
     likes = tracked(client, site.store(), keep_warm=True)
@@ -256,6 +259,7 @@ def test_each_of_several_racing_users_sees_every_own_click(site, client):
 
 
 @pytest.mark.parametrize("both_count", [False, pytest.param(True, id="control")])
+@pytest.mark.extended
 def test_listeners_count_a_deleted_user_once(site, client, session, both_count):
     site.count_in_listeners()
     likes = tracked(client, site.store(count=site.Post.count if both_count else None))
@@ -294,6 +298,7 @@ def test_listener_of_deleted_users_still_finds_their_likes(
 
 
 @on_sqlite
+@pytest.mark.extended
 def test_clicks_work_in_an_outage_and_show_after_it(site):
     with ServerProcess() as server, Client.from_url(server.url, defaults="0.8") as client:
         likes = tracked(client, site.store())
@@ -333,6 +338,19 @@ async def test_async_session(site, likes, database_url, server_url, namespace, d
 
 
 @on_sqlite
+@pytest.mark.extended
+@pytest.mark.usefixtures("auto_flush")
+def test_site_that_never_calls_set_keeps_its_table_warm(site, client, monkeypatch):
+    monkeypatch.setattr(sweeper, "START_DELAY", 0)
+    likes = client.likes("posts", store=site.store(), durability="committed", keep_warm=True)
+    track_changes(likes)
+    likes.status(1)
+    until_sync(lambda: client.command("KEYS", f"*{client.namespace}*:N:2"), interval=0.05)
+    assert is_cached(likes, 2)
+    client.close()
+
+
+@on_sqlite
 def test_flask_sqlalchemy(site, client, database_url):
     app = flask.Flask(__name__)
     app.config["SQLALCHEMY_DATABASE_URI"] = database_url
@@ -354,6 +372,7 @@ def test_flask_sqlalchemy(site, client, database_url):
 
 
 @on_sqlite
+@pytest.mark.extended
 def test_sqlmodel_with_a_link_model(site, client):
     sqlmodel = pytest.importorskip("sqlmodel")
 
