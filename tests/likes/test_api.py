@@ -164,14 +164,6 @@ async def test_like_and_unlike(api: LikesApi) -> None:
     assert count_of(api.engine, item) == 1
 
 
-async def test_last_unlike_is_visible_immediately_and_stays(api: LikesApi) -> None:
-    item = add_item(api.engine, 1, "u1")
-    assert (await api.call("unlike", item, "u1")).count == 0
-    assert await api.status(item, "u1") == LikeStatus(False, 0)
-    assert await api.call("drain") == 0
-    assert await api.status(item, "u1") == LikeStatus(False, 0)
-
-
 async def test_item_that_does_not_exist(api: LikesApi) -> None:
     for method, args in (("like", (404, "u1")), ("status", (404, "u1")), ("status", (404,))):
         with pytest.raises(UnknownItem, match="404"):
@@ -246,20 +238,6 @@ async def test_warm_feed_is_one_round_trip(api: LikesApi) -> None:
     assert sum(counts) == 2
 
 
-async def test_feed_keeps_its_order_and_omits_missing_items(api: LikesApi) -> None:
-    for number in (3, 1, 2):
-        add_item(api.engine, number, *(["u1"] if number == 2 else []))
-    for _ in range(2):  # Cold, and then warm.
-        found = await api.call("status_many", iter([3, 404, 2, 405, 1, 2]), "u1")
-        assert list(found.items()) == [
-            (3, LikeStatus(False, 0)),
-            (2, LikeStatus(True, 1)),
-            (1, LikeStatus(False, 0)),
-        ]
-    assert await api.call("status_many", [], "u1") == {}
-    assert await api.call("status_many", [2]) == {2: LikeStatus(False, 1)}
-
-
 async def test_feed_is_reloaded_after_data_loss(api: LikesApi) -> None:
     items = [add_item(api.engine, number, "u1") for number in (1, 2, 3)]
     warm = await api.call("status_many", items, "u1")
@@ -298,15 +276,6 @@ async def test_flusher_saves_all_changes(api: LikesApi) -> None:
     assert counters["failures"] == 0
     backlog = await api.call("backlog")
     assert (backlog.items, backlog.oldest) == (0, 0.0)
-
-
-async def test_flusher_drains_on_exit(make_api: MakeApi) -> None:
-    """Nothing is due for an hour, so only the final drain can save the like."""
-    api = make_api(flush_delay=NEVER)
-    item = add_item(api.engine, 1)
-    async with api.flusher():
-        await api.like(item, "u1")
-    assert rows_of(api.engine, item) == {"u1"}
 
 
 async def test_backlog_reports_size_and_age(make_api: MakeApi) -> None:

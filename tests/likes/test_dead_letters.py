@@ -36,18 +36,6 @@ async def with_dead_letters(open_likes):
     return likes
 
 
-async def test_replay_and_discard_select_by_user(open_likes, engine, repair):
-    likes = await with_dead_letters(open_likes)
-    assert await likes.replay_dead_letters() == 0
-    repair()
-    assert await likes.discard_dead_letters(user="bad-a") == 1
-    assert await likes.replay_dead_letters(1, "bad-b") == 1
-    assert [letter.user for letter in await likes.poison()] == ["bad-c"]
-    assert [await likes.replay_dead_letters() for _ in range(2)] == [1, 0]
-    assert rows_of(engine, 1) == {"ann", "bad-b", "bad-c"}
-    assert (await likes.status(1, "bad-c")).count == 3
-
-
 @pytest.mark.parametrize("between", ["pending", "flushed", "data loss", "negative control"])
 async def test_later_unlike_cancels_a_dead_like(
     open_likes, engine, repair, between, client, monkeypatch

@@ -57,17 +57,6 @@ def walk(read_page: Callable[..., Page[Any]]) -> list[Any]:
     raise AssertionError(f"pagination does not end: {found}")
 
 
-def test_likers_are_newest_first_including_pending_ones(likes: Likes) -> None:
-    for user in ("a", "b", "c"):
-        likes.like(1, user)
-    likes.drain()
-    likes.like(1, "d")
-    likes.unlike(1, "b")
-    assert likes.likers(1).items == ["d", "c", "a"]
-    likes.drain()
-    assert likes.likers(1).items == ["d", "c", "a"]
-
-
 def test_new_likes_do_not_shift_later_pages(likes: Likes) -> None:
     for number in range(7):
         likes.like(1, f"u{number}")
@@ -192,20 +181,6 @@ def test_invalid_cursors_are_rejected(likes: Likes, cursor: str) -> None:
         likes.liked_by("ann", after=cursor)
 
 
-def test_forgotten_user_disappears_from_all_lists(likes: Likes, engine: Engine) -> None:
-    for item in (1, 2, 3):
-        likes.like(item, "ann")
-        likes.like(item, "bob")
-    likes.drain()
-    likes.like(4, "ann")  # This is still pending.
-    assert likes.forget_user("ann") == 4
-    assert likes.liked_by("ann").items == []
-    assert [likes.status(item, "ann").liked for item in ITEMS] == [False] * len(ITEMS)
-    assert [likes.status(item).count for item in (1, 2, 3, 4)] == [1, 1, 1, 0]
-    with engine.connect() as connection:
-        assert {row.user_id for row in connection.execute(select(likes_table))} == {"bob"}
-
-
 @original_defaults
 def test_liked_by_finds_pending_likes_without_hints(client: Client, likes: Likes) -> None:
     options = LikeOptions(shards=4, flush_delay=NEVER)
@@ -217,17 +192,6 @@ def test_liked_by_finds_pending_likes_without_hints(client: Client, likes: Likes
     plain.like(4, "ann")
     assert plain.liked_by("ann", pending=True).items == [4, 1]
     assert plain.liked_by("ann").items == [1]
-
-
-def test_deleted_item_has_no_likers_and_no_pending_changes(likes: Likes, engine: Engine) -> None:
-    likes.like(1, "ann")
-    likes.drain()
-    likes.like(1, "bob")
-    likes.forget_item(1)
-    assert likes.likers(1).items == []
-    assert likes.backlog().items == 0
-    with engine.connect() as connection:
-        assert connection.execute(select(likes_table)).first() is None
 
 
 @only_sqlite

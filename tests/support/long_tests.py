@@ -37,10 +37,12 @@ ALWAYS_KEPT = (
     "tests/dashboard/test_pages.py",
     "tests/election/test_api.py",
     "tests/hotkeys/test_api.py",
+    "tests/integrations/django_project/test_like_contract.py",
     "tests/integrations/django_project/test_likes.py",
     "tests/integrations/test_fastapi.py",
     "tests/integrations/test_flask.py",
     "tests/jobs/test_api.py",
+    "tests/likes/contract/",
     "tests/likes/test_api.py",
     "tests/lock/test_api.py",
     # The release promises.

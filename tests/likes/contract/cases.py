@@ -40,6 +40,8 @@ def reads(check):
         check.lists(cache, situation)
         check.compare(cache, situation, "status", 2, ANN)
         check.compare(cache, situation, "status", 4)
+        check.compare(cache, situation, "status_many", [], ANN)
+        expect("a page from an iterator", [*cache.status_many(iter(ITEMS))], [*ITEMS])
         posts = cache.attach(map(check.site.post, PAGE), BOB)
         statuses = [check.model.status(item, BOB) for item in PAGE]
         expect(f"attach() {situation}", [post.like_status for post in posts], statuses)
@@ -51,8 +53,10 @@ def reads(check):
 def clicks_on_cached_items(check):
     check.preload()
     click(check)
-    check.do("unlike", 3, ANN)  # These four cancel out, so their rows stay as they are.
-    check.do("like", 3, ANN)
+    for user in (BOB, ANN):  # The remaining clicks cancel out, so their rows stay as they are.
+        check.do("unlike", 3, user)
+        check.do("likers_many", [3], 1)
+        check.do("like", 3, user)
     check.do("like", 3, CY)
     check.do("unlike", 3, CY)
     backlog = check.cache.backlog()
@@ -97,11 +101,13 @@ def forgetting(check):
     check.preload()
     check.do("like", 1, DEE)
     check.do("like", 3, CY)
+    check.do("like", 4, BOB)
     check.do("forget_item", 1)
+    expect("backlog()", check.cache.backlog().items, 2)
     with pytest.raises(UnknownItem):
         check.cache.like(1, ANN)
-    check.do("forget_user", ANN)
-    check.do("forget_user", ANN)
+    check.do("forget_user", BOB)  # He has a saved like, a pending one, and a row of another kind.
+    check.do("forget_user", BOB)
     check.saved()
     check.lists(check.cache, "after forgetting")
 
@@ -133,6 +139,7 @@ def rejected_likes(check):
     letters = cache.dead_letters()
     expect("dead_letters()", sorted((each.item, each.user) for each in letters), rejected)
     expect("poison()", cache.poison(), letters)
+    expect("a replay that fails again", cache.replay_dead_letters(), 0)
     expect("discard_dead_letters()", cache.discard_dead_letters(2, 8), 1)
 
     check.database.run(check.database["user"].insert().values([(7,), (8,)]))

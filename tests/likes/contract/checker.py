@@ -20,6 +20,10 @@ def expect(subject, actual, expected):
         raise Violation(f"{subject}: got {actual!r}, expected {expected!r}")
 
 
+def repeat_until(attempt, description):
+    until_sync(attempt, description, interval=0.02)
+
+
 def all_pages(read):
     page = read(2)
     found = [*page.items]
@@ -62,7 +66,7 @@ class Checker:
     def preload(self):
         """Cache all items. ``preload()`` skips those that a background load has taken."""
         items = self.model.items
-        until_sync(lambda: self.cache.preload(items) == len(items), "all items are cached")
+        repeat_until(lambda: self.cache.preload(items) == len(items), "all items are cached")
 
     def statuses(self, cache, situation):
         for user in (*USERS, None):
@@ -118,8 +122,8 @@ class Checker:
             return is_hit("on a hit")
 
         # A background load can turn one into the other. Each attempt must give the right answer.
-        until_sync(miss, "a page misses")
-        until_sync(hit, "a page hits")
+        repeat_until(miss, "a page misses")
+        repeat_until(hit, "a page hits")
         self.compare(self.offline, "in an outage", "status_many", items, user)
 
     def finish(self):
