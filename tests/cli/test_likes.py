@@ -20,6 +20,7 @@ from sqlalchemy import select, text
 from fencepost import Client
 from fencepost.cli import main
 from fencepost.likes import Likes, SqlLikes
+from fencepost.likes.sweep.record import CacheUsage
 from support.until import until_sync
 from support.worlds.likes import TABLES, activities, open_database
 
@@ -101,6 +102,12 @@ def test_preload_caches_the_table_and_status_shows_it(app: str) -> None:
     assert "2 items are cached" in run("preload", "--app", app).output
     usage = parsed(run("status", "--app", app, "--json"))["usage"]
     assert (usage["sweep"], usage["swept"]) == ("complete", 2)
+
+
+def test_status_presents_its_numbers_of_items_as_estimates() -> None:
+    usage = CacheUsage(900, 250_000, 1_000_000, "running", swept=900, total=3_846)
+    assert str(usage).startswith("About 900 items are cached")
+    assert str(usage).endswith("900 of 3,846 items (an estimate of those that fit)")
 
 
 def test_finish_upgrade_and_its_undo_show_in_the_status(app: str) -> None:

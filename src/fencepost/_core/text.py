@@ -39,6 +39,6 @@ def printable(value: object) -> str:
 
 
 def progress_bar(done: int, total: int, width: int = 30) -> str:
-    """Return a bar for a terminal, such as ``[##--] 5 of 10``."""
+    """Return a bar for an estimated total, such as ``[##--] 5 of about 10``."""
     filled = width * done // max(total, done, 1)
-    return f"[{'#' * filled:-<{width}}] {done:,} of {total:,}"
+    return f"[{'#' * filled:-<{width}}] {done:,} of about {total:,}"

@@ -125,7 +125,7 @@ class CacheUsage:
         sweep: ``"none"`` if no sweep has run recently, ``"running"``, ``"complete"`` once the table
             is cached, or ``"partial"`` if the table does not fit.
         swept: The number of items that the latest sweep has passed.
-        total: The number of items that it expects to pass at most.
+        total: An estimate of the items that it will pass. It counts only those that may fit the budget.
         server_full: Whether a running sweep is waiting for the server to have room.
     """
 
@@ -139,15 +139,17 @@ class CacheUsage:
 
     def __str__(self) -> str:
         limit = f" of {self.memory_limit / 1e6:,.1f}" if self.memory_limit else ""
+        expected = f"{self.total:,} items (an estimate of those that fit)"
         sweep = {
             "none": "no sweep has run recently",
-            "running": f"the sweep has passed {self.swept:,} of {self.total:,} items",
+            "running": f"the sweep has passed {self.swept:,} of {expected}",
             "complete": "the last sweep covered the whole table",
             "partial": "the table does not fit, so older items are read from SQL",
         }[self.sweep]
         if self.server_full:
             sweep += ", and waits because the server is full"
-        return f"{self.items:,} items are cached in {self.memory / 1e6:,.1f}{limit} MB; {sweep}"
+        memory = f"{self.memory / 1e6:,.1f}{limit} MB"
+        return f"About {self.items:,} items are cached in {memory}; {sweep}"
 
 
 async def read_usage(io: Port, keys: LikeShard, limit: int = 0) -> CacheUsage:
