@@ -2,6 +2,9 @@
 
 One hash records the bytes that each loaded item has reserved. It affects no answer, because an item
 without room is read from SQL.
+
+Loads stop at 80% of ``maxmemory`` under ``noeviction``. A sweep also stops at 95% on a server that may
+evict but never has.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Report a worker's activity to its counters, the log and the client's observers."""
+"""Report a worker's activity to its counters, the log and the client's observers.
+
+Each message appears at most five times a minute per task and error.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Keeps the newest items cached when a table does not fit, because most pages show them."""
+"""Keeps the newest items cached when a table does not fit, because most pages show them.
+
+This covers 500 items, as far as they fit in half of the budget.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 The leading flusher polls for sweeps, and starts a thread or task while one is due. Other processes poll
 when they start, when they have misses and about once a minute, because the leader may have died or may
 have other options.
+
+The leader polls every 5 s, and sends no SQL for that. A background sweep rests for about three quarters
+of the time. The next is due after two thirds of ``max_age``, or as soon as an epoch changes.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ A full server says nothing about the budget. It ends the sweep early, and anothe
 server has room.
 
 A store without ``items_before`` is walked in ascending order, and its items are evicted at random.
+
+A sweep loads up to 90% of the budget. If a server hides ``maxmemory`` and evicts or refuses keys, a
+default budget falls to a quarter of the server's peak memory.
 """
 
 from __future__ import annotations
