@@ -182,6 +182,11 @@ def writes_by_other_code(check):
     check.cache.invalidate_all()
     check.statuses(check.cache, "after invalidate_all()")
 
+    check.saved()
+    check.database.set_count(4, 0)  # A user's own like counts, even if the column has drifted.
+    check.every_path(DEE)
+    check.cache.repair()
+
 
 @LIKES.case(
     "check", "preload", "usage", "stats", "discard_journal", "adopt_database", "finish_upgrade"
