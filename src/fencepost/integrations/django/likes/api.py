@@ -13,7 +13,6 @@ from fencepost._context import SyncContext
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused
 from fencepost.integrations.django import like_deletions
-from fencepost.integrations.django.likes import queries
 from fencepost.integrations.django.likes.arguments import (
     Arguments,
     Item,
@@ -324,7 +323,8 @@ class _Page:
     """The validated arguments of ``attach``."""
 
     def __init__(self, store: ModelStore, objects: Iterable[Any], user: Any, to_attr: str) -> None:
-        self._schema = schema = store.schema
+        self._store = store
+        schema = store.schema
         if hasattr(schema.item_model, to_attr):
             raise Refused(
                 f"to_attr={to_attr!r} is already an attribute of the model; choose another"
@@ -341,7 +341,7 @@ class _Page:
         return self._objects
 
     def attach_from_sql(self, engine: LikeEngine, error: Exception) -> list[Any]:
-        read = partial(queries.statuses, self._schema, {item: {} for item in self.items}, self.user)
+        read = partial(AtomicBlock(self._store).statuses, {i: {} for i in self.items}, self.user)
         return self.attach(
             engine.fallback.on_own_connection(engine.waits.io, self.items, read, error)
         )

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
 
+from django.db.models import Exists, Value
+
+from fencepost._core.iterables import batches
 from fencepost.integrations.django import undocumented
-from fencepost.integrations.django.likes import queries
 from fencepost.integrations.django.likes.store import ModelStore
-from fencepost.likes import LikeStatus
+from fencepost.likes.pending import Change, after, count_after
+from fencepost.likes.protocol.layout import LikeStatus, status_of
 from fencepost.likes.store import Id
 
 _PROBE_DELAYS: Final = (0, 0.01, 0.02, 0.04, 0.08)  # A flush releases its locks within this time.
@@ -39,8 +42,31 @@ class AtomicBlock:
                 return False
         return True
 
-    def statuses(self, pending: queries.Pending, user: Id | None) -> dict[Id, LikeStatus]:
-        return queries.statuses(self._schema, pending, user)
+    def statuses(
+        self, pending: Mapping[Id, Mapping[Id, Change]], user: Id | None
+    ) -> dict[Id, LikeStatus]:
+        """Read each item's count and rows in one statement, so that no flush is counted twice.
+
+        The store's own read takes several, and relies on a snapshot that the caller may not have.
+        """
+        schema = self._schema
+
+        def likes_by(users: Sequence[Id]) -> Any:
+            return schema.of_outer_item(schema.likes(users=users))
+
+        has_row = Value(False) if user is None else Exists(likes_by([user]))
+        columns = schema.item_id.attname, schema.count_or_zero(), has_row
+        unchanged = batches(item for item in pending if not pending[item])
+        changing = [[item] for item in pending if pending[item]]
+        found = {}
+        for batch in (*unchanged, *changing):
+            changes = pending[batch[0]]
+            saved = schema.count_of(likes_by([*changes])) if changes else Value(0)
+            for item, count, liked, rows in schema.items(batch).values_list(*columns, saved):
+                of_others = max(0, (count or 0) - rows)
+                state = user is not None and after(changes.get(user), liked)
+                found[item] = status_of(state, count_after(of_others, changes, {}))
+        return found
 
     def on_commit(self, callback: Callable[[], None]) -> None:
         self._schema.connection.on_commit(callback)
