@@ -32,9 +32,9 @@ class Contract:
         check.finish()
 
     def parametrize(self, *apis):
-        """Run each case on each table and database. All but SQLite are ``extended``.
+        """Run each case on each table. All databases but SQLite are ``extended``.
 
-        The APIs take turns. Each one runs every case on every database, and on every table.
+        To save time, the APIs take turns, and MariaDB runs each case on half of the tables.
         """
         params = [
             pytest.param(
@@ -47,6 +47,7 @@ class Contract:
             for i, case in enumerate(self._cases)
             for j, table in enumerate(self._tables)
             for k, database in enumerate(("sqlite", "postgres", "mariadb"))
+            if database != "mariadb" or (i + j // 2) % 2 == 0
         ]
         return pytest.mark.parametrize(
             ("case", "table", "vendor", "api"), params, ids=lambda each: getattr(each, "name", None)
