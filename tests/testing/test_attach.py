@@ -111,6 +111,7 @@ import threading
 from fencepost.likes import loader
 
 loader.BATCH_DELAY = 0.3
+loader._SMALL_BATCH = -1
 
 def test_load_starts(fencepost_attach, fencepost_database):
     global likes

@@ -5,6 +5,9 @@ its load will, and never after only one. Loads can then at most double the cost 
 item that is read once takes no memory.
 
 With ``keep_warm`` and a table that fits, a missed item is new or was invalidated, and is loaded at once.
+Every page that shows it needs SQL until then, so an idle loader starts a small batch without waiting.
+All other batches wait for up to 0.2 s to fill.
+
 If the table does not fit, the newest items and those that keep missing displace others at once.
 
 An item that outgrows its room has about doubled, so its new likes have paid for the next load. It is
@@ -55,6 +58,7 @@ _MIN_GROWTH: Final = 1.25  # An outgrown item that stays without room is tried a
 _FULL_BATCH: Final = 50
 _FLUSH_WAIT: Final = 0.5  # By default, a writer's flusher has saved a change by then.
 _MAX_DELAYS: Final = 4
+_SMALL_BATCH: Final = 1_000  # This many likers cost less than two statements.
 _NEARLY_FULL: Final = 0.95  # Of the budget. From here on, swept items make room.
 _POPULAR_REFUSALS: Final = 8  # An item with this many in one window is on many pages.
 _REFUSAL_WINDOW: Final = 60.0
@@ -97,6 +101,7 @@ class Loader(PerProcess):
         self._charged: dict[str, _Charge] = {}
         self._outgrown: dict[str, int] = {}  # The count at which each item was last queued.
         self._forget_at = 0.0
+        self._is_idle = True
         self._tombstones = Tombstones(self._shards)
         self._refusals: Counter[str] = Counter()
         self._refusals_until = 0.0
@@ -166,19 +171,30 @@ class Loader(PerProcess):
 
     async def step(self, io: Port) -> float | None:
         """Load one batch of items. This is a step of a background task or thread."""
-        if not len(self):
+        was_idle = self._is_idle
+        self._is_idle = not len(self)
+        if self._is_idle:
             return None
-        for _ in range(_MAX_DELAYS):  # More items arrive meanwhile, and share the statements.
-            await io.sleep(BATCH_DELAY)
-            is_urgent = self._tombstones or any(map(self._is_new, [*self._queue]))
-            if is_urgent or len(self) >= _FULL_BATCH:
-                break
+        if not (was_idle and self._loads_at_once and self._has_small_batch()):
+            await self._let_batch_fill(io)
         with contextlib.suppress(ClientClosed):
             await self.load_next(io)
             if self.after_load is not None:
                 await self.after_load()
             return 0.0
         return None
+
+    def _has_small_batch(self) -> bool:
+        with self._lock:
+            return bool(self._queue) and sum(self._queue.values()) <= _SMALL_BATCH
+
+    async def _let_batch_fill(self, io: Port) -> None:
+        """Wait for more items, which then share the statements."""
+        for _ in range(_MAX_DELAYS):
+            await io.sleep(BATCH_DELAY)
+            is_urgent = self._tombstones or any(map(self._is_new, [*self._queue]))
+            if is_urgent or len(self) >= _FULL_BATCH:
+                return
 
     async def load_next(self, io: Port, *, scan: bool = True) -> None:
         """Load the next batch of the queue. Without ``scan``, a large item gets only its count."""
