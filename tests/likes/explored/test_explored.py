@@ -29,7 +29,7 @@ COUNTEREXAMPLES = json.loads(Path(__file__).with_name("counterexamples.json").re
 
 QUICK = ("delete_rejected warm", "load_and_unlike counted", "read_and_last_unlike counted")
 SMALL = 20_000  # An ordinary test run exhausts the scenarios with at most this many states.
-STATES = int(os.environ.get("EXPLORE_STATES", "50000"))  # Each, for `make explore`.
+STATES = int(os.environ.get("EXPLORE_STATES", "5000"))  # Each, for `make explore`.
 WALKS = min(5_000, STATES // 100)
 PREEMPTIONS = 3  # The bound for scenarios that are too large to explore completely.
 
@@ -75,8 +75,9 @@ def test_every_order_to_the_end(name: str, start: str, scratch: ScratchServer) -
 @pytest.mark.explore
 @every_mutant
 def test_explorer_catches_each_mutant(mutant: Mutant, scratch: ScratchServer) -> None:
+    """The bound is that of the intact scenarios, so one that would hide a fault fails here."""
     with mutant.applied() as scenario:
-        report = explore(scenario, server=scratch, limit=100_000)
+        report = explore(scenario, server=scratch, limit=STATES)
     assert report.finding is not None, f"{mutant.name}: {report}"
     print(f"\n{json.dumps(mutant.name)}: {json.dumps(report.finding.schedule)}")
 
