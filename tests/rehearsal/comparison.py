@@ -18,6 +18,9 @@ TOLERANCES = {
     "idle": (1.25, 8),
     "open": (1.25, 3),
     "messages": (2, 10),
+    "errors": (2, 8),
+    "stored": (1.25, 20),
+    "round trips": (1, 0),
 }
 #: These kinds depend on timing, so they count only if they differ in every run.
 NOISY = {"log", *TOLERANCES}

@@ -41,12 +41,27 @@ def warm_up(run):
     run.settle()
 
 
+def wait_for_recovery(run):
+    """Poll until several rounds succeed, because one round can miss a web process that still fails."""
+    rounds = []
+
+    def like(post):
+        return "value" in run.request("like", post, 5)
+
+    def is_stable():
+        time.sleep(0.75)
+        rounds.append(all(concurrently(like, run.posts[:8])))
+        return rounds[-3:] == [True] * 3
+
+    run.until("the site recovers", is_stable)
+
+
 def check_recovery(run):
-    """Wait until the site works, and record what its caches hold."""
-    concurrently(lambda post: run.retry("like", post, 3), run.posts[:8])
+    """Check that each request succeeds at once, and record what the caches hold."""
+    concurrently(lambda post: run.call("like", post, 3, expect=True), run.posts[:8])
     run.wait_for_worker()
     run.settle()
-    time.sleep(3)  # Owed invalidations arrive, and circuit breakers close.
+    time.sleep(3)  # Owed invalidations arrive.
     run.call("basket", run.post)
     run.call("title", run.post)
     run.call("page", run.posts, 2)
@@ -54,7 +69,7 @@ def check_recovery(run):
 
 @contextlib.contextmanager
 def outage(run):
-    """Yield a function that makes one visit. Its failed requests are repeated after the block."""
+    """Yield a function that makes one visit. The visitor later repeats each failed request once."""
     failed = []
 
     def visit_once():
@@ -63,8 +78,9 @@ def outage(run):
 
     warm_up(run)
     yield visit_once
+    wait_for_recovery(run)
     for request in failed:
-        run.retry(*request)
+        run.submit_again(*request)
     check_recovery(run)
 
 
@@ -129,7 +145,8 @@ def database_hangs(run):
         run.attempt("title", run.post)
         run.attempt("like", run.post, 2)
         time.sleep(1)
-    run.retry("like", run.post, 2)
+    wait_for_recovery(run)
+    run.submit_again("like", run.post, 2)
     check_recovery(run)
 
 
@@ -148,6 +165,22 @@ def redis_restarts(run):
         run.servers.redis.stop()
         visit_once()
         run.servers.redis.start()
+
+
+@scenario()
+def redis_stalls(run):
+    """Redis runs a send after its timeout. A visitor who sees an error submits again."""
+    warm_up(run)
+    concurrently(lambda _: run.wait_for_worker(), range(4))
+    stall = threading.Timer(1.5 * run.deployment.timeout, run.servers.redis.resume)
+    run.servers.redis.pause()
+    stall.start()
+    is_sent = run.attempt("send", "mail", run.post)
+    stall.join()
+    wait_for_recovery(run)
+    if not is_sent:
+        run.submit_again("send", "mail", run.post)
+    check_recovery(run)
 
 
 @scenario()

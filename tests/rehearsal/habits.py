@@ -1,5 +1,6 @@
 """What ordinary applications do while their servers are healthy."""
 
+import statistics
 import time
 
 from sqlalchemy import make_url
@@ -74,6 +75,55 @@ def concurrent_misses(run):
 
 
 @scenario()
+def monitored_misses(run):
+    """Sentry listens to the statements of each miss. The median leaves out background work."""
+    proxy = run.servers.database_proxy
+
+    def round_trips(post):
+        before = proxy.statements
+        run.call("like_count", post, 1, expect=0)
+        return proxy.statements - before
+
+    run.observed["round trips: SQL per miss"] = statistics.median_low(map(round_trips, run.posts))
+
+
+@scenario()
+def unrelated_clear(run):
+    """Another request clears other keys during a slow load."""
+    with run.during("ranking", run.post):
+        run.call("clear_feeds")
+    run.call("ranking", run.post)
+
+
+@scenario("django")
+def one_key_in_each_row(run):
+    """An invoice asks for one key in each of 500 rows, and another request deletes that key."""
+    with run.during("invoice", run.post):
+        run.call("delete_exchange_rate", run.post)
+
+
+@scenario("flask", "fastapi")
+def closure_per_request(run):
+    for post in run.posts[:4] * 10:
+        run.call("preview", post, expect=post)
+
+
+@scenario("flask", "fastapi")
+def client_per_task(run):
+    """The tasks would use up the server's connections if a closed client kept one."""
+    for post in run.posts:
+        run.call("send", "thumbnail", post, expect=None)
+        run.wait_for_effect("thumbnail", post)
+
+
+@scenario("flask", "fastapi")
+def direct_send_and_outbox(run):
+    """A debounced task is sent directly, before an older outbox row of it is delivered."""
+    run.call("change_price_twice", run.post)
+    run.wait_for_effect("price", run.post)
+
+
+@scenario()
 def locking(run):
     concurrently(lambda _: run.call("append_under_lock", run.post), range(8))
 
@@ -118,6 +168,17 @@ def hook_catches_its_errors(run):
     with run.servers.transaction("SELECT FROM scores FOR UPDATE") as other:
         run.call("like", run.post, 1)
         other.execute(WAIT_FOR_A_BLOCKED_STATEMENT)
+
+
+@scenario("django", "fastapi")
+def hook_with_a_lock_timeout(run):
+    """The hook sets its own ``lock_timeout``, to skip a row that stays locked."""
+    run.restart(hook_lock_timeout=True)
+    with run.servers.transaction("SELECT FROM scores FOR UPDATE") as other:
+        run.call("like", run.post, 1)
+        other.execute(WAIT_FOR_A_BLOCKED_STATEMENT)
+        time.sleep(5)
+        run.observed["rows: likes during the lock"] = len(run.rows("likes"))
 
 
 @scenario("django")
@@ -255,3 +316,10 @@ def large_outbox_batch(run):
     run.call("order", run.post, 600)
     run.wait_for_effect("mail", run.post, timeout=20)
     run.wait_for_effect("mail", run.post, times=600)
+
+
+@scenario("flask", "fastapi")
+def mass_invalidation(run):
+    """A job invalidates a function with three default arguments for 2,000 users."""
+    run.call("send", "invalidate_feeds", run.post)
+    run.wait_for_effect("feeds", run.post, timeout=120)

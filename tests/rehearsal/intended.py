@@ -88,7 +88,7 @@ SINCE_0_8_0 = [
     *because(
         "An invalidation by an integer also removes the entry of that id as text.",
         "ids_as_text f*",
-        {"answers: title": ["'Post 1500'", "'Saved'"]},
+        {"answers: title": ["'Post 1600'", "'Saved'"]},
     ),
     *because(
         "Without a flusher, each drain() subscribes, so that no reader saves its likes without "
@@ -98,4 +98,22 @@ SINCE_0_8_0 = [
     ),
 ]
 
-INTENDED = {"c73e3b2": SINCE_0_8_0}
+SINCE_0_10_1 = [
+    *because(
+        "A delete_pattern() of other keys does not keep a load from being stored.",
+        "unrelated_clear django/*",
+        {"effects: ranking": [1]},
+    ),
+    *because(
+        "After a deletion, a request has three loads of the key rejected, instead of all.",
+        "one_key_in_each_row django/*",
+        {"effects: exchange rate": [5]},
+    ),
+    *because(
+        "An older outbox row does not overwrite a newer debounced job.",
+        "direct_send_and_outbox *",
+        {"effects: price 10": None, "effects: price 20": [1]},
+    ),
+]
+
+INTENDED = {"c73e3b2": SINCE_0_8_0, "44a5e70": SINCE_0_10_1}

@@ -18,7 +18,7 @@ import sys
 
 PRELOADED = """
     asyncpg django.core.management django.core.wsgi django.db.migrations django.db.models django.test
-    fastapi flask gunicorn.app.wsgiapp msgspec psycopg redis redis.asyncio
+    fastapi flask gunicorn.app.wsgiapp msgspec psycopg redis redis.asyncio sentry_sdk
     sqlalchemy.dialects.postgresql sqlalchemy.ext.asyncio sqlalchemy.orm uvicorn
 """
 

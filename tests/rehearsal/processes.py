@@ -22,7 +22,7 @@ CHECKOUT = "checkout"
 START_TIMEOUT = 180
 REQUEST_TIMEOUT = 60
 NEWEST_DEFAULTS = "from fencepost._core.defaults import VERSIONS; print(list(VERSIONS)[-1])"
-IGNORED_VARIABLES = ("FENCEPOST_", "PYTHON", "PG")
+IGNORED_VARIABLES = ("FENCEPOST_", "PYTHON", "PG", "SENTRY_")
 ENV = {name: value for name, value in os.environ.items() if not name.startswith(IGNORED_VARIABLES)}
 
 

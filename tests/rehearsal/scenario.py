@@ -1,5 +1,6 @@
 """The registry of habits and events, and the object through which they use and observe a site."""
 
+import contextlib
 import itertools
 import logging
 import time
@@ -69,20 +70,24 @@ class Run:
         self.observed = {}
         self._answers = defaultdict(list)
         self._durations = []
+        self._errors = Counter()
         self._likes = {}
         self._drafts = {}
         self._turns = itertools.count()
         self._log_start = len(deployment.records("log"))
         self._totals_before = self.totals()
+        self._sizes_before = self.servers.key_sizes()
         self.servers.add_posts(posts)
 
     def request(self, name, *arguments, to=None):
-        """Return an action's answer, and record only its duration. ``to`` can be a console."""
+        """Return an action's answer, and record its duration and error. ``to`` can be a console."""
         servers = self.deployment.web_servers
         target = to or servers[next(self._turns) % len(servers)]
         started = time.monotonic()
         answer = target.request(name, arguments)
         self._durations.append(time.monotonic() - started)
+        if "error" in answer:
+            self._errors[answer["error"]] += 1
         if name == "like" and "value" in answer:
             self._likes[int(arguments[0]), int(arguments[1])] = answer["value"]
         if name == "draft" and "value" in answer:
@@ -106,14 +111,19 @@ class Run:
         self.observed[f"status: {name} answers {answer.get('error', 200)}"] = True
         return "value" in answer
 
-    def retry(self, name, *arguments, expect=ANY):
-        """Repeat an action until it succeeds, as a visitor does after an outage."""
+    def submit_again(self, name, *arguments):
+        """Repeat a failed action once, as a visitor does, and record how that ended."""
+        answer = self.request(name, *arguments)
+        self.observed[f"status: repeated {name} answers {answer.get('error', 200)}"] = True
 
-        def succeeds():
-            answer = self.request(name, *arguments)
-            return "value" in answer and expect in (ANY, answer["value"])
-
-        self.until(f"{name} gives the right answer", succeeds)
+    @contextlib.contextmanager
+    def during(self, name, post):
+        """Run a block while an action waits for the external service of the same name."""
+        with ThreadPoolExecutor(1) as pool, self.service(name, "hanging"):
+            request = pool.submit(self.call, name, post)
+            self.wait_for_effect(name, post)
+            yield
+        request.result()
 
     def fail(self, description):
         self.observed[f"failure: {description}"] = True
@@ -141,7 +151,7 @@ class Run:
     def wait_for_worker(self):
         """Send a job that is not observed, and wait until it runs."""
         marker = next(self.deployment.markers)
-        self.retry("send", "mail", marker)
+        self.call("send", "mail", marker, expect=None)
         self.wait_for_effect("mail", marker)
 
     def rows(self, table):
@@ -184,12 +194,24 @@ class Run:
             "messages: printed tracebacks": output.count(b"Traceback (most recent"),
         }
 
+    def _stored(self):
+        """Return what Redis has gained. Keys of earlier scenarios that expire do not offset it."""
+        before = self._sizes_before
+        sizes = self.servers.key_sizes()
+        growth = sum(max(0, size - before.get(key, 0)) for key, size in sizes.items())
+        return {
+            "stored: new Redis keys": len(sizes.keys() - before.keys()),
+            "stored: Redis memory, KB": round(growth / 1000),
+        }
+
     def observations(self):
         """Return what the site's owner could have seen since the scenario began."""
         processes = self.deployment.processes
         if any(process.exit_status() is not None for process in processes):
             self.fail("a process has exited")
-        observed = dict(self.observed)
+        observed = self.observed | self._stored()
+        for error, times in self._errors.items():
+            observed[f"errors: {error}"] = times
         for name, answers in self._answers.items():
             observed[f"answers: {name}"] = answers
         for table in TABLES:

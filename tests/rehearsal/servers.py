@@ -18,6 +18,13 @@ MAX_ARGUMENTS = 3999
 MEMORY = "25mb"
 SCHEMA = Path(__file__).parent / "sites" / "schema.sql"
 READY_FOR_QUERY = b"Z\0\0\0\5"
+KEY_SIZES = """
+local sizes = {}
+for n, key in ipairs(redis.call('KEYS', '*')) do
+  sizes[n] = {key, redis.call('MEMORY', 'USAGE', key, 'SAMPLES', 0) or 0}
+end
+return sizes
+"""
 
 
 class RedisProxy(HostedServer):
@@ -105,6 +112,11 @@ class Servers:
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
             " WHERE datname = current_database() AND usename = 'web'"
         )
+
+    def key_sizes(self):
+        """Return the bytes of memory that each key of Redis takes."""
+        with redis.Redis.from_url(self.redis.url, socket_timeout=60) as connection:
+            return dict(connection.eval(KEY_SIZES, 0))
 
     def set_memory(self, size):
         with redis.Redis.from_url(self.redis.url) as connection:

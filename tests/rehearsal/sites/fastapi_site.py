@@ -5,6 +5,10 @@ import time
 
 import sqlalchemy as sa
 from fastapi import FastAPI, Request
+from sentry_sdk.integrations.asyncpg import AsyncPGIntegration
+from sentry_sdk.integrations.fastapi import FastApiIntegration
+from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
+from sentry_sdk.integrations.starlette import StarletteIntegration
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from fencepost import AsyncClient
@@ -24,7 +28,12 @@ from rehearsal.sites.common import (
     async_console,
     call_service,
 )
+from rehearsal.sites.monitoring import start_sentry
 from rehearsal.sites.tables import Post
+
+start_sentry(
+    StarletteIntegration(), FastApiIntegration(), SqlalchemyIntegration(), AsyncPGIntegration()
+)
 
 engine = create_async_engine(tables.database_url("asyncpg"), **tables.POOL)
 if CONFIG.get("tenants"):
@@ -83,6 +92,33 @@ async def export(post: int) -> None:
     await asyncio.to_thread(call_service, "export", post)
 
 
+@queue.job(key=lambda post, price: f"price:{post}", debounce=5)
+async def push_price(post: int, price: int) -> None:
+    call_service(f"price {price}", post)
+    call_service("price", post)
+
+
+@queue.job()
+async def thumbnail(post: int) -> None:
+    async with AsyncClient.from_url(
+        CONFIG["redis"], defaults=CONFIG["defaults"], timeout=TIMEOUT
+    ) as own:
+        await own.cache("thumbnails").set(str(post), "image")
+    call_service("thumbnail", post)
+
+
+@queue.job()
+async def invalidate_feeds(post: int) -> None:
+    for user in range(2000):
+        await feed.invalidate(user)
+    call_service("feeds", post)
+
+
+@cache.cached()
+async def feed(user: int, page: int = 1, size: int = 20, archived: bool = False) -> list[int]:
+    return []
+
+
 @cache.cached("title:{post}")
 async def cached_title(session: AsyncSession, post: int) -> str:
     return (await session.get_one(Post, int(post))).title
@@ -131,6 +167,30 @@ async def report(post):
 
 
 @action
+async def ranking(post):
+    async def load():
+        await asyncio.to_thread(call_service, "ranking", post)
+        return post
+
+    return await cache.get(f"ranking:{post}", load)
+
+
+@action
+async def clear_feeds():
+    await feed.clear()
+
+
+@action
+async def preview(post):
+    @cache.cached(f"preview:{post}")
+    async def render() -> int:
+        call_service("preview", post)
+        return post
+
+    return await render()
+
+
+@action
 async def fill_basket(post):
     await cache.set(f"basket:{post}", ["lamp"])
 
@@ -153,6 +213,11 @@ async def page(posts, user):
 
 
 @action
+async def like_count(post, user):
+    return (await likes.status(post, user)).count
+
+
+@action
 async def like(post, user, liked=True):
     return (await likes.set(post, user, liked=liked)).liked
 
@@ -172,6 +237,14 @@ async def order(post):
     async with AsyncSession(engine) as session, session.begin():
         if (await session.execute(tables.ADD_ORDER, {"post": post})).rowcount:
             await session.run_sync(outbox.add, mail, post)
+
+
+@action
+async def change_price_twice(post):
+    async with AsyncSession(engine) as session, session.begin():
+        await session.run_sync(outbox.add, push_price, post, 10)
+        await asyncio.sleep(2)
+        await push_price.send(post, 20)
 
 
 @action

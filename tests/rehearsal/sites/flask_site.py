@@ -6,8 +6,11 @@ import time
 
 import sqlalchemy as sa
 from flask import Flask, request
+from sentry_sdk.integrations.flask import FlaskIntegration
+from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
 from sqlalchemy.orm import scoped_session, sessionmaker
 
+from fencepost import Client
 from fencepost.integrations.alembic import create_tables
 from fencepost.integrations.flask import FlaskClient
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
@@ -16,7 +19,10 @@ from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.sql.gate import SqlGate
 from rehearsal.sites import tables
 from rehearsal.sites.common import CONFIG, SHARDS, TIMEOUT, action, answer, call_service, console
+from rehearsal.sites.monitoring import start_sentry
 from rehearsal.sites.tables import Post
+
+start_sentry(FlaskIntegration(), SqlalchemyIntegration())
 
 app = Flask("site")
 app.config["FENCEPOST_URL"] = CONFIG["redis"]
@@ -80,6 +86,31 @@ def export(post: int) -> None:
     call_service("export", post)
 
 
+@queue.job(key=lambda post, price: f"price:{post}", debounce=5)
+def push_price(post: int, price: int) -> None:
+    call_service(f"price {price}", post)
+    call_service("price", post)
+
+
+@queue.job()
+def thumbnail(post: int) -> None:
+    with Client.from_url(CONFIG["redis"], defaults=CONFIG["defaults"], timeout=TIMEOUT) as own:
+        own.cache("thumbnails").set(str(post), "image")
+    call_service("thumbnail", post)
+
+
+@queue.job()
+def invalidate_feeds(post: int) -> None:
+    for user in range(2000):
+        feed.invalidate(user)
+    call_service("feeds", post)
+
+
+@cache.cached()
+def feed(user: int, page: int = 1, size: int = 20, archived: bool = False) -> list[int]:
+    return []
+
+
 @cache.cached("title:{post}", session=session)
 def cached_title(post: int) -> str:
     return session.get_one(Post, int(post)).title
@@ -119,6 +150,26 @@ def report(post):
 
 
 @action
+def ranking(post):
+    return cache.get(f"ranking:{post}", lambda: call_service("ranking", post) or post)
+
+
+@action
+def clear_feeds():
+    feed.clear()
+
+
+@action
+def preview(post):
+    @cache.cached(f"preview:{post}")
+    def render() -> int:
+        call_service("preview", post)
+        return post
+
+    return render()
+
+
+@action
 def fill_basket(post):
     cache.set(f"basket:{post}", ["lamp"])
 
@@ -137,6 +188,11 @@ def basket(post):
 @action
 def page(posts, user):
     return [[status.count, status.liked] for status in likes.status_many(posts, user).values()]
+
+
+@action
+def like_count(post, user):
+    return likes.status(post, user).count
 
 
 @action
@@ -167,6 +223,14 @@ def order(post, mails=1):
     if session.execute(tables.ADD_ORDER, {"post": post}).rowcount:
         for _ in range(mails):
             outbox.add(session, mail, post)
+    session.commit()
+
+
+@action
+def change_price_twice(post):
+    outbox.add(session, push_price, post, 10)
+    time.sleep(2)
+    push_price.send(post, 20)
     session.commit()
 
 

@@ -50,6 +50,8 @@ def on_flush(connection, added, removed):
         connection.execute(NOTIFY, {"post": post, "user": user})
     try:
         with connection.begin_nested():
+            if CONFIG.get("hook_lock_timeout"):
+                connection.exec_driver_sql("SET LOCAL lock_timeout = '100ms'")
             for pairs, step in ((added, 1), (removed, -1)):
                 for post, _ in pairs:
                     connection.execute(ADD_KARMA, {"post": post, "step": step})

@@ -62,6 +62,9 @@ def on_flush(connection, added, removed):
             cursor.execute("INSERT INTO notifications VALUES (%s, %s)", [post, user])
     try:
         with transaction.atomic():
+            if CONFIG.get("hook_lock_timeout"):
+                with connection.cursor() as cursor:
+                    cursor.execute("SET LOCAL lock_timeout = '100ms'")
             for pairs, step in ((added, 1), (removed, -1)):
                 for post, _ in pairs:
                     Score.objects.filter(pk=post).update(karma=models.F("karma") + step)

@@ -1,6 +1,11 @@
 """The settings that the manual recommends."""
 
+from sentry_sdk.integrations.django import DjangoIntegration
+
 from rehearsal.sites.common import CONFIG, SHARDS, TIMEOUT
+from rehearsal.sites.monitoring import start_sentry
+
+start_sentry(DjangoIntegration())
 
 SECRET_KEY = "rehearsal"
 ALLOWED_HOSTS = ["127.0.0.1"]

@@ -62,6 +62,31 @@ def report(post):
 
 
 @action
+def ranking(post):
+    User.objects.get(pk=1)  # Like request.user, this query precedes the load.
+    return cache.get_or_set(f"ranking:{post}", lambda: call_service("ranking", post) or post)
+
+
+@action
+def clear_feeds():
+    cache.delete_pattern("feed:*")
+
+
+@action
+def invoice(post):
+    Post.objects.get(pk=post)
+    for row in range(500):
+        if row == 10:
+            call_service("invoice", post)
+        cache.get_or_set(f"exchange:{post}", lambda: call_service("exchange rate", post) or 1.1)
+
+
+@action
+def delete_exchange_rate(post):
+    cache.delete(f"exchange:{post}")
+
+
+@action
 def fill_basket(post, timeout=1800):
     cache.set(f"basket:{post}", ["lamp"], timeout)
 
@@ -93,6 +118,11 @@ def sign_in(user):
 @action
 def page(posts, user):
     return [[status.count, status.liked] for status in likes.status_many(posts, user).values()]
+
+
+@action
+def like_count(post, user):
+    return likes.status(post, user).count
 
 
 @action
