@@ -24,7 +24,7 @@ marked = $(shell grep -rlsE --include='*.py' 'mark\.$(1)\b' tests)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help serve test test-quick test-extended test-all test-previous long-tests rehearse coverage docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
+.PHONY: help serve test test-quick test-extended test-all test-previous long-tests rehearse release-check coverage docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
 
 help: ## show this
 	@echo "Everything below does its own set-up; nothing but Python 3.11 or newer is needed."
@@ -62,6 +62,9 @@ test-previous: setup-test ## run the last release's own tests against this sourc
 
 rehearse: setup-test ## compare the same sites on the last release and on this source
 	PYTHONPATH=tests $(BIN)/python -m rehearsal $(ARGS)
+
+release-check: setup-test ## run every check of a release, or resume them (ARGS=explore selects one)
+	@$(BIN)/python tools/release_check.py $(ARGS)
 
 coverage: setup-test ## report the code that the tests do not run, in build/coverage/html
 	rm -rf build/coverage
