@@ -5,11 +5,14 @@ import contextlib
 import functools
 import gc
 import inspect
+import sys
 import weakref
+from typing import Annotated
 
 import pytest
 
 from fencepost import AsyncClient, Client, Unavailable
+from fencepost._core.serialization.hints import deferred_hints, lazy_signature
 from fencepost.cache import NearOptions
 from fencepost.cache.engine.local_state import RecentFailures
 from fencepost.jobs import outbox
@@ -188,6 +191,31 @@ def view(cache, capture, key, id):
     read = cache.cached(KEYS[key](id))(capture(request))
     assert read(id) == cache.get(read.key(id), lambda: "missed") == id
     return weakref.ref(request)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
+@pytest.mark.parametrize("key", KEYS)
+def test_undefined_annotation_keeps_no_request(client, key):
+    def capture(request):
+        def read(id: int, session: Unknown | None = None) -> int:  # noqa: F821
+            return request.read(id)
+
+        return read
+
+    assert alive([view(client.cache("prices"), capture, key, id) for id in range(4)]) == 0
+
+
+def test_deferred_hints_keep_aliases_and_leave_metadata_alone():
+    class Lazy:
+        def __repr__(self):
+            raise RuntimeError("translations are not loaded yet")
+
+    row = tuple[int, str]
+
+    def read() -> Annotated[list["row"], Lazy()]:
+        return [row()]
+
+    assert deferred_hints(read, lazy_signature(read))() == {"return": list[row]}
 
 
 def test_freed_object_is_not_mistaken_for_a_new_one_at_its_address(client):

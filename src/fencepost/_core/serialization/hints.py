@@ -29,8 +29,30 @@ def lazy_signature(function: Any) -> inspect.Signature:
     if sys.version_info >= (3, 14):
         from annotationlib import Format
 
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+        return inspect.signature(_annotation_owner(function), annotation_format=Format.FORWARDREF)
     return inspect.signature(function)
+
+
+def _annotation_owner(function: Any) -> Any:
+    """Replace a closure that has an undefined annotation with a copy that has captured nothing.
+
+    Such an annotation becomes a ``ForwardRef``, which keeps its function alive.
+    """
+
+    def has_own_signature(wrapper: Any) -> bool:
+        return inspect.ismethod(wrapper) or hasattr(wrapper, "__signature__")
+
+    inner = inspect.unwrap(function, stop=has_own_signature)
+    if has_own_signature(inner) or not (inspect.isfunction(inner) and inner.__closure__):
+        return function
+    with contextlib.suppress(Exception):  # An annotation is an arbitrary expression.
+        inspect.get_annotations(inner)
+        return function
+    cells = tuple(types.CellType() for _ in inner.__closure__)
+    owner = types.FunctionType(inner.__code__, inner.__globals__, closure=cells)
+    for name in ("__annotate__", "__defaults__", "__kwdefaults__", "__type_params__"):
+        setattr(owner, name, getattr(inner, name))
+    return owner
 
 
 def resolve_hints(function: Any, unresolved: Any = Any) -> dict[str, Any]:
@@ -72,8 +94,7 @@ class _Annotations:
 
     def drop_unused_variables(self) -> None:
         """Keep only the captured variables that an annotation names, and classes for its aliases."""
-        hints = [hint for hint in self._written.values() if not isinstance(hint, type)]
-        used = set(_VARIABLE.findall(repr(hints)))
+        used = set(_unevaluated_names(list(self._written.values())))
         used.update(name for name, value in self._locals().items() if issubclass(type(value), type))
         self._cells = {name: cell for name, cell in self._cells.items() if name in used}
 
@@ -95,6 +116,20 @@ class _Annotations:
             except Exception:  # An annotation is an arbitrary expression.
                 hints[name] = unresolved
         return hints
+
+
+def _unevaluated_names(hint: Any) -> Iterator[str]:
+    """Yield the variables in the parts of an annotation that are still text."""
+    if isinstance(hint, typing.ForwardRef):
+        hint = hint.__forward_arg__
+    if isinstance(hint, str):
+        yield from _VARIABLE.findall(hint)
+        return
+    parts = hint if isinstance(hint, list) else typing.get_args(hint)
+    if typing.get_origin(hint) is typing.Annotated:
+        parts = parts[:1]  # Metadata may be lazy, such as a translation that cannot load yet.
+    for part in parts:
+        yield from _unevaluated_names(part)
 
 
 def _replace_self(annotation: Any, qualname: str, global_names: dict[str, Any]) -> Any:
