@@ -202,6 +202,7 @@ def test_control_read_then_write_hits_a_duplicate_key(
 ) -> None:
     store = opened(engine)
     add_item(engine, 1)
+    monkeypatch.setattr(store._flush, "single_statement", None)
     monkeypatch.setattr(store._flush, "_postgres", None)
     changes = [batch(1, ("both", True, 1), ("ours", True, 2))]
     seen: list[BaseException] = []
@@ -602,7 +603,8 @@ def test_a_flush_whose_connection_breaks_is_sent_again_and_not_doubled(
         before = cutter.commits
         cutter.cut(when)
         assert lab.flush_now(item).changed == (2 if when == "before" else 0)
-        assert cutter.commits == before + 2
+        # A transaction finds out why the resent statement has changed nothing.
+        assert cutter.commits == before + (2 if when == "before" else 3)
         lab.assert_likers(item, {"u"}, {"a"})
         cut_off.dispose()
 
@@ -617,7 +619,7 @@ def test_flush_without_any_reply_is_unknown_and_applied_once(
         item = lab.item("a")
         lab.like(item, "u")
         lab.unlike(item, "a")
-        for _ in range(2):  # The last one is the isolating transaction.
+        for _ in range(transactions._TRIES + 1):  # The last one is the isolating transaction.
             cutter.cut(when)
         with pytest.raises(OutcomeUnknown) as raised:
             lab.flush_now(item)

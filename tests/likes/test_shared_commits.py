@@ -84,3 +84,24 @@ def test_repeated_batch_reports_the_dead_letters_of_its_first_commit(store):
     assert [(done.changed, done.skipped) for done in results] == [(0, 1), (0, 1), (1, 0)]
     assert [[dead.item for dead in done.poison] for done in results] == [[], [2], []]
     assert drifted(store.engine) == []
+
+
+async def test_processes_take_turns_only_on_an_item_where_they_have_met(
+    open_likes, engine, monkeypatch
+):
+    monkeypatch.setattr("fencepost.likes.engine.writer._CONTENDED_FOR", 3600)
+    shared = []
+
+    class Store(SqlLikes):
+        def commit_many(self, requests):
+            shared.extend(change.user for change in requests[0].batches[0].changes)
+            return super().commit_many(requests)
+
+    add_item(engine, 2)
+    likes = open_likes(Store(engine, **TABLES), shards=1, durability="committed")
+    await likes.like(1, "alone")
+    await open_likes(shards=1).like(1, "other process")
+    await likes.like(1, "meets")
+    await likes.like(2, "other item")
+    await likes.like(1, "takes a turn")
+    assert shared == ["takes a turn"]

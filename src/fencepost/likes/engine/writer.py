@@ -30,6 +30,7 @@ from fencepost.wire.resp import is_out_of_memory
 _MIN_SHARING_CALLERS = 3
 _LINGER: Final = 0.25  # The fraction of a commit's duration that the next one waits for callers.
 _MAX_SHEDS: Final = 8
+_CONTENDED_FOR = 10.0  # The seconds for which processes take turns on an item where they met.
 
 
 class LikeWriter(Protocol):
@@ -191,6 +192,7 @@ class Commits:
             flushing.shards, waits.waiter, on_outcomes, flushing.count
         )
         self._callers: set[object] = set()  # An object per caller that waits for a commit.
+        self._contended = [("", 0.0) for _ in numbers]  # An item of each shard, and until when.
 
     async def set_committed(
         self, shard: Shard, request: ChangeRequest, send: state.SendChanges
@@ -201,7 +203,7 @@ class Commits:
         caller = object()
         self._callers.add(caller)
         try:
-            if self._flushing.shares_commits and len(self._callers) >= _MIN_SHARING_CALLERS:
+            if self._flushing.shares_commits and self._is_busy(shard, request.item):
                 share = partial(self._waits.join_write, self._shared_group)
                 with sql_limits.within(shard.options.commit_wait):  # It covers both kinds of group.
                     return await committer.set_shared(
@@ -221,6 +223,13 @@ class Commits:
         except Overloaded:
             return ChangeResult(Outcome.UNKNOWN)
 
+    def _is_busy(self, shard: Shard, item: str) -> bool:
+        """Return whether taking turns is quicker than a transaction of the caller's own."""
+        if len(self._callers) >= _MIN_SHARING_CALLERS:
+            return True
+        contended, until = self._contended[shard.shard_id.shard]
+        return item == contended and self._waits.io.now() < until
+
     def _join_shard(self, shard: Shard, request: ChangeRequest) -> Awaitable[ChangeResult]:
         return self._waits.join_write(self._shard_groups[shard.shard_id.shard], request)
 
@@ -234,6 +243,12 @@ class Commits:
         )
         self.groups += 1
         self._flushing.count(report)
+        own = sum(bool(each.result and each.result.version) for each in results)
+        if report.stuck or report.poison:  # A shared attempt would only repeat the failure.
+            self._contended[number] = ("", 0.0)
+        elif report.entries != own and all(each.outcome is Outcome.DONE for each in results):
+            # Another process has added changes to this commit, or has saved these.
+            self._contended[number] = (requests[0].item, self._waits.io.now() + _CONTENDED_FOR)
         return results
 
     def _commit_shared(

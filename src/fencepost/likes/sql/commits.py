@@ -100,7 +100,7 @@ class Commits:
     async def _try_single_statement(
         self, request: CommitRequest, lock_wait: float | None
     ) -> Committed | None:
-        """Save a lone change quickly. After None, nothing was applied and the hook has not run."""
+        """Save a short journal quickly. After None, nothing was applied and the hook has not run."""
         statement = self._writer.single_statement
         if statement is None or not statement.accepts(request):
             return None
@@ -117,7 +117,7 @@ class Commits:
             if has_waited or not was_rejected(error):
                 raise
             return None
-        return Committed(changed=1) if saved else None
+        return Committed(changed=len(request.batches[0].changes)) if saved else None
 
     async def commit_unlocked(
         self, shard: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]

@@ -35,7 +35,7 @@ from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.ids import array_element_type, fits_array
 from fencepost.likes.sql.lookup import ids_in, rows_in
 from fencepost.likes.sql.postgres import PostgresWriter, array_literal, unnested
-from fencepost.likes.sql.postgres_single import SingleChange
+from fencepost.likes.sql.postgres_single import SingleStatement
 from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.row_locks import BRIEF_WAIT, can_skip_locked
 from fencepost.likes.sql.rows import BeforeDelete, Changes, RowWriter, call_hook
@@ -76,7 +76,7 @@ class BatchWriter:
         self.uses_arrays = reads.postgres is not None
         self._rows = RowWriter(tables, reads, before_delete)
         self._postgres: PostgresWriter | None = None
-        self.single_statement: SingleChange | None = None
+        self.single_statement: SingleStatement | None = None
         # One statement can write a batch only if the table holds nothing but likes, and if no
         # Python code has to run for its rows.
         runs_python = tables.has_python_defaults or tables.on_flush or before_delete
@@ -86,7 +86,7 @@ class BatchWriter:
         # Like PostgresWriter, and unlike RowWriter, the statement bypasses the type of liked_at.
         same_times = self._postgres or tables.liked_at is None or fits_array(tables.liked_at)
         if self.uses_arrays and same_times:
-            self.single_statement = SingleChange(tables, ids, has_dependents=bool(before_delete))
+            self.single_statement = SingleStatement(tables, ids, has_dependents=bool(before_delete))
 
     @property
     def writes_in_sql(self) -> bool:
@@ -157,14 +157,13 @@ class BatchWriter:
     def save_single(self, request: CommitRequest, connection: Connection) -> bool:
         """Apply a request that ``single_statement`` accepts. Return false if it needs ``commit``."""
         (batch,) = request.batches
-        (change,) = batch.changes
         statement = self.single_statement
         times = self._timestamps(connection, [batch.changes])
         with allowance.application_code(connection), conflicts.raising(connection):
             if statement is None or not statement.save(connection, request, times):
                 return False
-            pairs = [(batch.item, change.user)]
-            added, removed = (pairs, []) if change.liked else ([], pairs)
+            added = [(batch.item, change.user) for change in batch.changes if change.liked]
+            removed = [(batch.item, change.user) for change in batch.changes if not change.liked]
             call_hook(connection, self._tables, added, removed)
         return True
 

@@ -1,21 +1,21 @@
-"""Saves a journal's only change to PostgreSQL in one statement. Most committed likes are that.
+"""Saves an item's few pending changes to PostgreSQL in one statement, as most clicks need.
 
 The statement's snapshot is stale if it has waited for a lock, so the snapshot only decides whether to
 try. Each step is a lock or a write, which acts on the latest row, and needs the step before it:
 
 1. Store the fencing token, unless it is outdated.
-2. Lock the item, if the snapshot shows that the like row must be added or removed.
-3. Raise the item's version, unless the change was saved before.
-4. Write the like row and the count, and delete the pair's dead letter.
+2. Lock the item, if the snapshot shows that each like row must be added or removed.
+3. Raise the item's version, unless a change was saved before.
+4. Write the like rows and the count, and delete the dead letters of their users.
 
 If one of the first three steps finds no row, at most the token is stored. A resent statement ends there,
-so it fires no row trigger. If the fourth writes nothing, the statement fails. In both cases the usual
+so it fires no row trigger. If the fourth skips a row, the statement fails. In both cases the usual
 transaction follows, and finds the reason.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from sqlalchemy import (
@@ -25,6 +25,7 @@ from sqlalchemy import (
     Connection,
     Integer,
     Text,
+    and_,
     bindparam,
     case,
     cast,
@@ -53,14 +54,13 @@ from fencepost.likes.store import CommitRequest, Ids
 from fencepost.sql.dialects import wait_timeout
 from fencepost.sql.fence import fences
 
-_ONE: Final = literal_column("1", Integer())
+_MAX_CHANGES: Final = 4  # Each mix of likes and unlikes has a statement of its own.
 _ZERO: Final = literal_column("0", Integer())
 _SCOPE: Final = bindparam("of_scope", type_=Text())
 _ITEM_KEY: Final = bindparam("given_key", type_=Text())
-_VERSION: Final = [bindparam(f"given_{name}", type_=BigInteger()) for name in ("epoch", "seq")]
 
 
-class SingleChange:
+class SingleStatement:
     """The statements of one store. ``has_dependents`` means that Python code precedes a deletion."""
 
     def __init__(self, tables: LikeTables, ids: Ids, *, has_dependents: bool) -> None:
@@ -69,21 +69,21 @@ class SingleChange:
         self._can_like = not tables.has_python_defaults
         self._can_unlike = not (has_dependents or _unlike_runs_python(tables))
         self._is_unique = True  # Until the database's keys have been read.
-        self._statements: dict[bool, Precompiled] = {}
+        self._statements: dict[tuple[bool, ...], Precompiled] = {}
 
     def accepts(self, request: CommitRequest) -> bool:
-        """Return whether a request has only one change, for whose row no Python code has to run."""
+        """Return whether a request is one short journal, for whose rows no Python code has to run."""
         if len(request.batches) != 1 or not self._is_unique:
             return False
         batch = request.batches[0]
-        if len(batch.changes) != 1 or not batch.whole:
+        if not 0 < len(batch.changes) <= _MAX_CHANGES or not batch.whole:
             return False
-        return self._can_like if batch.changes[0].liked else self._can_unlike
+        return all(self._can_like if each.liked else self._can_unlike for each in batch.changes)
 
     def save(
         self, connection: Connection, request: CommitRequest, times: Mapping[Any, Any]
     ) -> bool:
-        """Return whether an accepted request has changed its like. ``times`` are keyed by version."""
+        """Return whether an accepted request has changed its likes. ``times`` are keyed by version."""
         tables = self._tables
         keys = tables.keys.read(connection)
         # Only a unique key stops the insert of a row that is newer than the snapshot.
@@ -91,9 +91,10 @@ class SingleChange:
         if not self._is_unique:
             return False
         (batch,) = request.batches
-        ((user, liked, version),) = batch.changes
-        if liked not in self._statements:
-            self._statements[liked] = Precompiled(_statement(tables, keys.conflict, liked=liked))
+        changes = sorted(batch.changes, key=lambda change: change.liked)
+        states = tuple(change.liked for change in changes)
+        if states not in self._statements:
+            self._statements[states] = Precompiled(_statement(tables, keys.conflict, states))
         parameters = {
             "of_journal": request.place.scope,
             "of_scope": scope_of(request.place),
@@ -101,14 +102,17 @@ class SingleChange:
             "of_fence": request.fence,
             "given_item": str(batch.item),
             "given_key": self._ids.item_key(batch.item),
-            "given_member": str(user),
-            "given_member_key": self._ids.user_key(user),
-            "given_epoch": version[0],
-            "given_seq": version[1],
         }
-        if times:
-            parameters["given_at"] = str(times[version])
-        return bool(self._statements[liked].one(connection, parameters)[0])
+        ordered = sorted(change.version for change in batch.changes)
+        parameters["oldest_epoch"], parameters["oldest_seq"] = ordered[0]
+        parameters["newest_epoch"], parameters["newest_seq"] = ordered[-1]
+        for n, change in enumerate(changes):
+            parameters[f"given_member{n}"] = str(change.user)
+            parameters[f"given_member_key{n}"] = self._ids.user_key(change.user)
+            parameters[f"change{n}_epoch"], parameters[f"change{n}_seq"] = change.version
+            if times:
+                parameters[f"given_at{n}"] = str(times[change.version])
+        return bool(self._statements[states].one(connection, parameters)[0])
 
 
 def was_rejected(error: BaseException) -> bool:
@@ -128,28 +132,41 @@ def _unlike_runs_python(tables: LikeTables) -> bool:
     return has_onupdate or any(map(callable, tables.on_unlike.values()))
 
 
-def _statement(tables: LikeTables, conflict: ColumnElement[bool] | None, *, liked: bool) -> Any:
+def _statement(
+    tables: LikeTables, conflict: ColumnElement[bool] | None, states: Sequence[bool]
+) -> Any:
     """Build the statement. psycopg parses one of over 4,096 bytes again for each execution."""
     item_id = _given("item", array_element_type(tables.item))
-    user_id = _given("member", array_element_type(tables.like_user))
-    pair = (tables.like_item == item_id) & (tables.like_user == user_id)
-    differs: ColumnElement[bool] = exists().where(pair, tables.is_like)
-    if liked:  # The transaction converts a row that holds the like's key.
-        in_the_way = tables.is_like if conflict is None else tables.is_like | conflict
-        differs = ~exists().where(pair, in_the_way)
+    users = [_given(f"member{n}", array_element_type(tables.like_user)) for n in range(len(states))]
+    pairs = [(tables.like_item == item_id) & (tables.like_user == user) for user in users]
+    # The transaction converts a row that holds a new like's key.
+    in_the_way = tables.is_like if conflict is None else tables.is_like | conflict
+    differ = [
+        ~exists().where(pair, in_the_way) if liked else exists().where(pair, tables.is_like)
+        for pair, liked in zip(pairs, states, strict=True)
+    ]
 
     held = _wrote(_store_token(tables), "held")
-    lock = select(_SCOPE, _ITEM_KEY, *_VERSION).where(held, tables.item == item_id, differs)
-    remembered = _wrote(_raise_version(lock.with_for_update(key_share=True)), "remembered")
-    if liked:
-        row = _new_row(tables, item_id, user_id)
-        write = insert(tables.likes).from_select([*row], select(*row.values()).where(remembered))
-    else:
-        write = _removal(tables).where(remembered, pair, tables.is_like)
-    complete = _wrote(write, "changed")
-    if (counts := tables.counts) is not None:
-        before = func.coalesce(counts.count, _ZERO)
-        after = func.greatest(before + _ONE if liked else before - _ONE, _ZERO)
+    lock = select(_SCOPE, _ITEM_KEY, *_version("newest")).with_for_update(key_share=True)
+    lock = lock.where(held, tables.item == item_id, *differ)
+    remembered = _wrote(_raise_version(lock), "remembered")
+    written = []
+    superseded = []
+    for n, liked in enumerate(states):
+        if liked:
+            row = _new_row(tables, item_id, users[n], n)
+            source = select(*row.values()).where(remembered)
+            write = insert(tables.likes).from_select([*row], source)
+        else:
+            write = _removal(tables).where(remembered, pairs[n], tables.is_like)
+        written.append(_wrote(write, f"changed{n}"))
+        superseded.append(_delete_dead_letter(n).where(remembered).cte(f"superseded{n}"))
+    complete = and_(*written)
+    delta = states.count(True) - states.count(False)
+    if (counts := tables.counts) is not None and delta:
+        after = func.greatest(
+            func.coalesce(counts.count, _ZERO) + literal_column(f"{delta}"), _ZERO
+        )
         move = update(counts.item.table).where(complete, counts.item == item_id)
         complete = _wrote(move.values({counts.count: after}), "moved")
     # SQL has no RAISE, so a failed cast ends the statement.
@@ -158,8 +175,7 @@ def _statement(tables: LikeTables, conflict: ColumnElement[bool] | None, *, like
         (complete, literal_column("'1'")),
         else_=literal_column(f"'{NO_EFFECT}'"),
     )
-    superseded = _delete_dead_letter().where(remembered).cte("superseded")
-    return select(cast(outcome, Integer())).add_cte(superseded)
+    return select(cast(outcome, Integer())).add_cte(*superseded)
 
 
 def _store_token(tables: LikeTables) -> Any:
@@ -178,14 +194,14 @@ def _raise_version(row: Any) -> Any:
     return new.on_conflict_do_update(
         index_elements=["scope", "item"],
         set_={"epoch": new.excluded.epoch, "seq": new.excluded.seq},
-        where=tuple_(versions.c.epoch, versions.c.seq) < tuple_(*_VERSION),
+        where=tuple_(versions.c.epoch, versions.c.seq) < tuple_(*_version("oldest")),
     )
 
 
-def _new_row(tables: LikeTables, item_id: Any, user_id: Any) -> dict[Column[Any], Any]:
+def _new_row(tables: LikeTables, item_id: Any, user_id: Any, n: int) -> dict[Column[Any], Any]:
     row = {tables.like_item: item_id, tables.like_user: user_id}
     if tables.liked_at is not None:
-        row[tables.liked_at] = _given("at", tables.liked_at.type)
+        row[tables.liked_at] = _given(f"at{n}", tables.liked_at.type)
     return row | _expressions(tables.values)
 
 
@@ -195,17 +211,21 @@ def _removal(tables: LikeTables) -> Any:
     return update(tables.likes).values(_expressions(tables.on_unlike))
 
 
-def _delete_dead_letter() -> Any:
+def _delete_dead_letter(n: int) -> Any:
     return delete(poisoned).where(
         poisoned.c.scope == bindparam("of_journal"),
         poisoned.c.item == _ITEM_KEY,
-        poisoned.c.member == bindparam("given_member_key"),
-        tuple_(poisoned.c.epoch, poisoned.c.seq) <= tuple_(*_VERSION),
+        poisoned.c.member == bindparam(f"given_member_key{n}"),
+        tuple_(poisoned.c.epoch, poisoned.c.seq) <= tuple_(*_version(f"change{n}")),
     )
 
 
 def _expressions(values: Mapping[Column[Any], Any]) -> dict[Column[Any], Any]:
     return {column: type_coerce(value, column.type) for column, value in values.items()}
+
+
+def _version(name: str) -> list[Any]:
+    return [bindparam(f"{name}_{part}", type_=BigInteger()) for part in ("epoch", "seq")]
 
 
 def _given(name: str, type_: TypeEngine[Any]) -> Any:

@@ -1,4 +1,4 @@
-"""PostgreSQL saves a lone change in one statement, with the results of the usual transaction."""
+"""PostgreSQL saves a short journal in one statement, with the results of the usual transaction."""
 
 import datetime
 import enum
@@ -123,10 +123,13 @@ def test_results_and_hook_calls_equal_those_of_the_transaction(engine, schema):
             store._flush.single_statement = None
         run(engine, f"INSERT INTO votes VALUES ({post}, 0, 'down')")
         rng = random.Random(1)
-        for seq in range(5, 35):
+        for seq in range(5, 105, 2):
             flaw = rng.choice([{}] * 6 + [{"fence": -1}, {"epoch": 2}, {"post": 9}, {"seq": 1}])
             change = {"seq": seq, "liked": rng.random() < 0.6, "user": rng.randrange(3)}
-            seen.append(store.commit(*claim(**change | {"post": post} | flaw)))
+            *fencing, (batch,) = claim(**change | {"post": post} | flaw)
+            second = Change(3, rng.random() < 0.5, (1, seq + 1))
+            changes = (*batch.changes, second)[: rng.choice([1, 2])]
+            seen.append(store.commit(*fencing, [ItemBatch(batch.item, True, changes)]))
             seen.append(state(engine, post))
         return seen
 
@@ -143,6 +146,20 @@ def test_older_change_does_not_undo_a_newer_one(engine, guarded):
     store.commit(*claim(2))
     store.commit(*claim(1, False))
     assert state(engine)[0] == guarded
+
+
+def test_two_changes_of_an_item_share_the_statement(engine):
+    store = make_store(engine)
+    sent = record_statements(engine)
+    for seq, users in (
+        (1, {1: True, 2: True}),
+        (3, {1: False, 3: True}),
+        (5, {2: False, 3: False}),
+    ):
+        changes = [Change(*each, (1, seq + n)) for n, each in enumerate(users.items())]
+        assert store.commit(SHARD, 1, 1, [ItemBatch(1, True, tuple(changes))]).changed == 2
+    assert len(sent) == 3
+    assert state(engine) == (0, [])
 
 
 @pytest.mark.parametrize("rival", ["flush", "application"])
@@ -214,3 +231,12 @@ def test_items_may_be_an_updatable_view(engine):
     assert store.commit(*claim(1)).changed == 1
     assert store.commit(SHARD, 1, 1, claim(2, user=8)[3] + claim(3, post=2)[3]).changed == 2
     assert state(engine)[0] == 2
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_larger_batch_settles_a_lost_commit_at_once(engine, postgres, postgres_url, when):
+    with CommitCutter(postgres) as cutter:
+        store = make_store(sa.create_engine(cutter.database(postgres_url), poolclass=sa.NullPool))
+        cutter.cut(when)
+        done = store.commit(SHARD, 1, 1, claim(1)[3] + claim(2, post=2)[3])
+    assert (done.changed if when == "before" else done.skipped, state(engine)[0]) == (2, 1)
