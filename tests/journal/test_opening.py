@@ -120,3 +120,66 @@ async def test_shard_that_must_read_its_dead_letters_is_opened_alone(
     assert not admin.command("HEXISTS", *field)
     await likes.status_many(ITEMS)
     assert admin.command("HEXISTS", *field)
+
+
+def imitate_restart(admin, likes, *, empty=False):
+    """Leave the records as another server has written them, and end the known epochs."""
+    for shard in likes.api._shards:
+        key = shard.keys.epoch_record
+        admin.command(*(("DEL", key) if empty else ("HSET", key, "id", "earlier")))
+        shard.forget(shard.known)
+
+
+class OwnRaise(SqlLikes):
+    def raise_epoch(self, place, seen, epoch):
+        return super().raise_epoch(place, seen, epoch)
+
+
+@pytest.mark.parametrize("empty", [False, True])
+@pytest.mark.parametrize(("store_type", "expected"), [(SqlLikes, 2), (OwnRaise, SHARDS)])
+async def test_shards_share_their_new_epochs_after_a_restart(
+    open_likes, admin, engine, other_shard, store_type, expected, empty
+):
+    likes = open_likes(store_type(engine, **TABLES), shards=SHARDS)
+    await likes.like(1, "bob")
+    imitate_restart(admin, likes, empty=empty)
+    statements = []
+    event.listen(engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
+    page = await likes.status_many(ITEMS, "bob")
+    assert page == {item: LikeStatus(item == 1, 1 + (item == 1)) for item in ITEMS}
+    assert sum("fencepost_fence SET epoch" in statement for statement in statements) == expected
+    old_epoch = int(other_shard.known.epoch)
+    assert other_shard.store.commit(other_shard.shard_id, old_epoch, 99, []).refused == "epoch"
+
+
+@pytest.mark.parametrize("change", [{"fence": 0}, {"epoch": fences.c.epoch + 1}, "db"])
+async def test_restart_does_not_hide_another_problem_of_a_shard(
+    open_likes, admin, engine, other_shard, change
+):
+    likes = open_likes(shards=SHARDS)
+    await likes.status(1)
+    imitate_restart(admin, likes)
+    if change == "db":
+        admin.command("HSET", other_shard.keys.epoch_record, "db", "other")
+    else:
+        with engine.begin() as connection:
+            row = update(fences).filter_by(scope=scope_of(other_shard.shard_id))
+            connection.execute(row.values(change))
+    before = other_shard.store.epoch(other_shard.shard_id)
+    await likes.status(1)
+    assert closed(likes) == [other_shard.shard_id]
+    assert other_shard.store.epoch(other_shard.shard_id) == before
+
+
+@pytest.mark.parametrize("empty", [False, True])
+@pytest.mark.parametrize(
+    ("option", "call"), [("committed", None), ("committed", "behind"), ("behind", "committed")]
+)
+async def test_only_a_wholly_committed_cache_omits_the_warning_of_a_loss(
+    open_likes, admin, caplog, option, call, empty
+):
+    likes = open_likes(shards=1, durability=option)
+    await likes.unlike(1, "ann", durability=call)
+    imitate_restart(admin, likes, empty=empty)
+    await likes.status(1)
+    assert ("may be lost" in caplog.text) == (call is not None)

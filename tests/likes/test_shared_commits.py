@@ -3,6 +3,7 @@
 import pytest
 import sqlalchemy
 
+from fencepost.journal.protocol import NewEpoch
 from fencepost.likes import SqlLikes
 from fencepost.likes.sql import dead_letters
 from fencepost.likes.sql import flush as sql_flush
@@ -86,6 +87,7 @@ def test_repeated_batch_reports_the_dead_letters_of_its_first_commit(store):
     assert drifted(store.engine) == []
 
 
+@pytest.mark.anyio
 async def test_processes_take_turns_only_on_an_item_where_they_have_met(
     open_likes, engine, monkeypatch
 ):
@@ -105,3 +107,12 @@ async def test_processes_take_turns_only_on_an_item_where_they_have_met(
     await likes.like(2, "other item")
     await likes.like(1, "takes a turn")
     assert shared == ["takes a turn"]
+
+
+def test_epochs_are_raised_together_only_from_the_value_that_was_seen(store):
+    for shard in SHARDS[:3]:
+        store.raise_epoch(shard, store.epoch(shard), 1)
+    store.commit(*change(1, liked=True, seq=1, fence=5))
+    requests = [*map(NewEpoch, SHARDS, [1, 1, 7, 1], [2, 2**40, 8, 2])]
+    assert store.raise_epochs(requests) == SHARDS[:2]
+    assert store.shard_states(SHARDS[:4]) == [(2, 0), (2**40, 0), (1, 0), None]

@@ -33,6 +33,14 @@ async def test_process_starts_and_reads_while_redis_is_down(open_likes, closed_p
         await likes.check()
 
 
+async def test_refused_likes_are_logged_once(open_likes, closed_port, caplog):
+    likes = open_likes(url=f"redis://127.0.0.1:{closed_port}", client={"timeout": 0.05})
+    for _ in range(2):
+        with pytest.raises(Unavailable):
+            await likes.like(1, "ann")
+    assert caplog.text.count("likes and unlikes are refused") == 1
+
+
 @pytest.mark.parametrize("driver", ["postgresql+psycopg", "mysql+pymysql"])
 async def test_process_starts_while_the_database_is_down(open_likes, closed_port, driver, caplog):
     engine = sa.create_engine(f"{driver}://site@127.0.0.1:{closed_port}/site")

@@ -25,7 +25,7 @@ from fencepost._core import forks, uwsgi
 from fencepost._core.aio import clock, new_task
 from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.text import printable
-from fencepost.errors import FencepostError
+from fencepost.errors import FencepostError, Unavailable
 from fencepost.observe import LogLimit, log
 
 R = TypeVar("R")
@@ -73,7 +73,9 @@ class FailureLog:
             self._failing_since = now
         self.failures += 1
         new_outage = not self._warned and now - self._failing_since >= self._interval / 30
-        if not self._limit.due(now, type(error)) and not new_outage:
+        # A lost connection and the failure to open another are the same outage.
+        kind = Unavailable if isinstance(error, ConnectionError) else type(error)
+        if not self._limit.due(now, kind) and not new_outage:
             return
         self._warned = True
         self._logger.warning(

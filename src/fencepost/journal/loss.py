@@ -18,9 +18,15 @@ class LossLog:
     Args:
         check_own_changes: Called with a shard's number after the server has changed. It returns
             whether it has started a check of this process's changes, which reports a loss itself.
+        all_committed: Returns whether every acknowledged change is known to be in the source.
     """
 
-    def __init__(self, check_own_changes: Callable[[int], bool] = lambda _: False) -> None:
+    def __init__(
+        self,
+        check_own_changes: Callable[[int], bool] = lambda _: False,
+        all_committed: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._all_committed = all_committed
         self._check_own_changes = check_own_changes
         self.source_restored = False
         """Set when a restore is detected. The owner resets it after discarding its cache."""
@@ -37,6 +43,13 @@ class LossLog:
         level, message = logging.WARNING, incident.value
         if incident is Incident.SOURCE_MOVED:
             level = logging.INFO
+        elif incident is Incident.DATA_MISSING and self._all_committed():
+            message = "the server has lost its data; committed changes are safe in the database"
+        elif incident is Incident.SERVER_CHANGED and self._all_committed():
+            level = logging.INFO
+            message = (
+                "the server restarted or failed over; committed changes are safe in the database"
+            )
         elif incident is Incident.SERVER_CHANGED and await _restarted_without_loss(io, shard):
             level, message = logging.INFO, "the server restarted from a synced append-only file"
         elif incident is Incident.SERVER_CHANGED and self._check_own_changes(number):

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
@@ -27,6 +27,7 @@ from fencepost._core.script import SERVER, Call, OtherServer, Script
 from fencepost.errors import (
     ConfigMismatch,
     Denied,
+    FencepostError,
     OutcomeUnknown,
     Overloaded,
     Refused,
@@ -79,6 +80,14 @@ class ShardState(NamedTuple):
 
     epoch: int
     fence: int
+
+
+class NewEpoch(NamedTuple):
+    """A request to set a shard's epoch in the data source, if that is still ``seen``."""
+
+    place: ShardId
+    seen: int
+    epoch: int
 
 
 class Incident(Enum):
@@ -195,6 +204,8 @@ KeepFunction = Callable[[Sequence[str], str, int], Awaitable[Sequence[str]]]
 
 OnIncident = Callable[[Port, Shard, Incident, str], Awaitable[None]]
 Bind = Callable[[Port, Shard], Awaitable[bool]]
+RaiseEpochs = Callable[[Port, Sequence[NewEpoch]], Awaitable[Container[ShardId]]]
+"""Binds shards and stores their new epochs. Returns the shards for which both have succeeded."""
 
 
 def logger_of(shard: Shard) -> logging.Logger:
@@ -285,11 +296,13 @@ async def open_together(
     wanted_format: str = "",
     keep: KeepFunction | None = None,
     read_states: Callable[[Sequence[ShardId]], Any] | None = None,
+    raise_epochs: RaiseEpochs | None = None,
 ) -> list[ShardEpoch | None]:
     """Return each shard's current epoch. Start a new one for the first shard if it needs one.
 
-    The other shards share the first one's round trips, and are only read. One that needs more has
-    None as its result, and so has the first after a conflict.
+    The other shards share the first one's round trips. If the server has restarted or lost its data,
+    they get their new epochs in one more transaction. One that needs more has None as its result,
+    and so has the first after a conflict.
 
     Args:
         io: The port.
@@ -301,6 +314,7 @@ async def open_together(
         wanted_format: Starts a new epoch unless the current one has this format.
         keep: Protects pending changes if another server has used the source since they were made.
         read_states: Returns the ``ShardState`` of several shards, or None for each unknown one.
+        raise_epochs: Starts the epochs of the other shards. Without it, they are only read.
 
     Raises:
         Refused: The server may evict the journal.
@@ -319,20 +333,59 @@ async def open_together(
     states: Sequence[ShardState | None] = [None] * len(shards)
     if read_states and len(records) > 1 and any(r.committed_fence for r in records.values()):
         states = await io.call(read_states, [shard.shard_id for shard in shards])
-    for n, record in records.items():
-        is_current = _is_current(shards[n], epochs[n], record, wanted_format)
-        if n > 0 and not is_current:
-            continue
-        incident = await _find_incident(io, shards[n], epochs[n], record, states[n])
-        if incident is None and is_current:
-            opened[n] = ShardEpoch(record.epoch, record.server, record.format)
-        elif n == 0:
-            found = epochs[n], record, incident
-            opened[n] = await _start_epoch(
-                io, first, *found, least, on_incident, wanted_format, keep
-            )
-            break  # The cause may concern the others too.
+    found = {n: _Found(shards[n], epochs[n], record, states[n]) for n, record in records.items()}
+    own = found.pop(0)
+    incident = await _find_incident(io, *own)
+    if incident is None and own.is_current(wanted_format):
+        opened[0] = own.current
+        for n, other in found.items():
+            if other.is_current(wanted_format) and await _find_incident(io, *other) is None:
+                opened[n] = other.current
+        return opened
+    opened[0] = await _start_epoch(io, own, incident, least, on_incident, wanted_format, keep)
+    if opened[0] is None or raise_epochs is None or not own.only_server_differs:
+        return opened
+    alike = {
+        n: other
+        for n, other in found.items()
+        if other.only_server_differs and other.record.identity == own.record.identity
+    }
+    for n, known in (await _start_epochs(io, alike, raise_epochs)).items():
+        opened[n] = known
+        if incident and on_incident:
+            await on_incident(io, shards[n], incident, known.server)
     return opened
+
+
+class _Found(NamedTuple):
+    """What an opening has read of a shard, in the order of the reads."""
+
+    shard: Shard
+    epoch: int | None
+    record: EpochRecord
+    state: ShardState | None
+
+    def is_current(self, wanted_format: str) -> bool:
+        """Return whether this server has opened the shard at the source's epoch."""
+        shard, epoch, record, _ = self
+        matches = epoch is None or record.epoch == str(epoch)
+        if wanted_format:  # An earlier release opens any epoch in format 1, whatever its era.
+            matches &= wanted_format == record.format == format_at(shard, int(record.epoch or 0))
+        return matches and record.identity == record.server
+
+    @property
+    def current(self) -> ShardEpoch:
+        """The epoch of the record."""
+        return ShardEpoch(self.record.epoch, self.record.server, self.record.format)
+
+    @property
+    def only_server_differs(self) -> bool:
+        """Whether the server is new or empty, while the source is neither ahead nor behind."""
+        _, epoch, record, state = self
+        if not epoch or record.identity in (record.server, "moved"):
+            return False
+        has_commits = record.committed_fence <= (state.fence if state else 0)
+        return has_commits and record.epoch in ("", str(epoch))
 
 
 async def _read_epochs(
@@ -361,19 +414,9 @@ async def _read_records(io: Port, shards: Mapping[int, Shard]) -> dict[int, Epoc
     }
 
 
-def _is_current(shard: Shard, epoch: int | None, record: EpochRecord, wanted_format: str) -> bool:
-    """Return whether this server has opened the shard at the source's epoch."""
-    matches = epoch is None or record.epoch == str(epoch)
-    if wanted_format:  # An earlier release opens any epoch in format 1, whatever its era.
-        matches &= wanted_format == record.format == format_at(shard, int(record.epoch or 0))
-    return matches and record.identity == record.server
-
-
 async def _start_epoch(
     io: Port,
-    shard: Shard,
-    epoch: int | None,
-    record: EpochRecord,
+    found: _Found,
     incident: Incident | None,
     least: int,
     on_incident: OnIncident | None,
@@ -381,13 +424,14 @@ async def _start_epoch(
     keep: KeepFunction | None,
 ) -> ShardEpoch | None:
     """Replace the epoch and the record that were read. Return None after a conflict."""
+    shard, epoch, record, _ = found
     if epoch == 0 and record.epoch:
         await _check_same_source(io, shard)
     elif epoch == 0:
         least = max(least, await first_era(io, shard))
     # The server's epoch counts too, because the database may have been restored from a backup.
     new_epoch = max(epoch or 0, int(record.epoch or 0), least) + 1
-    while wanted_format not in ("", new_format := format_at(shard, new_epoch)):
+    while wanted_format not in ("", format_at(shard, new_epoch)):
         new_epoch += ERA - new_epoch % ERA + 1
     # The source is written first. From here on it rejects the flushers of earlier epochs.
     if not await io.call(shard.store.raise_epoch, shard.shard_id, epoch or 0, new_epoch):
@@ -396,11 +440,8 @@ async def _start_epoch(
     is_overtaken = record.identity and epoch and epoch > int(record.epoch)
     for rechecks in reversed(range(_RECHECKS)):
         last = await _keep_overtaken(io, shard, record, new_epoch, keep) if is_overtaken else ""
-        arguments = (record.epoch, new_epoch, record.server, new_format, last if rechecks else "")
         try:
-            reply = await io.run(
-                shard.scripts.open((shard.keys.epoch_record,), arguments, record.server)
-            )
+            reply = await io.run(_open_call(found, new_epoch, last if rechecks else ""))
         except OtherServer:
             return None
         except OutcomeUnknown:
@@ -412,11 +453,44 @@ async def _start_epoch(
     # A resent request finds its own epoch. After any other conflict, the winner reports.
     if incident and on_incident and reply in (Opened(), EpochConflict(str(new_epoch))):
         await on_incident(io, shard, incident, record.server)
-    if isinstance(reply, EpochConflict):
-        return None
+    return None if isinstance(reply, EpochConflict) else _announce(found, new_epoch)
+
+
+async def _start_epochs(
+    io: Port, found: Mapping[int, _Found], raise_epochs: RaiseEpochs
+) -> dict[int, ShardEpoch]:
+    """Take the steps of ``_start_epoch`` for several shards. Leave out those that meet a problem."""
+    wanted = {
+        n: NewEpoch(shard.shard_id, epoch, epoch + 1)
+        for n, (shard, epoch, _, _) in found.items()
+        if epoch
+    }
+    try:
+        stored = await raise_epochs(io, [*wanted.values()]) if wanted else ()
+    except FencepostError:  # Each shard's own opening reports it.
+        return {}
+    raised = {n: new.epoch for n, new in wanted.items() if new.place in stored}
+    calls = [_open_call(found[n], epoch) for n, epoch in raised.items()]
+    replies = await io.all(calls, return_exceptions=True)
+    return {
+        n: _announce(found[n], epoch)
+        for (n, epoch), reply in zip(raised.items(), replies, strict=True)
+        if isinstance(reply, Opened)
+    }
+
+
+def _open_call(found: _Found, new_epoch: int, sequence: str = "") -> Call[Opened | EpochConflict]:
+    shard, _, record, _ = found
+    arguments = (record.epoch, new_epoch, record.server, format_at(shard, new_epoch), sequence)
+    return shard.scripts.open((shard.keys.epoch_record,), arguments, record.server)
+
+
+def _announce(found: _Found, new_epoch: int) -> ShardEpoch:
+    """Emit ``ShardOpened``, and return the new epoch."""
+    shard, _, record, _ = found
     if shard.hook.listener is not None:
         shard.hook.listener(ShardOpened(shard.name, shard.shard_id.shard, new_epoch, record.epoch))
-    return ShardEpoch(str(new_epoch), record.server, new_format)
+    return ShardEpoch(str(new_epoch), record.server, format_at(shard, new_epoch))
 
 
 async def read_record(io: Port, shard: Shard) -> EpochRecord:

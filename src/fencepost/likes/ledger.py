@@ -26,9 +26,15 @@ _ITEMS_PER_EVENT: Final = 100
 
 
 class Ledger:
-    """The latest changes that this process acknowledged. ``lost`` counts those found lost."""
+    """The latest changes that this process acknowledged.
 
-    def __init__(self, shards: int) -> None:
+    Attributes:
+        lost: The number of changes that were found lost.
+        all_committed: Whether the cache's durability is ``"committed"``, and so was that of each call.
+    """
+
+    def __init__(self, shards: int, *, all_committed: bool = False) -> None:
+        self.all_committed = all_committed
         self._changes = [deque[str](maxlen=_CHANGES_PER_SHARD) for _ in range(shards)]
         self.lost = 0
 
@@ -67,7 +73,7 @@ async def report_lost(io: Port, shard: Shard, ledger: Ledger) -> None:
                 lost[item] = count
         except Exception as error:
             errors.append(printable(error))
-    if errors:
+    if errors and not ledger.all_committed:
         message = "likes %r: changes to %d items may be lost and could not be checked: %s"
         log.warning(message, shard.name, len(errors), errors[0])
     total = sum(lost.values())

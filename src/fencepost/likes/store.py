@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple, Protocol
 from uuid import UUID
 
-from fencepost.journal.protocol import ShardId, ShardState
+from fencepost.journal.protocol import NewEpoch, ShardId, ShardState
 
 Id = int | str | UUID
 NO_TIME: Final = -62_135_596_800_000_000
@@ -421,6 +421,15 @@ class LikeStoreExtensions(Protocol):
         """Read ``epoch`` and ``committed_fence`` of several shards. None leaves a shard to those."""
         ...
 
+    def raise_epochs(
+        self, requests: Sequence[NewEpoch]
+    ) -> Sequence[ShardId] | Awaitable[Sequence[ShardId]]:
+        """Run ``raise_epoch`` for each ``(place, seen, epoch)``. Return the shards that were set.
+
+        It may skip any shard. This method shortens the first call after a restart of Redis.
+        """
+        ...
+
     def committed_fence(self, place: ShardId) -> int | Awaitable[int]:
         """Return the shard's stored fencing token. It reveals a database that was restored."""
         ...
@@ -438,6 +447,7 @@ REPLACES: Final = {
     "commit_many": ("commit",),
     "commit_unlocked": ("commit",),
     "shard_states": ("epoch", "committed_fence"),
+    "raise_epochs": ("raise_epoch",),
     "inspect_many": ("inspect",),
 }
 

@@ -29,7 +29,7 @@ import msgspec
 
 from fencepost._core import commands
 from fencepost._core.port import Port
-from fencepost._core.script import Script, load_script
+from fencepost._core.script import Call, Script, load_script
 from fencepost._core.text import printable
 from fencepost.errors import ConfigMismatch
 from fencepost.journal.pairing.leases import (
@@ -129,10 +129,18 @@ class Pairing(ABC):
         """
         if self.leases is None:
             return True
-        reply = await self._bind(io, shard, await self._admit(io, self.leases), force=False)
+        database_id = await self._admit(io, self.leases)
+        reply = await io.run(self._bind_call(shard, database_id, force=False))
         if reply == b"PENDING":
             raise self._mismatch("", "It has pending changes")
         return reply == b"BOUND"
+
+    async def bind_others(self, io: Port, shards: Sequence[Shard]) -> list[bool]:
+        """Assign more shards to the database that ``bind`` has just accepted, in one round trip."""
+        if self.leases is None:
+            return [True] * len(shards)
+        calls = [self._bind_call(shard, self._admitted_as, force=False) for shard in shards]
+        return [reply == b"BOUND" for reply in await io.all(calls)]
 
     async def are_bound(self, io: Port, shards: Sequence[Shard]) -> list[bool]:
         """Return whether each shard belongs to the database that ``bind`` has just accepted."""
@@ -162,7 +170,7 @@ class Pairing(ABC):
         if self.leases is not None:
             database_id = await self._admit(io, self.leases, force=True)
             for shard in self.shards:
-                await self._bind(io, shard, database_id, force=True)
+                await io.run(self._bind_call(shard, database_id, force=True))
         for shard in self.shards:
             await ensure_open(io, shard)
 
@@ -172,9 +180,9 @@ class Pairing(ABC):
         for number in range(len(self.epochs)):
             self.epochs[number] = None
 
-    async def _bind(self, io: Port, shard: Shard, database_id: str, *, force: bool) -> bytes:
+    def _bind_call(self, shard: Shard, database_id: str, *, force: bool) -> Call[bytes]:
         keys = (shard.keys.epoch_record, shard.keys.due)
-        return await io.run(self.bind_script(keys, (database_id, int(force))))
+        return self.bind_script(keys, (database_id, int(force)))
 
     async def _read(self, io: Port) -> tuple[bytes, Record]:
         seen = await io.run(commands.read("HGET", self.shards[0].keys.epoch_record, "owner")) or b""

@@ -16,7 +16,7 @@ from fencepost.errors import Denied, FencepostError, Unavailable, UnknownItem
 from fencepost.journal.flushing.rescue import Role
 from fencepost.journal.flushing.standby import Writers
 from fencepost.journal.loss import LossLog
-from fencepost.journal.protocol import ShardEpoch, ShardId, open_together, read_record
+from fencepost.journal.protocol import NewEpoch, ShardEpoch, ShardId, open_together, read_record
 from fencepost.likes.engine.waits import Waits
 from fencepost.likes.ledger import Ledger, report_lost
 from fencepost.likes.options import LikeOptions
@@ -54,13 +54,16 @@ class ShardSet(Shards):
         self.counters = LikeCounters(client.hook)
         self.role = Role()
         self.on_outgrown: list[Callable[[str, int], None]] = []
-        self.ledger = Ledger(count)
+        self.ledger = Ledger(count, all_committed=options.durability == "committed")
         self.unopened: set[int] = set()
         self._waits = waits
         self._endpoint = client.endpoint
-        self._unread = set(range(count))  # The shards that no opening has looked at.
-        self._loss_log = LossLog(partial(self.ledger.start_check, self._start_loss_report))
-        self._last_opened = [""] * count  # Unlike `epochs`, this is kept when an epoch ends.
+        self._unread = set(range(count))  # The shards that the next opening also looks at.
+        self._loss_log = LossLog(
+            partial(self.ledger.start_check, self._start_loss_report),
+            lambda: self.ledger.all_committed,
+        )
+        self._last_opened: dict[int, ShardEpoch] = {}  # Unlike `epochs`, it keeps ended epochs.
         self._checking_all_shards = False
         self._upgrade_logged = False
         super().__init__(self._make_shards(name, store, options))
@@ -199,8 +202,9 @@ class ShardSet(Shards):
 
     async def _open(self, io: Port, number: int, wanted_format: str = "") -> ShardEpoch | None:
         shard = self[number]
-        self.unopened.add(number)
         neighbours = [] if wanted_format else self._neighbours(number)
+        self.unopened.add(number)
+        before = self._last_opened.copy()
         known, *others = await open_together(
             io,
             [shard, *neighbours],
@@ -208,6 +212,7 @@ class ShardSet(Shards):
             bind=self.owner.bind,
             wanted_format=wanted_format,
             read_states=shard.optional("shard_states"),
+            raise_epochs=self._raise_epochs if shard.optional("raise_epochs") else None,
         )
         self.unopened.discard(number)
         if known is None:
@@ -215,27 +220,43 @@ class ShardSet(Shards):
         found = [(other, epoch) for other, epoch in zip(neighbours, others, strict=True) if epoch]
         found = [*compress(found, await self.owner.are_bound(io, [other for other, _ in found]))]
         for other, epoch in await marks.restore_marks(io, shard, known, found):
-            if not self._last_opened[other.shard_id.shard]:  # Its own opening may be more recent.
-                self._last_opened[other.shard_id.shard] = epoch.epoch
+            n = other.shard_id.shard
+            if self._last_opened.get(n) == before.get(n):  # Its own opening may be more recent.
                 other.remember(epoch)
-        previous = self._last_opened[number]
-        self._last_opened[number] = known.epoch
-        if previous not in ("", known.epoch):
-            self._start_loss_report(number)
+                self._note_opened(n, epoch)
+        self._note_opened(number, known)
         if known.format == OLD_FORMAT and not wanted_format and not self._upgrade_logged:
             self._upgrade_logged = True
             self.warn("%s", upgrade.UNFINISHED)
         return known
 
+    async def _raise_epochs(self, io: Port, requests: Sequence[NewEpoch]) -> Sequence[ShardId]:
+        bound = await self.owner.bind_others(io, [self[each.place.shard] for each in requests])
+        raised: Sequence[ShardId] = await io.call(
+            self.optional("raise_epochs"), [*compress(requests, bound)]
+        )
+        return raised
+
+    def _note_opened(self, number: int, known: ShardEpoch) -> None:
+        previous = self._last_opened.get(number, known)
+        self._last_opened[number] = known
+        if previous.epoch != known.epoch:
+            self._start_loss_report(number)
+
     def _neighbours(self, number: int) -> list[Shard]:
         """Take the unread shards on a shard's server. Another node's failure must not delay it."""
+        ended = self._last_opened.get(number) if self.epochs[number] is None else None
+        if ended and number not in self.unopened:  # The cause usually concerns its whole server.
+            opened = self._last_opened.copy()
+            self._unread.update([n for n, last in opened.items() if last.server == ended.server])
         self._unread.discard(number)
         if not self.supports("shard_states"):
             return []
         if isinstance(self._endpoint, Slots) and not self._endpoint.ready:
             return []
         server = self.server_of(number)
-        nearby = (n for n in sorted(self._unread) if self.server_of(n) == server)
+        following = sorted([*self._unread], key=lambda n: (n - number) % len(self))
+        nearby = (n for n in following if self.server_of(n) == server)
         taken = [*islice(nearby, _MAX_NEIGHBOURS)]
         self._unread.difference_update(taken)
         return [self[n] for n in taken]

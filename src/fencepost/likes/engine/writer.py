@@ -10,7 +10,8 @@ from typing import Any, Final, Protocol
 
 from fencepost._core import sql_limits, validate
 from fencepost._core.port import Port
-from fencepost.errors import FencepostError, Overloaded, Refused
+from fencepost._core.text import printable
+from fencepost.errors import ClientClosed, FencepostError, Overloaded, Refused, Unavailable
 from fencepost.journal.flushing.backpressure import Level
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.batching import LikeBatcher
@@ -24,7 +25,9 @@ from fencepost.likes.protocol import committer, durable, lists, state
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import LikeResult
+from fencepost.observe import OnceAMinute
 from fencepost.wire.resp import is_out_of_memory
+from fencepost.wire.retry import from_server
 
 # With fewer concurrent callers in a process, a transaction each is quicker than taking turns.
 _MIN_SHARING_CALLERS = 3
@@ -69,6 +72,7 @@ class Writer:
         self._commits = Commits(source, flushing, waits)
         self._batcher = LikeBatcher(MAX_CHANGES_PER_CALL)
         self._send: state.SendChanges = self._batcher.put if waits.is_async else state.send_changes
+        self._refusal_log = OnceAMinute()
         self._sets = 0
         self._changes = 0
 
@@ -87,6 +91,18 @@ class Writer:
         """Set whether a user likes an item."""
         if durability != "behind" or type(liked) is not bool:
             validate_change(liked, durability)
+        if durability != "committed":
+            self._shards.ledger.all_committed = False
+        try:
+            return await self._set(item, user, liked, durability)
+        except Unavailable as error:
+            is_outage = from_server(error) and not isinstance(error, ClientClosed)
+            if is_outage and self._refusal_log.due(self._io.now()):
+                message = "likes and unlikes are refused until the server is back: %s"
+                self._shards.warn(message, printable(error))
+            raise
+
+    async def _set(self, item: Any, user: Any, liked: bool, durability: Durability) -> LikeResult:
         key, number = self._shards.find(item)
         user_key = self._shards.store.user_key(user)
         self._accesses.count_write(key)

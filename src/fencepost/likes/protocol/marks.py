@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from itertools import chain
+from itertools import chain, compress
 from typing import Final, NamedTuple
 
 from fencepost._core import commands
@@ -69,21 +69,22 @@ async def restore_marks(
     """Read a shard's marks from SQL once per epoch, because the server may have lost them.
 
     Returns:
-        Those of ``others`` that have their marks already. They share the shard's round trip.
+        Those of ``others`` that have their marks now. They share the shard's round trips.
     """
     if REPLAY not in shard.extensions:
         return others
-    shards = [shard, *(other for other, _ in others)]
-    calls = [commands.hmget(each.keys.epoch_record, _SYNCED_EPOCH) for each in shards]
-    synced, *replies = await io.all(calls)
-    if synced != [known.epoch]:
-        await sync_marks(io, [shard])
-        await _write(io, shard, [(_SYNCED_EPOCH, "*", known.epoch)])
-    return [
-        (other, opened)
-        for (other, opened), reply in zip(others, replies, strict=True)
-        if reply == [opened.epoch]
-    ]
+    opened = [(shard, known), *others]
+    calls = [commands.hmget(each.keys.epoch_record, _SYNCED_EPOCH) for each, _ in opened]
+    replies = await io.all(calls)
+    synced = [reply == [epoch.epoch] for (_, epoch), reply in zip(opened, replies, strict=True)]
+    if synced[0]:
+        return [*compress(others, synced[1:])]
+    due = [pair for pair, is_synced in zip(opened, synced, strict=True) if not is_synced]
+    await sync_marks(io, [each for each, _ in due])
+    await io.all(
+        [MARK((each.keys.epoch_record,), (_SYNCED_EPOCH, "*", epoch.epoch)) for each, epoch in due]
+    )
+    return others
 
 
 async def remove_obsolete(io: Port, shards: Sequence[Shard]) -> None:
@@ -102,7 +103,8 @@ async def sync_marks(io: Port, shards: Sequence[Shard]) -> None:
     if REPLAY not in any_shard.extensions:
         return
     # Read the marks first. A mark is written after its row, so a missing row was really deleted.
-    stored = [await _read(io, shard.keys) for shard in shards]
+    records = await io.all([commands.hgetall(shard.keys.epoch_record) for shard in shards])
+    stored = [*map(_marks_in, records)]
     dead = await all_dead_letters(io, any_shard)
     letters = grouped((shard_number(store.item_key(each.item), count), each) for each in dead)
     for shard, old in zip(shards, stored, strict=True):
@@ -126,7 +128,10 @@ def _encode(store: LikeStore, letters: Sequence[DeadLetter]) -> dict[str, str]:
 
 
 async def _read(io: Port, keys: LikeShard) -> dict[str, str]:
-    record = await io.run(commands.hgetall(keys.epoch_record))
+    return _marks_in(await io.run(commands.hgetall(keys.epoch_record)))
+
+
+def _marks_in(record: dict[str, str]) -> dict[str, str]:
     return {field: value for field, value in record.items() if field.startswith(_PREFIX)}
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sqlalchemy import Connection, select, update
+from sqlalchemy import Connection, case, select, update
 
-from fencepost.journal.protocol import ShardId, ShardState
+from fencepost.journal.protocol import NewEpoch, ShardId, ShardState
+from fencepost.likes.sql.row_locks import can_skip_locked
 from fencepost.likes.sql.schema import versions
 from fencepost.sql import fence
 
@@ -46,6 +47,20 @@ def register(connection: Connection, shard: ShardId) -> int:
     """Record or verify the number of shards, and return the shard's epoch or 0."""
     fence.agree_on_shards(connection, shard.scope, shard.shards)
     return fence.epoch_of(connection, scope_of(shard)) or 0
+
+
+def raise_many(connection: Connection, requests: Sequence[NewEpoch]) -> list[ShardId]:
+    """Set the epochs that are still ``seen``, and return their shards. Skip locked rows."""
+    columns = fence.fences.c
+    by_scope = {scope_of(request.place): request for request in requests}
+    query = select(columns.scope, columns.epoch).where(columns.scope.in_([*by_scope]))
+    query = query.order_by(columns.scope).with_for_update(skip_locked=can_skip_locked(connection))
+    rows = connection.execute(query).all()
+    new = {scope: by_scope[scope].epoch for scope, epoch in rows if epoch == by_scope[scope].seen}
+    if new:
+        statement = update(fence.fences).where(columns.scope.in_([*new]))
+        connection.execute(statement.values(epoch=case(new, value=columns.scope), fence=0))
+    return [by_scope[scope].place for scope in new]
 
 
 def committed_fence(connection: Connection, shard: ShardId) -> int:
