@@ -349,3 +349,17 @@ async def test_drifted_item_shows_one_count_whether_or_not_it_is_cached(
     assert (await likes.status(2)).count == count + 1
     await likes.repair()
     assert (await likes.status(2)).count == 3
+
+
+@pytest.mark.parametrize("delay", [0, 3600])
+async def test_without_background_loads_a_later_read_caches_the_item(
+    open_likes, monkeypatch, delay
+):
+    monkeypatch.setattr("fencepost._core.services.Services.background_loads", False)
+    monkeypatch.setattr("fencepost.likes.engine.source.POSTPONEMENT", delay)
+    likes = open_likes(keep_warm=True)
+    likes.release_loads()
+    for _ in range(4):
+        await likes.status(1, "ann")
+        assert not likes._loads.running
+    assert likes.api.stats()["misses"] == (4 if delay else 2)

@@ -113,7 +113,7 @@ from fencepost.likes import loader
 loader.BATCH_DELAY = 0.3
 loader._SMALL_BATCH = -1
 
-def test_load_starts(fencepost_attach, fencepost_database):
+def test_load_is_due(fencepost_attach, fencepost_database):
     global likes
     fencepost_attach(client)
     metadata.create_all(fencepost_database)
@@ -122,9 +122,9 @@ def test_load_starts(fencepost_attach, fencepost_database):
         connection.execute(posts.insert().values(id=1))
     likes = client.likes("warm", store=store(fencepost_database), keep_warm=True)
     assert likes.status(1, 1).count == 0
+    assert "fencepost-load-warm" not in [thread.name for thread in threading.enumerate()]
 
 def test_load_has_ended(fencepost_attach):
-    assert "fencepost-load-warm" not in [thread.name for thread in threading.enumerate()]
     assert client.command("DBSIZE") == 0
 """
 

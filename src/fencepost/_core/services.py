@@ -79,6 +79,8 @@ class Services:
 
     auto_flush = True
     """Whether automatic flushers may start. The test helpers turn this off."""
+    background_loads = True
+    """Whether likers are loaded in the background. The test helpers leave that to later reads."""
 
     def __init__(self, owner: str = "client") -> None:
         self._owner = owner

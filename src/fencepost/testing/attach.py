@@ -9,7 +9,6 @@ from collections.abc import Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from fencepost._core.background import BackgroundThread
 from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.write_behind import AsyncWriteBehind, WriteBehind
 from fencepost.client import AsyncClient, Client
@@ -31,7 +30,9 @@ def attach(client: Client | AsyncClient, url: str, stores: Mapping[str, LikeStor
     names = {likes.name for likes in client.components if isinstance(likes, Likes | AsyncLikes)}
     if unknown := stores.keys() - names:
         raise Refused(f"stores names {sorted(unknown)}, but the like caches are {sorted(names)}")
-    client.services.auto_flush = False  # A flusher would race the test and its clean-up.
+    # Background SQL would race the test and its clean-up.
+    client.services.auto_flush = False
+    client.services.background_loads = False
     address, _ = configure(url)
     if address is not None and client.location != str(address):
         close(client)
@@ -48,15 +49,6 @@ def reopen(client: Client | AsyncClient, stores: Mapping[str, LikeStore]) -> Non
     client.health.reset()
     for component in client.components:
         _reset(component, stores)
-
-
-def stop_loads(client: Client | AsyncClient) -> None:
-    """End the threads that load likes, which would write to the next test's empty server."""
-    for component in client.components:
-        if isinstance(component, Likes):
-            loads = engine_of(component).source._background
-            if isinstance(loads, BackgroundThread):
-                loads.stop(timeout=10)
 
 
 def close(client: Client | AsyncClient) -> None:

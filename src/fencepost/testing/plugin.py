@@ -90,47 +90,35 @@ def _fencepost_attach_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 
 @pytest.fixture(scope="session")
-def _fencepost_attached() -> set[Client | AsyncClient]:
-    return set()
-
-
-@pytest.fixture(scope="session")
-def fencepost_session_attach(
-    _fencepost_attach_url: str, _fencepost_attached: set[Client | AsyncClient]
-) -> Iterator[Attach]:
+def fencepost_session_attach(_fencepost_attach_url: str) -> Iterator[Attach]:
     """The function of ``fencepost_attach``, for fixtures with a wider scope than one test.
 
     Use it if such a fixture starts the application. It does not empty the server between tests.
     """
     from fencepost.testing.attach import attach, close
 
+    attached: set[Client | AsyncClient] = set()
+
     def run(
         client: Client | AsyncClient, /, *, stores: Mapping[str, LikeStore] | None = None
     ) -> None:
         attach(client, _fencepost_attach_url, stores or {})
-        _fencepost_attached.add(client)
+        attached.add(client)
 
     yield run
-    for client in _fencepost_attached:
+    for client in attached:
         close(client)
 
 
 @pytest.fixture
-def fencepost_attach(
-    _fencepost_attach_url: str,
-    fencepost_session_attach: Attach,
-    _fencepost_attached: set[Client | AsyncClient],
-) -> Attach:
+def fencepost_attach(_fencepost_attach_url: str, fencepost_session_attach: Attach) -> Attach:
     """A function that points an existing client at an empty test server.
 
     Its caches, locks, likes and jobs start each test empty. The client never returns to its own
     server, so background work that outlives a test cannot reach that server either.
     """
     from fencepost import Client
-    from fencepost.testing.attach import stop_loads
 
-    for client in _fencepost_attached:
-        stop_loads(client)
     with Client.from_url(_fencepost_attach_url, timeout=60) as administrator:
         administrator.command("FLUSHALL")
     return fencepost_session_attach

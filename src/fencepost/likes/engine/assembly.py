@@ -71,7 +71,7 @@ class LikeEngine:
             with_fallback=with_fallback if options.on_down == "load" else contextlib.nullcontext,
             send_split=PageBatcher(shards).put if waits.is_async else None,
         )
-        self.source = source = SqlReads(shards, self.cache, waits)
+        self.source = source = SqlReads(shards, self.cache, waits, client.services)
         self.sweeper = Sweeper(client, shards, source.loader.budget, waits)
         self.flushing = Flushing(client, shards, waits, self.sweeper.polls())
         source.loader.after_load = partial(self.sweeper.poll_after_miss, self.flushing.flushers)

@@ -13,6 +13,7 @@ from fencepost._core import keys
 from fencepost._core.background import FailureLog
 from fencepost._core.group_commit import copy_error
 from fencepost._core.port import Port
+from fencepost._core.services import Services
 from fencepost.errors import FencepostError, UnknownItem
 from fencepost.likes import pending
 from fencepost.likes.engine.shards import ShardSet
@@ -25,6 +26,7 @@ from fencepost.likes.protocol.rows import RowQuery, Rows
 from fencepost.likes.protocol.shard import LoadRequest, LoadResult, UrgentLoad
 
 _SLOW_LOOKUP: Final = 0.05  # Seconds after which callers start another statement.
+POSTPONEMENT = 0.2  # Without background loads, the seconds after which a read runs a due load.
 _LINGER: Final = 1.0  # The fraction of a lookup's duration that the next one waits for callers.
 
 
@@ -35,7 +37,11 @@ class SqlReads:
         loader: Caches the items that have been missed often enough.
     """
 
-    def __init__(self, shards: ShardSet, cache: CacheReader, waits: Waits) -> None:
+    def __init__(
+        self, shards: ShardSet, cache: CacheReader, waits: Waits, services: Services
+    ) -> None:
+        self._services = services
+        self._postponed_until = math.inf
         self.loader = Loader(shards)
         shards.on_outgrown.append(self._reload)
         self._shards = shards
@@ -59,8 +65,9 @@ class SqlReads:
     async def look_up(self, lookup: misses.Lookup) -> misses.Found | Exception:
         """Answer a lookup, in a statement that concurrent callers share."""
         if lookup.probe and self._loads_are_stranded():
+            self._postponed_until = math.inf
             with contextlib.suppress(FencepostError):
-                await self.loader.load_next(self._io, scan=False)
+                await self.loader.load_next(self._io, scan=not self._services.background_loads)
         group = self._lookup_groups[self._lookup_group_index(self._io.now())]
         found: misses.Found | Exception = await self._waits.join_read(group, lookup)
         return found
@@ -102,11 +109,16 @@ class SqlReads:
             self._start_loader()
 
     def _start_loader(self) -> None:
+        if not self._services.background_loads:
+            self._postponed_until = min(self._postponed_until, self._io.now() + POSTPONEMENT)
+            return
         with contextlib.suppress(RuntimeError):  # No thread can be started. Lookups still work.
             self._background.start()
 
     def _loads_are_stranded(self) -> bool:
-        """Return whether the loading task has ended with its event loop, as in a WSGI server."""
+        """Return whether no task runs the due loads, as in tests or after its event loop has ended."""
+        if not self._services.background_loads:
+            return self._io.now() >= self._postponed_until
         return self._waits.is_async and len(self.loader) > 0 and not self._background.running
 
     def _lookup_group_index(self, now: float) -> int:

@@ -18,7 +18,7 @@ from django.test import override_settings
 from fencepost import AsyncClient, Client
 from fencepost.integrations.django import clients, like_deletions, locations
 from fencepost.integrations.django.cache.transition import OldCache
-from fencepost.testing.attach import attach, close, reopen, stop_loads
+from fencepost.testing.attach import attach, close, reopen
 from fencepost.testing.scratch import ScratchServer
 
 __all__ = ["FencepostTestMixin", "Isolation", "keep_likes_pending"]
@@ -88,8 +88,6 @@ class Isolation:
 
     def reset(self) -> None:
         """Empty the server, and reset what the process remembers about it."""
-        for client in self._urls:
-            stop_loads(client)
         self._server.empty()
         self._epochs.clear()
         for alias in self._local_caches:
