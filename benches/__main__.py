@@ -44,6 +44,7 @@ SECTIONS = {  # The function that measures each section, and the software that i
         ["PostgreSQL", "asyncpg", "psycopg", "SQLAlchemy", "Django"],
     ),
     "small_server": (small_server.run, ["SQLAlchemy"]),
+    "likes_clicks": (likes.clicks, ["PostgreSQL", "psycopg", "SQLAlchemy"]),
     "likes_traffic": (likes.traffic, ["PostgreSQL", "asyncpg", "psycopg", "SQLAlchemy", "Django"]),
     "likes": (likes.single_server, ["PostgreSQL", "asyncpg", "psycopg"]),
     "likes_cluster": (likes.on_cluster, ["PostgreSQL", "asyncpg", "psycopg"]),

@@ -8,9 +8,11 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
+from urllib.parse import urlsplit
 
 from benches.clients import DEFAULTS, Round
 from benches.database import CURRENT_POSTS, OLD_POSTS, POSTS, like_store, postgres, postgres_cpu
+from benches.delay import delayed
 from benches.rounds import (
     Contestant,
     Row,
@@ -28,6 +30,8 @@ from support.servers.postgres import PostgresProcess
 from support.servers.valkey import ServerProcess
 
 LIKES = 1_000_000
+_CLICKED_POSTS = 3_000
+_ROUND_TRIP = 0.001
 WRONG_COUNTS = """
 SELECT count(*) FROM posts LEFT JOIN (SELECT post_id id, count(*) n FROM post_likes GROUP BY 1) likes
 USING (id) WHERE like_count <> coalesce(n, 0)
@@ -59,6 +63,7 @@ class Site:
         cold: bool = False,
         peer: str = "",
         processes: int = 1,
+        module: str = "likes",
         **workload: Any,
     ) -> Row:
         """Compare one workload. With ``cold``, each round starts with an empty cache."""
@@ -77,11 +82,12 @@ class Site:
 
         if cold:
             self.cache.invalidate_all()
-        workload |= {
+        workload = {
             "kind": kind,
             "url": self.url,
             "database": self.database.url(),
             "likes": self.likes,
+            **workload,
         }
         redis_cpu, contestants = partial(server_cpu, *self.nodes), {}
         with ExitStack() as stack:
@@ -89,7 +95,7 @@ class Site:
                 "fencepost",
                 peer or ("psycopg" if workload.get("threads") else "asyncpg"),
             ):
-                start = partial(client_process, "likes", library, redis_cpu, workload)
+                start = partial(client_process, module, library, redis_cpu, workload)
                 started = [stack.enter_context(start()) for _ in range(processes)]
                 contestants[library] = partial(turn, library, partial(at_once, started))
             row = compare(work, contestants, self.settings)
@@ -154,6 +160,30 @@ def single_server(settings: Settings) -> Iterator[Row]:
         yield site.measure("Likes, 8 threads", "likes", callers=8, threads=True)
         yield site.measure("Committed likes", "committed")
         yield site.measure("Committed likes, 4 clients", "committed", clients=4)
+
+
+def clicks(settings: Settings) -> Iterator[Row]:
+    """Measure processes that serve one click at a time, with both servers 1 ms away."""
+    with (
+        _site(settings, LIKES // 10) as site,
+        delayed(urlsplit(site.url).port, _ROUND_TRIP) as redis_port,
+        delayed(site.database.home / ".s.PGSQL.5432", _ROUND_TRIP) as database_port,
+    ):
+        site.database.execute("ALTER TABLE post_likes ADD value smallint NOT NULL DEFAULT 1")
+        site.warm(_CLICKED_POSTS)
+        measure = partial(
+            site.measure,
+            module="like_clicks",
+            peer="SQLAlchemy-ORM",
+            url=f"redis://127.0.0.1:{redis_port}",
+            database=f"postgresql+psycopg://postgres@127.0.0.1:{database_port}/postgres",
+        )
+        lone = partial(measure, kind="committed", posts=(1, _CLICKED_POSTS))
+        yield lone("Lone click, committed")
+        yield lone("Lone click, committed, with where=", where=True)
+        popular = partial(measure, posts=(1, 1), processes=4)
+        yield popular("Popular post, write-behind", "behind")
+        yield popular("Popular post, committed", "committed")
 
 
 def large(settings: Settings) -> Iterator[Row]:

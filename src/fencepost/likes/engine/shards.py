@@ -59,8 +59,9 @@ class ShardSet(Shards):
         self._waits = waits
         self._endpoint = client.endpoint
         self._unread = set(range(count))  # The shards that the next opening also looks at.
+        self._to_check: set[int] = set()  # The shards that may have lost changes.
         self._loss_log = LossLog(
-            partial(self.ledger.start_check, self._start_loss_report),
+            partial(self.ledger.start_check, self._to_check.add),
             lambda: self.ledger.all_committed,
         )
         self._last_opened: dict[int, ShardEpoch] = {}  # Unlike `epochs`, it keeps ended epochs.
@@ -201,6 +202,16 @@ class ShardSet(Shards):
         return [await self._open(self._waits.request_io, number)] * len(callers)
 
     async def _open(self, io: Port, number: int, wanted_format: str = "") -> ShardEpoch | None:
+        try:
+            return await self._open_with_neighbours(io, number, wanted_format)
+        finally:  # A check opens shards too, so it would race the opening of the neighbours.
+            for each in self._to_check.copy():
+                self._to_check.discard(each)
+                self._waits.spawn(self._report_losses(self._waits.io, each))
+
+    async def _open_with_neighbours(
+        self, io: Port, number: int, wanted_format: str
+    ) -> ShardEpoch | None:
         shard = self[number]
         neighbours = [] if wanted_format else self._neighbours(number)
         self.unopened.add(number)
@@ -241,7 +252,7 @@ class ShardSet(Shards):
         previous = self._last_opened.get(number, known)
         self._last_opened[number] = known
         if previous.epoch != known.epoch:
-            self._start_loss_report(number)
+            self._to_check.add(number)
 
     def _neighbours(self, number: int) -> list[Shard]:
         """Take the unread shards on a shard's server. Another node's failure must not delay it."""
@@ -260,9 +271,6 @@ class ShardSet(Shards):
         taken = [*islice(nearby, _MAX_NEIGHBOURS)]
         self._unread.difference_update(taken)
         return [self[n] for n in taken]
-
-    def _start_loss_report(self, number: int) -> None:
-        self._waits.spawn(self._report_losses(self._waits.io, number))
 
     async def _report_losses(self, io: Port, number: int) -> None:
         """Report a shard's lost changes, and check the other shards, which may be idle."""
