@@ -88,8 +88,10 @@ def test_repeated_batch_reports_the_dead_letters_of_its_first_commit(store):
 
 
 @pytest.mark.anyio
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+@pytest.mark.parametrize("hook", [None, lambda *_: None], ids=["", "not with a hook"])
 async def test_processes_take_turns_only_on_an_item_where_they_have_met(
-    open_likes, engine, monkeypatch
+    store, open_likes, monkeypatch, hook
 ):
     monkeypatch.setattr("fencepost.likes.engine.writer._CONTENDED_FOR", 3600)
     shared = []
@@ -99,14 +101,15 @@ async def test_processes_take_turns_only_on_an_item_where_they_have_met(
             shared.extend(change.user for change in requests[0].batches[0].changes)
             return super().commit_many(requests)
 
-    add_item(engine, 2)
-    likes = open_likes(Store(engine, **TABLES), shards=1, durability="committed")
+    likes = open_likes(
+        Store(store.engine, **TABLES, on_flush=hook), shards=1, durability="committed"
+    )
     await likes.like(1, "alone")
-    await open_likes(shards=1).like(1, "other process")
+    await open_likes(store, shards=1).like(1, "other process")
     await likes.like(1, "meets")
     await likes.like(2, "other item")
     await likes.like(1, "takes a turn")
-    assert shared == ["takes a turn"]
+    assert shared == ([] if hook else ["takes a turn"])
 
 
 def test_epochs_are_raised_together_only_from_the_value_that_was_seen(store):

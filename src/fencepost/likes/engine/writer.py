@@ -23,6 +23,7 @@ from fencepost.likes.engine.waits import Waits, WouldBlock
 from fencepost.likes.options import DURABILITIES, MAX_CHANGES_PER_CALL, Durability
 from fencepost.likes.protocol import committer, durable, lists, state
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
+from fencepost.likes.protocol.flush import FlushReport
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import LikeResult
 from fencepost.observe import OnceAMinute
@@ -259,11 +260,8 @@ class Commits:
         )
         self.groups += 1
         self._flushing.count(report)
-        own = sum(bool(each.result and each.result.version) for each in results)
-        if report.stuck or report.poison:  # A shared attempt would only repeat the failure.
-            self._contended[number] = ("", 0.0)
-        elif report.entries != own and all(each.outcome is Outcome.DONE for each in results):
-            # Another process has added changes to this commit, or has saved these.
+        # A shared commit that fails is repeated, which must not add to the runs of a hook.
+        if getattr(shard.store, "_runs_only_sql", False) and _met_others(results, report):
             self._contended[number] = (requests[0].item, self._waits.io.now() + _CONTENDED_FOR)
         return results
 
@@ -272,3 +270,10 @@ class Commits:
     ) -> Awaitable[Sequence[str]]:
         self.groups += 1
         return self._committer.commit(self._waits.io, changes)
+
+
+def _met_others(results: Sequence[ChangeResult], report: FlushReport) -> bool:
+    """Return whether another process has added changes to a group's commit, or has saved its own."""
+    if report.stuck or any(each.outcome not in (Outcome.DONE, Outcome.COLD) for each in results):
+        return False
+    return report.entries != sum(bool(each.result and each.result.version) for each in results)

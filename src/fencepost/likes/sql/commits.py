@@ -80,7 +80,7 @@ class Commits:
             result = done if done else await self.transact(shard, lambda db: write(db, *claim))
         except Exception as error:
             # A repeat settles a lost COMMIT, but the application's code waits for the next flush.
-            can_settle = isinstance(error, OutcomeUnknown) and self._writer.writes_in_sql
+            can_settle = isinstance(error, OutcomeUnknown) and self._writer.runs_only_sql
             if not (can_settle or _may_concern_a_change(error)):
                 raise
             isolate = partial(self._isolate, shard, batches, {})
@@ -108,16 +108,22 @@ class Commits:
             return None
         has_hook = self._tables.on_flush is not None
         run: Run = partial(self.transact, request.place) if has_hook else self._autocommit
+
+        def save(connection: Connection) -> Committed | None:
+            if self._writer.save_single(request, connection):
+                return Committed(changed=len(request.batches[0].changes))
+            return self._writer.commit(connection, *request) if has_hook else None
+
         try:
             with nullcontext() if lock_wait is None else dialects.brief_lock_waits(lock_wait):
-                saved = await run(partial(self._writer.save_single, request))
+                done: Committed | None = await run(save)
         except (Unavailable, DBAPIError) as error:
             # After a brief wait, the transaction can wait longer for another flusher.
             has_waited = lock_wait is None and lock_conflict(error)
             if has_waited or not was_rejected(error):
                 raise
             return None
-        return Committed(changed=len(request.batches[0].changes)) if saved else None
+        return done
 
     async def commit_unlocked(
         self, shard: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
@@ -146,7 +152,8 @@ class Commits:
 
     async def _commit_free(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
         first, *others = requests
-        if not others and (done := await self._try_single_statement(first, BRIEF_WAIT)):
+        may_be_short = not others and self._writer.runs_only_sql
+        if may_be_short and (done := await self._try_single_statement(first, BRIEF_WAIT)):
             return [done]
         with dialects.brief_lock_waits():
             return await self.transact(first.place, partial(self._groups.commit, requests))

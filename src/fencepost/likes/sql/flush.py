@@ -89,9 +89,10 @@ class BatchWriter:
             self.single_statement = SingleStatement(tables, ids, has_dependents=bool(before_delete))
 
     @property
-    def writes_in_sql(self) -> bool:
-        """Whether a batch needs none of the application's Python code."""
-        return self._postgres is not None
+    def runs_only_sql(self) -> bool:
+        """Whether this is a store on PostgreSQL whose flushes need no code of the application."""
+        statement = self.single_statement
+        return statement is not None and statement.writes_any_row and not self._tables.on_flush
 
     def raise_epoch(self, connection: Connection, shard: ShardId, seen: int, epoch: int) -> bool:
         """Open a new epoch, but only if the tables can take the likes that it will accept."""

@@ -71,6 +71,11 @@ class SingleStatement:
         self._is_unique = True  # Until the database's keys have been read.
         self._statements: dict[tuple[bool, ...], Precompiled] = {}
 
+    @property
+    def writes_any_row(self) -> bool:
+        """Whether neither a like nor an unlike needs Python code."""
+        return self._can_like and self._can_unlike
+
     def accepts(self, request: CommitRequest) -> bool:
         """Return whether a request is one short journal, for whose rows no Python code has to run."""
         if len(request.batches) != 1 or not self._is_unique:
