@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from fencepost._core.aio import clock
-from fencepost.journal.flushing import flusher
+from fencepost.journal.flushing import backpressure, flusher
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.protocol import state
 from likes.test_batching import add_items, record_statements
@@ -257,3 +257,18 @@ async def test_repeated_like_keeps_its_place_in_the_list(open_likes):
         await likes.like(1, user)
     await likes.drain()
     assert (await likes.likers(1)).items == ["bob", "ann"]
+
+
+async def test_flush_asks_only_busy_shards_for_their_backlog(open_likes, monkeypatch):
+    skipped = []
+
+    async def read_level(io, shards, pressure, empty):
+        await backpressure.read_level(io, shards, pressure, empty)
+        skipped.append((len(empty), pressure.dirty))
+
+    monkeypatch.setattr(flusher, "read_level", read_level)
+    likes = open_likes(shards=4)
+    await likes.like(1, "ann")
+    async with flushing(likes):
+        await until(lambda: skipped)
+    assert skipped[0] == (3, 1)

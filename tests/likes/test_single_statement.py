@@ -9,6 +9,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from campus.proxies import pgbouncer
 from fencepost.likes import AsyncSqlLikes, SqlLikes
 from fencepost.likes.store import Change, Committed, ItemBatch, ShardId
 from support.servers.databases import wait_for_lock
@@ -240,3 +241,15 @@ def test_larger_batch_settles_a_lost_commit_at_once(engine, postgres, postgres_u
         cutter.cut(when)
         done = store.commit(SHARD, 1, 1, claim(1)[3] + claim(2, post=2)[3])
     assert (done.changed if when == "before" else done.skipped, state(engine)[0]) == (2, 1)
+
+
+@pytest.mark.extended
+def test_statement_leaves_no_setting_behind_a_pooler(engine, postgres_url):
+    with pgbouncer(postgres_url) as url:
+        options = {"poolclass": sa.NullPool, "connect_args": {"prepare_threshold": None}}
+        pooled = sa.create_engine(url, **options)
+        for seq, hook in enumerate([None, lambda *_: None], 1):
+            store = make_store(pooled, on_flush=hook)
+            assert store.commit_unlocked(*claim(seq, user=seq)).changed == 1
+            assert run(pooled, "SHOW lock_timeout") == [("0",)]
+    assert state(engine)[0] == 2

@@ -112,7 +112,9 @@ class Commits:
         def save(connection: Connection) -> Committed | None:
             if self._writer.save_single(request, connection):
                 return Committed(changed=len(request.batches[0].changes))
-            return self._writer.commit(connection, *request) if has_hook else None
+            # Unless the keys have ruled the statement out, the wait for other flushers is over.
+            can_continue = has_hook and statement.accepts(request)
+            return self._writer.commit(connection, *request) if can_continue else None
 
         try:
             with nullcontext() if lock_wait is None else dialects.brief_lock_waits(lock_wait):
