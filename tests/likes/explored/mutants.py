@@ -949,6 +949,7 @@ NO_GUARD = {
         ("store", "MAX_CHANGES"),
     ],
     "skips writes of unchanged values": [("set", "if journalled then")],
+    "skips reads of an empty key": [("due", "ZCARD")],
     "the later pieces would store the same values": [("store", "first == 0")],
     "both branches have mutants": [("fill", "if format == '2'")],
     "memory accounting": [
