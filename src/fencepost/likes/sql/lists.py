@@ -32,8 +32,6 @@ from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.sql.times import MICROSECONDS, UNIX_EPOCH, unix_time
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like
 
-ONE_STATEMENT: Final = "fencepost_one_statement"
-"""An execution option with which a page takes exactly one statement, even if that is slower."""
 _ITEMS_PER_QUERY: Final = 100  # An item can take two parts of a UNION, and SQLite allows 500.
 
 
@@ -56,22 +54,20 @@ def page(
         after: The last row of the previous page.
     """
     rows: list[Like] = []
-    one_statement = ONE_STATEMENT in connection.get_execution_options()
-    unique = tables.keys.is_declared if one_statement else tables.keys.read(connection).unique
+    unique = tables.keys.read(connection).unique
     id_column, at, where = _entries(tables, id_column, where, unique=unique)
     nullable = tables.liked_at is not None and tables.liked_at.nullable
     unit = tables.liked_at_unit
     if at is not None and not (nullable and after is not None and after.at_us == NO_TIME):
-        together = one_statement and bool(nullable)
-        timed = _timed(id_column, at, where, nulls_last=together)
+        timed = _timed(id_column, at, where)
         if after is not None:
-            texts = connection.dialect.name == "sqlite"
-            rest = _after_cursor(id_column, at, after, unit, texts=texts)
-            timed = timed.where(or_(rest, at.is_(None)) if together else rest)
+            timed = timed.where(
+                _after_cursor(id_column, at, after, unit, texts=connection.dialect.name == "sqlite")
+            )
         rows = [
             Like(id_, _micros(time, unit)) for id_, time in connection.execute(timed.limit(limit))
         ]
-        if len(rows) == limit or together or not nullable:
+        if len(rows) == limit or not nullable:
             return rows
         after = None
     untimed = _untimed(id_column, at, where).limit(limit - len(rows))
@@ -95,7 +91,8 @@ def first_likers(
         parameters |= {f"fencepost_limit_{n}": limit for n, (_, limit) in enumerate(batch)}
         query = _first_likers_query(tables, len(batch), unique=unique)
         for number, user, *times in connection.execute(query, parameters).all():
-            at_us = _micros(times[0] if times else None, tables.liked_at_unit)
+            time = times[0] if times else None
+            at_us = NO_TIME if time is None else _micros(time, tables.liked_at_unit)
             found[number].append(Like(user, at_us))
         pages += found
     return [likes[:limit] for likes, (_, limit) in zip(pages, limits, strict=True)]
@@ -144,10 +141,8 @@ def _entries(
     return merged.c[0], merged.c[1] if latest else None, true()
 
 
-def _timed(id_column: Any, at: Any, where: ColumnElement[bool], *, nulls_last: bool = False) -> Any:
-    query = select(id_column, at).where(where)
-    query = query.order_by(at.is_(None)) if nulls_last else query.where(at.is_not(None))
-    return query.order_by(at.desc(), id_column.desc())
+def _timed(id_column: Any, at: Any, where: ColumnElement[bool]) -> Any:
+    return select(id_column, at).where(where, at.is_not(None)).order_by(at.desc(), id_column.desc())
 
 
 def _untimed(id_column: Any, at: Any, where: ColumnElement[bool]) -> Any:
@@ -176,8 +171,6 @@ def _after_cursor(
 
 def _micros(time: Any, unit: str | None) -> int:
     """Return a column's value as Unix microseconds. A naive time is taken as UTC."""
-    if time is None:
-        return NO_TIME
     if unit is not None:
         return int(time) * MICROSECONDS[unit]
     return unix_time(time if time.tzinfo else time.replace(tzinfo=datetime.UTC), "us")

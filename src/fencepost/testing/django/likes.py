@@ -27,8 +27,8 @@ from fencepost.likes.sql.times import unix_time
 from fencepost.likes.store import Change, Committed, Id, Inspected, ItemBatch, Poisoned, Snapshot
 
 _CONVERSIONS: Final = ("item_key", "user_key", "item_id", "user_id", "in_transaction", "excluded")
-_BORROWED: Final = ("likers", "liked_by", "existing", "items", "sample", "remove_item")
-_QUERIES: Final = (*_BORROWED, "snapshot", "inspect", "commit")
+_BORROWED: Final = ("likers", "liked_by", "existing", "remove_item")
+_QUERIES: Final = (*_BORROWED, "snapshot", "items", "sample", "inspect", "commit")
 epochs: Final[dict[ShardId, int]] = {}
 """What the database would store about each shard. It is emptied together with the server."""
 keep_pending = False
@@ -112,6 +112,14 @@ class _OrmStore:
         complete = count is not None and max(count, len(likers)) <= full_max
         return Snapshot(self.epoch(place), count, likers if complete else None, user in likers)
 
+    def items(self, limit: int, after: Id | None) -> list[Id]:
+        key = self.schema.item_id.attname
+        ids = self._ids() if after is None else self._ids().filter((f"{key}__gt", after))
+        return list(ids.order_by(key)[:limit])
+
+    def sample(self, count: int) -> list[Id]:
+        return list(self._ids().order_by("?")[:count])
+
     def inspect(
         self,
         place: ShardId,
@@ -174,6 +182,10 @@ class _OrmStore:
             if not schema.where or not (latest := held.order_by("pk").last()):
                 raise
             held.filter(pk=latest.pk).update(**values)
+
+    def _ids(self) -> Any:
+        schema = self.schema
+        return schema.objects(schema.item_id.model).values_list(schema.item_id.attname, flat=True)
 
     def _read(self, item: Id) -> tuple[int | None, tuple[Id, ...]]:
         schema = self.schema

@@ -65,7 +65,8 @@ class AtomicBlock:
             for item, count, liked, rows in schema.items(batch).values_list(*columns, saved):
                 of_others = max(0, (count or 0) - rows)
                 state = user is not None and after(changes.get(user), liked)
-                found[item] = status_of(state, count_after(of_others, changes, {}))
+                key = batch[0] if changes else item  # A custom field may convert what it reads.
+                found[key] = status_of(state, count_after(of_others, changes, {}))
         return found
 
     def on_commit(self, callback: Callable[[], None]) -> None:

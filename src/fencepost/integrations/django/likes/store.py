@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, TypeVar, TypeVarTuple
 from uuid import UUID
 
@@ -18,12 +18,11 @@ from fencepost._core.iterables import batches, grouped
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.database import check_destination, get_engine
 from fencepost.integrations.django.like_models import LikeModels, Pairs
-from fencepost.integrations.django.likes import orm, tables, values
-from fencepost.integrations.django.likes.borrowed import borrowing
+from fencepost.integrations.django.likes import orm, queries, tables, values
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import SqlLikes
 from fencepost.likes.sql.values import PerLike
-from fencepost.likes.store import Id, LikersRequest, Listed
+from fencepost.likes.store import Cursor, Id, LikersRequest, Listed
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -92,21 +91,39 @@ class ModelStore(SqlLikes):
         query = sa.select(column).where(column.in_(items)).with_for_update(skip_locked=True)
         return len(self._write(lambda connection: connection.execute(query).all())) == len(items)
 
-    def read_as_caller(self, work: Callable[[sa.Connection, *Args], T], *args: *Args) -> T:
-        """Run a read on the caller's connection. It may see uncommitted rows, so never cache it."""
-        with self._borrowing.connect() as connection:
-            return work(connection, *args)
+    def existing(self, items: Sequence[Id]) -> list[Id]:
+        """Return the given items that exist."""
+        if not (self.write_through or self.excluded()):
+            return super().existing(items)
+        return list(self.schema.items(items).values_list(self.schema.item_id.attname, flat=True))
 
-    # The store's own statements for the next two methods would change a view's number of queries.
+    def likers(
+        self, item: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
+    ) -> Listed:
+        """List an item's likers, newest first, and look up the users in ``among``."""
+        if not (self.write_through or self.excluded()):
+            return super().likers(item, limit, after, among)
+        after = after and Cursor(self.user_id(self.user_key(after.id)), after.at_us)
+        return queries.page(self.schema, self.schema.user, item, limit, after, among)
+
+    def liked_by(
+        self, user: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
+    ) -> Listed:
+        """List a user's liked items, newest first, and look up the items in ``among``."""
+        if not (self.write_through or self.excluded()):
+            return super().liked_by(user, limit, after, among)
+        after = after and Cursor(self.item_id(self.item_key(after.id)), after.at_us)
+        return queries.page(self.schema, self.schema.item, user, limit, after, among)
+
     def likers_many(self, requests: Sequence[LikersRequest]) -> list[Listed]:
         """Return the first page of ``likers`` for each ``(item, limit, among)``, in order."""
-        if not self.excluded():
+        if not (self.write_through or self.excluded()):
             return super().likers_many(requests)
         return [self.likers(item, limit, None, among) for item, limit, among in requests]
 
     def count_liked_by(self, user: Id, without: Sequence[Id]) -> int:
         """Count the existing items that a user likes, apart from those in ``without``."""
-        if not self.excluded():
+        if not (self.write_through or self.excluded()):
             return super().count_liked_by(user, without)
         items = self.schema.item_ids(self.schema.likes(users=[user])).difference(without)
         return sum(len(self.existing(batch)) for batch in batches(items))
@@ -123,20 +140,6 @@ class ModelStore(SqlLikes):
             schema.call_hook([], removed)
             schema.objects(schema.item_model).filter((schema.target.attname, item)).delete()
         return int(deleted.get(schema.model._meta.label, 0))
-
-    @cached_property
-    def _borrowing(self) -> sa.Engine:
-        return borrowing(self.engine, self.schema.using)
-
-    def _read(self, work: Callable[[sa.Connection, *Args], T], *args: *Args) -> T:
-        never_cached: list[object] = [
-            self._reads.likers,
-            self._reads.liked_by,
-            self._reads.existing,
-        ]
-        if self.write_through or (work in never_cached and self.excluded()):
-            return self.read_as_caller(work, *args)
-        return super()._read(work, *args)
 
     def _write(self, work: Callable[[sa.Connection, *Args], T], *args: *Args) -> T:
         return orm.transact(self.engine, lambda connection: work(connection, *args))

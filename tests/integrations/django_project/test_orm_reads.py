@@ -1,4 +1,4 @@
-"""The store's reads on the caller's own Django connection."""
+"""Reads through the ORM, on the caller's own Django connection."""
 
 from datetime import timedelta
 
@@ -69,3 +69,39 @@ def test_drifted_count_includes_the_viewer_in_a_transaction():
         Post.objects.update(like_count=0)
         found = get_likes("posts").caller.statuses({post.pk: {}}, ann.pk)
     assert found == {post.pk: LikeStatus(True, 1)}
+
+
+@on_sqlite
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("in_helper", [False, True])
+def test_custom_id_field_converts_both_ways(monkeypatch, in_helper):
+    [ann] = members(1)
+    public = liked_post(saved=[ann]).pk + 1000
+    field = Post._meta.pk
+    monkeypatch.setitem(vars(field), "from_db_value", lambda value, *_: value + 1000)
+    monkeypatch.setitem(vars(field), "get_prep_value", lambda value: value % 1000)
+    store = store_of("posts")
+    store.write_through = in_helper
+    with transaction.atomic():
+        assert [row.id for row in store.likers(public, 9, None).rows] == [ann.pk]
+        assert [row.id for row in store.liked_by(ann.pk, 9, None).rows] == [public]
+        assert store.existing([public]) == [public]
+
+
+@on_sqlite
+@pytest.mark.usefixtures("database")
+def test_change_in_a_transaction_finds_an_item_with_a_custom_id_field(monkeypatch):
+    [ann] = members(1)
+    item = liked_post(saved=[]).pk
+    monkeypatch.setitem(vars(Post._meta.pk), "from_db_value", lambda value, *_: f"post-{value}")
+    found = get_likes("posts").caller.statuses({item: {ann.pk: True}}, ann.pk)
+    assert found == {item: LikeStatus(True, 1)}
+
+
+@on_sqlite
+@pytest.mark.usefixtures("database")
+def test_base_manager_hides_items_in_a_transaction(monkeypatch):
+    item = liked_post(saved=[]).pk
+    monkeypatch.setattr(Post._base_manager, "get_queryset", Post.objects.none)
+    with transaction.atomic():
+        assert store_of("posts").existing([item]) == []
