@@ -32,3 +32,4 @@ def pytest_collection_finish():
 def pytest_runtest_teardown():
     if gc.get_count()[2] >= YOUNG_COLLECTIONS:
         gc.collect()
+        gc.freeze()  # The survivors add up, until one collection would take seconds.
