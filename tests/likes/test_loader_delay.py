@@ -40,14 +40,24 @@ async def test_idle_loader_waits_only_for_a_reason(open_likes, waits, monkeypatc
         await likes.run_loads()
         assert (await likes.status(1, "ann")).liked
         assert likes.api.stats()["page_hits"] == hits
-    assert waits == ([1, 1] if reason else [])
+    assert waits == ([1, 1] if reason else [1])
+
+
+async def test_first_batch_waits_because_the_process_may_fork(open_likes, waits):
+    likes = open_likes(keep_warm=True)
+    await likes.status(1, "ann")
+    await likes.run_loads()
+    assert waits == [1]
 
 
 async def test_batch_that_follows_another_waits(open_likes, engine, waits, monkeypatch):
     monkeypatch.setattr(loader, "MAX_LOAD_BATCH", 2)
-    for item in (2, 3):
+    for item in (2, 3, 4):
         add_item(engine, item)
     likes = open_likes(keep_warm=True)
+    await likes.status(4, "ann")
+    await likes.run_loads()
+    waits.clear()
     await likes.status_many([1, 2, 3], "ann")
     await likes.run_loads()
     assert waits == [1]

@@ -6,7 +6,8 @@ item that is read once takes no memory.
 
 With ``keep_warm`` and a table that fits, a missed item is new or was invalidated, and is loaded at once.
 Every page that shows it needs SQL until then, so an idle loader starts a small batch without waiting.
-All other batches wait for up to 0.2 s to fill.
+All other batches wait for up to 0.2 s to fill. So does a process's first batch, because a server may be
+about to fork. A child that inherits a running SQLite statement can never release its lock.
 
 If the table does not fit, the newest items and those that keep missing displace others at once.
 
@@ -101,7 +102,7 @@ class Loader(PerProcess):
         self._charged: dict[str, _Charge] = {}
         self._outgrown: dict[str, int] = {}  # The count at which each item was last queued.
         self._forget_at = 0.0
-        self._is_idle = True
+        self._is_idle = False
         self._tombstones = Tombstones(self._shards)
         self._refusals: Counter[str] = Counter()
         self._refusals_until = 0.0
