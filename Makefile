@@ -20,6 +20,7 @@ SETUP := @sh tools/bootstrap.sh
 PYTEST := $(BIN)/python -m pytest
 PARALLEL := -n $(WORKERS) --maxprocesses 8 --dist worksteal
 DEEP := slow or explore or robustness or soak
+LONG :=
 marked = $(shell grep -rlsE --include='*.py' 'mark\.$(1)\b' tests)
 
 .DEFAULT_GOAL := help
@@ -42,7 +43,7 @@ serve: setup-serve ## run campus on http://127.0.0.1:8000 (HOST= PORT= DATA=)
 	@exec $(BIN)/fencepost serve --host "$(HOST)" --port "$(PORT)" --data "$(DATA)"
 
 test: lint ## lint, then test every feature (ARGS="-k likes" selects tests)
-	$(PYTEST) -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
+	$(PYTEST) -m "not ($(if $(LONG),,extended or )$(DEEP))" $(PARALLEL) $(ARGS)
 
 test-quick: setup-test ## test one folder without lint (ARGS=tests/lock)
 	$(PYTEST) -q --with-long -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
@@ -50,8 +51,8 @@ test-quick: setup-test ## test one folder without lint (ARGS=tests/lock)
 test-extended: setup-test
 	$(PYTEST) -m "extended and not ($(DEEP))" $(PARALLEL) $(ARGS)
 
-test-all: lint ## lint, then run the tests of make test and the long ones
-	$(PYTEST) -m "not ($(DEEP))" $(PARALLEL) $(ARGS)
+test-all: ## lint, then run the tests of make test and the long ones
+	@$(MAKE) test LONG=1
 
 long-tests: setup-test ## time the tests, and list those that make test leaves out
 	$(PYTEST) -q --with-long -m "not (extended or $(DEEP))" $(PARALLEL) --junitxml=build/durations.xml
