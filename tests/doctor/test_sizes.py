@@ -10,7 +10,7 @@ from fencepost import Client
 from fencepost.doctor import key_sizes, table_sizes
 from fencepost.doctor.database import check_database
 from fencepost.doctor.deployment import check_servers
-from fencepost.doctor.schemas import SCHEMA_MODULES, load_schema
+from fencepost.doctor.schemas import ALL_SCHEMAS, load_schema
 from fencepost.jobs.details import details_key
 from fencepost.sql import guards
 from support.servers.valkey import ServerProcess
@@ -76,5 +76,5 @@ def test_rows_are_estimated_and_not_deleted(database_url, monkeypatch):
 
 def test_manual_lists_every_table():
     page = (Path(__file__).parents[2] / "docs" / "stored-data.md").read_text("utf-8")
-    tables = [table.name for name in SCHEMA_MODULES for table in load_schema(name).tables]
+    tables = [table.name for name in ALL_SCHEMAS for table in load_schema(name).tables]
     assert [name for name in tables if f"`{name}`" not in page] == []

@@ -8,12 +8,12 @@ from alembic.config import Config
 from alembic.runtime.migration import MigrationContext
 
 from fencepost import ConfigMismatch, Refused
-from fencepost.doctor.schemas import CAMPUS_SCHEMAS, SCHEMA_MODULES, load_schema
+from fencepost.doctor.schemas import ALL_SCHEMAS, CAMPUS_SCHEMAS, load_schema
 from fencepost.integrations import alembic
 from fencepost.sql import migrations
 from support.servers.databases import async_url
 
-SCHEMAS = [load_schema(name) for name in SCHEMA_MODULES if name not in CAMPUS_SCHEMAS]
+SCHEMAS = [load_schema(name) for name in ALL_SCHEMAS if name not in CAMPUS_SCHEMAS]
 
 ENV = """
 import asyncio

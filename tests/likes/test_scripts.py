@@ -152,6 +152,15 @@ def dirty(lab: Lab) -> Calls:
     return calls
 
 
+def with_kinds(lab: Lab) -> Calls:
+    """Return an item of a reaction cache, on which u1 has as many kinds as a user can have."""
+    calls = cold(lab)
+    kinds = "".join(f"~{number}" for number in range(100))
+    lab.command("HSET", calls.epoch_record, "v", 3)
+    lab.command("SET", calls.head, f"{calls.epoch} ~0:1 00 ,u1{kinds}, 64 {2**45}")
+    return calls
+
+
 def headless(lab: Lab) -> Calls:
     calls = dirty(lab)
     lab.lose_head(int(calls.item))
@@ -332,6 +341,8 @@ CASES: list[Case] = [
     ("look", "error", warm, lambda c: c.look(ELSEWHERE), kind(resp.NotPrimary)),
     ("open", "OPEN", warm, lambda c: c.open(FIRST, NEXT), kind(s.Opened)),
     ("open", "OTHER", warm, lambda c: c.open("7", 8), lambda r: r == s.EpochConflict(FIRST)),
+    ("set", "KINDS", with_kinds, lambda c: c.set("u2", "~0"), lambda r: r[0].state == {"0"}),
+    ("set", "LIMIT", with_kinds, lambda c: c.set("u1", "~a"), equals([s.OverLimit("user", 100)])),
     ("due", "wait_ms", warm, lambda c: c.due(), lambda r: r == s.Due(-1, ())),
     ("due", "wait_ms", dirty, lambda c: c.due(), lambda r: 0 <= r.wait_ms <= 250 or r.items),
     ("claim", "CLOSED", closed_shard(dirty), lambda c: c.claim(), kind(s.Closed)),
@@ -732,7 +743,7 @@ def test_sequences_of_sixteen_digits_do_not_collide(lab: Lab, start: int) -> Non
 def test_lua_concatenation_would_make_sequences_collide(lab: Lab) -> None:
     calls = warm(lab)
     lab.command("HSET", calls.epoch_record, "s", 10**15)
-    exact = "string.format('%s:%s.%d', want, epoch, seq)"
+    exact = "string.format('%s:%s.%d', click and click.pending or want, epoch, seq)"
     script = altered(SCRIPTS.set, exact, "want .. ':' .. epoch .. '.' .. seq")
     calls_of = [calls.set("u2"), calls.set("u3")]
     versions = [calls.run(script(call.keys, call.args))[0].version for call in calls_of]

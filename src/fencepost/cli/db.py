@@ -11,7 +11,7 @@ import click
 
 from fencepost.cli.output import echo, printable
 from fencepost.cli.params import URL, data_option, setting
-from fencepost.doctor.schemas import CAMPUS_SCHEMAS, SCHEMA_MODULES, installed_schemas, load_schema
+from fencepost.doctor.schemas import ALL_SCHEMAS, CAMPUS_SCHEMAS, installed_schemas, load_schema
 from fencepost.errors import FencepostError
 from fencepost.server import installation
 from fencepost.server.format import check_format
@@ -35,7 +35,7 @@ def db() -> None:
 @click.option(
     "--schema",
     "names",
-    type=click.Choice(list(SCHEMA_MODULES)),
+    type=click.Choice(list(ALL_SCHEMAS)),
     multiple=True,
     help="Upgrade only this group of tables. May be repeated.",
 )
@@ -61,11 +61,11 @@ def _upgrade(engine: Engine, names: tuple[str, ...], campus: bool, sql: bool) ->
     from fencepost.sql import migrations
 
     with engine.connect() as connection:
-        selected = set(names or SCHEMA_MODULES.keys() - CAMPUS_SCHEMAS)
+        selected = set(names or ALL_SCHEMAS.keys() - CAMPUS_SCHEMAS)
         needs_activities = "campus" in names or "details" in names
         if needs_activities or campus or (not names and "campus" in installed_schemas(connection)):
             selected |= CAMPUS_SCHEMAS
-        schemas = [load_schema(name) for name in SCHEMA_MODULES if name in selected]
+        schemas = [load_schema(name) for name in ALL_SCHEMAS if name in selected]
         statuses = [schema.status(connection) for schema in schemas]
     if sql:
         click.echo(migrations.upgrade_sql(engine, *schemas) or "-- Nothing to upgrade.")

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from fencepost.hotkeys import AsyncHotKeys
     from fencepost.jobs import AsyncJobs
     from fencepost.jobs.options import QueueKwargs
-    from fencepost.likes import AsyncLikes, LikeOptions, LikeStore
+    from fencepost.likes import AsyncLikes, AsyncReactions, LikeOptions, LikeStore
     from fencepost.likes.options import LikeKwargs
     from fencepost.wire.transport import AsyncTransport
 
@@ -164,6 +164,28 @@ class AsyncClient(BaseClient, AsyncLockMethods):
 
         likes = AsyncLikes(self, name, store=store, options=with_keywords(options, keywords))
         return self._register(likes)
+
+    def reactions(
+        self,
+        name: str,
+        *,
+        store: LikeStore,
+        options: LikeOptions | None = None,
+        **keywords: Unpack[LikeKwargs],
+    ) -> AsyncReactions:
+        """Return a cache of votes, ratings or emoji that persists to ``store``.
+
+        Args:
+            name: Identifies the cache across processes. No like cache may have this name.
+            store: ``SqlLikes`` or ``AsyncSqlLikes`` with ``kind=``.
+            options: Durability, sharding, expiry and backlog limits.
+            **keywords: Any ``LikeOptions``, such as ``keep_warm=True``. They override ``options``.
+        """
+        from fencepost.likes import AsyncReactions
+        from fencepost.likes.options import with_keywords
+
+        options = with_keywords(options, keywords)
+        return self._register(AsyncReactions(self, name, store=store, options=options))
 
     @overload
     def cache(

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from fencepost.hotkeys import HotKeys
     from fencepost.jobs import Jobs
     from fencepost.jobs.options import QueueKwargs
-    from fencepost.likes import LikeOptions, Likes, LikeStore
+    from fencepost.likes import LikeOptions, Likes, LikeStore, Reactions
     from fencepost.likes.options import LikeKwargs
     from fencepost.wire.transport import Transport
 
@@ -113,6 +113,28 @@ class Client(BaseClient, LockMethods):
 
         likes = Likes(self, name, store=store, options=with_keywords(options, keywords))
         return self._register(likes)
+
+    def reactions(
+        self,
+        name: str,
+        *,
+        store: LikeStore,
+        options: LikeOptions | None = None,
+        **keywords: Unpack[LikeKwargs],
+    ) -> Reactions:
+        """Return a cache of votes, ratings or emoji that persists to ``store``.
+
+        Args:
+            name: Identifies the cache across processes. No like cache may have this name.
+            store: ``SqlLikes`` with ``kind=``.
+            options: Durability, sharding, expiry and backlog limits.
+            **keywords: Any ``LikeOptions``, such as ``keep_warm=True``. They override ``options``.
+        """
+        from fencepost.likes import Reactions
+        from fencepost.likes.options import with_keywords
+
+        options = with_keywords(options, keywords)
+        return self._register(Reactions(self, name, store=store, options=options))
 
     @overload
     def cache(

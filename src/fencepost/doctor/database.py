@@ -13,7 +13,7 @@ from sqlalchemy.exc import DBAPIError, NoSuchTableError
 from fencepost._core.keys import unescape
 from fencepost.doctor.exposure import check_exposure
 from fencepost.doctor.findings import Finding, Level
-from fencepost.doctor.schemas import installed_schemas, load_schema
+from fencepost.doctor.schemas import OPTIONAL_SCHEMAS, installed_schemas, load_schema
 from fencepost.doctor.table_sizes import estimate_tables
 from fencepost.errors import FencepostError
 from fencepost.journal.protocol import ERA
@@ -28,6 +28,7 @@ _SCHEMA_FEATURES: Final = {
     "gate": ("write-behind",),
     "guards": ("locks", "elections", "jobs"),
     "likes": ("likes",),
+    "reactions": ("likes",),
     "outbox": ("jobs",),
     "campus": ("campus",),
     "bookings": ("campus",),
@@ -58,7 +59,11 @@ def _check(engine: Engine, tables: Sequence[str]) -> list[Finding]:
             schema = load_schema(name)
             hidden = roles.check_access(connection, [roles.Access(schema.version_table, "SELECT")])
             problems = hidden + roles.check_access(connection, roles.schema_access(schema))
-            findings += [_danger(problem, _SCHEMA_FEATURES[name]) for problem in problems]
+            level: Level = "note" if name in OPTIONAL_SCHEMAS else "danger"
+            findings += [
+                Finding(level, "role", each.text, each.fix, _SCHEMA_FEATURES[name])
+                for each in problems
+            ]
             if not hidden:
                 findings.append(status := _check_schema(schema.status(connection)))
                 if name == "fence" and not problems and status.level != "danger":

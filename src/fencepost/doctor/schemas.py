@@ -20,12 +20,15 @@ SCHEMA_MODULES: Final = {
     "bookings": "fencepost.campus.domain.booking_tables",
     "details": "fencepost.campus.domain.detail_tables",
 }
+OPTIONAL_SCHEMAS: Final = {"reactions": "fencepost.likes.sql.kinds.schema"}
+"""A database is complete without these, and a role needs no privileges on them until they are used."""
+ALL_SCHEMAS: Final = SCHEMA_MODULES | OPTIONAL_SCHEMAS
 CAMPUS_SCHEMAS: Final = frozenset({"campus", "bookings", "details"})
 
 
 def load_schema(name: str) -> Schema:
     """Import and return the schema with the given name."""
-    schema: Schema = importlib.import_module(SCHEMA_MODULES[name]).SCHEMA
+    schema: Schema = importlib.import_module(ALL_SCHEMAS[name]).SCHEMA
     return schema
 
 
@@ -35,7 +38,7 @@ def installed_schemas(connection: Connection) -> list[str]:
 
     existing = set(inspect(connection).get_table_names())
     installed = []
-    for name in SCHEMA_MODULES:
+    for name in ALL_SCHEMAS:
         # An application may have its own `activities` table, so that one does not identify campus.
         tables = (
             ["campus_once"]

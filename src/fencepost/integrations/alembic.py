@@ -42,10 +42,13 @@ def create_tables(connection: Connection) -> None:
     # uses the filters must not come to need those tables.
     from fencepost.jobs import outbox
     from fencepost.likes.sql import schema as likes
+    from fencepost.likes.sql.kinds import schema as reactions
     from fencepost.sql import fence, gate, guards
     from fencepost.sql.migrations.runner import upgrade_in
 
-    upgrade_in(connection, (fence.SCHEMA, gate.SCHEMA, guards.SCHEMA, likes.SCHEMA, outbox.SCHEMA))
+    upgrade_in(
+        connection, [each.SCHEMA for each in (fence, gate, guards, likes, reactions, outbox)]
+    )
 
 
 def include_name(name: str | None, type_: str, parent_names: object) -> bool:

@@ -521,11 +521,14 @@ def _check_format(shard: Shard, record: EpochRecord) -> None:
             "the number that was given to `fencepost reshard` "
             "(in Django, `manage.py fencepost_likes reshard`). Nothing was changed"
         )
-    if record.format not in shard.formats:
+    is_missing = not record.epoch and record.format == FORMAT
+    if record.format not in shard.formats and not is_missing:
+        is_shared = shard.feature == "likes"
+        advice = ", or give likes and reactions different names" if is_shared else ""
         raise ConfigMismatch(
             f"{shard.feature} {shard.name!r}: the journal has format {record.format!r}, but this "
-            f"version supports only format {' or '.join(shard.formats)}; upgrade fencepost. "
-            "Nothing was changed"
+            f"version supports only format {' or '.join(dict.fromkeys(shard.formats))}; upgrade "
+            f"fencepost{advice}. Nothing was changed"
         )
 
 

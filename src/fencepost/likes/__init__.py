@@ -1,4 +1,4 @@
-"""Likes and like counts that are updated atomically in Redis and saved to SQL in batches."""
+"""Likes, reactions and their counts, which are updated atomically in Redis and saved to SQL in batches."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol.audit import Difference
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.state import FlushReport, LikeResult, LikeStatus
+from fencepost.likes.reactions.aio import AsyncReactions
+from fencepost.likes.reactions.results import ReactionDeadLetter, ReactionResult, ReactionStatus
+from fencepost.likes.reactions.sync import Reactions
 from fencepost.likes.store import DeadLetter, LikeStore
 from fencepost.likes.sweep.record import CacheUsage
 from fencepost.likes.sync import Likes
@@ -20,6 +23,7 @@ if TYPE_CHECKING:
 __all__ = [
     "DURABILITIES",
     "AsyncLikes",
+    "AsyncReactions",
     "AsyncSqlLikes",
     "AuditReport",
     "Backlog",
@@ -34,6 +38,10 @@ __all__ = [
     "LikeStore",
     "Likes",
     "Page",
+    "ReactionDeadLetter",
+    "ReactionResult",
+    "ReactionStatus",
+    "Reactions",
     "SqlLikes",
 ]
 

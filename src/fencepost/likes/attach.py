@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
@@ -17,7 +17,11 @@ _NO_LIKES: Final = LikeStatus(False, 0)
 
 
 async def attach(
-    engine: LikeEngine, objects: Iterable[ObjectT], user: Any, to_attr: str
+    engine: LikeEngine,
+    objects: Iterable[ObjectT],
+    user: Any,
+    to_attr: str,
+    convert: Callable[[LikeStatus], object] = lambda status: status,
 ) -> list[ObjectT]:
     """Set ``to_attr`` of each object to its status, and return the objects."""
     page = list(objects)
@@ -32,7 +36,7 @@ async def attach(
     statuses = await engine.reader.status_many([each for each in ids if each is not None], user)
     for each, item in zip(page, ids, strict=True):
         # setattr() fails on the models of pydantic and SQLModel.
-        vars(each)[to_attr] = statuses.get(item, _NO_LIKES)
+        vars(each)[to_attr] = convert(statuses.get(item, _NO_LIKES))
     return page
 
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from fencepost._core.port import Port
 from fencepost._core.text import printable
-from fencepost.likes.pending import holds, read_changes, read_entry
+from fencepost.likes.pending import holds, read_changes, read_entry, states_of
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.store import Inspected
 from fencepost.observe import LikesLost
@@ -102,9 +102,10 @@ async def _count_lost(io: Port, shard: Shard, item: str, changes: Sequence[tuple
     )
     if sql.count is None:
         return 0  # The item was deleted along with its likes.
-    lost, has_row = 0, set(sql.liked)
+    lost = 0
+    saved = states_of(sql.liked)
     for (key, acknowledged), user in zip(changes, users, strict=True):
         change, version = read_entry(acknowledged)
         if (item, key) not in pending and version > sql.version:
-            lost += not holds(change, user in has_row)
+            lost += not holds(change, saved.get(user))
     return lost

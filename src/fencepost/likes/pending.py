@@ -3,6 +3,11 @@
 An item's *journal* is a hash with an *entry* per user, ``change:epoch.seq``. The change is ``1`` for a
 like and ``0`` for an unlike. The rest is its *version*, which orders the changes of a shard.
 
+A like is a reaction with one kind. With several kinds, a state is a set of them and a count is a
+``Tally``. In a change, a leading ``0`` removes all kinds, ``~k`` adds one and ``#k`` removes it, so
+``0~-1`` is a switch to a downvote. Each click is merged into the user's entry. Kinds are escaped, as in
+``kinds.py``. No reaction is written like no like: the state and the change are False, and the count is 0.
+
 Applying a change twice is harmless. Read the journal before the rows, therefore: a change that is
 flushed in between is then in both, whereas the opposite order would miss it.
 
@@ -11,8 +16,10 @@ The Lua scripts apply the same rules on the server, so a cache hit needs nothing
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, TypeAlias, TypeVar
+from typing import Any, Final, Self, TypeAlias, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.iterables import batches, grouped
@@ -22,10 +29,10 @@ from fencepost._core.script import Call
 
 K = TypeVar("K")
 T = TypeVar("T")
-State: TypeAlias = bool
-"""Whether a user likes an item. As an argument, None stands for a user without a row."""
-Change: TypeAlias = bool
-"""A like or an unlike."""
+State: TypeAlias = bool | frozenset[str]
+"""Whether a user likes an item, or the user's kinds. As an argument, None stands for no row."""
+Change: TypeAlias = bool | str
+"""A like, an unlike, or a change of kinds. A removal can be truthy, so test it with ``adds``."""
 Entry: TypeAlias = tuple[Change, tuple[int, int]]
 """A change and its version."""
 Journals: TypeAlias = dict[str, dict[str, Entry]]
@@ -35,16 +42,77 @@ KeyOf: TypeAlias = Callable[[str], str]
 
 ENTRIES_PER_CALL = 2_000  # This keeps a read of a journal within a few milliseconds.
 _PIPELINE_SIZE: Final = 2_500
+_STEP: Final = re.compile("([~#])([^~#]+)")
 
 
-def write_change(change: Change) -> str:
+class Tally(int):
+    """An item's number of reactions. Code that only needs the item's size treats it as that number.
+
+    Attributes:
+        kinds: The count of each kind that has rows.
+        decoded: The same as the application sees it, once ``Kinds.counts`` has been asked.
+    """
+
+    kinds: dict[str, int]
+    decoded: dict[Any, int] | None = None
+
+    def __new__(cls, kinds: Mapping[str, int]) -> Self:
+        positive = {kind: number for kind, number in kinds.items() if number > 0}
+        tally = super().__new__(cls, sum(positive.values()))
+        tally.kinds = positive
+        return tally
+
+    def __eq__(self, other: object) -> bool:
+        return self.kinds == other.kinds if isinstance(other, Tally) else int(self) == other
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return int(self)
+
+    def __repr__(self) -> str:
+        return repr(dict(sorted(self.kinds.items())))
+
+
+class KindsBy(dict[K, frozenset[str]]):
+    """The kinds of each user or pair. A reaction store returns it where a like store lists those."""
+
+    def of(self, owners: Iterable[K]) -> KindsBy[K]:
+        """Return the entries of some owners."""
+        return KindsBy({owner: self[owner] for owner in owners})
+
+
+def write_count(count: int) -> str:
+    """Return a count as a head holds it, such as ``9`` or ``~1:7~-1:2``."""
+    if isinstance(count, Tally):
+        return "".join(f"~{kind}:{number}" for kind, number in sorted(count.kinds.items())) or "0"
+    return str(int(count))
+
+
+def read_count(text: str) -> int:
+    """Parse the result of ``write_count``."""
+    if not text.startswith("~"):
+        return int(text)
+    words = text[1:].replace("~", ":").split(":")
+    return Tally(dict(zip(words[::2], map(int, words[1::2]), strict=True)))
+
+
+def write_change(change: Change | State) -> str:
     """Return a change as the scripts take it. A state is written as the change that sets it."""
-    return "1" if change else "0"
+    if isinstance(change, int):
+        return "1" if change else "0"
+    return change if isinstance(change, str) else "~".join(["0", *sorted(change)])
 
 
 def read_change(text: str) -> Change:
     """Parse the result of ``write_change``."""
-    return text == "1"
+    return text if len(text) > 1 else text == "1"
+
+
+def read_state(text: str) -> State:
+    """Parse a state that was written as a change."""
+    return frozenset(text[2:].split("~")) if len(text) > 1 else text == "1"
 
 
 def read_entry(text: str) -> Entry:
@@ -66,9 +134,59 @@ def changes_of(journal: Mapping[str, Entry], convert: Callable[[str], K]) -> dic
     return {convert(user): journal[user][0] for user in newest}
 
 
+def states_of(found: Iterable[K]) -> Mapping[K, State]:
+    """Return the states in a store's answer. A like store lists only who has a row."""
+    return found if isinstance(found, KindsBy) else dict.fromkeys(found, True)
+
+
+def kinds_in(state: State | None) -> frozenset[str]:
+    """Return the kinds of a state."""
+    return state if isinstance(state, frozenset) else frozenset()
+
+
+def steps(change: Change) -> dict[str, bool]:
+    """Return the kinds that a change names, and whether it adds each."""
+    found = _STEP.findall(change) if isinstance(change, str) else ()
+    return {kind: sign == "~" for sign, kind in found}
+
+
+def adds(change: Change) -> bool:
+    """Return whether a change may need a new row."""
+    return "~" in change if isinstance(change, str) else change
+
+
+def only_adds(change: Change) -> bool:
+    """Return whether a change cannot remove or replace anything."""
+    return not is_total(change) and "#" not in change if isinstance(change, str) else change
+
+
+def is_total(change: Change) -> bool:
+    """Return whether a change determines the state, whatever that was before."""
+    return not isinstance(change, str) or change.startswith("0")
+
+
+def overrides(newer: Change, older: Change) -> bool:
+    """Return whether a change decides everything that an older one does."""
+    return is_total(newer) or (not is_total(older) and steps(older).keys() <= steps(newer).keys())
+
+
+def merged(older: Change | None, newer: Change) -> Change:
+    """Return one change that has the effect of both."""
+    if older is None or is_total(newer):
+        return newer
+    if is_total(older):
+        return read_change(write_change(after(newer, after(older, None))))
+    both = steps(older) | steps(newer)
+    return "".join(("~" if is_added else "#") + kind for kind, is_added in both.items())
+
+
 def after(change: Change | None, state: State | None) -> State:
     """Return a user's state after a change, if there is one."""
-    return bool(state) if change is None else change
+    if not isinstance(change, str):
+        return (state or False) if change is None else change
+    kept = {} if is_total(change) else dict.fromkeys(kinds_in(state), True)
+    wanted = kept | steps(change)
+    return frozenset(filter(wanted.get, wanted)) or False
 
 
 def holds(change: Change, state: State | None) -> bool:
@@ -81,7 +199,14 @@ def counted(count: int, change: Change, state: State | None) -> int:
 
     A count column that has drifted can make it negative. ``status_of`` bounds what a reader sees.
     """
-    return count + after(change, state) - bool(state)
+    result = after(change, state)
+    if not isinstance(result, frozenset) and not isinstance(state, frozenset):
+        step = result - bool(state)
+        return count + step if step else count
+    numbers = _by_kind(count)
+    numbers.update(kinds_in(result))
+    numbers.subtract(kinds_in(state))
+    return Tally(numbers)
 
 
 def count_after(count: int, changes: Mapping[K, Change], states: Mapping[K, State]) -> int:
@@ -89,6 +214,19 @@ def count_after(count: int, changes: Mapping[K, Change], states: Mapping[K, Stat
     for user, change in changes.items():
         count = counted(count, change, states.get(user))
     return count
+
+
+def distance(first: int, second: int) -> int:
+    """Return the fewest users whose changes can explain the difference between two counts."""
+    if not isinstance(first, Tally) and not isinstance(second, Tally):
+        return abs(first - second)
+    numbers = _by_kind(first)
+    numbers.subtract(_by_kind(second))
+    return max(map(abs, numbers.values()), default=0)
+
+
+def _by_kind(count: int) -> Counter[str]:
+    return Counter(count.kinds if isinstance(count, Tally) else ())
 
 
 async def dirty(io: Port, key_of: KeyOf, items: Iterable[str]) -> list[str]:

@@ -3,19 +3,24 @@
 Each method is one transaction. The async API accepts coroutine functions and runs plain functions
 in threads. The sync API needs plain functions. A method raises ``Unavailable`` if nothing was
 applied, and ``OutcomeUnknown`` if the reply to COMMIT was lost.
+
+Only the SQL stores have kinds. They return a ``Tally`` for a count, and a ``KindsBy`` for a collection
+of likers. ``pending.py`` defines both.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Final, Literal, NamedTuple, Protocol
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias
 from uuid import UUID
 
 from fencepost.journal.protocol import NewEpoch, ShardId, ShardState
 
 Id = int | str | UUID
+Liked: TypeAlias = bool | Any
+"""A boolean for every like store. A store with kinds has a change or a state of ``pending.py``."""
 NO_TIME: Final = -62_135_596_800_000_000
 """The start of year 1 in Unix microseconds. Rows without a timestamp use it, so they sort last."""
 MAX_DEAD_LETTERS: Final = 10_000
@@ -35,8 +40,8 @@ class Snapshot:
 
     epoch: int
     count: int | None
-    likers: tuple[Id, ...] | None
-    liked: bool
+    likers: tuple[Id, ...] | Any | None
+    liked: Liked
 
 
 class SnapshotRequest(NamedTuple):
@@ -76,14 +81,14 @@ class Statuses(NamedTuple):
 
     epochs: Sequence[int]
     counts: Sequence[int | None]
-    liked: Sequence[int]
+    liked: Sequence[int] | Any
 
 
 class Change(NamedTuple):  # Created per like, and much cheaper than a frozen dataclass.
     """A user's latest state for one item. ``version`` is (epoch, sequence number)."""
 
     user: Id
-    liked: bool
+    liked: Liked
     version: tuple[int, int]
 
 
@@ -117,7 +122,7 @@ class DeadLetter:
 
     item: Id
     user: Id
-    liked: bool
+    liked: Liked
     version: tuple[int, int]
     reason: str
     kept: bool = True
@@ -170,13 +175,16 @@ class Inspected:
         rows: The number of like rows.
         liked: The requested users who have a row.
         version: The latest version in the last commit that held the item's entire journal.
+        wrong_columns: The name, the right value and the stored value of each column of a store
+            with kinds that differs from the rows.
     """
 
     refused: str = ""
     count: int | None = None
     rows: int = 0
-    liked: tuple[Id, ...] = ()
+    liked: tuple[Id, ...] | Any = ()
     version: tuple[int, int] = (0, 0)
+    wrong_columns: tuple[tuple[str, int, int], ...] = field(default=(), repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -148,7 +148,7 @@ INVALIDATED = "'UNLINK', head, tokens, log, old_head"
 FILL_DIRTY = "if redis.call('HLEN', journal) > 0 then return {'DIRTY'} end"
 OWN_BUCKET = " and bucket:match('^%S+') == cached.generation"
 DROP_BUCKET = "#(bucket or '')\n  redis.call('DEL', key)"
-SET_STATE = "if state and not version then"
+SET_STATE = "if not refusal and not version then"
 
 MUTANTS = [
     # Likers in the head
@@ -239,21 +239,21 @@ MUTANTS = [
         "set prefers a loaded state to the journal",
         "back_and_forth",
         "set",
-        "if entry then return entry:sub(1, 1) end",
+        "if entry and not kinds then return entry:sub(1, 1) end",
     ),
     cut(
         "set treats unknown as not liked",
         "user_load_during_flush",
         "set",
-        "':(%d)$')",
-        "':(%d)$') or '0'",
+        "':(.+)$')",
+        "':(.+)$') or '0'",
     ),
     cut(
         "set uses a state of an older epoch",
         "older_head",
         "set",
-        "'=' .. epoch .. ':(%d)$'",
-        "':(%d)$'",
+        "'=' .. epoch .. ':(.+)$'",
+        "':(.+)$'",
     ),
     cut(
         "set changes an unknown state",
@@ -379,7 +379,7 @@ MUTANTS = [
         "set reads a head in format 1",
         "new_likes_in_a_full_hash",
         "set",
-        "if format ~= '2' then",
+        "if format ~= '2' and format ~= '3' then",
         "if false then",
     ),
     cut(
@@ -542,10 +542,15 @@ MUTANTS = [
         "pending > 0 and not cached.count",
         "false",
     ),
-    cut("watch in format 1", "both_releases_and_data_loss", "watch", "format ~= '2' or "),
+    cut(
+        "watch in format 1",
+        "both_releases_and_data_loss",
+        "watch",
+        "(format ~= '2' and format ~= '3') or ",
+    ),
     cut("watch always takes over", "loads_compete", "watch", "take_over ~= '1' and", "false and"),
     cut("a log never expires", "load_and_unlike", "watch", "redis.call('PEXPIRE', log, ttl_ms)"),
-    cut("store in a closed shard", "undo_and_load", "store", REFUSAL),
+    cut("store in a closed shard", "undo_and_load", "store", OTHER_EPOCH),
     cut("store without a log", "load_and_direct_write", "store", OWN_LOG, "false"),
     cut(
         "store with another load's log",
@@ -642,7 +647,7 @@ MUTANTS = [
         "ack sets no TTL on a hash",
         "back_and_forth format1",
         "ack",
-        "if format ~= '2' then",
+        "if format ~= '2' and format ~= '3' then",
         "if false then",
     ),
     cut(
@@ -910,6 +915,25 @@ MUTANTS = [
 # Conditions that need no mutant, by reason. Each is a script and a part of a line.
 
 NO_GUARD = {
+    "selects the rules for kinds; tests/likes/reactions has the cases": [
+        ("inspect", "local kinds ="),
+        ("set", "local kinds ="),
+        ("set", "if kinds then"),
+        ("set", "then is_repeat ="),
+        ("set", "if click then -- "),
+        ("set", "local click ="),
+        ("set", "local template ="),
+        ("set", "local want ="),
+        ("set", "kinds.state(loaded"),
+        ("set", "click.pending or want"),
+        ("set", "cached.count = click and"),
+        ("set", "local refusal ="),
+        ("store", "local kinds ="),
+        ("store", "then with_state ="),
+        ("store", "if kinds then -- "),
+        ("store", "kinds and '' or 0"),
+        ("store", "kinds and '3' or '2'"),
+    ],
     "ids with separators; test_inline.py has the cases": [("set", "'^[^%c,]*'")],
     "compares inline ids; test_inline.py has the control": [("inspect", "if cached.ids")],
     "wakes a flusher, which would also find the change by polling": [
@@ -931,7 +955,8 @@ NO_GUARD = {
         ("look", "return {record[1] or ''"),
         ("open", "local current ="),
         ("set", "(redis.call('GET', key) or '')"),
-        ("set", "answers[n] ="),
+        ("set", "string.format('KINDS"),
+        ("set", "string.format('%s %d %s%s'"),
         ("set", "local code ="),
         ("set", "return {count = count and"),
         ("set", "if not cached.generation"),

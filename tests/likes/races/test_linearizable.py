@@ -116,7 +116,7 @@ async def test_concurrent_likes_are_linearizable(
 async def test_control_treating_uncached_as_not_liked_is_not_linearizable(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:
-    guess = altered(SCRIPTS.set, ":match('=' .. epoch .. ':(%d)$')", ":match(':(%d)$') or '0'")
+    guess = altered(SCRIPTS.set, ":match('=' .. epoch .. ':(.+)$')", ":match(':(.+)$') or '0'")
     engine = open_database(tmp_path / "db")
     item = add_item(engine, 1, "u1", "u2")
     history = History()

@@ -372,12 +372,12 @@ MUTANTS = [
     Mutant(
         "the journal takes precedence over a loaded state",
         change_after_a_loaded_state,
-        (("set", "if entry then return entry:sub(1, 1) end", ""),),
+        (("set", "if entry and not kinds then return entry:sub(1, 1) end", ""),),
     ),
     Mutant(
         "a loaded state belongs to one epoch",
         state_of_an_older_epoch,
-        (("set", "'=' .. epoch .. ':(%d)$'", "':(%d)$'"),),
+        (("set", "'=' .. epoch .. ':(.+)$'", "':(.+)$'"),),
     ),
     Mutant(
         "a like renews the head",

@@ -26,7 +26,7 @@ from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.waits import CallerLocks, WouldBlock
 from fencepost.likes.engine.writer import LikeWriter, validate_change
 from fencepost.likes.options import Durability
-from fencepost.likes.pending import after, changes_of, counted, holds
+from fencepost.likes.pending import Change, after, changes_of, counted, holds, merged
 from fencepost.likes.protocol.shard import unknown_item
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.protocol.users import pending_items
@@ -45,7 +45,7 @@ class CallerTransaction(CallerLocks, Protocol):
         """Return whether a user does not exist."""
 
     def statuses(
-        self, pending: Mapping[Id, Mapping[Id, bool]], user: Id | None
+        self, pending: Mapping[Id, Mapping[Id, Change]], user: Id | None
     ) -> dict[Id, LikeStatus]:
         """Read the items that exist on its connection, with their users' pending states applied."""
 
@@ -63,7 +63,7 @@ class DeferredChange:
     likes: InTransaction
     item: Id
     user: Id
-    liked: bool
+    liked: Change
     durability: Durability
 
     def __call__(self) -> None:
@@ -107,18 +107,18 @@ class InTransaction:
         if not self._deferred() and not self.caller.may_hold_locks([*items]):
             return None
         statuses = run_sync(self._read_uncached([*items], user))
-        return sum(status.liked for status in statuses.values())
+        return sum(bool(status.liked) for status in statuses.values())
 
-    def deferred_by(self, user: Id) -> dict[Id, bool]:
+    def deferred_by(self, user: Id) -> dict[Id, Change]:
         """Return the user's changes that wait for the commit, by item."""
         return {item: users[user] for item, users in self._deferred().items() if user in users}
 
-    async def set(self, item: Any, user: Any, liked: bool, durability: Durability) -> LikeResult:
+    async def set(self, item: Any, user: Any, liked: Change, durability: Durability) -> LikeResult:
         """Apply a change now, or after the commit if it could wait for the transaction."""
         store = self._store
         if not self.caller.is_open():
             return await self._writer.set(item, user, liked, durability)
-        validate_change(liked, durability)
+        validate_change(self._shards, liked, durability)
         item = self._item_id(item)
         user = store.user_id(store.user_key(user))
         if not (
@@ -133,7 +133,8 @@ class InTransaction:
             raise unknown_item(store.item_key(item))
         self.caller.on_commit(DeferredChange(self, item, user, liked, durability))
         count = counted(before.count, liked, before.liked)
-        return LikeResult(after(liked, before.liked), count, not holds(liked, before.liked))
+        state: Any = after(liked, before.liked)
+        return LikeResult(state, count, not holds(liked, before.liked))
 
     async def status_many(
         self, items: Iterable[ItemT], user: Any, *, charge: bool = True
@@ -169,19 +170,23 @@ class InTransaction:
         read = partial(self._fallback.read_journals, io, [*keys.values()], math.inf)
         journals = await self._fallback.journal(io, read) or {}
         pending = {item: changes_of(journals.get(keys[item], {}), store.user_id) for item in items}
-        return self.caller.statuses({i: pending[i] | deferred.get(i, {}) for i in items}, user)
+        for item, changes in pending.items():
+            for author, change in deferred.get(item, {}).items():
+                changes[author] = merged(changes.get(author), change)
+        return self.caller.statuses(pending, user)
 
     def _warm(self, items: Sequence[Any], user: Id | None) -> None:
         if not self.caller.is_open():  # A test may run the callback without a commit.
             with contextlib.suppress(FencepostError):
                 run_sync(self.status_many(items, user))
 
-    def _deferred(self) -> dict[Id, dict[Id, bool]]:
+    def _deferred(self) -> dict[Id, dict[Id, Change]]:
         """Return the changes that wait for the caller's commit, by item and user."""
-        changes: dict[Id, dict[Id, bool]] = {}
+        changes: dict[Id, dict[Id, Change]] = {}
         for change in self.caller.callbacks():
             if isinstance(change, DeferredChange) and change.likes is self:
-                changes.setdefault(change.item, {})[change.user] = change.liked
+                of_item = changes.setdefault(change.item, {})
+                of_item[change.user] = merged(of_item.get(change.user), change.liked)
         return changes
 
     def _item_id(self, item: Any) -> Id:

@@ -21,6 +21,7 @@ from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import Waits, WouldBlock
 from fencepost.likes.options import DURABILITIES, MAX_CHANGES_PER_CALL, Durability
+from fencepost.likes.pending import Change
 from fencepost.likes.protocol import committer, durable, lists, state
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
 from fencepost.likes.protocol.flush import FlushReport
@@ -40,13 +41,13 @@ _CONTENDED_FOR = 10.0  # The seconds for which processes take turns on an item w
 class LikeWriter(Protocol):
     """A ``Writer``, or an object that wraps one."""
 
-    async def set(self, item: Any, user: Any, liked: bool, durability: Durability) -> LikeResult:
+    async def set(self, item: Any, user: Any, liked: Change, durability: Durability) -> LikeResult:
         """Set whether a user likes an item."""
 
 
-def validate_change(liked: object, durability: Durability) -> None:
+def validate_change(shards: ShardSet, liked: object, durability: Durability) -> None:
     """Raise ``Refused`` for an invalid argument of ``set``."""
-    if not isinstance(liked, bool):
+    if not isinstance(liked, bool) and not shards.has_kinds:  # ``Kinds`` checks reactions.
         raise Refused(f"liked must be True or False, got {liked!r}")
     if durability != "behind":
         validate.choice("durability", durability, DURABILITIES)
@@ -88,10 +89,10 @@ class Writer:
             "groups": self._commits.groups,
         }
 
-    async def set(self, item: Any, user: Any, liked: bool, durability: Durability) -> LikeResult:
+    async def set(self, item: Any, user: Any, liked: Change, durability: Durability) -> LikeResult:
         """Set whether a user likes an item."""
         if durability != "behind" or type(liked) is not bool:
-            validate_change(liked, durability)
+            validate_change(self._shards, liked, durability)
         if durability != "committed":
             self._shards.ledger.all_committed = False
         try:
@@ -103,7 +104,7 @@ class Writer:
                 self._shards.warn(message, printable(error))
             raise
 
-    async def _set(self, item: Any, user: Any, liked: bool, durability: Durability) -> LikeResult:
+    async def _set(self, item: Any, user: Any, liked: Change, durability: Durability) -> LikeResult:
         key, number = self._shards.find(item)
         user_key = self._shards.store.user_key(user)
         self._accesses.count_write(key)
@@ -143,7 +144,7 @@ class Writer:
         if result.changed:
             self._changes += 1
             self._shards.ledger.record(number, key, user_key, result.version)
-            if liked and shard.options.hints:
+            if liked is True and shard.options.hints:
                 with contextlib.suppress(FencepostError):  # The like itself has been applied.
                     await io.all(lists.hint(self._shards.hint_key(user_key), key, time.time()))
         if self._waits.io.now() >= pressure.next_poll:  # This avoids creating a coroutine.
@@ -151,7 +152,7 @@ class Writer:
         return result
 
     def _apply(
-        self, shard: Shard, item: str, user: str, liked: bool, durability: Durability
+        self, shard: Shard, item: str, user: str, liked: Change, durability: Durability
     ) -> Awaitable[LikeResult]:
         if durability == "committed":
             return self._commits.set_committed(shard, ChangeRequest(item, user, liked), self._send)
@@ -162,7 +163,9 @@ class Writer:
             return self._set_under_pressure(shard, item, user, liked)
         return state.set_like(self._io, shard, item, user, liked, self._send, self._load)
 
-    async def _set_replicated(self, shard: Shard, item: str, user: str, liked: bool) -> LikeResult:
+    async def _set_replicated(
+        self, shard: Shard, item: str, user: str, liked: Change
+    ) -> LikeResult:
         server = ""
 
         def send_and_note(io: Port, shard: Shard, known: ShardEpoch, *rest: Any) -> Any:
@@ -176,7 +179,7 @@ class Writer:
         return result
 
     async def _set_under_pressure(
-        self, shard: Shard, item: str, user: str, liked: bool
+        self, shard: Shard, item: str, user: str, liked: Change
     ) -> LikeResult:
         """Apply a change, and wait for its commit unless commits are failing."""
         caller = self._waits.caller

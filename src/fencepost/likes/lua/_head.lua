@@ -3,17 +3,17 @@
 -- protocol/layout.py describes the fields. In journal format 1, `key` is the hash that processes of
 -- earlier releases use, and only its count is read. See protocol/upgrade.py.
 local function read_head(key, epoch, format)
-  if format ~= '2' then
+  if format ~= '2' and format ~= '3' then
     local stamp, count = unpack(redis.call('HMGET', key, '#e', '#n'))
     count = (stamp == epoch or stamp == epoch .. 'p') and count
     return {count = count and tonumber(count) or nil, mask = 0}
   end
   local stamp, count, mask, generation, room, deadline =
-    (redis.call('GET', key) or ''):match('^(%d+) (%d+) (%d+) (%S+) (%d+) (%d+)$')
+    (redis.call('GET', key) or ''):match('^(%d+) (%S+) (%d+) (%S+) (%d+) (%d+)$')
   -- An earlier release keeps the ids without updating them, but it also rewrites the mask as '0'.
   local ids = mask == '00' and generation or nil
   return {
-    count = stamp == epoch and tonumber(count) or nil, mask = tonumber(mask) or 0,
+    count = stamp == epoch and (tonumber(count) or format == '3' and count) or nil, mask = tonumber(mask) or 0,
     generation = generation, room = tonumber(room), deadline = deadline, ids = ids,
   }
 end
@@ -27,6 +27,7 @@ end
 -- Ids that are out of use are not written back, because they may include a user who has unliked.
 local function write_head(key, epoch, head, lifetime)
   local likers = head.ids and '00 ' .. head.ids or string.format('%d %s', head.mask, head.generation:match('^[^,]+') or '0')
-  local text = string.format('%s %d %s %d %s', epoch, head.count, likers, head.room, head.deadline)
+  local template = type(head.count) == 'number' and '%s %d %s %d %s' or '%s %s %s %d %s'
+  local text = string.format(template, epoch, head.count, likers, head.room, head.deadline)
   redis.call('SET', key, text, 'PX', lifetime)
 end

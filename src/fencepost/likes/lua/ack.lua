@@ -45,7 +45,7 @@ local function acknowledge(journal, tokens, head, item, claimed_ms, delay_ms, en
     redis.call('ZADD', due, due_time(at, delay_ms), item)
     if claimed_ms ~= '' then redis.call('ZADD', since, 'XX', claimed_ms, item) end
   end
-  if format ~= '2' then bound_old_head(head, left) end
+  if format ~= '2' and format ~= '3' then bound_old_head(head, left) end
 end
 
 local failure

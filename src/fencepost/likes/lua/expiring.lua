@@ -10,7 +10,7 @@ local function lasts(head)
   if redis.call('PTTL', head) < min_ttl_ms then return false end
   local stored = redis.pcall('GET', head)
   if type(stored) ~= 'string' then return false end
-  local stamp, generation = stored:match('^(%d+) %d+ %d+ (%S+)')
+  local stamp, generation = stored:match('^(%d+) %S+ %d+ (%S+)')
   return stamp == epoch and generation ~= '0'
 end
 

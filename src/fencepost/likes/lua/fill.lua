@@ -32,7 +32,7 @@ if not cached.count then
   if redis.call('HLEN', journal) > 0 then return {'DIRTY'} end
   if field ~= '#' then return {'REFUSED'} end -- A user's token does not protect the count.
   local at = now()
-  if format == '2' then
+  if format == '2' or format == '3' then
     -- The mask is kept, so that unlikes and invalidations still find the buckets of an earlier epoch.
     local fresh = {count = count, mask = cached.mask, generation = '0', room = 0, deadline = at + max_age_ms}
     write_head(head, epoch, fresh, lifetime_of(fresh, ttl_ms, at))

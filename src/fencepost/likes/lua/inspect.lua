@@ -2,7 +2,7 @@
 -- KEYS   epoch_record {shard}:E, head {shard}:N:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        bucket {shard}:L:{n}:{item}…
 -- ARGV   epoch, item, mask, limit, user…
--- needs: now, allow_oom, head, bucket
+-- needs: now, allow_oom, head, bucket, kinds
 -- flags: allow-oom
 -- resend: harmless, a second call takes a greater token
 -- ->     CLOSED epoch   The shard is not open at this epoch.
@@ -19,11 +19,13 @@ allow_oom(epoch_record)
 local listed, size = redis.call('ZSCORE', due, item) and 1 or 0, redis.call('HLEN', journal)
 local pending = size <= tonumber(limit) and redis.call('HGETALL', journal) or {}
 local cached, states = read_head(head, epoch, format), {}
+local kinds = format == '3' and load_kinds()
 for n = 1, cached.count and cached.generation and cached.mask == tonumber(mask) and #KEYS - 4 or 0 do
   local bucket, user = redis.call('GET', KEYS[4 + n]), ARGV[4 + n]
   if cached.ids then bucket = cached.generation .. from_inline(cached.ids) end
   if bucket and bucket:match('^%S+') == cached.generation then
-    states[#states + 1], states[#states + 2] = user, find_user(bucket, user) and '1' or '0'
+    local state = kinds and kinds.find(bucket, user) or find_user(bucket, user) and '1' or '0'
+    states[#states + 1], states[#states + 2] = user, state
     local entry = redis.call('HGET', journal, user)
     if entry then pending[#pending + 1], pending[#pending + 2] = user, entry end
   end

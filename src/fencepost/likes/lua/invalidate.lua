@@ -7,7 +7,7 @@
 local head, tokens, log, old_head = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 
 local stored = redis.pcall('GET', head) -- This script also repairs a key of the wrong type.
-local mask = type(stored) == 'string' and stored:match('^%d+ %d+ (%d+)')
+local mask = type(stored) == 'string' and stored:match('^%d+ %S+ (%d+)')
 -- Revoke the tokens and the log too, so that a load in progress cannot cache what it read.
 redis.call('UNLINK', head, tokens, log, old_head)
 return mask and mask + 1 or 0

@@ -1,7 +1,7 @@
 -- store: cache the next buckets of a load, with the logged changes that they lack.
 -- KEYS   epoch_record {shard}:E, head {shard}:N:{item}, log {shard}:W:{item}, bucket {shard}:L:{n}:{item}…
 -- ARGV   epoch, token, seen, first, mask, count, room, ttl_ms, max_age_ms, ids…
--- needs: opened, now, head, bucket
+-- needs: now, head, bucket, kinds
 -- resend: harmless, it applies the log again, and is refused once the log is gone
 -- ->     CLOSED epoch   The snapshot is from another epoch.
 -- ->     REFUSED   The log or the head was removed.
@@ -16,21 +16,30 @@ local is_inline = mask == '00'
 mask = tonumber(mask)
 local MAX_CHANGES = 1000
 
-local refusal = closed(epoch_record, epoch)
-if refusal then return refusal end
+local current, format = unpack(redis.call('HMGET', epoch_record, 'e', 'v'))
+if current ~= epoch then return {'CLOSED', current or ''} end
 if redis.call('LINDEX', log, 0) ~= token then return {'REFUSED'} end
 if redis.call('LLEN', log) - seen > MAX_CHANGES then return {'BEHIND'} end
-local buckets, changes = {unpack(ARGV, 10, #ARGV)}, 0
+local kinds = format == '3' and load_kinds()
+if kinds then with_state = kinds.with_state end
+local buckets, changes = {unpack(ARGV, 10, #ARGV)}, kinds and '' or 0
 for _, entry in ipairs(redis.call('LRANGE', log, seen, -1)) do
-  local want, change, hash, user = entry:match('^(%d) (%S+) (%d+) (.+)$')
+  local want, change, hash, user = entry:match('^(%S+) (%S+) (%d+) (.+)$')
   local n = hash % (mask + 1) - first + 1
   if buckets[n] then buckets[n] = with_state(buckets[n], user, want) end
-  changes = changes + change
+  if kinds then -- The steps of the count follow a '0'.
+    changes = changes .. change:sub(2)
+  else
+    changes = changes + change
+  end
 end
 
-local cached, at = read_head(head, epoch, '2'), now()
+local cached, at = read_head(head, epoch, kinds and '3' or '2'), now()
 if first == 0 then
-  if count ~= '' then cached.count, cached.deadline = math.max(0, count + changes), at + max_age_ms end
+  if count ~= '' then
+    cached.count = kinds and kinds.counted(count, changes) or math.max(0, count + changes)
+    cached.deadline = at + max_age_ms
+  end
   cached.mask, cached.generation, cached.room = mask, token, room
   cached.ids = is_inline and to_inline(buckets[1])
 end

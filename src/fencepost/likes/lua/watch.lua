@@ -12,7 +12,7 @@ local epoch, token, ttl_ms, take_over = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 
 local current, format = unpack(redis.call('HMGET', epoch_record, 'e', 'v'))
 if current ~= epoch then return {'CLOSED', current or ''} end
-if format ~= '2' or (take_over ~= '1' and redis.call('EXISTS', log) == 1) then return {'REFUSED'} end
+if (format ~= '2' and format ~= '3') or (take_over ~= '1' and redis.call('EXISTS', log) == 1) then return {'REFUSED'} end
 local cached, pending = read_head(head, epoch, format), redis.call('HLEN', journal)
 -- Without a head, an entry may be one that SQL skips or has dead-lettered.
 if pending > 0 and not cached.count then return {'DIRTY'} end

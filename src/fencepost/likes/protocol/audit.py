@@ -29,6 +29,7 @@ from fencepost._core.script import OtherServer
 from fencepost.journal.protocol import all_dirty, dirty_items, retries_exhausted
 from fencepost.likes import pending
 from fencepost.likes import scripts as s
+from fencepost.likes.kinds import text_of
 from fencepost.likes.protocol import layout
 from fencepost.likes.protocol.flush import shard_batches
 from fencepost.likes.protocol.load_buckets import join_ids, scan_likers
@@ -182,6 +183,7 @@ async def _suspects(
     if not loaded:
         return {}
     rows = await read_rows_and_likers(io, RowQuery(dict.fromkeys(loaded, shard), set(loaded)))
+    id_in = layout.id_in if shard.has_kinds else bytes
     suspects = {}
     for item, head in loaded.items():
         buckets = await layout.read_buckets(io, shard, item, head)
@@ -194,11 +196,13 @@ async def _suspects(
             slices = await scan_likers(io, shard.store, item, states[item].sql.rows)
         for ids in slices or ():
             users = ids.split(b" ")[:-1]
-            differing ^= {user for user in users if zlib.crc32(user) & head.mask in buckets}
+            differing ^= {user for user in users if zlib.crc32(id_in(user)) & head.mask in buckets}
+        differing = {*map(id_in, differing)}
         for key, (change, _) in states[item].cached.journal.items():  # An entry overrides its row.
             user = layout.stored_id(key)
             differing.discard(user)
-            if not pending.holds(change, user in cached):
+            # A change of some kinds says nothing about the others.
+            if shard.has_kinds or not pending.holds(change, user in cached):
                 differing.add(user)
         suspects[item] = head.mask, sorted(u.replace(b"\1", b" ").decode() for u in differing)
     return suspects
@@ -224,7 +228,9 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
         return differences
     if sql.count != sql.rows:
         report("rows", sql.rows, sql.count, "rows or the count column were changed directly in SQL")
-    saved = dict.fromkeys(map(store.user_key, sql.liked), True)
+    for column, right, stored in sql.wrong_columns:
+        report("rows", right, stored, f"rows or the column {column} were changed directly in SQL")
+    saved = {store.user_key(user): each for user, each in pending.states_of(sql.liked).items()}
     # A flush would skip these. An entry that awaits its acknowledgement is old too, but it either
     # agrees with its row or is a dead letter.
     superseded = {
@@ -249,13 +255,22 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
     cause = "rows were changed directly in SQL; call invalidate() after such writes"
     if cached.listed and not cached.size:
         cause = "the server lost the item's journal, so these changes never reached SQL"
-    if abs(cached.count - true_count) > cached.size - len(cached.journal):
+    if pending.distance(cached.count, true_count) > cached.size - len(cached.journal):
         report("count", true_count, cached.count, cause)
     for user, shown in sorted(cached.states.items()):
         liked = pending.after(changes.get(user), saved.get(user))
         if shown != liked:
-            report("heart", f"{store.user_id(user)}: {liked}", shown, cause)
+            report(
+                "heart",
+                f"{store.user_id(user)}: {_shown(shard, liked)}",
+                _shown(shard, shown),
+                cause,
+            )
     return differences
+
+
+def _shown(shard: Shard, state: pending.State) -> object:
+    return sorted(map(text_of, pending.kinds_in(state))) if shard.has_kinds else state
 
 
 async def _read_states(

@@ -29,7 +29,9 @@ from fencepost.likes.protocol.layout import (
     LikeStatus,
     Viewer,
     interpret,
+    kinds_at,
     parse_head,
+    status_of,
     tombstone,
     viewer_of,
 )
@@ -145,7 +147,7 @@ class CacheReader:
 
     async def read(self, io: Port, items: Sequence[Item], user: str | None = None) -> Answers:
         """Return what the cache shows of each item, and the positions that lack a status."""
-        viewer = None if user is None else viewer_of(user)
+        viewer = None if user is None else viewer_of(user, self._shards.has_kinds)
         route = self._current_route()
         rejected = False
         if self._fits_one_request(route, items):
@@ -314,10 +316,18 @@ def _unchanged(
     for item, stored, bucket in zip(items, pairs, pairs, strict=True):
         if not (stored == item.stored and item.route is route):
             answers.append(None)
-        elif not item.prefix:
-            answers.append(item.liked if stored.partition(inline_needle)[1] else item.not_liked)
+            continue
+        if not item.prefix:
+            _, found, rest = stored.partition(inline_needle)
         elif bucket is not None and bucket.startswith(item.prefix):
-            answers.append(item.liked if bucket.partition(needle)[1] else item.not_liked)
+            _, found, rest = bucket.partition(needle)
         else:
             answers.append(None)
+            continue
+        if not found:
+            answers.append(item.not_liked)
+        elif viewer.has_kinds and item.not_liked:
+            answers.append(status_of(kinds_at(rest), item.not_liked.count))
+        else:
+            answers.append(item.liked)
     return answers

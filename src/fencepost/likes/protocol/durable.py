@@ -7,7 +7,8 @@ Four situations look like success and are not:
 
 * The call changed nothing. An earlier identical change may still be pending, so it waits too.
 * The change is no longer in the journal. The journal may have been lost, so the row is read.
-* The batch has an entry for the user. It may be an older one, so versions are compared.
+* The batch has an entry for the user. It may be an older one, so versions are compared. A newer one
+  may concern other kinds, so those are compared too.
 * SQL skipped part of the batch as outdated, as it does after a failover. The row is read.
 
 Success does not mean that the row stays. The user or another writer may change it at once.
@@ -32,7 +33,7 @@ from fencepost.journal.scripts import Claimed, Closed
 from fencepost.journal.stalls import LOCK_ADVICE
 from fencepost.likes import scripts as s
 from fencepost.likes.options import MAX_CHANGES_PER_CALL
-from fencepost.likes.pending import holds, read_entry
+from fencepost.likes.pending import Change, holds, overrides, read_entry
 from fencepost.likes.protocol.flush import FlushedBatch, FlushReport, claim_call, flush_batch
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.load import SharedLoad, load
@@ -73,7 +74,7 @@ class ChangeRequest:
 
     item: str
     user: str
-    liked: bool
+    liked: Change
     must_commit: bool = True
     cache_result: LikeResult | None = None
     applied: LikeResult | None = None
@@ -272,6 +273,8 @@ async def set_all(
                     if result := result_of(shard, item, requests[n].liked, answer):
                         results[n].outcome = _APPLIED
                         results[n].result = requests[n].cache_result = result
+                    elif isinstance(answer, s.OverLimit):
+                        _fail(results, [n], answer.error())
         if not parts:
             break
     for _, indexes in parts:
@@ -383,6 +386,8 @@ def classify(flush: FlushedBatch, item: str, user: str, version: str) -> Decisio
         return _ABSENT if flush.journals[item].whole else _LATER, ""
     if entry != version and read_entry(entry)[1] < read_entry(version)[1]:
         return _ABSENT, ""  # The entry is older, so the caller's change was lost.
+    if entry != version and not overrides(read_entry(entry)[0], read_entry(version)[0]):
+        return _ABSENT, ""  # The caller's change had left the journal before this one came.
     for poison in done.poison:
         if store.item_key(poison.item) == item and store.user_key(poison.user) == user:
             waiting = Outcome.RETRY if done.retry == "grace" else Outcome.UNKNOWN

@@ -12,6 +12,10 @@ A *bucket* is ``generation id id `` and holds every liker whose CRC-32, masked, 
 counts only if it has the generation of the head, so replacing or removing the head discards them all.
 Any key may expire or be evicted at any time. What it held is then in the journal or in SQL.
 
+In a reaction cache, the count is that of each kind, as in ``~1:7~-1:2``. A user's kinds follow the id, as
+in ``42~heart~eyes``, but only the id is hashed. The engine passes a ``Tally`` and a set of kinds in a
+``LikeStatus``, which ``reactions/results.py`` converts.
+
 With ``keep_warm`` and in bulk loads, an item's only bucket is stored *inline*, which saves a key. The
 mask is then written as ``00``, and ``,id,id,`` replaces the generation. Ids with commas or control
 characters keep a separate bucket.
@@ -32,7 +36,7 @@ import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final
+from typing import Final, cast
 
 from msgspec import Struct
 
@@ -40,6 +44,7 @@ from fencepost._core import commands
 from fencepost._core.iterables import batches, grouped
 from fencepost._core.port import Port
 from fencepost.journal.protocol import ShardEpoch
+from fencepost.likes.pending import State, Tally, read_count, write_change
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.scripts import Moved
 
@@ -47,6 +52,7 @@ KEYS_PER_CALL: Final = 500
 _COUNT_ONLY: Final = b"0"
 INLINE_MASK: Final = b"00"
 _NOT_INLINE: Final = re.compile(rb"[\x00-\x1f\x7f,]")
+_WORD_END: Final = re.compile(rb"[ ,]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +87,7 @@ class Viewer(Struct, frozen=True, gc=False):
     hash: int
     needle: bytes
     inline_needle: bytes
+    has_kinds: bool = False
 
 
 def stored_id(user: str) -> bytes:
@@ -88,11 +95,28 @@ def stored_id(user: str) -> bytes:
     return user.encode().replace(b" ", b"\1")
 
 
-def viewer_of(user: str) -> Viewer:
+def word_of(user: str, state: State) -> bytes:
+    """Return what a bucket holds for a user who has a like or reactions."""
+    return stored_id(user) + write_change(state)[1:].encode()
+
+
+def id_in(word: bytes) -> bytes:
+    """Return the id in a word of a reaction cache."""
+    return word.partition(b"~")[0]
+
+
+def kinds_at(rest: bytes | bytearray) -> frozenset[str]:
+    """Return a user's kinds, given the bytes that follow the user's needle."""
+    return frozenset(_WORD_END.split(rest, 1)[0].decode().split("~"))
+
+
+def viewer_of(user: str, has_kinds: bool = False) -> Viewer:
     """Return what is needed to look a user up."""
     stored = stored_id(user)
     # An id with a comma is never inline, and must not match two neighbouring ids.
     inline = stored.replace(b",", b"\0")
+    if has_kinds:
+        return Viewer(zlib.crc32(stored), b" %b~" % stored, b",%b~" % inline, has_kinds)
     return Viewer(zlib.crc32(stored), b" %b " % stored, b",%b," % inline)
 
 
@@ -101,8 +125,16 @@ def fits_inline(buckets: Sequence[bytearray]) -> bool:
     return len(buckets) == 1 and not _NOT_INLINE.search(buckets[0])
 
 
+def status_of(state: State, count: int) -> LikeStatus:
+    """Return the status of an item for a user in this state."""
+    if type(state) is frozenset or type(count) is Tally:
+        # Raising the count of the viewer's kind to 1 would count a user who has just switched twice.
+        return LikeStatus(cast("bool", state), count)
+    return _like_status(state, count)
+
+
 @lru_cache(maxsize=4096)  # Most items have one of a few small counts.
-def status_of(liked: bool, count: int) -> LikeStatus:
+def _like_status(liked: bool, count: int) -> LikeStatus:
     """Return a shared status. A count that is outdated or has drifted still includes the viewer."""
     return LikeStatus(liked, max(count, int(liked)))
 
@@ -117,8 +149,12 @@ def parse_head(stored: bytes) -> Head:
     try:
         epoch, count, mask, generation, _room, _deadline = stored.split(b" ")
         prefix = b"" if generation == _COUNT_ONLY else generation + b" "
-        likes = int(count)
-        statuses = status_of(False, likes), status_of(True, likes)
+        if count.isdigit():
+            likes = int(count)
+            statuses = _like_status(False, likes), _like_status(True, likes)
+        else:
+            tally = read_count(count.decode())
+            statuses = status_of(False, tally), status_of(True, tally)
         return Head(epoch.decode(), int(mask), prefix, *statuses, mask == INLINE_MASK)
     except ValueError:
         return Head("malformed", 0, b"", status_of(False, 0), status_of(True, 0))
@@ -133,12 +169,19 @@ def interpret(
     if viewer is None:
         return head.not_liked
     if head.is_inline:
-        return head.liked if viewer.inline_needle in head.prefix else head.not_liked
+        return _look_up(head, head.prefix, viewer.inline_needle, viewer)
     if head.prefix and head.mask != mask:
         return Moved(head.mask)
     if head.prefix and bucket is not None and bucket.startswith(head.prefix):
-        return head.not_liked if bucket.find(viewer.needle) < 0 else head.liked
+        return _look_up(head, bucket, viewer.needle, viewer)
     return head.not_liked.count
+
+
+def _look_up(head: Head, ids: bytes, needle: bytes, viewer: Viewer) -> LikeStatus:
+    _, found, rest = ids.partition(needle)
+    if not found:
+        return head.not_liked
+    return status_of(kinds_at(rest), head.not_liked.count) if viewer.has_kinds else head.liked
 
 
 async def read_heads(

@@ -24,7 +24,7 @@ from fencepost.journal.scripts import Closed
 from fencepost.journal.stalls import LOCK_ADVICE
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
-from fencepost.likes.pending import write_change
+from fencepost.likes.pending import write_change, write_count
 from fencepost.likes.protocol.flush import flush_batch
 from fencepost.likes.protocol.rows import RowQuery, Rows, read_rows
 from fencepost.likes.protocol.shard import (
@@ -220,7 +220,7 @@ def _fill_call(group: ItemLoad, token: s.Token, rows: Rows) -> Call[Any]:
             known.epoch if rows.epochs[shard.shard_id.shard] == int(known.epoch) else "other",
             token.token,
             token.field,
-            "" if count is None else count,
+            "" if count is None else write_count(count),
             milliseconds(options.ttl),
             milliseconds(options.max_age),
             *states,

@@ -15,11 +15,12 @@ from __future__ import annotations
 
 import contextlib
 import zlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from fencepost._core import commands
+from fencepost._core.iterables import batches
 from fencepost._core.keys import user_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
@@ -28,7 +29,17 @@ from fencepost.journal.scripts import Closed
 from fencepost.likes import pending
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
-from fencepost.likes.protocol.layout import INLINE_MASK, fits_inline, stored_id, tombstone
+from fencepost.likes.pending import KindsBy
+from fencepost.likes.protocol.layout import (
+    INLINE_MASK,
+    fits_inline,
+    id_in,
+    kinds_at,
+    stored_id,
+    tombstone,
+    viewer_of,
+    word_of,
+)
 from fencepost.likes.protocol.load import load_many, report_load
 from fencepost.likes.protocol.rows import RowQuery, read_rows, read_rows_and_likers
 from fencepost.likes.protocol.shard import LoadRequest, Shard
@@ -94,15 +105,19 @@ class Load:
 
     def apply(self, user_key: str, change: pending.Change) -> None:
         """Put a user into the right bucket or remove it, and adjust the count."""
-        user = stored_id(user_key)
-        bucket = self.buckets[zlib.crc32(user) & (len(self.buckets) - 1)]
-        at = bucket.find(b" " + user + b" ")
-        liked = pending.after(change, at >= 0)
-        if liked and at < 0:
-            bucket += user + b" "
-        elif not liked and at >= 0:
-            del bucket[at : at + 1 + len(user)]
-        self.count = pending.counted(self.count or 0, change, at >= 0)
+        user = viewer_of(user_key, self.request.shard.has_kinds)
+        bucket = self.buckets[user.hash & (len(self.buckets) - 1)]
+        at = bucket.find(user.needle)
+        before: pending.State = at >= 0
+        if before and user.has_kinds:
+            before = kinds_at(bucket[at + len(user.needle) :])
+        state = pending.after(change, before)
+        if state != before:
+            if before:
+                del bucket[at : bucket.find(b" ", at + 1)]
+            if state:
+                bucket += word_of(user_key, state) + b" "
+        self.count = pending.counted(self.count or 0, change, before)
 
 
 async def load_likers(
@@ -255,23 +270,32 @@ async def scan_likers(
         slices += await _slices(io, store, page)
         if len(page) < limit:
             return slices
-        after, rows = page[-1], rows + limit
+        after = next(reversed(page))
+        rows += limit
         expected = sum(map(len, slices)) * max(rows, count) // rows
         if may_continue is not None and not await may_continue(expected):
             return None
 
 
-async def _slices(io: Port, store: LikeStore, users: Sequence[Id]) -> list[bytes]:
-    slices = []
-    for start in range(0, len(users), _SLICE):
-        if start:
+async def _slices(io: Port, store: LikeStore, users: Collection[Id]) -> list[bytes]:
+    if len(users) <= _SLICE:
+        return [join_ids(store, users)] if users else []
+    slices: list[bytes] = []
+    for batch in batches(users, _SLICE):
+        if slices:
             await io.sleep(_PAUSE)
-        slices.append(join_ids(store, users[start : start + _SLICE]))
+        slices.append(join_ids(store, users.of(batch) if isinstance(users, KindsBy) else batch))
     return slices
 
 
-def join_ids(store: LikeStore, users: Sequence[Id]) -> bytes:
-    """Return the users' ids as buckets hold them, with a space after each."""
+def join_ids(store: LikeStore, users: Collection[Id]) -> bytes:
+    """Return the users as buckets hold them, with a space after each."""
+    if isinstance(users, KindsBy):
+        words = []
+        for user, kinds in users.items():
+            with contextlib.suppress(Refused):
+                words.append(word_of(store.user_key(user), kinds))
+        return b" ".join([*words, b""])
     try:
         keys = [*map(store.user_key, users)]
     except Refused:  # No caller can ask about an invalid id, so its row can be left out.
@@ -298,7 +322,7 @@ async def _store(
         id_bytes = sum(map(len, slices))
         # The buckets never get fewer, so a load overwrites all those of the previous one.
         mask = load.reply.mask | (1 << (max(0, id_bytes - 1) // sizes.bucket).bit_length()) - 1
-        load.buckets = await _spread(io, slices, mask)
+        load.buckets = await _spread(io, slices, mask, load.request.shard.has_kinds)
         load.room = max(id_bytes, load.room)
         for user, (change, _) in load.journal.items():
             load.apply(user, change)
@@ -334,7 +358,7 @@ async def _read_logs(io: Port, loads: Sequence[Load]) -> None:
         loads = [load for load, entries in zip(loads, logs, strict=True) if len(entries) == _SLICE]
 
 
-async def _spread(io: Port, slices: Sequence[bytes], mask: int) -> list[bytearray]:
+async def _spread(io: Port, slices: Sequence[bytes], mask: int, has_kinds: bool) -> list[bytearray]:
     if not mask:
         return [bytearray(b"".join([b" ", *slices]))]
     buckets, crc32 = [bytearray(b" ") for _ in range(mask + 1)], zlib.crc32
@@ -342,7 +366,7 @@ async def _spread(io: Port, slices: Sequence[bytes], mask: int) -> list[bytearra
         if number:
             await io.sleep(_PAUSE)
         for user in ids.split(b" ")[:-1]:
-            buckets[crc32(user) & mask] += user + b" "
+            buckets[crc32(id_in(user) if has_kinds else user) & mask] += user + b" "
     return buckets
 
 
@@ -351,7 +375,7 @@ def _store_call(load: Load, first: int, sizes: Sizes) -> Call[Any]:
     keys, options = shard.keys, shard.options
     piece = load.buckets[first : first + sizes.piece]
     names = [keys.bucket(item, first + offset) for offset in range(len(piece))]
-    count = "" if load.scanned else load.count or 0
+    count = "" if load.scanned else pending.write_count(load.count or 0)
     mask = INLINE_MASK.decode() if load.is_inline else len(load.buckets) - 1
     position = (load.seen, first, mask, count, load.room)
     lifetimes = milliseconds(options.lifetime), milliseconds(options.max_age)

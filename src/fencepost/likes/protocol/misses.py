@@ -5,7 +5,7 @@ An answer includes every change that was acknowledged before the read began:
 * A change leaves the journal only after its commit. A *probe* finds the item's journal empty after the
   read began, so a later snapshot has all such changes. Otherwise the item is flushed first.
 * If the count is cached, only the user's state is needed. The probe returns the user's journal entry,
-  and without one the row is current.
+  and without one the row is current. An entry that names only some kinds is applied to the rows.
 * The probe compares the caller's epoch with the epoch record, and the snapshot compares it with SQL.
 
 Concurrent callers share one probe and one statement, which also serves the likes of uncached items.
@@ -26,7 +26,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import Refused, ServerError, Unavailable
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes.pending import Change, read_entry
+from fencepost.likes.pending import Change, is_total, read_entry
 from fencepost.likes.protocol.rows import Pair, RowQuery, Rows, read_rows
 from fencepost.likes.protocol.shard import Shard
 
@@ -73,7 +73,8 @@ async def look_up(io: Port, per_shard: bool, lookups: Sequence[Lookup]) -> list[
     probe = _Probe(known, [lookup.query for lookup in lookups if lookup.probe], found)
     if probe.items:
         await probe.run(io, per_shard)
-    journal_has_all = not query.counted and len(found.pending) == len(query.pairs)
+    decided = sum(map(is_total, found.pending.values()))
+    journal_has_all = not query.counted and decided == len(query.pairs)
     if not journal_has_all or not all(lookup.probe for lookup in lookups):
         try:
             found.rows = await read_rows(io, query)

@@ -9,7 +9,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fencepost._core.port import Port
-from fencepost.likes.pending import State
+from fencepost.likes.pending import State, kinds_in, states_of
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.store import (
     Id,
@@ -59,7 +59,7 @@ class Rows:
     epochs: dict[int, int] = field(default_factory=dict)
     counts: dict[str, int | None] = field(default_factory=dict)
     states: dict[Pair, State] = field(default_factory=dict)
-    likers: dict[str, Sequence[Id]] = field(default_factory=dict)
+    likers: dict[str, Collection[Id]] = field(default_factory=dict)
 
 
 async def read_rows(io: Port, query: RowQuery, *, exact: bool = True) -> Rows:
@@ -86,7 +86,7 @@ async def read_rows(io: Port, query: RowQuery, *, exact: bool = True) -> Rows:
         len(query.shards),
         dict(zip(shard_ids, found.epochs, strict=True)),
         dict(zip(counted, found.counts, strict=True)),
-        {pairs[index]: True for index in found.liked},
+        {pairs[index]: state for index, state in states_of(found.liked).items()},
     )
 
 
@@ -122,19 +122,24 @@ async def _read_snapshots(io: Port, query: RowQuery, full_max: int) -> Rows:
         for snapshot in snapshots:
             if rows.epochs.setdefault(number, snapshot.epoch) != snapshot.epoch:
                 rows.epochs[number] = MIXED_EPOCHS
-        liked: Collection[Any] = {
-            r.user for r, s in zip(requests[item], snapshots, strict=False) if s.liked
+        states: Mapping[Any, State] = {
+            r.user: kinds_in(s.liked) or True
+            for r, s in zip(requests[item], snapshots, strict=False)
+            if s.liked
         }
         if item in query.counted or last.count is None:
             rows.counts[item] = last.count
         # A row whose user was set to NULL still counts, but only the head can represent it.
         if last.likers is not None and None not in last.likers and item in query.counted:
             rows.likers[item] = last.likers
-            if not any_shard.options.trust_count:  # A miss follows the same rule.
+            # A miss follows the same rule. A tally already comes from the rows.
+            if not (any_shard.options.trust_count or any_shard.has_kinds):
                 rows.counts[item] = len(last.likers)
         if last.likers is not None and users[item]:
-            liked = set(last.likers)
-        rows.states |= {(item, user): True for user in users[item] if store.user_id(user) in liked}
+            states = states_of(last.likers)
+        for user in users[item]:
+            if state := states.get(store.user_id(user)):
+                rows.states[item, user] = state
     return rows
 
 

@@ -15,6 +15,7 @@ from fencepost.errors import UnknownItem
 from fencepost.journal.flushing.rescue import Role
 from fencepost.journal.protocol import ShardEpoch, ShardId, ensure_open, open_shard
 from fencepost.journal.scripts import Closed
+from fencepost.likes.kinds import kinds_of
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.likes.store import REPLACES, LikeStore, usable_extensions
@@ -24,6 +25,8 @@ log = logging.getLogger("fencepost.likes")
 OLD_FORMAT: Final = "1"
 NEW_FORMAT: Final = "2"
 """The journal format in which likers are cached. ``upgrade.py`` describes the other one."""
+KINDS_FORMAT: Final = "3"
+"""The format of a reaction cache. It has the keys of format 2, and other counts and changes."""
 
 T = TypeVar("T")
 LoadResult = Exception | None
@@ -60,6 +63,7 @@ class Shard:
         on_outgrown: Each receives an item whose cached likers have used up their room, and its count.
         role: If given, it decides which items a load may flush, except for an ``UrgentLoad``.
         extensions: The names of the store's optional members that may be used.
+        has_kinds: Whether the store holds reactions.
     """
 
     name: str
@@ -80,11 +84,16 @@ class Shard:
     on_outgrown: Sequence[Callable[[str, int], None]] = field(default=(), compare=False, repr=False)
     role: Role | None = field(default=None, compare=False, repr=False)
     extensions: frozenset[str] = field(init=False, compare=False, repr=False)
+    has_kinds: bool = field(init=False, compare=False, repr=False)
     feature: str = field(default="likes", init=False, compare=False, repr=False)
     formats: tuple[str, ...] = field(default=(OLD_FORMAT, NEW_FORMAT), init=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "extensions", usable_extensions(self.store))
+        object.__setattr__(self, "has_kinds", kinds_of(self.store) is not None)
+        if self.has_kinds:
+            # Epochs then start in the second era. A tool that reads SQL takes the first for format 1.
+            object.__setattr__(self, "formats", (KINDS_FORMAT, KINDS_FORMAT))
 
     def optional(self, name: str) -> Any:
         """Return a method of ``LikeStoreExtensions``, or None if it may not be used."""
@@ -170,6 +179,7 @@ class Shards(list[Shard]):
         self.name = home.name
         self.store = home.store
         self.options = home.options
+        self.has_kinds = home.has_kinds
         self.epochs = home.epochs
         self.masks = home.masks
         self.optional = home.optional

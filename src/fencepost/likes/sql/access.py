@@ -7,16 +7,20 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Connection, Table, inspect, select, text
+from sqlalchemy import Connection, Table, false, inspect, literal, select, text, union
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
+from fencepost.likes.sql.dead_letters import extra_schemas
 from fencepost.likes.sql.ids import holds_uuids
+from fencepost.likes.sql.kinds.column import KindColumn
+from fencepost.likes.sql.kinds.reads import count_kinds
 from fencepost.likes.sql.lookup import rows_in
-from fencepost.likes.sql.maintenance import count_rows
+from fencepost.likes.sql.maintenance import count_rows, wrong_columns
 from fencepost.likes.sql.schema import SCHEMA
 from fencepost.likes.sql.tables import LikeTables
-from fencepost.sql import controls, failures, fence
+from fencepost.likes.store import Ids
+from fencepost.sql import controls, dialects, failures, fence
 from fencepost.sql.roles import Access, check_access, check_writable, schema_access
 from fencepost.sql.types import exact_collation
 
@@ -24,6 +28,8 @@ log = logging.getLogger("fencepost.likes")
 _UNDEFINED_OPERATOR: Final = "42883"
 _SAMPLE: Final = 10
 _MAX_SAMPLED_COUNT: Final = 10_000
+_MAX_SAMPLED_KINDS: Final = 200
+_CONFUSABLE: Final = ("👍", "🎉", "a", "A")
 
 _STORAGE_ENGINE = text(
     "SELECT engine FROM information_schema.tables JOIN information_schema.engines USING (engine) "
@@ -37,20 +43,24 @@ _COLLATION = text(
 )
 
 
-def write_problems(connection: Connection, tables: LikeTables) -> list[str]:
+def write_problems(connection: Connection, tables: LikeTables, ids: Ids) -> list[str]:
     """Describe each reason why the connection's role could not flush likes, with its remedy."""
+    check_kinds(connection, tables, ids)
     items, likes = tables.items, tables.likes
     row = tuple(column.name for column in (*tables.written, *tables.where))
     needed = [
         Access(items, "SELECT", (tables.item.name,)),
         Access(likes, "SELECT", row),
         Access(likes, "INSERT", tuple(c.name for c in (*tables.written, *tables.values))),
-        *schema_access(fence.SCHEMA, SCHEMA),
+        *schema_access(fence.SCHEMA, SCHEMA, *extra_schemas(ids)),
     ]
     if (counts := tables.counts) is not None:
         on_update = [c.name for c in counts.item.table.c if c.onupdate is not None]
-        needed[0] = Access(items, "SELECT", (tables.item.name, counts.count.name))
-        needed.insert(1, Access(items, "UPDATE", (counts.count.name, *on_update)))
+        names = [column.name for column in counts.columns]
+        needed[0] = Access(items, "SELECT", (tables.item.name, *names))
+        needed.insert(1, Access(items, "UPDATE", (*names, *on_update)))
+    if tables.kinds is not None and tables.keys.read(connection).conflict is not None:
+        needed.append(Access(likes, "UPDATE", row[2:]))  # A switch keeps its row.
     marks = tuple(column.name for column in tables.on_unlike)
     needed.append(Access(likes, "UPDATE", marks) if marks else Access(likes, "DELETE"))
     if connection.dialect.name == "postgresql":  # SELECT ... FOR UPDATE requires these.
@@ -66,6 +76,9 @@ def write_problems(connection: Connection, tables: LikeTables) -> list[str]:
         try:  # These are only warnings, so a table that cannot be read yet is no error.
             for examine in (_examine_join, _examine_tables, _examine_indexes):
                 controls.attempt(connection, partial(examine, connection, tables))
+            if tables.kinds is not None:
+                for check in (_examine_totals, _examine_collation):
+                    controls.attempt(connection, partial(check, connection, tables, tables.kinds))
         except controls.TransactionLost as lost:
             raise lost.error from None
     return [f"{problem.text} {problem.fix}" for problem in problems]
@@ -106,6 +119,54 @@ def _examine_tables(connection: Connection, tables: LikeTables) -> None:
             return
 
 
+def _examine_totals(connection: Connection, tables: LikeTables, kinds: KindColumn) -> None:
+    """Warn about a wrong column among the newest items."""
+    if tables.counts is None:
+        return
+    newest = connection.scalars(select(tables.item).order_by(tables.item.desc()).limit(_SAMPLE))
+    tallies = count_kinds(connection, tables, kinds, newest.all())
+    for item, columns in wrong_columns(connection, tables, tallies).items():
+        name, right, stored = columns[0]
+        log.warning(
+            "%s.%s is %s for item %r, but its rows in the table %s give %d. If some of them are not "
+            "reactions, give the store where=. If the column is wrong, call repair()",
+            *(tables.items.name, name, stored, item, tables.likes.name, right),
+        )
+        return
+
+
+def _examine_collation(connection: Connection, tables: LikeTables, kinds: KindColumn) -> None:
+    """Warn if the kind column cannot store some kinds, or if a unique key takes two for equal."""
+    if not kinds.is_text:
+        return
+    column = kinds.column
+    samples = [*kinds.listed.values()][:_MAX_SAMPLED_KINDS] or _CONFUSABLE
+    is_mysql = dialects.is_mysql(connection.dialect)
+    exact = exact_collation(connection.dialect) if is_mysql else "an exact one"
+    # The empty first part gives the column's collation to the others.
+    parts = [
+        select(column).where(false()),
+        *(select(literal(kind, column.type)) for kind in samples),
+    ]
+    try:
+        distinct = connection.scalars(union(*parts)).all()
+    except DBAPIError as error:
+        if failures.is_charset_mismatch(error):
+            log.warning(
+                "the character set of %s cannot store every kind, so such reactions would be "
+                "dead-lettered; change its collation to %s",
+                *(column, exact),
+            )
+        raise
+    lost = [kind for kind in samples if kind not in distinct]
+    if lost and any(column.name in names for names, _ in tables.keys.known):
+        log.warning(
+            "the collation of %s takes %r for another kind, so the unique key cannot hold both for "
+            "one item and user. The second would be dead-lettered; change the collation to %s",
+            *(column, lost[0], exact),
+        )
+
+
 def _examine_indexes(connection: Connection, tables: LikeTables) -> None:
     """Warn if the database must scan the like table to find the likes of one item."""
     inspector, likes, item = inspect(connection), tables.likes, tables.like_item.name
@@ -124,6 +185,23 @@ def _examine_indexes(connection: Connection, tables: LikeTables) -> None:
             "table; create an index on (%s, %s)",
             *(likes.name, item, item, tables.like_user.name),
         )
+
+
+def check_kinds(connection: Connection, tables: LikeTables, ids: Ids) -> None:
+    """Raise ``Refused`` if a store with kinds would accept reactions that it cannot save."""
+    if (kinds := tables.kinds) is None:
+        return
+    if kinds.multiple and tables.keys.read(connection).one_kind:
+        raise Refused(
+            f"a unique key of the table {tables.likes.name} allows one row per item and user; "
+            f"remove multiple=True, or add {kinds.column.name} to that key"
+        )
+    for schema in extra_schemas(ids):
+        if missing := schema.missing(connection):
+            raise Refused(
+                f"reactions need the table {missing[0]}; call the store's create_tables(), or run "
+                "`fencepost db upgrade` (in Django, `manage.py migrate`)"
+            )
 
 
 def check_mysql_tables(connection: Connection, tables: LikeTables) -> None:

@@ -29,6 +29,7 @@ from fencepost.journal.policy import (
     one_line,
 )
 from fencepost.journal.protocol import ShardId
+from fencepost.likes.pending import adds, only_adds, write_change
 from fencepost.likes.sql import dead_letters
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.flush import BatchWriter, GroupWriter
@@ -162,7 +163,9 @@ class Commits:
 
     def record_success(self, batches: Sequence[ItemBatch], changed: int) -> None:
         """Count a commit as evidence that the database works, if it has inserted a row."""
-        if changed > sum(not change.liked for batch in batches for change in batch.changes):
+        if changed > sum(
+            not only_adds(change.liked) for batch in batches for change in batch.changes
+        ):
             self._policy.record_success()
 
     async def replay(
@@ -301,14 +304,14 @@ class Isolation:
             if not self.result.failed:
                 return True
             (_, change), error = self.result.failed[0]
-            return self._control(change.liked, error) is Control.PASSED
+            return self._control(adds(change.liked), error) is Control.PASSED
 
         run_sync(isolate(policy.groups(changes, tuple), self._save, self.result, works))
         failed = [
             Failure(
                 (item, change),
                 change.user,
-                self._control(change.liked, error),
+                self._control(adds(change.liked), error),
                 tries=2 if grace[item] else 1,
                 grace=grace[item],
             )
@@ -322,7 +325,7 @@ class Isolation:
         def save() -> None:
             changed = self._apply(self._connection, by_item(changes))
             self.changed += changed
-            self._inserted |= changed > sum(not change.liked for _, change in changes)
+            self._inserted |= changed > sum(not only_adds(change.liked) for _, change in changes)
 
         error = self._attempt(frozenset(changes), save)
         if error is not None and failures.is_lock_conflict(error):
@@ -393,9 +396,19 @@ class Isolation:
         # This item is locked out of order, so waiting for it could cause a deadlock.
         lock = select(self._tables.item).where(self._tables.item == item)
         self._connection.execute(lock.with_for_update(nowait=True, key_share=True)).all()
+        restore = self._change_to_current(item, user)
         self._apply(self._connection, {item: [Change(user, False, (0, 0))]})
         if liked:
-            self._apply(self._connection, {item: [Change(user, True, (0, 0))]})
+            self._apply(self._connection, {item: [Change(user, restore, (0, 0))]})
+
+    def _change_to_current(self, item: Id, user: Id) -> bool | str:
+        """Return the change that gives a liker the current state."""
+        tables = self._tables
+        if (kinds := tables.kinds) is None:
+            return True
+        pair = tables.like_item == item, tables.like_user == user
+        found = self._connection.scalars(select(kinds.column).where(*pair, tables.is_like))
+        return write_change(frozenset(map(kinds.key, found)))
 
 
 def _checking_foreign_keys(connection: Connection, tables: LikeTables, apply: Apply) -> Apply:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, TypeAlias
 
 from sqlalchemy import (
     BigInteger,
@@ -24,6 +24,8 @@ from sqlalchemy import (
 from fencepost.likes.sql.effects import NoEffect
 from fencepost.sql import dialects
 
+Numbers: TypeAlias = Mapping[Any, Sequence[int]]
+"""A number for each count column, by item."""
 log = logging.getLogger("fencepost.likes")
 
 _MYSQL_ON_UPDATE: Final = text(
@@ -49,37 +51,57 @@ def is_python_default(default: Any) -> bool:
 
 
 class Counts:
-    """The count column of one store.
+    """The count columns of one store. Plain likes have one. Only ``score`` can go below zero.
 
     Attributes:
         item: The id column for a flush's statements.
-        count: The count column for a flush's statements. If on-update columns are preserved, both
-            belong to a definition of the table that has no other columns.
+        columns: The count columns for a flush's statements. If on-update columns are preserved, they
+            and ``item`` belong to a definition of the table that has no other columns.
+        count: The first of them.
     """
 
-    def __init__(self, item: Column[Any], count: Column[Any], preserve: bool | None) -> None:
+    def __init__(
+        self,
+        item: Column[Any],
+        columns: Sequence[Column[Any]],
+        preserve: bool | None,
+        score: Column[Any] | None = None,
+    ) -> None:
         self._preserve = preserve
         self._must_warn = preserve is None
         self._server_columns: list[str] | None = None
-        self.item, self.count = _narrow_table(item, count).c if preserve else (item, count)
-        others = (column for column in self.item.table.c if column is not self.count)
-        self.has_python_onupdate = any(is_python_default(column.onupdate) for column in others)
+        self._score = None if score is None else score.key
+        self.item, *self.columns = (
+            _narrow_table((item, *columns)).c if preserve else (item, *columns)
+        )
+        self.count = self.columns[0]
+        self._others = [column for column in self.item.table.c if column not in {*self.columns}]
+        self.has_python_onupdate = any(is_python_default(c.onupdate) for c in self._others)
 
     def warn_about_onupdate(self) -> None:
         """Log once if a like changes other columns and the application has not chosen that."""
-        columns = self.item.table.c
-        self._warn([c.name for c in columns if c.onupdate is not None and c is not self.count])
+        self._warn([column.name for column in self._others if column.onupdate is not None])
 
-    def add(self, connection: Connection, deltas: Mapping[Any, int]) -> None:
-        """Add a number to the count of each item."""
+    def plus(self, table: Table, deltas: Iterable[ColumnElement[Any]]) -> dict[Any, Any]:
+        """Return the assignments that add a delta to each column, in a definition of the table."""
+        columns = [table.c[column.key] for column in self.columns]
+        return {
+            column: func.coalesce(column, 0) + delta
+            if column.key == self._score
+            else count_after(column, delta)
+            for column, delta in zip(columns, deltas, strict=True)
+        }
+
+    def add(self, connection: Connection, deltas: Numbers) -> None:
+        """Add to the counts of each item."""
         if connection.dialect.supports_sane_multi_rowcount:
             self._write(connection, deltas, replace=False)
             return
         for item, delta in deltas.items():  # The driver counts rows only for a single execution.
             self._write(connection, {item: delta}, replace=False)
 
-    def correct(self, connection: Connection, counts: Mapping[Any, int]) -> None:
-        """Set the count of each item. On-update columns always keep their values."""
+    def correct(self, connection: Connection, counts: Numbers) -> None:
+        """Set the counts of each item. On-update columns always keep their values."""
         self._server_columns = None
         self._write(connection, counts, replace=True)
 
@@ -93,19 +115,25 @@ class Counts:
             self._warn(names)
         return names or []
 
-    def _write(self, connection: Connection, numbers: Mapping[Any, int], *, replace: bool) -> None:
-        item, count, names = self.item, self.count, self.server_columns(connection)
-        kept: list[Column[Any]] = []
+    def _write(self, connection: Connection, numbers: Numbers, *, replace: bool) -> None:
+        names = self.server_columns(connection)
+        table = self.item.table
+        values: dict[Any, Any] = {}
         if replace or (self._preserve and names):
-            item, count, *kept = _narrow_table(item, count, *names).c
-        number = bindparam("p_number", type_=BigInteger())
-        # MySQL skips ON UPDATE for a column that the statement assigns.
-        values: dict[Any, Any] = {column: column for column in kept}
-        values[count] = number if replace else count_after(count, number)
+            table = _narrow_table((self.item, *self.columns), *names)
+            # MySQL skips ON UPDATE for a column that the statement assigns.
+            values = {table.c[name]: table.c[name] for name in names}
+        item = table.c[self.item.key]
+        keys = [f"p_number{n}" for n in range(len(self.columns))]
+        given = [bindparam(key, type_=BigInteger()) for key in keys]
+        if replace:
+            values.update(zip((table.c[c.key] for c in self.columns), given, strict=True))
+        else:
+            values.update(self.plus(table, given))
         try:
             result = connection.execute(
-                update(item.table).where(item == bindparam("p_item")).values(values),
-                [{"p_item": key, "p_number": value} for key, value in numbers.items()],
+                update(table).where(item == bindparam("p_item")).values(values),
+                [dict(zip(keys, row, strict=True), p_item=key) for key, row in numbers.items()],
             )
         except Exception:
             self._server_columns = None  # A migration may have dropped one of them.
@@ -116,7 +144,7 @@ class Counts:
             and not dialects.is_mysql(connection.dialect)
             and result.rowcount < len(numbers)
         ):
-            raise NoEffect(item.table)
+            raise NoEffect(table)
 
     def _warn(self, names: list[str]) -> None:
         if names and self._must_warn:
@@ -130,8 +158,9 @@ class Counts:
 
 
 @functools.lru_cache(maxsize=256)  # SQLAlchemy caches compiled statements by table object.
-def _narrow_table(item: Column[Any], count: Column[Any], *others: str) -> Table:
+def _narrow_table(kept: tuple[Column[Any], ...], *others: str) -> Table:
     """Define the item table again with only these columns, so that it has no ``onupdate``."""
-    columns = [Column(column.name, column.type, key=column.key) for column in (item, count)]
+    columns = [Column(column.name, column.type, key=column.key) for column in kept]
     columns += [Column(name) for name in others]
-    return Table(item.table.name, MetaData(), *columns, schema=item.table.schema)
+    table = kept[0].table
+    return Table(table.name, MetaData(), *columns, schema=table.schema)

@@ -6,25 +6,34 @@ that flushes the rest. The transaction that saves a newer change deletes the rec
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from sqlalchemy import Connection, Select, bindparam, delete, func, select
+from sqlalchemy import ColumnElement, Connection, Select, Table, bindparam, delete, func, select
 
+from fencepost.likes.kinds import kinds_of
+from fencepost.likes.pending import read_change, write_change
 from fencepost.likes.sql.schema import poisoned
 from fencepost.likes.store import MAX_DEAD_LETTERS, Change, DeadLetter, Id, Ids, ItemBatch
 from fencepost.sql import dialects
+from fencepost.sql.migrations import Schema
 
 KEPT_MAX: Final = MAX_DEAD_LETTERS
 """The maximum number of dead letters per like cache. Further rejected changes stay in the journal."""
 
 _KEYS: Final = ["scope", "item", "member"]
-_VALUES: Final = ["liked", "epoch", "seq", "reason", "at_us"]
-_ANY_OF_SCOPE: Final = (
-    select(poisoned.c.item).where(poisoned.c.scope == bindparam("of_scope")).limit(1)
-)
+
+
+def extra_schemas(ids: Ids) -> list[Schema]:
+    """Return the schemas that a store needs beside those of every like store."""
+    if kinds_of(ids) is None:
+        return []
+    from fencepost.likes.sql.kinds.schema import SCHEMA  # It imports the MySQL dialect.
+
+    return [SCHEMA]
 
 
 def record(
@@ -33,7 +42,8 @@ def record(
     """Store as many dead letters as fit, one per item and user. Return all with ``kept`` set."""
     if not poison:
         return ()
-    count_query = select(func.count()).where(poisoned.c.scope == scope)
+    table = _table(ids)
+    count_query = select(func.count()).where(table.c.scope == scope)
     room = max(KEPT_MAX - connection.execute(count_query).scalar_one(), 0)
     at = time.time()
     rows = [
@@ -41,7 +51,9 @@ def record(
             "scope": scope,
             "item": ids.item_key(change.item),
             "member": ids.user_key(change.user),
-            "liked": change.liked,
+            _change_column(table).name: change.liked
+            if table is poisoned
+            else write_change(change.liked),
             "epoch": change.version[0],
             "seq": change.version[1],
             "reason": change.reason,
@@ -50,7 +62,8 @@ def record(
         for change in poison[:room]
     ]
     if rows:
-        connection.execute(dialects.upsert(connection, poisoned, _KEYS, _VALUES), rows)
+        values = [name for name in rows[0] if name not in _KEYS]
+        connection.execute(dialects.upsert(connection, table, _KEYS, values), rows)
     return tuple(replace(change, kept=index < room, at=at) for index, change in enumerate(poison))
 
 
@@ -58,9 +71,10 @@ def read(
     connection: Connection, ids: Ids, scope: str, limit: int, pair: tuple[Id, Id] | None
 ) -> list[DeadLetter]:
     """Return dead letters, newest first, optionally only that of one (item, user) pair."""
-    c = poisoned.c
+    table = _table(ids)
+    c = table.c
     newest = c.at_us.desc(), c.item, c.member
-    query = _select_all(scope).order_by(*newest).limit(limit)
+    query = _select_all(table, scope).order_by(*newest).limit(limit)
     if pair is not None:
         query = query.where(c.item == ids.item_key(pair[0]), c.member == ids.user_key(pair[1]))
     return _read(connection, ids, query)
@@ -68,20 +82,22 @@ def read(
 
 def forget(connection: Connection, ids: Ids, scope: str, item: Id | None, user: Id | None) -> None:
     """Delete the dead letters of an item, or of a user if ``item`` is None."""
-    c = poisoned.c
+    table = _table(ids)
+    c = table.c
     condition = c.member == ids.user_key(user) if item is None else c.item == ids.item_key(item)
-    connection.execute(delete(poisoned).where(c.scope == scope, condition))
+    connection.execute(delete(table).where(c.scope == scope, condition))
 
 
 def of_changes(
     connection: Connection, ids: Ids, scope: str, changes: Mapping[Id, Collection[Change]]
 ) -> list[tuple[DeadLetter, Change]]:
     """Return each change whose item and user have a dead letter, after that dead letter."""
+    table = _table(ids)
     # Nearly every flush ends here, so this query takes no list of items.
-    if connection.execute(_ANY_OF_SCOPE, {"of_scope": scope}).first() is None:
+    if connection.execute(_any_of_scope(table), {"of_scope": scope}).first() is None:
         return []
     by_pair = {(item, change.user): change for item, batch in changes.items() for change in batch}
-    of_items = _select_all(scope).where(poisoned.c.item.in_([*map(ids.item_key, changes)]))
+    of_items = _select_all(table, scope).where(table.c.item.in_([*map(ids.item_key, changes)]))
     return [
         (letter, by_pair[letter.item, letter.user])
         for letter in _read(connection, ids, of_items)
@@ -109,8 +125,9 @@ def discard(connection: Connection, ids: Ids, scope: str, letters: Iterable[Dead
         for letter in letters
     ]
     if rows:
-        same = (poisoned.c[name] == bindparam(name) for name in rows[0])
-        connection.execute(delete(poisoned).where(poisoned.c.scope == scope, *same), rows)
+        table = _table(ids)
+        same = (table.c[name] == bindparam(name) for name in rows[0])
+        connection.execute(delete(table).where(table.c.scope == scope, *same), rows)
 
 
 def recorded_earlier(
@@ -124,8 +141,9 @@ def recorded_earlier(
 
     They are still in the journal if that flusher died before acknowledging its commit.
     """
+    table = _table(ids)
     items = [ids.item_key(batch.item) for batch in batches]
-    recorded = _read(connection, ids, _select_all(scope).where(poisoned.c.item.in_(items)))
+    recorded = _read(connection, ids, _select_all(table, scope).where(table.c.item.in_(items)))
     claimed = {
         (batch.item, change.user, change.version) for batch in batches for change in batch.changes
     }
@@ -135,9 +153,22 @@ def recorded_earlier(
     )
 
 
-def _select_all(scope: str) -> Select[Any]:
-    c = poisoned.c
-    columns = (c.item, c.member, c.liked, c.epoch, c.seq, c.reason, c.at_us)
+def _table(ids: Ids) -> Table:
+    return next((schema.tables[0] for schema in extra_schemas(ids)), poisoned)
+
+
+def _change_column(table: Table) -> ColumnElement[Any]:
+    return table.c.liked if table is poisoned else table.c.reaction
+
+
+@functools.cache
+def _any_of_scope(table: Table) -> Select[Any]:
+    return select(table.c.item).where(table.c.scope == bindparam("of_scope")).limit(1)
+
+
+def _select_all(table: Table, scope: str) -> Select[Any]:
+    c = table.c
+    columns = (c.item, c.member, _change_column(table), c.epoch, c.seq, c.reason, c.at_us)
     return select(*columns).where(c.scope == scope)
 
 
@@ -146,7 +177,7 @@ def _read(connection: Connection, ids: Ids, query: Select[Any]) -> list[DeadLett
         DeadLetter(
             ids.item_id(item),
             ids.user_id(user),
-            liked,
+            read_change(liked) if isinstance(liked, str) else liked,
             (epoch, seq),
             reason,
             at=at_us / 1e6,

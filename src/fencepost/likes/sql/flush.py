@@ -29,10 +29,12 @@ from sqlalchemy.exc import ProgrammingError
 
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
+from fencepost.likes.pending import adds, holds
 from fencepost.likes.sql import access, dead_letters
 from fencepost.likes.sql.effects import NoEffect, may_hide_rows, require_absent
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.ids import array_element_type, fits_array
+from fencepost.likes.sql.kinds.rows import KindWriter
 from fencepost.likes.sql.lookup import ids_in, rows_in
 from fencepost.likes.sql.postgres import PostgresWriter, array_literal, unnested
 from fencepost.likes.sql.postgres_single import SingleStatement
@@ -74,9 +76,12 @@ class BatchWriter:
         self._ids = ids
         self._needs_mysql_check = dialects.is_mysql(tables.dialect)
         self.uses_arrays = reads.postgres is not None
-        self._rows = RowWriter(tables, reads, before_delete)
         self._postgres: PostgresWriter | None = None
         self.single_statement: SingleStatement | None = None
+        if tables.kinds is not None:  # What a change of kinds writes depends on the user's rows.
+            self._rows: RowWriter = KindWriter(tables, tables.kinds, reads, before_delete)
+            return
+        self._rows = RowWriter(tables, reads, before_delete)
         # One statement can write a batch only if the table holds nothing but likes, and if no
         # Python code has to run for its rows.
         runs_python = tables.has_python_defaults or tables.on_flush or before_delete
@@ -98,6 +103,7 @@ class BatchWriter:
         """Open a new epoch, but only if the tables can take the likes that it will accept."""
         if not fencing.raise_epoch(connection, scope_of(shard), seen, epoch):
             return False
+        access.check_kinds(connection, self._tables, self._ids)
         if self._needs_mysql_check:
             access.check_mysql_tables(connection, self._tables)
             self._needs_mysql_check = False
@@ -226,18 +232,19 @@ class BatchWriter:
         # A policy or a trigger may have skipped rows. MySQL cannot do that silently.
         if not confirmed and not dialects.is_mysql(connection.dialect):
             wanted = {(item, c.user): c.liked for item, batch in fresh.items() for c in batch}
-            if self.reads.find_likes(connection, [*wanted]) != set(filter(wanted.get, wanted)):
+            states = self.reads.states(connection, [*wanted])
+            if not all(holds(change, states.get(pair)) for pair, change in wanted.items()):
                 raise NoEffect(tables.likes)
         for item, change in unseen:
-            row = self._rows.trial_row(connection, (item, change.user, times.get(change.version)))
-            require_absent(connection, tables.likes, row)
+            for row in self._rows.trial_rows(connection, item, change, times):
+                require_absent(connection, tables.likes, row)
         return changed
 
     def _unlikes_of_unseen_rows(
         self, connection: Connection, fresh: Changes
     ) -> list[tuple[Id, Change]]:
         """Return the unlikes whose rows row-level security may be hiding."""
-        unlikes = [(item, c) for item, batch in fresh.items() for c in batch if not c.liked]
+        unlikes = [(item, c) for item, batch in fresh.items() for c in batch if not adds(c.liked)]
         if not unlikes or not may_hide_rows(connection, self._tables.likes):
             return []
         pairs = [(item, change.user) for item, change in unlikes]
@@ -246,6 +253,9 @@ class BatchWriter:
 
     def _write_versions(self, connection: Connection, rows: Sequence[Mapping[str, Any]]) -> None:
         if not rows:
+            return
+        if self.reads.postgres is not None:
+            self.reads.postgres.write_versions(connection, rows)
             return
         if self.reads.sqlite is not None:
             with contextlib.suppress(NotEncodable):

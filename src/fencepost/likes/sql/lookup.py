@@ -70,6 +70,13 @@ def holds(dialect: Dialect, column: Column[Any], value: Any) -> ColumnElement[bo
     return equal
 
 
+def as_bytes(dialect: Dialect, text: ColumnElement[Any]) -> ColumnElement[Any]:
+    """Return an expression under which only identical strings are equal, whatever their collation."""
+    if dialects.is_mysql(dialect):
+        return _utf8_bytes(text)
+    return cast(text, Text()).collate("binary" if dialect.name == "sqlite" else "C")
+
+
 def rows_in(
     connection: Connection, query: Any, column: Any, values: Sequence[Any], *, exact: bool = True
 ) -> list[Any]:

@@ -6,8 +6,12 @@ from collections.abc import Mapping, Sequence
 
 from sqlalchemy import Connection, delete, null, select
 
+from fencepost._core.iterables import grouped
 from fencepost.journal.protocol import ShardId
+from fencepost.likes.pending import KindsBy, Tally, kinds_in
 from fencepost.likes.sql.epochs import scope_of
+from fencepost.likes.sql.kinds.column import KindColumn
+from fencepost.likes.sql.kinds.reads import count_kinds
 from fencepost.likes.sql.lookup import equals, rows_in
 from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.rows import call_hook
@@ -40,6 +44,11 @@ class Maintenance:
         stored = null() if tables.count is None else tables.count_or_zero
         locked = select(tables.item, stored).order_by(tables.item).with_for_update()
         counts = dict(rows_in(connection, locked, tables.item, sorted(users)))
+        if tables.kinds is not None:
+            found = self._inspect_kinds(
+                connection, tables.kinds, scope, {item: users[item] for item in counts}, repair
+            )
+            return [found.get(item, Inspected()) for item in users]
         row_counts = count_rows(connection, tables, [*counts])
         if tables.count is None:
             counts = row_counts
@@ -57,11 +66,43 @@ class Maintenance:
             for item, count in counts.items()
         }
         corrections = {
-            item: result.rows for item, result in results.items() if result.rows != result.count
+            item: [result.rows] for item, result in results.items() if result.rows != result.count
         }
         if repair and corrections and tables.counts is not None:
             tables.counts.correct(connection, corrections)
         return [results.get(item, Inspected()) for item in users]
+
+    def _inspect_kinds(
+        self,
+        connection: Connection,
+        kinds: KindColumn,
+        scope: str,
+        users: Mapping[Id, Sequence[Id]],
+        repair: bool,
+    ) -> dict[Id, Inspected]:
+        """Read locked items of a store with kinds."""
+        tables = self._tables
+        tallies = count_kinds(connection, tables, kinds, [*users])
+        wrong = wrong_columns(connection, tables, tallies)
+        if repair and wrong and tables.counts and tables.totals:
+            tables.counts.correct(
+                connection, {item: tables.totals.of(tallies[item].kinds) for item in wrong}
+            )
+        states = self._reads.states(
+            connection, [(item, user) for item in users for user in users[item]]
+        )
+        of_item = grouped((item, (user, kinds_in(state))) for (item, user), state in states.items())
+        committed = self._reads.committed_versions(connection, scope, users)
+        return {
+            item: Inspected(
+                count=tally,
+                rows=tally,
+                liked=KindsBy(of_item.get(item, ())),
+                version=committed.get(item, (0, 0)),
+                wrong_columns=tuple(wrong.get(item, ())),
+            )
+            for item, tally in tallies.items()
+        }
 
     def remove_item(self, connection: Connection, item: Id) -> int:
         tables = self._tables
@@ -69,15 +110,35 @@ class Maintenance:
         # Lock the item before its likes, as a flush does, so that the two cannot deadlock.
         connection.execute(select(tables.item).where(this_item).with_for_update())
         of_item = equals(connection, tables.like_item, item)
-        likes = select(tables.like_user).where(of_item, tables.is_like).with_for_update()
-        users = set(connection.scalars(likes)) - {None} if tables.on_flush else ()
+        likes = select(*tables.identity[1:]).where(of_item, tables.is_like).with_for_update()
+        rows = connection.execute(likes) if tables.on_flush else ()
+        removed = {(item, *row) for row in rows if row[0] is not None}
         deleted = connection.execute(delete(tables.likes).where(of_item, tables.is_like)).rowcount
-        if tables.where and tables.like_item.foreign_keys:  # Its downvotes cannot outlive it.
+        # Its other rows, such as downvotes, cannot outlive it.
+        if (tables.where or tables.kinds) and tables.like_item.foreign_keys:
             connection.execute(delete(tables.likes).where(of_item))
         with allowance.application_code(connection):
-            call_hook(connection, tables, [], [(item, user) for user in sorted(users)])
+            call_hook(connection, tables, [], sorted(removed, key=lambda like: like[:2]))
         connection.execute(delete(tables.items).where(this_item))
         return deleted
+
+
+def wrong_columns(
+    connection: Connection, tables: LikeTables, tallies: Mapping[Id, Tally]
+) -> dict[Id, list[tuple[str, int, int]]]:
+    """Return ``Inspected.wrong_columns`` for each item that has any."""
+    totals = tables.totals
+    if totals is None or not totals.columns:
+        return {}
+    rows = rows_in(connection, select(tables.item, *totals.columns), tables.item, [*tallies])
+    return grouped(
+        (item, (column.name, right, stored or 0))
+        for item, *values in rows
+        for column, right, stored in zip(
+            totals.columns, totals.of(tallies[item].kinds), values, strict=True
+        )
+        if right != (stored or 0)
+    )
 
 
 def count_rows(connection: Connection, tables: LikeTables, items: Sequence[Id]) -> dict[Id, int]:

@@ -19,6 +19,7 @@ from sqlalchemy import (
     Column,
     ColumnElement,
     Connection,
+    Select,
     Text,
     and_,
     bindparam,
@@ -35,7 +36,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, insert
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.types import TypeEngine
 
-from fencepost.likes.sql.counts import Counts, count_after
+from fencepost.likes.sql.counts import Counts, Numbers, count_after
 from fencepost.likes.sql.effects import NoEffect
 from fencepost.likes.sql.ids import array_element_type
 from fencepost.likes.sql.schema import versions
@@ -66,6 +67,14 @@ class PostgresBatches:
         )
         return {pairs[position - 1] for position in positions.scalars().all()}
 
+    def rows_of(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], query: Select[Any]
+    ) -> list[Any]:
+        """Run a query of the like table for each pair. Each row ends with its pair's index."""
+        items, users = zip(*pairs, strict=True)
+        arrays = {"given_p_item": array_literal(items), "given_p_user": array_literal(users)}
+        return [*connection.execute(for_pairs(self._tables, query), arrays).all()]
+
     def lock(
         self, connection: Connection, scope: str, items: Sequence[Id], keys: Sequence[str]
     ) -> dict[Id, tuple[int, int]]:
@@ -80,14 +89,19 @@ class PostgresBatches:
         )
         return {item: (epoch or 0, seq or 0) for item, epoch, seq in rows.all()}
 
-    def add_to_counts(
-        self, connection: Connection, counts: Counts, deltas: Mapping[Id, int]
-    ) -> None:
-        """Add a number to the count of each item."""
-        ids, numbers = array_literal([*deltas]), array_literal([*deltas.values()])
-        result = connection.execute(_count_update(counts), {"given_id": ids, "given_by": numbers})
+    def add_to_counts(self, connection: Connection, counts: Counts, deltas: Numbers) -> None:
+        """Add to the counts of each item."""
+        columns = enumerate(zip(*deltas.values(), strict=True))
+        arrays = {f"given_by{n}": array_literal(numbers) for n, numbers in columns}
+        result = connection.execute(
+            _count_update(counts), {"given_id": array_literal([*deltas]), **arrays}
+        )
         if result.rowcount < len(deltas):
             raise NoEffect(counts.item.table)
+
+    def write_versions(self, connection: Connection, rows: Sequence[Mapping[str, Any]]) -> None:
+        """Store rows of the version table."""
+        connection.execute(_upsert_versions(), _version_arrays(rows))
 
 
 class PostgresWriter:
@@ -107,7 +121,8 @@ class PostgresWriter:
         counted = select(func.count()).select_from(changed_rows).scalar_subquery()
         self._statement = select(counted, counts_updated)
         self._items = tables.items
-        self._with_versions = self._statement.add_cte(_upsert_versions())
+        remembered = _upsert_versions().returning(versions.c.item).cte("remembered")
+        self._with_versions = self._statement.add_cte(remembered)
 
     def apply(
         self,
@@ -136,10 +151,7 @@ class PostgresWriter:
         statement = self._statement
         if new_versions:
             statement = self._with_versions
-            parameters |= {
-                f"newer_{name}": array_literal([row[name] for row in new_versions])
-                for name in new_versions[0]
-            }
+            parameters |= _version_arrays(new_versions)
         changed, counts_updated = connection.execute(statement, parameters).one()
         if not counts_updated:
             raise NoEffect(self._items)
@@ -246,10 +258,23 @@ def find_query(tables: LikeTables, condition: ColumnElement[bool], lock: bool = 
 
 
 @functools.lru_cache(maxsize=256)
+def for_pairs(tables: LikeTables, query: Select[Any]) -> Any:
+    """Restrict a query to the given pairs, as ``find_query`` does, and add each pair's index."""
+    types = {
+        "p_item": array_element_type(tables.item),
+        "p_user": array_element_type(tables.like_user),
+    }
+    given = unnested("given", types, numbered=True)
+    pair = tables.like_item == given.c.p_item, tables.like_user == given.c.p_user
+    return query.add_columns(given.c.n - 1).where(*pair)
+
+
+@functools.lru_cache(maxsize=256)
 def _count_update(counts: Counts) -> Any:
-    given = unnested("given", {"id": array_element_type(counts.item), "by": BigInteger()})
+    deltas = {f"by{n}": BigInteger() for n in range(len(counts.columns))}
+    given = unnested("given", {"id": array_element_type(counts.item), **deltas})
     statement = update(counts.item.table).where(counts.item == given.c.id)
-    return statement.values({counts.count: count_after(counts.count, given.c.by)})
+    return statement.values(counts.plus(counts.item.table, [given.c[name] for name in deltas]))
 
 
 def _lock_query(item: Column[Any]) -> Any:
@@ -265,8 +290,13 @@ def _lock_query(item: Column[Any]) -> Any:
     )
 
 
+def _version_arrays(rows: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    return {f"newer_{name}": array_literal([row[name] for row in rows]) for name in rows[0]}
+
+
+@functools.cache
 def _upsert_versions() -> Any:
-    """Build the CTE that upserts item versions."""
+    """Build the statement that upserts item versions."""
     types: dict[str, TypeEngine[Any]] = {
         "scope": Text(),
         "item": Text(),
@@ -275,13 +305,9 @@ def _upsert_versions() -> Any:
     }
     rows = unnested("newer", types)
     new = insert(versions).from_select(list(types), select(*(rows.c[name] for name in types)))
-    return (
-        new.on_conflict_do_update(
-            index_elements=["scope", "item"],
-            set_={"epoch": new.excluded.epoch, "seq": new.excluded.seq},
-        )
-        .returning(versions.c.item)
-        .cte("remembered")
+    return new.on_conflict_do_update(
+        index_elements=["scope", "item"],
+        set_={"epoch": new.excluded.epoch, "seq": new.excluded.seq},
     )
 
 

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 from sqlalchemy import (
     URL,
     ColumnElement,
     Connection,
+    Select,
     func,
     select,
     tuple_,
 )
 
+from fencepost._core.iterables import grouped
+from fencepost.journal.protocol import ShardId
+from fencepost.likes.pending import State, states_of
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.ids import fits_array
 from fencepost.likes.sql.lists import first_likers, page
@@ -58,9 +62,7 @@ class Reads:
     ) -> list[Snapshot]:
         """Read epochs, counts, likers and single rows for all requests, one statement for each."""
         tables = self._tables
-        fences = fencing.fences.c
-        scopes = list({scope_of(request.place) for request in requests})
-        epochs = dict(rows_in(connection, select(fences.scope, fences.epoch), fences.scope, scopes))
+        epochs = self.epochs(connection, [request.place for request in requests])
         items = list({request.item for request in requests})
         counts = dict(
             rows_in(connection, select(tables.item, tables.count_or_zero), tables.item, items)
@@ -86,6 +88,12 @@ class Reads:
                 )
             )
         return snapshots
+
+    def epochs(self, connection: Connection, shards: Iterable[ShardId]) -> dict[str, int]:
+        """Return the epoch of each shard that has been opened, by its scope."""
+        fences = fencing.fences.c
+        scopes = [*{*map(scope_of, shards)}]
+        return dict(rows_in(connection, select(fences.scope, fences.epoch), fences.scope, scopes))
 
     def _all_likers(
         self, connection: Connection, limits: Mapping[Id, int]
@@ -114,13 +122,19 @@ class Reads:
 
     def scan_likers(
         self, connection: Connection, item: Id, limit: int, after: Id | None
-    ) -> list[Id]:
+    ) -> list[Id] | Any:
         user = self._tables.like_user
         query = self._tables.likers().where(
             equals(connection, self._tables.like_item, item),
             user.is_not(None) if after is None else user > after,
         )
         return list(connection.scalars(query.order_by(user).limit(limit)).all())
+
+    def states(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]]
+    ) -> Mapping[tuple[Id, Id], State]:
+        """Return the state of each (item, user) pair that has a like row."""
+        return states_of(self.find_likes(connection, pairs))
 
     def find_likes(
         self, connection: Connection, pairs: Sequence[tuple[Id, Id]], *, lock: bool = False
@@ -143,12 +157,32 @@ class Reads:
         if pairs and self.sqlite is not None:
             with contextlib.suppress(NotEncodable):
                 return self.sqlite.find(connection, pairs, condition)
-        users_of: dict[Id, list[Id]] = {}
-        for item, user in pairs:
-            users_of.setdefault(item, []).append(user)
         query = select(tables.like_user, tables.like_item).where(condition)
         if lock:
             query = query.with_for_update()
+        return {pair for pair, _ in self._by_lists(connection, pairs, query)}
+
+    def rows_of(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], query: Select[Any]
+    ) -> list[tuple[tuple[Id, Id], Any]]:
+        """Run a query of the like table for each pair. Return each row after its pair."""
+        batches = self.postgres or self.sqlite
+        if pairs and batches is not None:
+            with contextlib.suppress(NotEncodable):
+                return [
+                    (pairs[row[-1]], row[:-1]) for row in batches.rows_of(connection, pairs, query)
+                ]
+        ids = self._tables.like_user, self._tables.like_item
+        return self._by_lists(
+            connection, pairs, query.with_only_columns(*ids, *query.selected_columns)
+        )
+
+    def _by_lists(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], query: Any
+    ) -> list[tuple[tuple[Id, Id], Any]]:
+        """Do what ``rows_of`` does with IN lists. The query starts with the user and the item."""
+        tables = self._tables
+        users_of = grouped(pairs)
         rows, scattered = [], []
         for item, users in users_of.items():
             # For `(item, user) IN (...)`, SQLite scans the table.
@@ -162,8 +196,8 @@ class Reads:
             else:
                 scattered += [(item, user) for user in users]
         rows += rows_in(connection, query, tuple_(tables.like_item, tables.like_user), scattered)
-        found = {(str(item), user) for user, item in rows}
-        return {(item, user) for item, user in pairs if (str(item), user) in found}
+        wanted = {(user, str(item)): (item, user) for item, user in pairs}
+        return [(pair, row[2:]) for row in rows if (pair := wanted.get((row[0], str(row[1]))))]
 
     def likers(
         self,

@@ -6,7 +6,6 @@ The first step locks and reads. The second runs after the ORM's own cascades, an
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
@@ -34,7 +33,7 @@ class Removal:
         self.changed: set[Id] = set()
         self._tables = tables
         self._user = user
-        self._likes: set[tuple[Id, Id]] = set()
+        self._likes: set[tuple[Any, ...]] = set()  # Each is a ``LikeTables.identity``.
         self._locked_items: set[Id] = set()
         self._locked_users: set[Id] = set()
         self._dependent_items: set[Id] = set()
@@ -49,24 +48,23 @@ class Removal:
             return
         if connection.dialect.name == "sqlite":  # Only a write takes its lock.
             connection.execute(delete(tables.likes).where(false()))
-        by_user = select(tables.like_user, tables.like_item).where(
+        by_user = select(tables.like_user, tables.like_item, *tables.identity[2:]).where(
             tables.is_like, tables.like_item.is_not(None)
         )
         likers = [*self.as_likers(users)]
         liked = rows_in(connection, by_user, tables.like_user, likers)
         # A flusher locks items before it checks their users. The same order avoids a deadlock.
-        _lock_rows(connection, tables.item, items | {self._item_id(item) for _, item in liked})
+        _lock_rows(connection, tables.item, items | {self._item_id(item) for _, item, *_ in liked})
         if self._user is not None:
             _lock_rows(connection, self._user, users)
-        for user, item in rows_in(connection, by_user.with_for_update(), tables.like_user, likers):
-            self._likes.add((self._item_id(item), user))
+        locked = rows_in(connection, by_user.with_for_update(), tables.like_user, likers)
+        for user, item, *kind in locked:
+            self._likes.add((self._item_id(item), user, *kind))
             self.changed.add(self._item_id(item))
         if tables.on_flush is not None:
-            by_item = select(tables.like_item, tables.like_user).where(
-                tables.is_like, tables.like_user.is_not(None)
-            )
+            by_item = select(*tables.identity).where(tables.is_like, tables.like_user.is_not(None))
             rows = rows_in(connection, by_item.with_for_update(), tables.like_item, [*items])
-            self._likes.update((self._item_id(item), user) for item, user in rows)
+            self._likes.update((self._item_id(item), *rest) for item, *rest in rows)
         self._locked_items |= items
         self._locked_users |= users
 
@@ -86,9 +84,9 @@ class Removal:
             return
         self._delete_likes(connection, tables.like_user, users)
         removed = {like for like in self._likes if like[1] in users}
-        lost = Counter(item for item, _ in removed)
+        lost = tables.deltas([], removed)
         if tables.counts is not None and (existing := _lock_rows(connection, tables.item, lost)):
-            tables.counts.add(connection, {item: -lost[item] for item in existing})
+            tables.counts.add(connection, {item: lost[item] for item in existing})
         self._report(connection, removed)
 
     def expect_cascade(self, connection: Connection, items: set[Id], users: set[Id]) -> None:
@@ -131,9 +129,9 @@ class Removal:
             of_batch = or_(*(equals(connection, column, each) for each in batch))
             connection.execute(delete(tables.likes).where(of_batch, *conditions))
 
-    def _report(self, connection: Connection, removed: set[tuple[Id, Id]]) -> None:
+    def _report(self, connection: Connection, removed: set[tuple[Any, ...]]) -> None:
         self._likes -= removed  # A like can lose both its item and its user.
-        call_hook(connection, self._tables, [], sorted(removed))
+        call_hook(connection, self._tables, [], sorted(removed, key=lambda like: like[:2]))
 
     def _item_id(self, value: Any) -> Id:
         """Convert a value of the foreign key, which may have another Python type than the id."""

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-from sqlalchemy import Column, Connection, and_, bindparam, delete, insert, update
+from sqlalchemy import Column, ColumnElement, Connection, and_, bindparam, delete, insert, update
 from sqlalchemy.exc import DBAPIError
 
 from fencepost._core.sql_limits import Watched
@@ -21,7 +20,7 @@ from fencepost.errors import Refused
 from fencepost.journal.policy import describe
 from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.sqlite import NotEncodable
-from fencepost.likes.sql.tables import LikeTables, Pairs
+from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.sql.values import PerLike
 from fencepost.likes.store import Change, Id
 from fencepost.sql import failures
@@ -29,8 +28,10 @@ from fencepost.sql.user_code import conflicts
 
 Changes = dict[Id, list[Change]]
 Times = Mapping[tuple[int, int], datetime.datetime | int]
-NewLike = tuple[Id, Id, datetime.datetime | int | None]
-BeforeDelete = Callable[[Connection, Pairs], None]
+NewLike = tuple[Any, ...]
+"""The values of ``LikeTables.identity``, and the time or None."""
+BeforeDelete = Callable[[Connection, list[Any]], None]
+"""Receives the ``LikeTables.identity`` of the likes that are about to be deleted."""
 AFTER_COMMIT: Final = "fencepost_after_commit"
 """The key in ``Connection.info`` of a list of callbacks, which a rolled-back step must not keep."""
 
@@ -50,6 +51,8 @@ class RowWriter:
         self._pair = and_(
             tables.like_item == bindparam("p_item"), tables.like_user == bindparam("p_user")
         )
+        ids = {tables.like_item, tables.like_user, *tables.likes.primary_key}
+        self._kept = {column.key for column in ids.difference(tables.where, tables.identity[2:])}
         self._insert = insert(tables.likes).values(_fixed(tables.values))
         marks = _fixed(tables.on_unlike)
         removal = update(tables.likes).values(marks) if tables.on_unlike else delete(tables.likes)
@@ -69,15 +72,20 @@ class RowWriter:
         new = [(*pair, times.get(changes[pair].version)) for pair in added]
         converted, new = self._convert(connection, new)
         written += converted + (self._add(connection, new) if new else 0)
-        deltas = Counter(item for item, _ in added)
-        deltas.subtract(item for item, _ in removed)
-        self._add_to_counts(connection, {item: delta for item, delta in deltas.items() if delta})
+        self._add_to_counts(connection, added, removed)
         call_hook(connection, tables, added, removed)
         return len(added) + len(removed), written == len(added) + len(removed)
 
-    def trial_row(self, connection: Connection, like: NewLike) -> dict[str, Any]:
-        """Return all values of a new like."""
-        return self._rows(connection, [like])[0] | _fixed(self._tables.values)
+    def trial_rows(
+        self, connection: Connection, item: Id, change: Change, times: Times
+    ) -> list[dict[str, Any]]:
+        """Return all values of the rows that a removal must not leave behind."""
+        time = times.get(change.version)
+        likes = [(*like, time) for like in self._removed_by(item, change)]
+        return [row | _fixed(self._tables.values) for row in self._rows(connection, likes)]
+
+    def _removed_by(self, item: Id, change: Change) -> list[Any]:
+        return [(item, change.user)]
 
     def _rows(self, connection: Connection, likes: list[NewLike]) -> list[dict[str, Any]]:
         """Return the values of new likes that differ between rows."""
@@ -91,16 +99,25 @@ class RowWriter:
                     row[column.key] = result
         return rows
 
-    def _remove(self, connection: Connection, pairs: Pairs) -> int:
-        marks = self._tables.on_unlike
-        if self._before_delete is not None and not marks:
+    def _remove(self, connection: Connection, likes: list[Any]) -> int:
+        if self._before_delete is not None and not self._tables.on_unlike:
             with conflicts.raising(connection):
-                self._before_delete(connection, pairs)
+                self._before_delete(connection, likes)
+        return self._remove_rows(connection, likes)
+
+    def _remove_rows(self, connection: Connection, likes: list[Any]) -> int:
+        marks = self._tables.on_unlike
         if self._reads.sqlite is not None and not marks:
             with contextlib.suppress(NotEncodable):
-                return self._reads.sqlite.delete(connection, pairs)
-        rows = [{"p_item": item, "p_user": user, **_computed(marks)} for item, user in pairs]
-        return connection.execute(self._removal.where(self._pair), rows).rowcount
+                return self._reads.sqlite.delete(connection, likes)
+        return self._remove_each(connection, likes, self._pair)
+
+    def _remove_each(
+        self, connection: Connection, likes: list[Any], match: ColumnElement[bool]
+    ) -> int:
+        marks = self._tables.on_unlike
+        rows = [_parameters(like) | _computed(marks) for like in likes]
+        return connection.execute(self._removal.where(match), rows).rowcount
 
     def _convert(self, connection: Connection, new: list[NewLike]) -> tuple[int, list[NewLike]]:
         """Turn the rows that hold the new likes' keys into likes. Return their number and the rest."""
@@ -110,20 +127,28 @@ class RowWriter:
         found = self._reads.find(connection, [like[:2] for like in new], conflict, lock=True)
         if not found:
             return 0, new
-        identity = {tables.like_item, tables.like_user, *tables.likes.primary_key}
-        kept = {column.key for column in identity - tables.where.keys()}
+        converted = {like[:2]: like for like in new if like[:2] in found}
+        written = self._update_each(connection, converted, and_(self._pair, conflict))
+        return written, [like for like in new if like[:2] not in found]
 
-        def assigned(values: dict[str, Any]) -> dict[str, Any]:
-            return {key: value for key, value in values.items() if key not in kept}
-
-        statement = update(tables.likes).where(self._pair, conflict)
-        converted = [like for like in new if like[:2] in found]
+    def _update_each(
+        self, connection: Connection, likes: Mapping[Any, NewLike], match: ColumnElement[bool]
+    ) -> int:
+        """Turn rows, which are given by their identity, into new likes."""
+        statement = (
+            update(self._tables.likes)
+            .where(match)
+            .values(self._assigned(_fixed(self._tables.values)))
+        )
+        new_rows = self._rows(connection, [*likes.values()])
         rows = [
-            {"p_item": like[0], "p_user": like[1], **assigned(row)}
-            for like, row in zip(converted, self._rows(connection, converted), strict=True)
+            _parameters(old) | self._assigned(row) for old, row in zip(likes, new_rows, strict=True)
         ]
-        result = connection.execute(statement.values(assigned(_fixed(tables.values))), rows)
-        return result.rowcount, [like for like in new if like[:2] not in found]
+        return connection.execute(statement, rows).rowcount
+
+    def _assigned(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the values of a new like that a converted row takes."""
+        return {key: value for key, value in values.items() if key not in self._kept}
 
     def _add(self, connection: Connection, new: list[NewLike]) -> int:
         if self._reads.sqlite is not None and not self._tables.has_python_defaults:
@@ -131,9 +156,9 @@ class RowWriter:
                 return self._reads.sqlite.insert(connection, new)
         return connection.execute(self._insert, self._rows(connection, new)).rowcount
 
-    def _add_to_counts(self, connection: Connection, deltas: Mapping[Id, int]) -> None:
+    def _add_to_counts(self, connection: Connection, added: list[Any], removed: list[Any]) -> None:
         counts = self._tables.counts
-        if counts is None or not deltas:
+        if counts is None or not (deltas := self._tables.deltas(added, removed)):
             return
         # One statement for all items cannot compute an on-update value for each.
         batches = self._reads.sqlite or self._reads.postgres
@@ -144,7 +169,9 @@ class RowWriter:
         counts.add(connection, deltas)
 
 
-def call_hook(connection: Connection, tables: LikeTables, added: Pairs, removed: Pairs) -> None:
+def call_hook(
+    connection: Connection, tables: LikeTables, added: list[Any], removed: list[Any]
+) -> None:
     """Call ``on_flush``, if there is one and a like has changed.
 
     Raises:
@@ -176,6 +203,10 @@ def _application_code(connection: Connection, name: str) -> Iterator[None]:
 
 def _refuse_to_end() -> None:
     raise Refused("the hook must not end the transaction; the flush commits it")
+
+
+def _parameters(identity: tuple[Any, ...]) -> dict[str, Any]:
+    return dict(zip(("p_item", "p_user", "p_kind"), identity, strict=False))
 
 
 def _fixed(values: Mapping[Column[Any], Any]) -> dict[str, Any]:

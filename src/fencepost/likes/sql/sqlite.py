@@ -2,7 +2,7 @@
 
 The sqlite3 module releases the GIL for each row that it writes or fetches. Next to a busy event
 loop, getting the GIL back takes milliseconds, so a flush that works row by row cannot keep up.
-Each statement here runs in one step and returns at most one row.
+Each statement here runs in one step and, except for ``rows_of``, returns at most one row.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from sqlalchemy import (
     ColumnElement,
     Connection,
     Dialect,
+    Select,
     and_,
     bindparam,
     delete,
@@ -30,7 +31,7 @@ from sqlalchemy import (
     update,
 )
 
-from fencepost.likes.sql.counts import Counts, count_after
+from fencepost.likes.sql.counts import Counts, Numbers
 from fencepost.likes.sql.effects import NoEffect
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.tables import LikeTables
@@ -94,6 +95,13 @@ class SqliteBatches:
         result = connection.execute(query, _encode(connection, self._pair, pairs))
         return {pairs[index] for index in msgspec.json.decode(result.scalar_one())}
 
+    def rows_of(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], query: Select[Any]
+    ) -> list[Any]:
+        """Run a query of the like table for each pair. Each row ends with its pair's index."""
+        given = _encode(connection, self._pair, pairs)
+        return [*connection.execute(_for_pairs(self._tables, query), given).all()]
+
     def read_versions(
         self, connection: Connection, scopes: Mapping[Id, str], keys: Sequence[str]
     ) -> dict[Id, tuple[int, int]]:
@@ -123,11 +131,9 @@ class SqliteBatches:
         ]
         return connection.execute(self._delete, parameters).rowcount
 
-    def add_to_counts(
-        self, connection: Connection, counts: Counts, deltas: Mapping[Id, int]
-    ) -> None:
-        """Add a number to the count of each item."""
-        values = _encode(connection, [counts.item], deltas.items())
+    def add_to_counts(self, connection: Connection, counts: Counts, deltas: Numbers) -> None:
+        """Add to the counts of each item."""
+        values = _encode(connection, [counts.item], [(item, *row) for item, row in deltas.items()])
         if connection.execute(_count_update(counts), values).rowcount < len(deltas):
             raise NoEffect(counts.item.table)
 
@@ -144,14 +150,24 @@ def _find_query(tables: LikeTables, condition: ColumnElement[bool]) -> Any:
 
 
 @functools.lru_cache(maxsize=256)
+def _for_pairs(tables: LikeTables, query: Select[Any]) -> Any:
+    # The subquery also hides the columns of json_each, such as `value`, from an index's predicate.
+    fields = _ROWS.c.key.label("p_index"), _field(0).label("p_item"), _field(1).label("p_user")
+    given = select(*fields).limit(-1).subquery("pairs")
+    pair = tables.like_item == given.c.p_item, tables.like_user == given.c.p_user
+    return query.add_columns(given.c.p_index).where(*pair)
+
+
+@functools.lru_cache(maxsize=256)
 def _count_update(counts: Counts) -> Any:
+    deltas = [_field(n + 1).label(f"delta{n}") for n in range(len(counts.columns))]
     # The limit keeps the subquery separate, so that SQLite can index it. Joined directly, the JSON
     # may be read again for each row of the table.
-    given = select(_field(0).label("id"), _field(1).label("delta")).limit(-1).subquery("deltas")
+    given = select(_field(0).label("id"), *deltas).limit(-1).subquery("deltas")
     return (
         update(counts.item.table)
         .where(counts.item == given.c.id)
-        .values({counts.count: count_after(counts.count, given.c.delta)})
+        .values(counts.plus(counts.item.table, [*given.c][1:]))
     )
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NotRequired, TypeAlias, TypedDict
 
@@ -46,6 +48,7 @@ from fencepost.likes.sql.ids import (
     on_postgresql,
     with_text_ids,
 )
+from fencepost.likes.sql.kinds.column import KindColumn, Totals
 from fencepost.likes.sql.lookup import holds
 from fencepost.likes.sql.times import MICROSECONDS, Unit
 from fencepost.likes.sql.values import Pairs as Pairs
@@ -57,7 +60,7 @@ if TYPE_CHECKING:
 
 
 ColumnRef: TypeAlias = "ColumnElement[Any] | QueryableAttribute[Any]"
-OnFlush: TypeAlias = Callable[[Connection, Pairs, Pairs], object]
+OnFlush: TypeAlias = Callable[[Connection, list[Any], list[Any]], object]
 _Key: TypeAlias = tuple[set[Any], str | None]
 log = logging.getLogger("fencepost.likes")
 _NO_CONVERSION: Final = (
@@ -81,6 +84,11 @@ class TableOptions(TypedDict):
     on_unlike: NotRequired[Mapping[Any, Any] | None]
     on_flush: NotRequired[OnFlush | None]
     preserve_onupdate: NotRequired[bool | None]
+    kind: NotRequired[str | ColumnRef | None]
+    kinds: NotRequired[Collection[Any] | None]
+    multiple: NotRequired[bool]
+    counts: NotRequired[Mapping[Any, ColumnRef] | None]
+    score: NotRequired[ColumnRef | None]
 
 
 class LikeTables:
@@ -92,6 +100,12 @@ class LikeTables:
         count_or_zero: An item's count, for a query of ``items``. It may have to count rows.
         number_of_likes: The aggregate that counts like rows. A user's duplicate rows count once.
         values: The values of a new like, apart from its ids and its time. They include ``where``.
+        identity: The columns that identify a like for the hook: its item, its user and any kind.
+        written: Those columns, and that of the time.
+        count: The column that reads use. A store with kinds has none, because it counts rows.
+        counts: Writes the item's count columns, if there are any.
+        kinds: The kind column, or None for plain likes.
+        totals: What each kind adds to the count columns, or None for plain likes.
 
     Raises:
         Refused: A column is missing or has the wrong type, or a required column has no value.
@@ -113,6 +127,11 @@ class LikeTables:
         on_unlike: Any = None,
         on_flush: OnFlush | None = None,
         preserve_onupdate: bool | None = None,
+        kind: Any = None,
+        kinds: Any = (),
+        multiple: bool = False,
+        counts: Any = None,
+        score: Any = None,
     ) -> None:
         dialects.require_supported(dialect)
         if preserve_onupdate is not None and not isinstance(preserve_onupdate, bool):
@@ -127,14 +146,23 @@ class LikeTables:
         self._resolve_likes(likes, like_item, like_user, liked_at)
         self.liked_at_unit = liked_at_unit
         self._check_liked_at()
-        self._resolve_values(where, values, on_unlike)
-        self.counts = (
-            None if self.count is None else Counts(self.item, self.count, preserve_onupdate)
-        )
+        kind_column = None if kind is None else self._like_column("kind", kind)
+        self._resolve_values(where, values, on_unlike, kind_column)
         self.is_like = and_(
             true(), *(holds(dialect, column, value) for column, value in self.where.items())
         )
-        self.keys = UniqueKeys(self.like_item, self.like_user, self.where, self.values)
+        self.identity = [self.like_item, self.like_user]
+        self.kinds: KindColumn | None = None
+        self.totals: Totals | None = None
+        self.counts: Counts | None = None
+        if kind_column is not None:
+            self.kinds = self._resolve_kinds(kind_column, kinds, multiple)
+            self._resolve_totals(self.kinds, counts, score, preserve_onupdate)
+        elif kinds or multiple or counts or score is not None:
+            raise Refused("kinds=, multiple=, counts= and score= need the kind column; set kind=")
+        elif self.count is not None:
+            self.counts = Counts(self.item, [self.count], preserve_onupdate)
+        self.keys = UniqueKeys(self.like_item, self.like_user, self.where, self.values, kind_column)
         self.number_of_likes: ColumnElement[int] = func.count()
         if not self.keys.is_declared:  # Rows without a user count too, as after SET NULL.
             user = self.like_user
@@ -169,6 +197,19 @@ class LikeTables:
         """Return a query for the users of likes. The caller adds the condition on the item."""
         query = select(self.like_user).where(self.is_like)
         return query if self.keys.is_declared else query.distinct()
+
+    def deltas(self, added: Iterable[Any], removed: Iterable[Any]) -> dict[Any, list[int]]:
+        """Return how likes, given by their ``identity``, change the count columns of their items."""
+        if self.kinds is None or self.totals is None:
+            net = Counter(item for item, _ in added)
+            net.subtract(item for item, _ in removed)
+            return {item: [delta] for item, delta in net.items() if delta}
+        numbers: dict[Any, dict[str, int]] = defaultdict(lambda: defaultdict(int))
+        for step, reactions in ((1, added), (-1, removed)):
+            for item, _, kind in reactions:
+                numbers[item][self.kinds.key(kind)] += step
+        sums = {item: self.totals.of(of_item) for item, of_item in numbers.items()}
+        return {item: row for item, row in sums.items() if any(row)}
 
     def _resolve_items(self, item: Any, count: Any) -> None:
         item, count = (getattr(column, "expression", column) for column in (item, count))
@@ -223,7 +264,9 @@ class LikeTables:
         elif unit != "s" and not isinstance(stored, BigInteger) and self.dialect.name != "sqlite":
             raise Refused(f"Unix time in {unit} needs a BigInteger, but {column} is {stored!r}")
 
-    def _resolve_values(self, where: Any, values: Any, on_unlike: Any) -> None:
+    def _resolve_values(
+        self, where: Any, values: Any, on_unlike: Any, kind: Column[Any] | None
+    ) -> None:
         self.where = self._by_column("where", where)
         for column, value in self.where.items():
             if callable(value) or isinstance(value, list | tuple | set | frozenset | dict):
@@ -238,12 +281,45 @@ class LikeTables:
         self.on_unlike = self._by_column("on_unlike", on_unlike)
         if any(map(takes_pair, self.on_unlike.values())):
             raise Refused("the functions of on_unlike= take no arguments")
-        if on_unlike is not None and not any(
+        if on_unlike is None or kind in self.on_unlike:
+            return
+        if not any(
             _differs(value, self.where[column])
             for column, value in self.on_unlike.items()
             if column in self.where
         ):
             raise Refused("on_unlike= must change a column of where=, or the row would stay a like")
+
+    def _resolve_kinds(self, column: Column[Any], listed: Any, multiple: bool) -> KindColumn:
+        if column in {*self.written, *self.values}:
+            raise Refused(f"{column.key!r} holds the kind, so remove it from the other options")
+        kinds = KindColumn(column, self.dialect, listed, multiple, self.on_unlike.get(column))
+        self.is_like &= kinds.is_set
+        self.written.insert(len(self.identity), column)
+        self.identity.append(column)
+        return kinds
+
+    def _resolve_totals(
+        self, kinds: KindColumn, counts: Any, score: Any, preserve: bool | None
+    ) -> None:
+        if not isinstance(counts, Mapping | None):
+            raise Refused(f"counts= must be a dict of kinds and columns, got {counts!r}")
+        by_kind = {kind: self._item_column("counts", each) for kind, each in (counts or {}).items()}
+        score = None if score is None else self._item_column("score", score)
+        self.totals = Totals(kinds, self.count, score, by_kind)
+        self.count = None
+        if self.totals.columns:
+            self.counts = Counts(self.item, self.totals.columns, preserve, score)
+
+    def _item_column(self, option: str, reference: Any) -> Column[Any]:
+        column = getattr(reference, "expression", reference)
+        if getattr(column, "table", None) is not self.items or column.key == self.item.key:
+            raise Refused(
+                f"{option}= takes count columns of the table {self.items.name!r}, got {column!r}; "
+                "update other tables in on_flush="
+            )
+        own: Column[Any] = self.items.c[column.key]
+        return own
 
     def _by_column(self, option: str, values: Any) -> dict[Column[Any], Any]:
         if not isinstance(values, Mapping | None):
@@ -312,11 +388,15 @@ class Keys(NamedTuple):
         on_pair: Whether a key has only those two columns and covers all rows.
         conflict: The condition that a row of the same item and user holds the key of a new like,
             or None if no row can.
+        conflict_in_kind: The same for the keys that include the kind, if the row has the new kind.
+        one_kind: Whether a key allows only one kind per item and user.
     """
 
     unique: bool = True
     on_pair: bool = True
     conflict: ColumnElement[bool] | None = None
+    conflict_in_kind: ColumnElement[bool] | None = None
+    one_kind: bool = False
 
 
 class UniqueKeys:
@@ -338,9 +418,11 @@ class UniqueKeys:
         user: Column[Any],
         where: Mapping[Column[Any], Any],
         values: Mapping[Column[Any], Any],
+        kind: Column[Any] | None = None,
     ) -> None:
         self._table = item.table
         self._pair = {item.name, user.name}
+        self._kind = set() if kind is None else {kind.name}
         self._where = where
         self._values = values
         kinds = PrimaryKeyConstraint | UniqueConstraint
@@ -353,10 +435,11 @@ class UniqueKeys:
         ]
         fixed = self._pair | {column.name for column, value in where.items() if value is not None}
         self.is_declared = any(
-            self._pair <= {column.name for column in key.columns} <= fixed for key in declared
+            self._pair <= {column.name for column in key.columns} <= fixed | self._kind
+            for key in declared
         )
         self.known = self._of_likes([({c.name for c in key.columns}, None) for key in declared])
-        self._keys = Keys() if self.is_declared and not where else None
+        self._keys = Keys() if self.is_declared and not where and kind is None else None
 
     def read(self, connection: Connection) -> Keys:
         """Return what the keys mean. The first call may query the database's catalogue."""
@@ -377,7 +460,6 @@ class UniqueKeys:
             if index["unique"]
         ]
         found = self.known = self._of_likes(found)
-        conditions = [c for key in found if (c := self._holds_key(*key)) is not None]
         if not found and self._keys is None:
             log.warning(
                 "the table %s has no unique key on its item and user, so other code can store a "
@@ -385,9 +467,30 @@ class UniqueKeys:
                 table.name,
                 _NO_CONVERSION if self._where else "",
             )
-        conflict = or_(*conditions) if conditions else None
-        self._keys = Keys(bool(found), (self._pair, None) in found, conflict)
+        if self._kind:
+            self._keys = self._for_kinds(found)
+        else:
+            self._keys = Keys(bool(found), (self._pair, None) in found, self._conflict(found))
         return self._keys
+
+    def _for_kinds(self, keys: list[_Key]) -> Keys:
+        # None stands for an expression, such as lower(kind).
+        with_kind = [key for key in keys if key[0] & {*self._kind, None}]
+        without = [key for key in keys if key not in with_kind]
+        for_all = [
+            key for key in without if self._kind.isdisjoint(re.findall(r"\w+", key[1] or ""))
+        ]
+        return Keys(
+            unique=False,
+            on_pair=False,
+            conflict=self._conflict(without),
+            conflict_in_kind=self._conflict(with_kind),
+            one_kind=self._conflict(for_all) is not None,
+        )
+
+    def _conflict(self, keys: list[_Key]) -> ColumnElement[bool] | None:
+        conditions = [c for key in keys if (c := self._holds_key(*key)) is not None]
+        return or_(*conditions) if conditions else None
 
     def _of_likes(self, keys: list[_Key]) -> list[_Key]:
         nulls = {column.name for column, value in self._where.items() if value is None}
@@ -395,13 +498,13 @@ class UniqueKeys:
 
     def _holds_key(self, names: set[str], predicate: str | None) -> ColumnElement[bool] | None:
         """Return the condition that a row holds this key of a new like without being a like."""
-        if all(column.name in names for column in self._where):
+        if self._kind <= names and all(column.name in names for column in self._where):
             return None
         conditions: list[Any] = []
         for column in self._table.c:
             if isinstance(self._values.get(column), PerLike):
                 continue  # The rows of one item and user have the same value.
-            if column.name in names - self._pair:
+            if column.name in names - self._pair - self._kind:
                 if (value := self._new_value(column)) is None:
                     return None
                 conditions.append(column == value)
@@ -413,8 +516,10 @@ class UniqueKeys:
                 case((false(), column), else_=type_coerce(value, column.type)).label(column.name)
                 for column, value in self._where.items()
             ]
-            as_like = select(*after).correlate(self._table).subquery()
-            conditions += [covered, exists().select_from(as_like).where(covered)]
+            conditions.append(covered)
+            if after:
+                as_like = select(*after).correlate(self._table).subquery()
+                conditions.append(exists().select_from(as_like).where(covered))
         return and_(true(), *conditions)
 
     def _new_value(self, column: Column[Any]) -> Any:

@@ -73,7 +73,9 @@ class _SavingWriter:
         self._engine = engine
         self._writer = engine.writer
 
-    async def set(self, item: Any, user: Any, liked: bool, durability: Durability) -> LikeResult:
+    async def set(
+        self, item: Any, user: Any, liked: bool | str, durability: Durability
+    ) -> LikeResult:
         if durability == "replicated":  # The temporary server has no replicas.
             durability = "behind"
         result = await self._writer.set(item, user, liked, durability)

@@ -1,0 +1,1 @@
+"""The APIs for votes, ratings and emoji. They use the engine of the like cache."""

@@ -1,0 +1,152 @@
+"""The reaction API for threads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import Any
+
+from fencepost._context import SyncContext
+from fencepost._core.port import run_sync
+from fencepost.likes.attach import ObjectT, attach
+from fencepost.likes.base import Durability, ItemT, require_kinds
+from fencepost.likes.engine.assembly import LikeEngine
+from fencepost.likes.kinds import Kind
+from fencepost.likes.options import LikeOptions
+from fencepost.likes.reactions.results import (
+    ReactionDeadLetter,
+    ReactionResult,
+    ReactionStatus,
+    to_dead_letter,
+    to_page,
+    to_result,
+    to_status,
+)
+from fencepost.likes.store import Id, LikeStore
+from fencepost.likes.sync import SyncLikesBase
+
+
+class Reactions(SyncLikesBase):
+    """Votes, ratings or emoji, cached in Redis and saved to SQL. Use ``Client.reactions``.
+
+    Args:
+        client: The client whose server and namespace are used.
+        name: Identifies the cache in Redis and in the database. No like cache may have this name.
+        store: ``SqlLikes`` with ``kind=``.
+        options: Sizes, timeouts and limits. The default is ``LikeOptions()``.
+
+    Raises:
+        Refused: The store has no kind column.
+    """
+
+    def __init__(
+        self,
+        client: SyncContext,
+        name: str,
+        *,
+        store: LikeStore,
+        options: LikeOptions | None = None,
+    ) -> None:
+        self._kinds = require_kinds(store)
+        super().__init__(LikeEngine.for_threads(client, name, store, options))
+
+    def react(
+        self, item: Id, user: Id, kind: Kind, *, durability: Durability | None = None
+    ) -> ReactionResult:
+        """Set a user's reaction to an item. Repeating the call changes nothing.
+
+        The kind replaces the user's earlier one in one atomic step. If the store has
+        ``multiple=True``, it is added to the others.
+
+        Args:
+            item: The item id, in the type of its column.
+            user: The user id, in the type of its column.
+            kind: One of the store's ``kinds``, in the type of its column.
+            durability: Selects when the call returns: once the change is in Redis (``"behind"``), on
+                its replicas or its disk (``"replicated"``), or in SQL (``"committed"``). The default
+                is ``LikeOptions.durability``.
+
+        Returns:
+            The new counts, the user's kinds, and whether the call changed anything.
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id or the kind is invalid, or the database rejected a ``"committed"`` change.
+                A kind can have 300 characters. An item can have 1,000 different kinds, and one user
+                can have 100 of them.
+            Unavailable, Overloaded: Nothing was applied.
+            OutcomeUnknown: The change may have been applied. It is safe to call again.
+        """
+        change = self._kinds.adding(kind)
+        return to_result(self._kinds, run_sync(self._set(item, user, change, durability)))
+
+    def unreact(
+        self, item: Id, user: Id, kind: Kind | None = None, *, durability: Durability | None = None
+    ) -> ReactionResult:
+        """Remove a user's reaction from an item, if it exists.
+
+        Args:
+            item: The item id, in the type of its column.
+            user: The user id, in the type of its column.
+            kind: The kind to remove, which need not be in ``kinds``. None removes all.
+            durability: ``"behind"``, ``"replicated"`` or ``"committed"``. The default is
+                ``LikeOptions.durability``.
+
+        Returns:
+            The new counts, the user's remaining kinds, and whether the call changed anything.
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id or the kind is invalid, or the database rejected a ``"committed"`` change.
+            Unavailable, Overloaded: Nothing was applied.
+            OutcomeUnknown: The change may have been applied. It is safe to call again.
+        """
+        change = self._kinds.removing(kind)
+        return to_result(self._kinds, run_sync(self._set(item, user, change, durability)))
+
+    def status(self, item: Id, user: Id | None = None) -> ReactionStatus:
+        """Return an item's counts and the reactions of ``user``, including pending changes.
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id is invalid.
+            Unavailable, OutcomeUnknown, Overloaded: The read failed. No reaction was changed.
+        """
+        return to_status(self._kinds, run_sync(self._engine.status(item, user)))
+
+    def status_many(
+        self, items: Iterable[ItemT], user: Id | None = None
+    ) -> dict[ItemT, ReactionStatus]:
+        """Return each item's counts and the reactions of ``user``, in the given order.
+
+        Cached items take one round trip in total, and the others share one read of SQL. Items that do
+        not exist are omitted.
+        """
+        return to_page(self._kinds, run_sync(self._engine.reader.status_many(items, user)))
+
+    def attach(
+        self, objects: Iterable[ObjectT], user: Any = None, *, to_attr: str = "reaction_status"
+    ) -> list[ObjectT]:
+        """Give each object a ``ReactionStatus``. Return the objects.
+
+        This is one call of ``status_many``. An item that is not in the database gets counts of 0.
+
+        Args:
+            objects: ORM objects, as from ``session.scalars()``. Other objects need an attribute with
+                the name of the item's id column.
+            user: A user, its id, an anonymous user or None.
+            to_attr: The attribute to set. The model must not have one of this name.
+
+        Raises:
+            Refused: An object belongs to another table, has no id, or cannot take the attribute.
+        """
+        convert = partial(to_status, self._kinds)
+        return run_sync(attach(self._engine, objects, user, to_attr, convert))
+
+    def dead_letters(self, limit: int = 100) -> list[ReactionDeadLetter]:
+        """Return up to ``limit`` changes that the database rejected, newest first.
+
+        They were undone in the cache. Fix the cause and call ``replay_dead_letters``.
+        """
+        letters = run_sync(self._engine.maintenance.dead_letters(limit))
+        return [to_dead_letter(self._kinds, letter) for letter in letters]

@@ -1,0 +1,1 @@
+"""What a like store needs for a table with a kind column."""
