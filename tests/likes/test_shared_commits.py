@@ -105,7 +105,9 @@ async def test_processes_take_turns_only_on_an_item_where_they_have_met(
         Store(store.engine, **TABLES, on_flush=hook), shards=1, durability="committed"
     )
     await likes.like(1, "alone")
-    await open_likes(store, shards=1).like(1, "other process")
+    other_process = open_likes(store, shards=1)
+    for user in ("ann", "bob", "cy"):
+        await other_process.like(1, user)
     await likes.like(1, "meets")
     await likes.like(2, "other item")
     await likes.like(1, "takes a turn")

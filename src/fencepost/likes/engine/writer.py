@@ -24,14 +24,13 @@ from fencepost.likes.options import DURABILITIES, MAX_CHANGES_PER_CALL, Durabili
 from fencepost.likes.pending import Change
 from fencepost.likes.protocol import committer, durable, lists, state
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
-from fencepost.likes.protocol.flush import FlushReport
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import LikeResult
 from fencepost.observe import OnceAMinute
 from fencepost.wire.resp import is_out_of_memory
 from fencepost.wire.retry import from_server
 
-# With fewer concurrent callers in a process, a transaction each is quicker than taking turns.
+# With fewer concurrent callers, a transaction each is quicker than taking turns.
 _MIN_SHARING_CALLERS = 3
 _LINGER: Final = 0.25  # The fraction of a commit's duration that the next one waits for callers.
 _MAX_SHEDS: Final = 8
@@ -263,8 +262,10 @@ class Commits:
         )
         self.groups += 1
         self._flushing.count(report)
+        # The commit also contains the changes of other processes' callers.
+        is_crowded = report.entries - report.stuck >= _MIN_SHARING_CALLERS
         # A shared commit that fails is repeated, which must not add to the runs of a hook.
-        if getattr(shard.store, "_runs_only_sql", False) and _met_others(results, report):
+        if is_crowded and getattr(shard.store, "_runs_only_sql", False):
             self._contended[number] = (requests[0].item, self._waits.io.now() + _CONTENDED_FOR)
         return results
 
@@ -273,10 +274,3 @@ class Commits:
     ) -> Awaitable[Sequence[str]]:
         self.groups += 1
         return self._committer.commit(self._waits.io, changes)
-
-
-def _met_others(results: Sequence[ChangeResult], report: FlushReport) -> bool:
-    """Return whether another process has added changes to a group's commit, or has saved its own."""
-    if report.stuck or any(each.outcome not in (Outcome.DONE, Outcome.COLD) for each in results):
-        return False
-    return report.entries != sum(bool(each.result and each.result.version) for each in results)
