@@ -253,3 +253,52 @@ def test_statement_leaves_no_setting_behind_a_pooler(engine, postgres_url):
             assert store.commit_unlocked(*claim(seq, user=seq)).changed == 1
             assert run(pooled, "SHOW lock_timeout") == [("0",)]
     assert state(engine)[0] == 2
+
+
+@pytest.mark.parametrize("cause", ["trigger", "expanding_parameter"])
+def test_unsupported_statement_is_tried_once(engine, cause):
+    values = {}
+    if cause == "trigger":
+        run(
+            engine,
+            "CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS "
+            "'BEGIN UPDATE posts SET likes = likes; RETURN NEW; END';"
+            "CREATE TRIGGER touch BEFORE INSERT ON votes FOR EACH ROW EXECUTE FUNCTION touch()",
+        )
+    else:
+        values["extra"] = sa.func.to_json(sa.literal(1).in_([1, 2]))
+    errors = []
+    sa.event.listen(engine, "handle_error", errors.append)
+    store = make_store(engine, where={"kind": Kind.up}, values=values)
+    for seq in (1, 2, 3):
+        assert store.commit(*claim(seq, user=seq)).changed == 1
+    assert (state(engine)[0], len(errors)) == (3, 1)
+
+
+def test_custom_type_and_callable_parameter_run_for_each_like(engine):
+    numbers = iter(range(100))
+
+    class Salted(sa.TypeDecorator):
+        impl = sa.Integer
+        cache_ok = True
+
+        def process_bind_param(self, value, dialect):
+            return value + next(numbers)
+
+    generated = sa.bindparam("generated", callable_=numbers.__next__, type_=sa.Integer)
+    for post, value in enumerate([sa.literal(0, Salted), generated], 1):
+        store = make_store(engine, values={"extra": sa.func.to_json(value)})
+        for seq in (1, 2):
+            store.commit(*claim(seq, post=post, user=seq))
+        assert len({row.extra for row in state(engine, post)[1]}) == 2
+
+
+@pytest.mark.extended
+def test_drain_gives_up_on_a_locked_table(engine, client):
+    client.services.auto_flush = False
+    likes = client.likes("posts", store=make_store(engine, count=None))
+    likes.like(1, 7)
+    with ThreadPoolExecutor(1) as pool, engine.begin() as migration:
+        migration.exec_driver_sql("LOCK votes IN SHARE MODE")
+        assert pool.submit(likes.drain, 0.5).result(timeout=30) == 1
+    assert likes.drain() == 0

@@ -19,6 +19,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from fencepost._core.port import run_sync
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
+from fencepost.journal.flushing import deadlines
 from fencepost.journal.policy import (
     Control,
     Decision,
@@ -108,7 +109,9 @@ class Commits:
         if lock_wait not in (None, BRIEF_WAIT):  # The item is known to be blocked.
             return None
         has_hook = self._tables.on_flush is not None
-        run: Run = partial(self.transact, request.place) if has_hook else self._autocommit
+        # A statement takes its table locks before it can set its own lock timeout.
+        needs_transaction = has_hook or deadlines.current().has_deadline
+        run: Run = partial(self.transact, request.place) if needs_transaction else self._autocommit
 
         def save(connection: Connection) -> Committed | None:
             if self._writer.save_single(request, connection):

@@ -34,7 +34,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.postgresql import ARRAY, insert
 from sqlalchemy.sql.compiler import SQLCompiler
-from sqlalchemy.types import TypeEngine
+from sqlalchemy.types import TypeDecorator, TypeEngine
 
 from fencepost.likes.sql.counts import Counts, Numbers, count_after
 from fencepost.likes.sql.effects import NoEffect
@@ -159,9 +159,15 @@ class PostgresWriter:
 
 
 class Precompiled:
-    """A statement that is compiled once. A lookup in SQLAlchemy's cache costs as much as a query."""
+    """A statement that is compiled once. A lookup in SQLAlchemy's cache costs as much as a query.
 
-    def __init__(self, statement: Any) -> None:
+    If it ``writes``, the application's types and callable parameters run for each execution. They may
+    encrypt or generate a value.
+    """
+
+    def __init__(self, statement: Any, *, writes: bool = False) -> None:
+        self._writes = writes
+        self._computed: Mapping[Any, str] = {}
         self._statement = statement
         self._compiled: SQLCompiler | None = None  # Compiled once the server's version is known.
         self._constants: Mapping[str, Any] = {}
@@ -176,23 +182,32 @@ class Precompiled:
                 schema_translate_map=schemas,
                 render_schema_translate=schemas is not None,
             )
-            self._constants = _bound_values(
-                compiled
-            )  # Set first, for threads that find it compiled.
-            self._compiled = compiled
+            self._computed = {
+                bound: name
+                for bound, name in compiled.bind_names.items()
+                if self._writes and (bound.callable or isinstance(bound.type, TypeDecorator))
+            }
+            self._constants = _bound_values(compiled, compiled.bind_names)
+            self._compiled = compiled  # Set last, for threads that find it compiled.
         values: Any = {**self._constants, **lock_wait_parameters(), **parameters}
+        if self._computed:
+            values |= _bound_values(compiled, self._computed)
         if (names := compiled.positiontup) is not None:  # The driver takes positional parameters.
             values = tuple([values[name] for name in names])
         return connection.exec_driver_sql(compiled.string, values).one()
 
 
-def _bound_values(compiled: SQLCompiler) -> dict[str, Any]:
+def _bound_values(compiled: SQLCompiler, names: Mapping[Any, str]) -> dict[str, Any]:
     """Return a statement's own values, such as those of ``where=``, as the driver takes them."""
-    values, dialect = dict(compiled.params or {}), compiled.dialect
-    for bound, name in compiled.bind_names.items():
+    values = {}
+    dialect = compiled.dialect
+    for bound, name in names.items():
+        if bound.required:
+            continue
         convert = bound.type.dialect_impl(dialect).bind_processor(dialect)
-        if convert is not None and not bound.required:
-            values[name] = convert(bound.effective_value)
+        value = bound.effective_value
+        values[name] = value if convert is None else convert(value)
+        values[compiled.escaped_bind_names.get(name, name)] = values[name]
     return values
 
 

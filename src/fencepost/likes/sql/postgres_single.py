@@ -51,10 +51,13 @@ from fencepost.likes.sql.postgres import Precompiled
 from fencepost.likes.sql.schema import poisoned, versions
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import CommitRequest, Ids
+from fencepost.sql import failures
 from fencepost.sql.dialects import wait_timeout
 from fencepost.sql.fence import fences
 
 _MAX_CHANGES: Final = 4  # Each mix of likes and unlikes has a statement of its own.
+# SQLSTATE classes: a rule, a BEFORE trigger that updates the item, and SQL that is invalid here.
+_LASTING_ERRORS: Final = ("0A", "27", "42")
 _ZERO: Final = literal_column("0", Integer())
 _SCOPE: Final = bindparam("of_scope", type_=Text())
 _ITEM_KEY: Final = bindparam("given_key", type_=Text())
@@ -69,6 +72,7 @@ class SingleStatement:
         self._can_like = not tables.has_python_defaults
         self._can_unlike = not (has_dependents or _unlike_runs_python(tables))
         self._is_unique = True  # Until the database's keys have been read.
+        self._is_supported = True
         self._statements: dict[tuple[bool, ...], Precompiled] = {}
 
     @property
@@ -78,7 +82,7 @@ class SingleStatement:
 
     def accepts(self, request: CommitRequest) -> bool:
         """Return whether a request is one short journal, for whose rows no Python code has to run."""
-        if len(request.batches) != 1 or not self._is_unique:
+        if len(request.batches) != 1 or not (self._is_unique and self._is_supported):
             return False
         batch = request.batches[0]
         if not 0 < len(batch.changes) <= _MAX_CHANGES or not batch.whole:
@@ -99,7 +103,8 @@ class SingleStatement:
         changes = sorted(batch.changes, key=lambda change: change.liked)
         states = tuple(change.liked for change in changes)
         if states not in self._statements:
-            self._statements[states] = Precompiled(_statement(tables, keys.conflict, states))
+            statement = _statement(tables, keys.conflict, states)
+            self._statements[states] = Precompiled(statement, writes=True)
         parameters = {
             "of_journal": request.place.scope,
             "of_scope": scope_of(request.place),
@@ -117,7 +122,14 @@ class SingleStatement:
             parameters[f"change{n}_epoch"], parameters[f"change{n}_seq"] = change.version
             if times:
                 parameters[f"given_at{n}"] = str(times[change.version])
-        return bool(self._statements[states].one(connection, parameters)[0])
+        try:
+            return bool(self._statements[states].one(connection, parameters)[0])
+        except DBAPIError as error:
+            if failures.sqlstate(error).startswith(_LASTING_ERRORS) and not failures.is_denied(
+                error
+            ):
+                self._is_supported = False
+            raise
 
 
 def was_rejected(error: BaseException) -> bool:
