@@ -58,7 +58,7 @@ def warn(shards: ShardSet) -> None:
         if (rows := _rows_of(other)) is not None and own.collide(rows):
             log.warning(
                 "the like caches %r and %r can write the same row of the table %s, so their counts "
-                "will drift. Cache only one kind of reaction, or include the column that "
+                "will drift. Use one reaction cache for all kinds, or include the column that "
                 "distinguishes them in where= and in the unique key",
                 other.name,
                 shards.name,

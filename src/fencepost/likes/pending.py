@@ -62,6 +62,9 @@ class Tally(int):
         tally.kinds = positive
         return tally
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Tally, (self.kinds,)
+
     def __eq__(self, other: object) -> bool:
         return self.kinds == other.kinds if isinstance(other, Tally) else int(self) == other
 

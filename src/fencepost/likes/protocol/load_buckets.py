@@ -310,6 +310,8 @@ def join_ids(store: LikeStore, users: Collection[Id]) -> bytes:
 def _memory_for(load: Load, id_bytes: int, buckets: int) -> int:
     per_key = _KEY_BYTES + len(load.log)  # All its keys have names of about this size.
     keys = per_key + (_INLINE_BYTES if load.is_inline else buckets * per_key)
+    if isinstance(load.count, pending.Tally):
+        keys += len(pending.write_count(load.count).encode())
     return id_bytes + max(id_bytes, load.room) + keys + _SHARE_BYTES + len(load.request.item)
 
 

@@ -45,7 +45,6 @@ _COLLATION = text(
 
 def write_problems(connection: Connection, tables: LikeTables, ids: Ids) -> list[str]:
     """Describe each reason why the connection's role could not flush likes, with its remedy."""
-    check_kinds(connection, tables, ids)
     items, likes = tables.items, tables.likes
     row = tuple(column.name for column in (*tables.written, *tables.where))
     needed = [
@@ -59,13 +58,14 @@ def write_problems(connection: Connection, tables: LikeTables, ids: Ids) -> list
         names = [column.name for column in counts.columns]
         needed[0] = Access(items, "SELECT", (tables.item.name, *names))
         needed.insert(1, Access(items, "UPDATE", (*names, *on_update)))
-    if tables.kinds is not None and tables.keys.read(connection).conflict is not None:
-        needed.append(Access(likes, "UPDATE", row[2:]))  # A switch keeps its row.
     marks = tuple(column.name for column in tables.on_unlike)
     needed.append(Access(likes, "UPDATE", marks) if marks else Access(likes, "DELETE"))
     if connection.dialect.name == "postgresql":  # SELECT ... FOR UPDATE requires these.
         needed += [Access(table, "UPDATE") for table in ([likes] if counts else [items, likes])]
     try:
+        check_kinds(connection, tables, ids)
+        if tables.kinds is not None and tables.keys.read(connection).conflict is not None:
+            needed.append(Access(likes, "UPDATE", row[2:]))  # A switch keeps its row.
         problems = [*check_writable(connection), *check_access(connection, needed)]
     except DBAPIError as error:  # A database may hide its catalog and still accept every flush.
         if error.connection_invalidated:
@@ -121,10 +121,15 @@ def _examine_tables(connection: Connection, tables: LikeTables) -> None:
 
 def _examine_totals(connection: Connection, tables: LikeTables, kinds: KindColumn) -> None:
     """Warn about a wrong column among the newest items."""
-    if tables.counts is None:
+    if tables.totals is None or not tables.totals.columns:
         return
-    newest = connection.scalars(select(tables.item).order_by(tables.item.desc()).limit(_SAMPLE))
-    tallies = count_kinds(connection, tables, kinds, newest.all())
+    newest = select(tables.item, *tables.totals.columns).order_by(tables.item.desc()).limit(_SAMPLE)
+    small = [
+        item
+        for item, *numbers in connection.execute(newest)
+        if all(abs(number or 0) <= _MAX_SAMPLED_COUNT for number in numbers)
+    ]
+    tallies = count_kinds(connection, tables, kinds, small)
     for item, columns in wrong_columns(connection, tables, tallies).items():
         name, right, stored = columns[0]
         log.warning(

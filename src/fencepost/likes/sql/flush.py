@@ -29,7 +29,7 @@ from sqlalchemy.exc import ProgrammingError
 
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
-from fencepost.likes.pending import adds, holds
+from fencepost.likes.pending import adds, holds, only_adds
 from fencepost.likes.sql import access, dead_letters
 from fencepost.likes.sql.effects import NoEffect, may_hide_rows, require_absent
 from fencepost.likes.sql.epochs import scope_of
@@ -74,7 +74,7 @@ class BatchWriter:
         self._tables = tables
         self.reads = reads
         self._ids = ids
-        self._needs_mysql_check = dialects.is_mysql(tables.dialect)
+        self._is_checked = False
         self.uses_arrays = reads.postgres is not None
         self._postgres: PostgresWriter | None = None
         self.single_statement: SingleStatement | None = None
@@ -103,10 +103,11 @@ class BatchWriter:
         """Open a new epoch, but only if the tables can take the likes that it will accept."""
         if not fencing.raise_epoch(connection, scope_of(shard), seen, epoch):
             return False
-        access.check_kinds(connection, self._tables, self._ids)
-        if self._needs_mysql_check:
-            access.check_mysql_tables(connection, self._tables)
-            self._needs_mysql_check = False
+        if not self._is_checked:
+            access.check_kinds(connection, self._tables, self._ids)
+            if dialects.is_mysql(connection.dialect):
+                access.check_mysql_tables(connection, self._tables)
+            self._is_checked = True
         if (counts := self._tables.counts) is not None:  # Warn before the first like.
             counts.warn_about_onupdate()
             counts.server_columns(connection)
@@ -222,7 +223,9 @@ class BatchWriter:
         self, connection: Connection, fresh: Changes, new_versions: Sequence[Mapping[str, Any]]
     ) -> int:
         times = self._timestamps(connection, fresh.values())
-        tables, unseen = self._tables, self._unlikes_of_unseen_rows(connection, fresh)
+        tables = self._tables
+        may_miss = self._may_miss_rows(connection, fresh)
+        unseen = self._unlikes_of_unseen_rows(connection, fresh) if may_miss else []
         if self._postgres is not None and tables.keys.read(connection).on_pair:
             changed = self._postgres.apply(connection, fresh, times, new_versions)
             confirmed = changed == sum(map(len, fresh.values()))
@@ -230,7 +233,7 @@ class BatchWriter:
             changed, confirmed = self._rows.apply(connection, fresh, times)
             self._write_versions(connection, new_versions)
         # A policy or a trigger may have skipped rows. MySQL cannot do that silently.
-        if not confirmed and not dialects.is_mysql(connection.dialect):
+        if (may_miss or not confirmed) and not dialects.is_mysql(connection.dialect):
             wanted = {(item, c.user): c.liked for item, batch in fresh.items() for c in batch}
             states = self.reads.states(connection, [*wanted])
             if not all(holds(change, states.get(pair)) for pair, change in wanted.items()):
@@ -240,13 +243,19 @@ class BatchWriter:
                 require_absent(connection, tables.likes, row)
         return changed
 
+    def _may_miss_rows(self, connection: Connection, fresh: Changes) -> bool:
+        """Return whether a policy can hide a row that must go. One for UPDATE hides it from locks."""
+        tables = self._tables
+        # If a switch misses its row, a key that allows only one kind rejects the insert.
+        is_safe = adds if tables.kinds and tables.keys.read(connection).one_kind else only_adds
+        removes = not all(is_safe(change.liked) for batch in fresh.values() for change in batch)
+        return removes and may_hide_rows(connection, tables.likes)
+
     def _unlikes_of_unseen_rows(
         self, connection: Connection, fresh: Changes
     ) -> list[tuple[Id, Change]]:
         """Return the unlikes whose rows row-level security may be hiding."""
         unlikes = [(item, c) for item, batch in fresh.items() for c in batch if not adds(c.liked)]
-        if not unlikes or not may_hide_rows(connection, self._tables.likes):
-            return []
         pairs = [(item, change.user) for item, change in unlikes]
         seen = self.reads.find(connection, pairs, true(), lock=False)
         return [(item, change) for item, change in unlikes if (item, change.user) not in seen]

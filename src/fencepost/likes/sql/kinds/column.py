@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import enum
-from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
+from functools import lru_cache
 from typing import Any, TypeVar
 
 from sqlalchemy import CHAR, BigInteger, Column, ColumnElement, Dialect, Enum, Null, and_
@@ -146,6 +146,7 @@ class Totals:
         self._total = total
         self.score = score
         self._counts = {kinds.checked_key(kind): column for kind, column in counts.items()}
+        self._weights = lru_cache(maxsize=1024)(self._find_weights)
         named = (total, score, *dict.fromkeys(counts.values()))
         self.columns = [column for column in named if column is not None]
         if len({*self.columns}) < len(self.columns):
@@ -155,10 +156,13 @@ class Totals:
 
     def of(self, numbers: Mapping[str, int]) -> list[int]:
         """Return what each column holds for these numbers of reactions, which are given by key."""
-        sums: Counter[Column[Any] | None] = Counter()
+        sums = [0] * len(self.columns)
         for key, number in numbers.items():
-            sums[self._total] += number
-            sums[self._counts.get(key)] += number
-            if self.score is not None:
-                sums[self.score] += number * self._kinds.value(key)
-        return [sums[column] for column in self.columns]
+            for position, weight in self._weights(key):
+                sums[position] += number * weight
+        return sums
+
+    def _find_weights(self, key: str) -> list[tuple[int, int]]:
+        """Return the position of each column that one reaction changes, and by how much."""
+        weights = {self._total: 1, self._counts.get(key): 1, self.score: self._kinds.value(key)}
+        return [(n, weights[column]) for n, column in enumerate(self.columns) if column in weights]
