@@ -302,3 +302,27 @@ def test_drain_gives_up_on_a_locked_table(engine, client):
         migration.exec_driver_sql("LOCK votes IN SHARE MODE")
         assert pool.submit(likes.drain, 0.5).result(timeout=30) == 1
     assert likes.drain() == 0
+
+
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+@pytest.mark.parametrize("event", ["before_execute", "before_cursor_execute"])
+def test_listener_of_statements_fills_a_column(engine, event, control):
+    def before_execute(_, statement, *parameters):
+        if isinstance(statement, sa.Insert) and statement.table is votes:
+            statement = statement.values(extra=5)
+        return statement, *parameters[:2]
+
+    def before_cursor_execute(_, cursor, statement, parameters, *context):
+        cursor.execute("SET LOCAL site.tenant = 5")
+        return statement, parameters
+
+    tenant = "nullif(current_setting('site.tenant', true), '')::json"
+    run(engine, f"ALTER TABLE votes ALTER extra SET DEFAULT {tenant}")
+    sa.event.listen(engine, event, locals()[event], retval=True)
+    store = make_store(engine, where={"kind": Kind.up})
+    if control:
+        store._flush.must_serve_listeners = lambda *_: False
+    assert store.commit(*claim(1)).changed == 1
+    assert [row.extra for row in state(engine)[1]] == [None if control else "5"]
+    with engine.connect() as connection:
+        assert not connection.connection.autocommit

@@ -178,6 +178,11 @@ def discarding_if_read_only(connection: Connection) -> Iterator[None]:
 def _run_autocommit(connection: Connection, work: Work[T]) -> T:
     if not _needs_transaction(connection):
         return work(connection.execution_options(isolation_level="AUTOCOMMIT"))
+    return in_bare_transaction(connection, work)
+
+
+def in_bare_transaction(connection: Connection, work: Work[T]) -> T:
+    """Run ``work`` between BEGIN and COMMIT, without the statement that limits its waits."""
     result = work(connection.execution_options(isolation_level="READ COMMITTED"))
     connection.commit()
     return result

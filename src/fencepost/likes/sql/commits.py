@@ -42,7 +42,7 @@ from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, 
 from fencepost.sql import dialects, failures
 from fencepost.sql import fence as fencing
 from fencepost.sql.controls import TransactionLost, attempt, fails_without_values
-from fencepost.sql.transactions import Work, not_applied
+from fencepost.sql.transactions import Work, in_bare_transaction, not_applied
 from fencepost.sql.user_code.allowance import Allowance, IdleTimeout
 
 T = TypeVar("T")
@@ -111,7 +111,6 @@ class Commits:
         has_hook = self._tables.on_flush is not None
         # A statement takes its table locks before it can set its own lock timeout.
         needs_transaction = has_hook or deadlines.current().has_deadline
-        run: Run = partial(self.transact, request.place) if needs_transaction else self._autocommit
 
         def save(connection: Connection) -> Committed | None:
             if self._writer.save_single(request, connection):
@@ -120,9 +119,16 @@ class Commits:
             can_continue = has_hook and statement.accepts(request)
             return self._writer.commit(connection, *request) if can_continue else None
 
+        def save_and_commit(connection: Connection) -> Committed | None:
+            if not self._writer.must_serve_listeners(connection, "before_cursor_execute"):
+                return save(connection)
+            return in_bare_transaction(connection, save)  # A listener may use SET LOCAL.
+
         try:
             with nullcontext() if lock_wait is None else dialects.brief_lock_waits(lock_wait):
-                done: Committed | None = await run(save)
+                if needs_transaction:
+                    return await self.transact(request.place, save)
+                done: Committed | None = await self._autocommit(save_and_commit)
         except (Unavailable, DBAPIError) as error:
             # After a brief wait, the transaction can wait longer for another flusher.
             has_waited = lock_wait is None and lock_conflict(error)

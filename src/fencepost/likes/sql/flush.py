@@ -27,6 +27,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.exc import ProgrammingError
 
+from fencepost._core import undocumented
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.pending import adds, holds, only_adds
@@ -162,8 +163,17 @@ class BatchWriter:
             )
         return replace(done, skipped=skipped, orphans=orphans, poison=rejected)
 
+    def must_serve_listeners(self, connection: Connection, event: str) -> bool:
+        """Return whether the application's listeners can rely on ordinary writes in a transaction.
+
+        They cannot on a plain table with a count, where every write is precompiled.
+        """
+        return self._postgres is None and undocumented.has_application_listeners(connection, event)
+
     def save_single(self, request: CommitRequest, connection: Connection) -> bool:
         """Apply a request that ``single_statement`` accepts. Return false if it needs ``commit``."""
+        if self.must_serve_listeners(connection, "before_execute"):  # They may rewrite an INSERT.
+            return False
         (batch,) = request.batches
         statement = self.single_statement
         times = self._timestamps(connection, [batch.changes])
