@@ -11,6 +11,7 @@ from playwright.sync_api import expect
 from fencepost.jobs import Backoff
 from support.browser import open_browser
 from support.until import until_sync
+from support.worlds.forum import Forum
 
 pytestmark = pytest.mark.browser
 expect.set_options(timeout=30_000)
@@ -142,6 +143,25 @@ def test_operator_can_replay_and_discard_dead_letters_on_a_phone(rejections, pag
         press(letters.filter(has_text="cyril"), "Discard", "discarded", 1)
         press(page, "Replay all", "save", 0)
     assert rejections.saved(kind) == {"ann", MARKUP, "d" * 60}
+
+
+@pytest.mark.extended
+def test_kinds_stay_text_and_a_rejected_reaction_can_be_replayed(client, sqlite_url, page):
+    kind = f"{MARKUP}🎉~#%41 {'w' * 200}"
+    with Forum(sqlite_url) as forum:
+        emoji = forum.emoji(client)
+        forum.reject(emoji, kind + "\u202e")
+        page.set_viewport_size({"width": 360, "height": 740})
+        page.goto("/journal?kind=likes&name=emoji")
+        letter = page.get_by_role("article")
+        label = f'Reaction (add "{kind}\\u202e"; remove "eyes") to item 1 by user 2'
+        expect(letter.locator("code")).to_have_text(label)
+        expect(page.locator("marquee")).to_have_count(0)
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+        with emoji.flusher():
+            letter.get_by_role("button", name="Replay").click()
+            expect(page.get_by_role("status")).to_contain_text("saved")
+        assert forum.sql("SELECT name FROM emoji WHERE user_id = 2") == [(kind + "\u202e",)]
 
 
 @pytest.mark.extended

@@ -11,7 +11,7 @@ import click
 from fencepost._core.typed import service_url
 from fencepost.cli.campus import installation_options, make_settings
 from fencepost.cli.db import reported_errors
-from fencepost.cli.likes_runner import call, open_app, open_likes, run_on
+from fencepost.cli.likes_runner import call, like_types, open_app, open_likes, run_on
 from fencepost.cli.log import log_to_stderr
 from fencepost.cli.output import echo
 from fencepost.server.installation import masked
@@ -40,8 +40,8 @@ def copy(target: str, **options: Any) -> None:
 @click.argument("shards", type=click.IntRange(1, 999))
 @click.option(
     "--app",
-    help="package.module:name of a like cache or a write-behind writer, or of a function that"
-    " returns one or a context manager for one. The default is the like cache of campus.",
+    help="package.module:name of a like cache, a reaction cache or a write-behind writer, or of a"
+    " function that returns one or a context manager for one. The default is the like cache of campus.",
 )
 @installation_options
 def reshard(shards: int, app: str | None, **options: Any) -> None:
@@ -52,11 +52,10 @@ def reshard(shards: int, app: str | None, **options: Any) -> None:
 
     async def open_target(stack: contextlib.AsyncExitStack) -> Any:
         from fencepost.cache import AsyncWriteBehind, WriteBehind
-        from fencepost.likes import AsyncLikes, Likes
 
         if app is None:
             return await open_likes(stack, None, options)
-        return await open_app(stack, app, AsyncLikes, Likes, AsyncWriteBehind, WriteBehind)
+        return await open_app(stack, app, *like_types(), AsyncWriteBehind, WriteBehind)
 
     async def change(target: Any) -> None:
         from fencepost import resharding

@@ -22,12 +22,12 @@ from fencepost.cli.log import log_to_stderr
 from fencepost.cli.output import echo, show, show_progress
 from fencepost.cli.params import DURATION
 from fencepost.cli.server import json_option
-from fencepost.dashboard.text import utc
+from fencepost.dashboard.text import reaction_change, utc
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
     from fencepost.cli.likes_runner import AnyLikes
-    from fencepost.likes import AuditReport, DeadLetter
+    from fencepost.likes import AuditReport, DeadLetter, ReactionDeadLetter
     from fencepost.likes.store import Id
 
 _MAX_LISTED = 10_000
@@ -40,16 +40,16 @@ _sample_option = click.option(
 
 @click.group()
 def likes() -> None:
-    """Inspect, flush, audit and repair likes.
+    """Inspect, flush, audit and repair likes and reactions.
 
-    The commands work on campus, the bundled service, unless --app names your own like cache.
+    The commands work on campus, the bundled service, unless --app names your own cache.
     """
 
 
 def _common_options(command: Any) -> Any:
     app = click.option(
         "--app",
-        help="package.module:name of a Likes or AsyncLikes object, or of a function that returns "
+        help="package.module:name of a like cache or a reaction cache, or of a function that returns "
         "one or a context manager for one.",
     )
     return installation_options(json_option(app(command)))
@@ -111,7 +111,7 @@ def dead_letters() -> None:
     help="Maximum number of changes to list.",
 )
 def list_dead_letters(limit: int, as_json: bool, **options: Any) -> None:
-    """List the likes and unlikes that the database rejected, newest first."""
+    """List the changes that the database rejected, newest first."""
 
     async def run(cache: AnyLikes) -> None:
         letters = await call(cache.dead_letters, limit)
@@ -139,7 +139,7 @@ def replay(
 ) -> None:
     """Save dead letters to SQL. Exits 1 if any of them remain.
 
-    A replay never overrides a newer like or unlike by the same user.
+    A replay never overrides a newer change by the same user.
     """
     require_selection((item, user) != (None, None), everything, "--item or --user")
 
@@ -191,11 +191,14 @@ def _parse_ids(cache: AnyLikes, item: str | None, user: str | None) -> tuple[Id 
     return parse("--item", item, store.item_id), parse("--user", user, store.user_id)
 
 
-def _describe(letter: DeadLetter) -> str:
-    action = "like" if letter.liked else "unlike"
-    return (
-        f"{utc(letter.at)}  {action} of item {letter.item} by user {letter.user}: {letter.reason}"
-    )
+def _describe(letter: DeadLetter | ReactionDeadLetter) -> str:
+    from fencepost.likes import ReactionDeadLetter
+
+    if isinstance(letter, ReactionDeadLetter):
+        action = f"reaction ({reaction_change(letter.added, letter.removed, letter.replaces)}) to"
+    else:
+        action = "like of" if letter.liked else "unlike of"
+    return f"{utc(letter.at)}  {action} item {letter.item} by user {letter.user}: {letter.reason}"
 
 
 @likes.command()
@@ -292,8 +295,13 @@ def finish_upgrade(undo: bool, as_json: bool, **options: Any) -> None:
 
     Those releases are rejected from then on. The command is safe under traffic, and can be repeated.
     """
+    from fencepost.likes import AsyncReactions, Reactions
 
     async def run(cache: AnyLikes) -> None:
+        if isinstance(cache, AsyncReactions | Reactions):
+            summary = "a reaction cache has no upgrade to finish or undo"
+            show(as_json, {"needs_upgrade": False}, [summary])
+            return
         await call(cache.finish_upgrade, undo=undo)
         summary = f"the upgrade is {'undone' if undo else 'finished'} {_location(cache)}"
         show(as_json, {"needs_upgrade": undo}, [summary])

@@ -19,9 +19,9 @@ from fencepost.cli.params import load_object
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
-    from fencepost.likes import AsyncLikes, Likes
+    from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
 
-    AnyLikes = AsyncLikes | Likes
+    AnyLikes = AsyncLikes | Likes | AsyncReactions | Reactions
 
 T = TypeVar("T")
 Action = Callable[[T], Awaitable[int | None]]
@@ -97,12 +97,17 @@ def _database_errors() -> tuple[type[Exception], ...]:
     return (SQLAlchemyError,)
 
 
+def like_types() -> tuple[type, ...]:
+    """Return the classes of like caches and reaction caches, which are slow to import."""
+    from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
+
+    return AsyncLikes, Likes, AsyncReactions, Reactions
+
+
 async def open_likes(
     stack: contextlib.AsyncExitStack, app: str | None, options: dict[str, Any]
 ) -> AnyLikes:
     """Return the like cache that ``--app`` names, or that of campus."""
-    from fencepost.likes import AsyncLikes, Likes
-
     if app is None:
         settings = make_settings(**options)
         try:
@@ -110,7 +115,7 @@ async def open_likes(
         except ImportError as error:
             raise missing_extras_error(error) from error
         return await stack.enter_async_context(likes_of(settings))
-    likes: AnyLikes = await open_app(stack, app, AsyncLikes, Likes)
+    likes: AnyLikes = await open_app(stack, app, *like_types())
     return likes
 
 

@@ -19,7 +19,7 @@ from fencepost._core.text import printable
 from fencepost.dashboard import text
 from fencepost.dashboard.monitor import Monitor
 from fencepost.dashboard.queries.cache import explain
-from fencepost.dashboard.queries.dead_letters import read_likes, read_writes
+from fencepost.dashboard.queries.dead_letters import describe_change, read_likes, read_writes
 from fencepost.dashboard.queries.journals import JournalRow
 from fencepost.dashboard.queries.queues import QueueReport, format_call, queue_context, read_queue
 from fencepost.errors import Refused
@@ -59,6 +59,7 @@ _templates: Final = Environment(
     lstrip_blocks=True,
 )
 _templates.filters.update(
+    describe_change=describe_change,
     duration=text.duration,
     utc=text.utc,
     number="{:,.0f}".format,

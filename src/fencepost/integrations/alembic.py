@@ -18,7 +18,7 @@ _PREFIX: Final = "fencepost_"
 
 
 def create_tables(connection: Connection) -> None:
-    """Create or upgrade the tables of likes, write-behind, the guards and the outbox.
+    """Create or upgrade the tables of likes, reactions, write-behind, the guards and the outbox.
 
     The statements run in the connection's transaction, which the caller commits. Tables that are up
     to date are only read. Like the rest of a migration, this must run in one process at a time.

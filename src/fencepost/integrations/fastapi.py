@@ -46,7 +46,7 @@ def lifespan(
         *services: Any of the following, sync or async:
 
             - A client or a quorum, which is closed at shutdown.
-            - A like cache or a write-behind writer, whose flusher runs.
+            - A like cache, a reaction cache or a write-behind writer, whose flusher runs.
             - An outbox relay.
             - A queue, for which a worker runs.
             - A function without arguments that returns a context manager, such as

@@ -1,4 +1,4 @@
-"""Events of the like cache."""
+"""Events of like caches and reaction caches. The field ``likes`` holds the name of either."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class FlushRefused(Event):
 
 @dataclass(frozen=True, slots=True)
 class SetAside(Event):
-    """The database rejected one like or unlike.
+    """The database rejected one user's change to an item.
 
     If ``kept`` is true, the change is in the dead-letter table. Otherwise it is still in the journal.
     """

@@ -13,8 +13,8 @@ from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.write_behind import AsyncWriteBehind, WriteBehind
 from fencepost.client import AsyncClient, Client
 from fencepost.errors import Refused
-from fencepost.likes import AsyncLikes, Likes, LikeStore
-from fencepost.likes.base import engine_of, set_engine
+from fencepost.likes import AsyncReactions, LikeStore, Reactions
+from fencepost.likes.base import LikesBase, engine_of, require_kinds, require_likes, set_engine
 from fencepost.wire.config import configure
 
 
@@ -22,12 +22,13 @@ def attach(client: Client | AsyncClient, url: str, stores: Mapping[str, LikeStor
     """Make ``client`` and every object created from it use the empty server at ``url``.
 
     Raises:
-        Refused: ``client`` is not a client, or it has no like cache with a name in ``stores``.
+        Refused: ``client`` is not a client, or it has no like cache with a name in ``stores``, or
+            a store has kinds where its cache has none, or the reverse.
     """
     unchecked: object = client
     if not isinstance(unchecked, Client | AsyncClient):
         raise Refused(f"client must be a Client or an AsyncClient, got {type(client).__name__}")
-    names = {likes.name for likes in client.components if isinstance(likes, Likes | AsyncLikes)}
+    names = {likes.name for likes in client.components if isinstance(likes, LikesBase)}
     if unknown := stores.keys() - names:
         raise Refused(f"stores names {sorted(unknown)}, but the like caches are {sorted(names)}")
     # Background SQL would race the test and its clean-up.
@@ -67,8 +68,13 @@ def _run(coroutine: Coroutine[Any, Any, object]) -> None:
 def _reset(component: Any, stores: Mapping[str, LikeStore]) -> None:
     # A journal remembers epochs that the next test's database may lack, so it is constructed again.
     construct = component.__init__
-    if isinstance(component, Likes | AsyncLikes):
-        set_engine(component, engine_of(component).rebuilt(stores.get(component.name)))
+    if isinstance(component, LikesBase):
+        store = stores.get(component.name) or component._store
+        if isinstance(component, Reactions | AsyncReactions):
+            component._kinds = require_kinds(store)
+        else:
+            require_likes(store)
+        set_engine(component, engine_of(component).rebuilt(store))
     elif isinstance(component, WriteBehind | AsyncWriteBehind):
         shard = component._shards[0]
         construct(component._cache, shard.save, shard.store, component.options)

@@ -78,7 +78,7 @@ class Attach(Protocol):
     def __call__(
         self, client: Client | AsyncClient, /, *, stores: Mapping[str, LikeStore] | None = None
     ) -> None:
-        """Attach a client. ``stores`` replaces the stores of its like caches, by name."""
+        """Attach a client. ``stores`` replaces the stores of its like and reaction caches, by name."""
 
 
 @pytest.fixture(scope="session")

@@ -13,8 +13,11 @@ from fencepost.cache.options import BehindOptions
 from fencepost.cache.protocol import dead_letters
 from fencepost.cache.protocol.behind import JournalShard, NoGate
 from fencepost.dashboard.queries.cache import DEFAULT_REMEMBER, cache_context
+from fencepost.dashboard.text import reaction_change
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
+from fencepost.likes import pending
+from fencepost.likes.kinds import text_of
 from fencepost.likes.protocol.marks import Mark, read_marks
 from fencepost.likes.protocol.remote_replay import Action
 
@@ -34,6 +37,16 @@ async def read_likes(client: ClientContext, name: str, numbers: Sequence[int]) -
     for number in numbers:
         marks += await read_marks(client.port, like_shard(client.namespace, name, number))
     return sorted(marks, key=lambda mark: (-mark.at, mark))
+
+
+def describe_change(change: pending.Change) -> str:
+    """Return the words that precede a dead letter's item. Removing all reactions is an unlike."""
+    if not isinstance(change, str):
+        return "Like of" if change else "Unlike of"
+    steps = pending.steps(change).items()
+    added = [text_of(key) for key, is_added in steps if is_added]
+    removed = [text_of(key) for key, is_added in steps if not is_added]
+    return f"Reaction ({reaction_change(added, removed, pending.is_total(change))}) to"
 
 
 async def read_writes(client: ClientContext, name: str, limit: int) -> list[RejectedWrite]:

@@ -19,7 +19,7 @@ from fencepost.cache import AsyncWriteBehind, WriteBacklog, WriteBehind
 from fencepost.integrations._metrics.model import AnyClient, Labels, Metric, Samples, check_client
 from fencepost.integrations._metrics.stats import Readings
 from fencepost.jobs import AsyncJobs, Jobs, QueueStats
-from fencepost.likes import AsyncLikes, Backlog, Likes
+from fencepost.likes import AsyncLikes, AsyncReactions, Backlog, Likes, Reactions
 from fencepost.observe import Connected, Event
 from fencepost.observe.components import Components
 
@@ -130,7 +130,7 @@ class BacklogMetrics:
                 match component:
                     case Jobs() | AsyncJobs():
                         yield component.name, component.count
-                    case Likes() | AsyncLikes():
+                    case Likes() | AsyncLikes() | Reactions() | AsyncReactions():
                         yield component.name, component.backlog
                     case WriteBehind() | AsyncWriteBehind():
                         yield component.name, component.waiting

@@ -11,7 +11,7 @@ from fencepost.cache import AsyncCache, AsyncWriteBehind, Cache, WriteBehind
 from fencepost.hotkeys import AsyncHotKeys, HotKeys
 from fencepost.integrations._metrics.model import LabelValues, Metric
 from fencepost.jobs import AsyncWorker, Worker
-from fencepost.likes import AsyncLikes, Likes
+from fencepost.likes.base import LikesBase
 from fencepost.local import LocalCache
 
 Readings = Iterator[tuple[Metric, float, LabelValues]]
@@ -163,7 +163,7 @@ def read(component: object, *, keys: bool) -> Readings:
             yield from _select(_CACHE, stats | near, component.name)
         case WriteBehind() | AsyncWriteBehind():
             yield from _select(_WRITE_BEHIND, component.stats(), component.name)
-        case Likes() | AsyncLikes():
+        case LikesBase():
             yield from _select(_LIKES, component.stats(), component.name)
         case Worker() | AsyncWorker():
             counts = component.counts

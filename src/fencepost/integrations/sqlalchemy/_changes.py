@@ -27,7 +27,7 @@ from sqlalchemy.orm import (
 from sqlalchemy.orm.attributes import get_history, instance_state
 
 from fencepost.integrations.sqlalchemy._deletions import _Tracker, register, trackers_of
-from fencepost.likes import AsyncLikes, Likes
+from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
 from fencepost.likes.sql.mapped import mapped_column
 from fencepost.likes.sql.tables import ColumnRef
 from fencepost.likes.store import Id
@@ -39,7 +39,7 @@ _changed: Final = WeakKeyDictionary[SessionTransaction, dict[_Tracker, set[Id]]]
 
 
 def track_changes(
-    likes: Likes | AsyncLikes,
+    likes: Likes | AsyncLikes | Reactions | AsyncReactions,
     *,
     user: ColumnRef | None = None,
     bind: Engine | AsyncEngine | None = None,
@@ -52,16 +52,16 @@ def track_changes(
     unreachable, the commit still succeeds, and Redis is updated in the background.
 
     Such a write changes no count column and calls no hook. If your code keeps a counter, give the
-    store ``count=None`` and no ``on_flush``. Use ``durability="committed"``, because a pending change
-    would be saved over your write.
+    store ``count=None`` and no ``counts``, ``score`` or ``on_flush``. Use ``durability="committed"``,
+    because a pending change would be saved over your write.
 
     A session does not see the rows of bulk statements, ``Query.delete()`` and upserts. Call
     ``invalidate`` after their commit. Do the same if the session has joined the transaction of a
     connection, which commits later.
 
     Args:
-        likes: A like cache on ``SqlLikes`` or ``AsyncSqlLikes``. ``AsyncLikes`` needs the changes
-            to happen in an ``AsyncSession``.
+        likes: A like cache or reaction cache on ``SqlLikes`` or ``AsyncSqlLikes``. An async one needs
+            the changes to happen in an ``AsyncSession``.
         user: The id column of users, such as ``User.id``. The default is the target of the like
             table's foreign key. Without either, deletions of users are not tracked.
         bind: The sessions' engine, if it reaches the store's database at another address.

@@ -24,8 +24,8 @@ from fencepost._core.port import run_sync
 from fencepost._core.text import brief
 from fencepost.errors import Refused
 from fencepost.integrations.sqlalchemy._session import after_commit, run_to_end
-from fencepost.likes import AsyncLikes, Likes
-from fencepost.likes.base import engine_of
+from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
+from fencepost.likes.base import LikesBase, engine_of
 from fencepost.likes.sql.cascades import Cascades
 from fencepost.likes.sql.mapped import mapped_column, value_of
 from fencepost.likes.sql.removals import Removal
@@ -41,7 +41,7 @@ _listener_lock: Final = threading.Lock()
 
 
 def track_deletions(
-    likes: Likes | AsyncLikes,
+    likes: Likes | AsyncLikes | Reactions | AsyncReactions,
     *,
     user: ColumnRef | None = None,
     bind: Engine | AsyncEngine | None = None,
@@ -60,8 +60,8 @@ def track_deletions(
     Use ``forget_item`` and ``forget_user`` for those.
 
     Args:
-        likes: A like cache on ``SqlLikes`` or ``AsyncSqlLikes``. ``AsyncLikes`` needs the deletions
-            to happen in an ``AsyncSession``.
+        likes: A like cache or reaction cache on ``SqlLikes`` or ``AsyncSqlLikes``. An async one needs
+            the deletions to happen in an ``AsyncSession``.
         user: The id column of users, such as ``User.id``. The default is the target of the like
             table's foreign key. Without either, only items are tracked.
         bind: The sessions' engine, if it reaches the store's database at another address.
@@ -73,11 +73,14 @@ def track_deletions(
 
 
 def register(
-    likes: Likes | AsyncLikes, user: ColumnRef | None, bind: Engine | AsyncEngine | None
+    likes: LikesBase, user: ColumnRef | None, bind: Engine | AsyncEngine | None
 ) -> _Tracker:
     """Validate the arguments of ``track_deletions``, and return the new tracker."""
-    if not isinstance(likes, Likes | AsyncLikes):
-        raise Refused(f"likes must be the result of client.likes(), got {type(likes).__name__}")
+    unchecked: object = likes
+    if not isinstance(unchecked, LikesBase):
+        raise Refused(
+            f"likes must be the result of client.likes() or reactions(), got {type(likes).__name__}"
+        )
     store: Any = engine_of(likes).shards.store
     if not isinstance(getattr(store, "_tables", None), LikeTables):
         raise Refused(f"the store must be SqlLikes or AsyncSqlLikes, got {type(store).__name__}")
@@ -100,9 +103,7 @@ def register(
 class _Tracker:
     """The deletions that concern one like cache. ``track_changes`` sets ``follows_changes``."""
 
-    def __init__(
-        self, likes: Likes | AsyncLikes, database: object, user: Column[Any] | None
-    ) -> None:
+    def __init__(self, likes: LikesBase, database: object, user: Column[Any] | None) -> None:
         self.database = database
         self.likes = likes
         self._store = cast("Any", engine_of(likes).shards.store)
@@ -113,7 +114,7 @@ class _Tracker:
     @property
     def site_counts(self) -> bool:
         """Whether the application keeps its own totals, so its listeners must still find the likes."""
-        return self.follows_changes and self.tables.count is None and self.tables.on_flush is None
+        return self.follows_changes and self.tables.counts is None and self.tables.on_flush is None
 
     @property
     def _user(self) -> Column[Any] | None:
@@ -130,10 +131,10 @@ class _Tracker:
 
     def check_session(self, session: Session) -> None:
         """Reject a session whose commit could not update the cache."""
-        if isinstance(self.likes, AsyncLikes) and async_session(session) is None:
+        if isinstance(self.likes, AsyncLikes | AsyncReactions) and async_session(session) is None:
             raise Refused(
                 f"the like cache {self.likes.name!r} is async, so its rows must be changed or "
-                "deleted in an AsyncSession; with a Session, track the result of Client.likes()"
+                "deleted in an AsyncSession; with a Session, track a cache of the sync Client"
             )
 
     def invalidate_on_commit(self, session: Session, items: set[Id]) -> None:
@@ -219,7 +220,7 @@ class _Tracker:
 
         if async_session(session) is None:
             run_sync(work())
-        elif isinstance(self.likes, Likes):
+        elif isinstance(self.likes, Likes | Reactions):
             await_only(run_to_end(asyncio.to_thread(run_sync, work())))
         else:
             await_only(run_to_end(work()))
