@@ -25,6 +25,7 @@ from benches import (
     lock,
     models,
     publish,
+    reactions,
     small_server,
     tables,
 )
@@ -49,6 +50,7 @@ SECTIONS = {  # The function that measures each section, and the software that i
     "likes": (likes.single_server, ["PostgreSQL", "asyncpg", "psycopg"]),
     "likes_cluster": (likes.on_cluster, ["PostgreSQL", "asyncpg", "psycopg"]),
     "likes_large": (likes.large, ["PostgreSQL", "asyncpg", "psycopg"]),
+    "reactions": (reactions.run, ["PostgreSQL", "psycopg", "SQLAlchemy"]),
     "campus": (campus.run, ["Starlette", "uvicorn"]),
     "eviction": (eviction.run, ["theine", "cachebox"]),
     "idle": (idle.run, ["PostgreSQL"]),

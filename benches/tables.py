@@ -31,6 +31,8 @@ def render(section: str, rows: Sequence[Row]) -> str:
         return _busy_key(rows)
     if section == "like_workers":
         return _like_workers(rows)
+    if section == "reactions":
+        return _reactions(rows)
     if section == "small_server":
         return _small_server(rows)
     if section.startswith("likes"):
@@ -160,6 +162,19 @@ def _like_workers(rows: Sequence[Row]) -> str:
         ]
         lines.append([row["work"], *cells, f"{number(row['server_bytes'] / 1e6)} MB"])
     return _table(["Work", "Median", "p99", "Database CPU", "Total CPU", "Valkey memory"], lines)
+
+
+def _reactions(rows: Sequence[Row]) -> str:
+    def cell(row: Row, key: str) -> str:
+        ours = row["fencepost"][key]
+        if ours < 1:
+            return "Under 1 µs"
+        ratios = ", ".join(f"{number(row[side][key] / ours)}x" for side in ("columns", "group_by"))
+        return f"{number(ours)} µs ({ratios})"
+
+    columns = {"time_us": "Time per call", "database_us": "Database CPU", "total_us": "Total CPU"}
+    lines = [[row["work"], *(cell(row, key) for key in columns)] for row in rows]
+    return _table(["Work", *(f"{name} (vs columns, GROUP BY)" for name in columns.values())], lines)
 
 
 def _small_server(rows: Sequence[Row]) -> str:
