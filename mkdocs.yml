@@ -57,7 +57,7 @@ nav:
   - tutorial.md
   - concepts.md
   - Frameworks: [django-likes.md, fastapi.md, flask.md]
-  - Likes: [adopting-likes.md, likes.md, like-store.md, flushers.md, campus.md]
+  - Likes: [adopting-likes.md, reactions.md, likes.md, like-store.md, flushers.md, campus.md]
   - Caching: [cache.md, cached-functions.md, cache-writes.md, near-cache.md, hotkeys.md, eviction.md]
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, cron.md]
