@@ -214,7 +214,9 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
     differences: list[Difference] = []
 
     def report(kind: str, expected: object, found: object, cause: str) -> None:
-        differences.append(Difference(store.item_id(item), kind, str(expected), str(found), cause))
+        differences.append(
+            Difference(store.item_id(item), kind, _text(expected), _text(found), cause)
+        )
 
     if cached.size and not cached.listed:
         cause = "the server lost the list of due items; the changes are now scheduled"
@@ -267,6 +269,12 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
                 cause,
             )
     return differences
+
+
+def _text(value: object) -> str:
+    if isinstance(value, pending.Tally):
+        return str({text_of(key): number for key, number in sorted(value.kinds.items())})
+    return str(value)
 
 
 def _shown(shard: Shard, state: pending.State) -> object:
