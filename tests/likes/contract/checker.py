@@ -94,7 +94,7 @@ class Checker:
         expect("extra rows", {*rows} - {*model.rows}, set())
         for row in model.untouched:
             expect("an unrelated row", rows[row], self._first_rows[row])
-        expect("items and counts", self.database.select("post"), model.item_rows())
+        expect("items and counts", self.database.item_rows(self.table), model.item_rows())
         expect("users", [user.id for user in self.database.select("user")], model.users)
         expect("the hook's arguments", self.database.reported(), model.reported)
 

@@ -47,7 +47,7 @@ class Contract:
             for i, case in enumerate(self._cases)
             for j, table in enumerate(self._tables)
             for k, database in enumerate(("sqlite", "postgres", "mariadb"))
-            if database != "mariadb" or (i + j // 2) % 2 == 0
+            if database != "mariadb" or (i + 2 * j // len(self._tables)) % 2 == 0
         ]
         return pytest.mark.parametrize(
             ("case", "table", "vendor", "api"), params, ids=lambda each: getattr(each, "name", None)

@@ -66,10 +66,13 @@ class Database:
         if self.is_new:
             self._metadata.reflect(self.engine, only=lambda name, _: name.startswith("contract_"))
         tables = reversed(self._metadata.sorted_tables)
+        zeros = dict.fromkeys(self["post"].c.keys(), 0)
+        names = ("id", *model.table.counters)
+        posts = [zeros | dict(zip(names, row, strict=True)) for row in model.item_rows()]
         self.run(
             *(table.delete() for table in tables if table.name.startswith("contract_")),
             self["user"].insert().values([(user,) for user in model.users]),
-            self["post"].insert().values(model.item_rows()),
+            self["post"].insert().values(posts),
         )
         self.insert(model.table, model.rows)
 
@@ -96,5 +99,10 @@ class Database:
             for row in found
         }
 
+    def item_rows(self, table):
+        return [(row.id, *map(row._asdict().get, table.counters)) for row in self.select("post")]
+
     def reported(self):
-        return Counter(row[1:] for row in self.select("report"))
+        """Count each (item, user, step) that the hook has stored. A reaction's kind follows."""
+        rows = self.select("report")
+        return Counter(tuple(each for each in row[1:] if each is not None) for row in rows)

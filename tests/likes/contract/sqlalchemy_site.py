@@ -10,9 +10,11 @@ from fencepost.integrations.sqlalchemy import track_deletions
 from fencepost.likes import AsyncSqlLikes, SqlLikes
 from likes.contract.database import connect_args
 from likes.contract.sites import Site
-from likes.contract.tables import POST
+from likes.contract.tables import POST, ReactionTable
 from support.defaults import NEWEST
 from support.servers.databases import async_url
+
+KIND = sa.String(20).with_variant(mysql.VARCHAR(20, charset="utf8mb4"), "mysql", "mariadb")
 
 
 class Base(DeclarativeBase):
@@ -28,6 +30,9 @@ class Post(Base):
     __tablename__ = "contract_post"
     id = sa.Column(sa.Integer, primary_key=True)
     like_count = sa.Column(sa.Integer, nullable=False)
+    ups = sa.Column(sa.Integer, nullable=False)
+    downs = sa.Column(sa.Integer, nullable=False)
+    score = sa.Column(sa.Integer, nullable=False)
 
 
 class Report(Base):
@@ -36,12 +41,20 @@ class Report(Base):
     item = sa.Column(sa.Integer)
     liker = sa.Column(sa.Integer)
     step = sa.Column(sa.Integer)
+    kind = sa.Column(KIND)
 
 
 def report(connection, added, removed):
     for pairs, step in ((added, 1), (removed, -1)):
         for item, user in pairs:
             connection.execute(sa.insert(Report), {"item": item, "liker": user, "step": step})
+
+
+def report_kinds(connection, added, removed):
+    for reactions, step in ((added, 1), (removed, -1)):
+        for item, user, kind in reactions:
+            row = {"item": item, "liker": user, "step": step, "kind": str(kind)}
+            connection.execute(sa.insert(Report), row)
 
 
 def like_table(name, *columns, key=("post_id",), ondelete=None):
@@ -94,6 +107,23 @@ STORES = {
         "on_unlike": {"deleted": 1},
         "on_flush": report,
     },
+    "ballot": {
+        "likes": like_table("ballot", sa.Column("value", sa.Integer, nullable=False)),
+        "kind": "value",
+        "kinds": [1, -1],
+        "count": Post.like_count,
+        "counts": {1: Post.ups, -1: Post.downs},
+        "score": Post.score,
+        "on_flush": report_kinds,
+    },
+    "emoji": {
+        "likes": like_table("emoji", sa.Column("name", KIND), key=("post_id", "name")),
+        "kind": "name",
+        "kinds": None,
+        "multiple": True,
+        "count": None,
+        "on_flush": report_kinds,
+    },
 }
 
 
@@ -139,7 +169,8 @@ class SqlAlchemySite(Site):
         return self.open_cache(client)
 
     def open_cache(self, client):
-        return client.likes("posts", store=self._store, **self.options)
+        create = client.reactions if isinstance(self.table, ReactionTable) else client.likes
+        return create("posts", store=self._store, **self.options)
 
     def post(self, item):
         return Post(id=item)

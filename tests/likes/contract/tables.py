@@ -36,6 +36,8 @@ class Table:
     """Whether those rows belong to the items of another table. The unique key then has the kind."""
     marks_unlikes: bool = False
     has_count: bool = True
+    counters: tuple = ("like_count",)
+    """The item's columns in ``Model.item_rows``."""
     has_time: bool = True
     has_hook: bool = True
     options: dict = field(default_factory=dict)
@@ -74,3 +76,43 @@ SOFT = Table(
     options={"full_max": 2, "memory": 1_000_000},
 )
 TABLES = [PLAIN, VOTE, GENERIC, SOFT]
+
+
+@dataclass(frozen=True)
+class ReactionTable(Table):
+    """A table whose rows of all kinds count. ``like`` and ``other`` are two of the kinds."""
+
+    kinds: tuple | None = None
+    rare: object = None
+    """A third kind, which ``kinds`` does not list."""
+    multiple: bool = False
+
+    def first_rows(self):
+        rows = [*super().first_rows(), Row(3, DEE, self.rare)]
+        rows.remove(Row(2, CY, self.other))
+        if self.multiple:
+            rows += [Row(1, ANN, self.other), Row(1, BOB, self.rare)]
+        return rows
+
+
+BALLOT = ReactionTable(
+    "ballot",
+    kind_column="value",
+    like=1,
+    other=-1,
+    rare=0,
+    kinds=(1, -1),
+    counters=("like_count", "ups", "downs", "score"),
+    options={"keep_warm": True},
+)
+EMOJI = ReactionTable(
+    "emoji",
+    kind_column="name",
+    like="👍",
+    other="0~a#b:1, c?%",  # Each of these signs has a meaning in Redis.
+    rare="0",
+    multiple=True,
+    has_count=False,
+    options={"full_max": 2, "memory": 1_000_000},
+)
+REACTION_TABLES = [BALLOT, EMOJI]

@@ -10,10 +10,10 @@ from typing import NamedTuple
 import pytest
 import sqlalchemy as sa
 
-from likes.contract import cases
+from likes.contract import cases, reaction_cases
 from likes.contract.checker import Violation
 from likes.contract.sqlalchemy_site import SqlAlchemySite
-from likes.contract.tables import GENERIC, PLAIN, SOFT, VOTE, Table
+from likes.contract.tables import BALLOT, EMOJI, GENERIC, PLAIN, SOFT, VOTE, ReactionTable, Table
 
 
 class Bug(NamedTuple):
@@ -60,6 +60,20 @@ BUGS = {
     "an audit counts downvotes": Bug(
         "GROUP BY", ignore("value"), VOTE, cases.writes_by_other_code, "audit"
     ),
+    "a score stops at zero": Bug(
+        "UPDATE contract_post",
+        replace(r"score=\(", "score=max(0, "),
+        BALLOT,
+        reaction_cases.committed_and_failed_clicks,
+        "counts",
+    ),
+    "removing an emoji removes the user's others": Bug(
+        "^DELETE FROM contract_emoji",
+        replace(r"(?s)(user_id = \? AND )(.*)", r"\1(\2 OR 1)"),
+        EMOJI,
+        reaction_cases.committed_and_failed_clicks,
+        "lost rows",
+    ),
 }
 
 
@@ -75,7 +89,8 @@ def test_contract_finds(bug, databases, server_url, namespace):
         return changed
 
     def run(site):
-        cases.LIKES.run(bug.case, site)
+        contract = reaction_cases.REACTIONS if isinstance(bug.table, ReactionTable) else cases.LIKES
+        contract.run(bug.case, site)
         assert any(planted), "the statements have changed; adapt the bug's patterns to them"
 
     database = databases("sqlite", bug.table)
