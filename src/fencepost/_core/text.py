@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import reprlib
+from collections.abc import Collection
+from enum import Enum
 from typing import Final
 
 # Control characters, line separators, bidirectional overrides and lone surrogates.
@@ -42,3 +44,16 @@ def progress_bar(done: int, total: int, width: int = 30) -> str:
     """Return a bar for an estimated total, such as ``[##--] 5 of about 10``."""
     filled = width * done // max(total, done, 1)
     return f"[{'#' * filled:-<{width}}] {done:,} of about {total:,}"
+
+
+def reaction_change(added: Collection[object], removed: Collection[object], replaces: bool) -> str:
+    """Describe a change of kinds, such as ``add "heart"; remove "eyes"``. The caller must escape it."""
+
+    def listed(kinds: Collection[object]) -> str:
+        names = (kind.name if isinstance(kind, Enum) else kind for kind in kinds)
+        return ", ".join(sorted(f'"{name}"' for name in names))
+
+    if replaces:
+        return f"set {listed(added)}" if added else "remove all"
+    steps = {"add": added, "remove": removed}
+    return "; ".join(f"{verb} {listed(kinds)}" for verb, kinds in steps.items() if kinds)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from fencepost._core.keys import bounded
-from fencepost._core.text import progress_bar
+from fencepost._core.text import progress_bar, reaction_change
 from fencepost.cli.campus import installation_options, make_settings
 from fencepost.cli.dead_letters import ListByDefault, all_option, require_selection, yes_option
 from fencepost.cli.likes_runner import call, enter, run_command
@@ -22,7 +22,7 @@ from fencepost.cli.log import log_to_stderr
 from fencepost.cli.output import echo, show, show_progress
 from fencepost.cli.params import DURATION
 from fencepost.cli.server import json_option
-from fencepost.dashboard.text import reaction_change, utc
+from fencepost.dashboard.text import utc
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:

@@ -1,27 +1,13 @@
-"""Format durations, times, reactions and cache reports for people."""
+"""Format durations, times and cache reports for people."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from enum import Enum
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from fencepost.dashboard.queries.cache import KeyReport
-
-
-def reaction_change(added: Collection[object], removed: Collection[object], replaces: bool) -> str:
-    """Describe a change of kinds, such as ``add "heart"; remove "eyes"``. The caller must escape it."""
-
-    def listed(kinds: Collection[object]) -> str:
-        names = (kind.name if isinstance(kind, Enum) else kind for kind in kinds)
-        return ", ".join(sorted(f'"{name}"' for name in names))
-
-    if replaces:
-        return f"set {listed(added)}" if added else "remove all"
-    steps = {"add": added, "remove": removed}
-    return "; ".join(f"{verb} {listed(kinds)}" for verb, kinds in steps.items() if kinds)
 
 
 def duration(seconds: float) -> str:

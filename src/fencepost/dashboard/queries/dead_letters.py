@@ -8,12 +8,12 @@ from typing import NoReturn
 
 from fencepost._context import ClientContext
 from fencepost._core.keys import cache_shard, like_shard
+from fencepost._core.text import reaction_change
 from fencepost.cache.arguments import cache_key
 from fencepost.cache.options import BehindOptions
 from fencepost.cache.protocol import dead_letters
 from fencepost.cache.protocol.behind import JournalShard, NoGate
 from fencepost.dashboard.queries.cache import DEFAULT_REMEMBER, cache_context
-from fencepost.dashboard.text import reaction_change
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import pending

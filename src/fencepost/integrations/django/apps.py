@@ -24,7 +24,7 @@ from fencepost.integrations.django.checks import (
     check_shared_database,
 )
 from fencepost.integrations.django.clients import project_settings
-from fencepost.integrations.django.like_models import LikeModels, database_of
+from fencepost.integrations.django.like_models import LikeModels, database_of, has_kinds
 
 
 class FencepostConfig(AppConfig):
@@ -83,11 +83,16 @@ def _schemas(using: str) -> list[Any]:
         from fencepost.sql import guards
 
         schemas += [SCHEMA, guards.SCHEMA]
-    if using in map(database_of, config.get("LIKES", ())):
+    names = [name for name in config.get("LIKES", ()) if database_of(name) == using]
+    if names:
         from fencepost.likes.sql import schema  # noqa: F401  # It adds itself to the list.
         from fencepost.sql import fence
 
         schemas += fence.journal_schemas
+    if any(map(has_kinds, names)):
+        from fencepost.likes.sql.kinds import schema as reactions
+
+        schemas.append(reactions.SCHEMA)
     return schemas
 
 
@@ -97,10 +102,10 @@ def forget_flushed_likes(using: str, **details: object) -> None:
     if "plan" in details or _is_test_database(connections[using]):
         return
     for schema in map(LikeModels, project_settings().get("LIKES", ())):
-        from fencepost.integrations.django.likes import api, get_likes
+        from fencepost.integrations.django.likes import base, cache_of
 
         if schema.using == using and not schema.objects(schema.item_model).exists():
-            api.forget_all(get_likes(schema.name))
+            base.forget_all(cache_of(schema.name))
 
 
 def _is_test_database(connection: Any) -> bool:

@@ -13,7 +13,7 @@ from django.utils.module_loading import import_string
 from fencepost.errors import FencepostError, Refused
 from fencepost.integrations.django import locations
 from fencepost.integrations.django.clients import get_client, project_settings
-from fencepost.integrations.django.fields import LikeCountField
+from fencepost.integrations.django.fields import ProtectedField
 from fencepost.integrations.django.like_models import LikeModels
 from fencepost.port import Call, run_sync
 from fencepost.wire import eviction
@@ -29,26 +29,36 @@ def check_settings(**_: object) -> list[Any]:
 
             relay()
         for name in config.get("LIKES", ()):
-            from fencepost.integrations.django.likes import get_likes
+            from fencepost.integrations.django.likes import cache_of
 
-            get_likes(name)
+            cache_of(name)
             LikeModels(name).hook  # noqa: B018  # This imports the hook.
     except ImportError as error:
         return [checks.Error(str(error), "Install fencepost's sql extra.", id="fencepost.E002")]
     except (ImproperlyConfigured, Refused) as error:
         return [checks.Error(str(error), id="fencepost.E001")]
-    counts = [LikeModels(name).count for name in config.get("LIKES", ())]
     return [
-        checks.Warning(
-            "save(), forms and the admin overwrite this like count with an old value.",
-            "Make it a fencepost.integrations.django.fields.LikeCountField. If your own view writes "
-            'the likes and keeps this count, set "COUNT": None instead.',
-            obj=count,
-            id="fencepost.W001",
-        )
-        for count in counts
-        if count is not None and not isinstance(count, LikeCountField)
+        _unprotected(schema, field)
+        for schema in map(LikeModels, config.get("LIKES", ()))
+        for field in schema.totals
+        if not isinstance(field, ProtectedField)
     ]
+
+
+def _unprotected(schema: LikeModels, field: Any) -> Any:
+    is_score = schema.kinds is not None and field is schema.kinds.score
+    content, protected = ("score", "ScoreField") if is_score else ("like count", "LikeCountField")
+    if schema.kinds is None:
+        own_view = 'the likes and keeps this count, set "COUNT": None'
+    else:
+        own_view = "the reactions and keeps this field, omit COUNT, COUNTS and SCORE"
+    return checks.Warning(
+        f"save(), forms and the admin overwrite this {content} with an old value.",
+        f"Make it a fencepost.integrations.django.fields.{protected}. If your own view writes "
+        f"{own_view} instead.",
+        obj=field,
+        id="fencepost.W001",
+    )
 
 
 def check_shared_database(**_: object) -> list[Any]:

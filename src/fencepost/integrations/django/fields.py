@@ -10,7 +10,7 @@ from typing import Any, Final
 from django.db import models
 from django.db.models.query_utils import DeferredAttribute
 
-__all__ = ["LikeCountField"]
+__all__ = ["LikeCountField", "ScoreField"]
 
 _DEFAULTS: Final = {"default": 0, "editable": False}
 
@@ -21,14 +21,12 @@ class _Count(DeferredAttribute):
     def __set__(self, instance: Any, value: Any) -> None:
         values = vars(instance)
         values[self.field.attname] = value
-        instance._state.counted_pk = values.get(self.field.model._meta.pk.attname)
+        pk = values.get(self.field.model._meta.pk.attname)
+        setattr(instance._state, f"counted_pk_{self.field.attname}", pk)
 
 
-class LikeCountField(models.PositiveIntegerField):
-    """A like count that ``save()``, forms and the admin never overwrite.
-
-    It starts at 0 and is not editable. To set it deliberately, use ``QuerySet.update()``.
-    """
+class ProtectedField(models.IntegerField):
+    """The base of the fields that a flush maintains, and that ``save()`` therefore skips."""
 
     descriptor_class = _Count
 
@@ -40,7 +38,8 @@ class LikeCountField(models.PositiveIntegerField):
         if not add:
             return models.F(self.attname)
         state, pk = model_instance._state, getattr(model_instance, self.model._meta.pk.attname)
-        if not state.adding or getattr(state, "counted_pk", None) not in (None, pk):
+        counted_pk = getattr(state, f"counted_pk_{self.attname}", None)
+        if not state.adding or counted_pk not in (None, pk):
             setattr(model_instance, self.attname, 0)
         return super().pre_save(model_instance, add)
 
@@ -48,3 +47,17 @@ class LikeCountField(models.PositiveIntegerField):
         """Describe the field for migrations, which otherwise omit ``editable=True``."""
         name, path, args, kwargs = super().deconstruct()
         return name, path, args, {**kwargs, "editable": self.editable}
+
+
+class LikeCountField(ProtectedField, models.PositiveIntegerField):
+    """A like count that ``save()``, forms and the admin never overwrite.
+
+    It starts at 0 and is not editable. To set it deliberately, use ``QuerySet.update()``.
+    """
+
+
+class ScoreField(ProtectedField):
+    """A sum of votes that ``save()``, forms and the admin never overwrite. It can be negative.
+
+    It starts at 0 and is not editable. To set it deliberately, use ``QuerySet.update()``.
+    """

@@ -6,15 +6,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from functools import cached_property
+from functools import cached_property, partial, reduce
 from inspect import iscoroutinefunction
+from operator import or_
 from typing import Any, Final
 
 from django.apps import apps
 from django.core.exceptions import FieldDoesNotExist, ImproperlyConfigured
 from django.db import connections, models, router
 from django.db.models.deletion import Collector
-from django.db.models.functions import Coalesce, Concat, Greatest, Replace, Substr
+from django.db.models.functions import Cast, Coalesce, Concat, Greatest, Replace, Substr
 from django.db.models.lookups import Exact
 from django.utils import timezone
 from django.utils.module_loading import import_string
@@ -23,13 +24,16 @@ from fencepost._core.defaults import Defaults
 from fencepost._core.iterables import batches
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.clients import project_settings, reject_unknown
-from fencepost.integrations.django.fields import LikeCountField
+from fencepost.integrations.django.fields import ProtectedField
+from fencepost.integrations.django.like_kinds import KIND_SETTINGS, ModelKinds, is_unsigned
 from fencepost.integrations.django.transactions import open_transaction
 
-Pairs = list[tuple[Any, Any]]
+Pairs = list[Any]
+"""Likes as (item, user), or reactions as (item, user, kind)."""
 _SETTINGS: Final = (
     *("MODEL", "ITEM", "ITEM_MODEL", "USER", "COUNT", "LIKED_AT", "LIKED_AT_UNIT"),
     *("WHERE", "VALUES", "ON_UNLIKE", "ON_FLUSH", "PRESERVE_ONUPDATE", "RECOUNT", "OPTIONS"),
+    *KIND_SETTINGS,
 )
 _EXACT_TEXT: Final = {
     "mysql": "CAST(CONVERT(%(expressions)s USING utf8mb4) AS BINARY)",
@@ -39,16 +43,18 @@ _EXACT_TEXT: Final = {
 
 
 class LikeModels:
-    """The fields of one like cache, and queries on the caller's own connection.
+    """The fields of one like or reaction cache, and queries on the caller's own connection.
 
     Attributes:
         item: The like model's field that holds the item's id.
         content_type: Its content type field, if ``ITEM`` is a generic foreign key.
         target: The field of ``item_model`` that ``item`` refers to.
         item_id: The same id in the table that a flush locks, which also holds the count.
+        kinds: The kind field and its settings, or None for plain likes.
+        totals: All of the item's fields that hold a count or the score.
         unique_sets: The fields of each unique key that includes the item and the user.
         converts_rows: Whether a flush may turn another row, such as a downvote, into a like.
-        recounts: Whether fencepost sets the count after the ORM has changed like rows.
+        recounts: The totals that fencepost sets after the ORM has changed like rows.
         recounts_edits: Whether that includes saving and deleting the rows of a plain model.
 
     Raises:
@@ -77,23 +83,63 @@ class LikeModels:
                 f"ITEM names {self.item}, which is not a ForeignKey, so ITEM_MODEL must name the "
                 "model whose primary keys it holds"
             )
-        usual = any(field.name == "like_count" for field in self.item_model._meta.concrete_fields)
-        count = config.get("COUNT", "like_count" if usual else None)
-        self.count: Any = None if count is None else _field(self.item_model, count)
-        # With multi-table inheritance, the count may be in a parent's table.
-        self.item_id = self.target
-        if self.count is not None and self.target.primary_key:
-            self.item_id = self.count.model._meta.pk
         self.liked_at = _field(model, config["LIKED_AT"]) if config.get("LIKED_AT") else None
         self.liked_at_unit = config.get("LIKED_AT_UNIT")
         self.where = _by_field(model, config, "WHERE")
         self.values = _by_field(model, config, "VALUES")
         self.on_unlike = _by_field(model, config, "ON_UNLIKE")
-        pair = {self.item, self.user}
-        self.unique_sets = [key for key in _unique_sets(model) if pair <= key]
-        self.is_unique = any(
-            key <= {*pair, *self.where, self.content_type} for key in self.unique_sets
+        self.kinds = self._resolve_kinds()
+        self._resolve_totals()
+        self._resolve_keys()
+        self.is_abstract_like = hasattr(model, "_is_abstract_like")
+        # With an ordinary count field, the project's own code adjusts it.
+        self.recounts = [
+            field
+            for field in self.totals
+            if self.is_abstract_like or isinstance(field, ProtectedField)
+        ]
+        defaults = Defaults(project_settings().get("DEFAULTS")).of("django_likes")
+        self.recounts_edits = config.get("RECOUNT", defaults.get("recount") or bool(self.kinds))
+        if not isinstance(self.recounts_edits, bool):
+            raise ImproperlyConfigured(
+                f"RECOUNT must be True or False, got {self.recounts_edits!r}"
+            )
+
+    def _resolve_kinds(self) -> ModelKinds | None:
+        config = self.config
+        if not has_kinds(self.name):
+            for key in filter(config.get, KIND_SETTINGS):
+                raise ImproperlyConfigured(f"{key} needs KIND, the field that holds a row's kind")
+            return None
+        field = _field(self.model, config["KIND"])
+        if field in (self.item, self.user, self.liked_at, *self.where, *self.values):
+            raise ImproperlyConfigured(f"KIND names {field}, so remove it from the other settings")
+        return ModelKinds(
+            config, field, self.on_unlike.get(field), partial(_field, self.item_model)
         )
+
+    def _resolve_totals(self) -> None:
+        kinds = self.kinds
+        usual = any(field.name == "like_count" for field in self.item_model._meta.concrete_fields)
+        count = self.config.get("COUNT", "like_count" if usual and not kinds else None)
+        self.count: Any = None if count is None else _field(self.item_model, count)
+        named = [self.count, kinds.score, *kinds.counts.values()] if kinds else [self.count]
+        self.totals: list[Any] = [field for field in dict.fromkeys(named) if field is not None]
+        if len({field.model for field in self.totals}) > 1:
+            raise ImproperlyConfigured(
+                "COUNT, COUNTS and SCORE must name fields of one table; update others in ON_FLUSH"
+            )
+        # With multi-table inheritance, the totals may be in a parent's table.
+        self.item_id = self.target
+        if self.totals and self.target.primary_key:
+            self.item_id = self.totals[0].model._meta.pk
+
+    def _resolve_keys(self) -> None:
+        model = self.model
+        pair = {self.item, self.user}
+        fixed = {*pair, *self.where, self.content_type}
+        self.unique_sets = [key for key in _unique_sets(model) if pair <= key]
+        self.is_unique = any(key <= fixed for key in self.unique_sets)
         has_partial_key = any(
             isinstance(each, models.UniqueConstraint) and each.condition
             for each in model._meta.constraints
@@ -101,17 +147,17 @@ class LikeModels:
         self.converts_rows = bool(self.where) and (
             has_partial_key or any(self.where.keys() - key for key in self.unique_sets)
         )
-        self.is_abstract_like = hasattr(model, "_is_abstract_like")
-        # With an ordinary count field, the project's own code adjusts it.
-        self.recounts = self.count is not None and (
-            self.is_abstract_like or isinstance(self.count, LikeCountField)
-        )
-        defaults = Defaults(project_settings().get("DEFAULTS")).of("django_likes")
-        self.recounts_edits = config.get("RECOUNT", defaults.get("recount", False))
-        if not isinstance(self.recounts_edits, bool):
+        if (kinds := self.kinds) is None:
+            return
+        # A key does not limit the rows that have NULL in one of its fields.
+        fixed -= {field for field, value in self.where.items() if value is None}
+        if kinds.multiple and any(key <= fixed for key in self.unique_sets):
             raise ImproperlyConfigured(
-                f"RECOUNT must be True or False, got {self.recounts_edits!r}"
+                f"a unique key of {model._meta.label} allows one row per item and user; remove "
+                f"MULTIPLE, or add {kinds.field.name} to that key"
             )
+        self.is_unique = any(key <= {*fixed, kinds.field} for key in self.unique_sets)
+        self.converts_rows |= kinds.field.null or kinds.removed is not None
 
     @cached_property
     def hook(self) -> Any:
@@ -162,16 +208,30 @@ class LikeModels:
 
     def is_like(self) -> Any:
         """Return the condition that a row is a like. Text matches exactly under any collation."""
+        exact = [each for pair in self.where.items() for each in self._same_text(*pair)]
+        condition = models.Q(*exact, **self.conditions())
+        if (kinds := self.kinds) is not None:
+            condition &= models.Q((f"{kinds.field.attname}__isnull", False))
+            if kinds.removed is not None:
+                condition &= ~self.holds(kinds.field, kinds.removed)
+        return condition
+
+    def holds(self, field: Any, value: Any) -> Any:
+        """Return the condition that a field holds exactly this value or expression."""
+        return models.Q((field.attname, value), *self._same_text(field, value))
+
+    def exact_text(self, field: Any) -> Any:
+        """Return a field without its collation, or None if it compares exactly anyway."""
         vendor = self.connection.vendor
-        exact = [
-            Exact(
-                _exactly(models.F(field.attname), vendor),
-                _exactly(models.Value(value, field), vendor),
-            )
-            for field, value in self.where.items()
-            if value is not None and is_text(field) and (vendor == "mysql" or field.db_collation)
-        ]
-        return models.Q(*exact, **self.conditions())
+        if is_text(field) and (vendor == "mysql" or field.db_collation):
+            return _exactly(models.F(field.attname), vendor)
+        return None
+
+    def _same_text(self, field: Any, value: Any) -> list[Any]:
+        if value is None or (text := self.exact_text(field)) is None:
+            return []
+        given = value if hasattr(value, "resolve_expression") else models.Value(value, field)
+        return [Exact(text, _exactly(given, self.connection.vendor))]
 
     def may_be_like(self, row: Any) -> bool:
         """Return False if an object's fields show that it is outside ``WHERE``."""
@@ -209,11 +269,19 @@ class LikeModels:
         return set(map(self.target.to_python, found)) - {None}
 
     def pairs(self, rows: Any) -> Pairs:
-        """Return the (item, user) pairs of like rows, if there is a hook that needs them."""
+        """Return like rows as the hook receives them, if there is a hook."""
         if self.hook is None:
             return []
-        found = rows.select_for_update().values_list(self.item.attname, self.user.attname)
-        return sorted({(self.target.to_python(i), u) for i, u in found if None not in (i, u)})
+        ids = self.item.attname, self.user.attname
+        locked = rows.select_for_update()
+        if (kinds := self.kinds) is None:
+            found = locked.values_list(*ids)
+        else:
+            reactions = locked.values_list(*ids, kinds.field.attname)
+            found = [(item, user, kinds.stored(kind)) for item, user, kind in reactions]
+        return sorted(
+            {(self.target.to_python(row[0]), *row[1:]) for row in found if None not in row}
+        )
 
     def call_hook(self, added: Pairs, removed: Pairs) -> None:
         """Call ``ON_FLUSH`` in the current transaction, if a like has changed."""
@@ -263,12 +331,29 @@ class LikeModels:
                 list(rows.select_for_update().values_list("pk"))
 
     def recount(self, ids: Iterable[Any]) -> None:
-        """Lock the items and set their counts to their numbers of likes, if ``recounts`` is set."""
+        """Lock the items and compute the fields in ``recounts`` from their rows."""
         if self.recounts:
             self.lock_items(ids)
-            total = self.count_of(self.of_outer_item(self.likes()))
+            rows = self.of_outer_item(self.likes())
+            totals = {field.attname: self._total(field, rows) for field in self.recounts}
             for batch in batches(ids):
-                self.items(batch).update(**{self.count.attname: total})
+                self.items(batch).update(**totals)
+
+    def _total(self, field: Any, rows: Any) -> Any:
+        """Return a subquery for what like rows contribute to one of the ``totals``."""
+        if (kinds := self.kinds) is None:
+            return self.count_of(rows)
+        if counted := [kind for kind, its_field in kinds.counts.items() if its_field is field]:
+            rows = rows.filter(reduce(or_, (self.holds(kinds.field, kind) for kind in counted)))
+        if not self.is_unique:
+            identity = self.item, self.user, kinds.field
+            same = [self.holds(each, models.OuterRef(each.attname)) for each in identity]
+            earlier = self.likes().filter(*same, pk__lt=models.OuterRef("pk"))
+            rows = rows.exclude(models.Exists(earlier))
+        number = models.IntegerField()
+        weight = Cast(kinds.field.attname, number) if field is kinds.score else models.Value(1)
+        total = models.Func(weight, function="SUM", output_field=number)
+        return Coalesce(models.Subquery(rows.values_list(total)), 0)
 
     def count_or_zero(self) -> Any:
         """Return the expression for an item's count, in a query of ``items()``."""
@@ -294,15 +379,22 @@ class LikeModels:
         return rows.filter((self.item.attname, item))
 
     def subtract_likes(self, ids: Iterable[Any], users: Iterable[Any]) -> None:
-        """Lower the items' counts by their likes from these users, but not below 0."""
-        if self.count is None:
+        """Take these users' likes out of the items' totals. Only a score can go below 0."""
+        if not self.totals:
             return
-        name = self.count.attname
-        number = self.count_of(self.of_outer_item(self.likes(users=users)))
-        # MySQL rejects a negative difference of unsigned numbers, even as an intermediate result.
-        lowered = Greatest(name, number, output_field=models.IntegerField()) - number
+        rows = self.of_outer_item(self.likes(users=users))
+        lowered = {field.attname: self._lowered(field, rows) for field in self.totals}
+        changes = models.Q() if self.kinds else models.Q((f"{self.count.attname}__gt", 0))
         for batch in batches(ids):
-            self.items(batch).filter((f"{name}__gt", 0)).update(**{name: lowered})
+            self.items(batch).filter(changes).update(**lowered)
+
+    def _lowered(self, field: Any, rows: Any) -> Any:
+        number = self._total(field, rows)
+        current = Coalesce(field.attname, 0, output_field=models.IntegerField())
+        if self.kinds and field is self.kinds.score and not is_unsigned(field):
+            return current - number
+        # MySQL rejects a negative difference of unsigned numbers, even as an intermediate result.
+        return Greatest(current, number) - number
 
     def add_to_counts(self, ids: Iterable[Any], change: int) -> None:
         """Add 1 or -1 to the items' counts, which stop at 0."""
@@ -346,6 +438,11 @@ def _as_text(item: Any, target: Any) -> Any:
 def database_of(name: str) -> str:
     """Return the alias of the database to which the routers write these likes."""
     return str(router.db_for_write(_model(name, "MODEL")))
+
+
+def has_kinds(name: str) -> bool:
+    """Return whether an entry of ``LIKES`` is a reaction cache."""
+    return _config(name).get("KIND") is not None
 
 
 def _config(name: str) -> Mapping[str, Any]:

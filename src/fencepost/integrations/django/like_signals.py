@@ -33,9 +33,9 @@ _schemas: Final[list[LikeModels]] = []
 
 
 def _submit(deletions: Deletions) -> None:
-    from fencepost.integrations.django.likes import api, get_likes  # It needs the sql extra.
+    from fencepost.integrations.django.likes import base, cache_of  # It needs the sql extra.
 
-    api.submit_deletions(get_likes(deletions.name), deletions)
+    base.submit_deletions(cache_of(deletions.name), deletions)
 
 
 def connect(setting: str = "FENCEPOST", **_: object) -> None:
@@ -278,6 +278,34 @@ class LikeQuerySet(models.QuerySet):
         write = partial(super().bulk_create, objs, *args, **kwargs)
         return _change_likes(self.model, using, write, objs, overwrites=overwrites)
 
+    def update(self, **kwargs: Any) -> Any:
+        """Update the rows. If they are reactions, as in a switch of votes, recount their items."""
+        using = undocumented.write_alias(self)
+        schemas = [schema for schema in _schemas_of(self.model, using) if schema.kinds]
+        if not schemas:
+            return super().update(**kwargs)
+        # Afterwards the rows may no longer match the filter, and may belong to other items.
+        keys = list(self.using(using).values_list("pk", flat=True))
+        before = {schema: _items_of_keys(schema, keys) for schema in schemas}
+        with transaction.atomic(using, savepoint=False):
+            for schema, items in before.items():
+                _lock(schema, items)
+            updated = super().update(**kwargs)
+            for schema, items in before.items():
+                _changed(schema, items | _items_of_keys(schema, keys))
+        return updated
+
+
+def _items_of_keys(schema: LikeModels, keys: list[Any]) -> set[Any]:
+    rows = schema.objects(schema.model)
+    return {
+        item for part in batches(keys) for item in schema.items_of((), rows.filter(pk__in=part))
+    }
+
+
+def _schemas_of(model: Any, using: str) -> list[LikeModels]:
+    return [each for each in _schemas if issubclass(model, each.model) and using == each.using]
+
 
 def change_like(like: Any, using: str | None, write: Callable[[], T]) -> T:
     """Lock the old and the new item of a like object, call ``write``, and recount them."""
@@ -298,7 +326,7 @@ def _change_likes(
 
     With ``overwrites``, even an object that is no like may replace one.
     """
-    schemas = [each for each in _schemas if issubclass(model, each.model) and using == each.using]
+    schemas = _schemas_of(model, using)
 
     def find() -> dict[LikeModels, set[Any]]:
         return {

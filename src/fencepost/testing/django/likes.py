@@ -24,7 +24,17 @@ from fencepost.likes import Durability, LikeResult
 from fencepost.likes.base import engine_of, set_engine
 from fencepost.likes.engine.assembly import LikeEngine
 from fencepost.likes.sql.times import unix_time
-from fencepost.likes.store import Change, Committed, Id, Inspected, ItemBatch, Poisoned, Snapshot
+from fencepost.likes.store import (
+    Change,
+    Committed,
+    Id,
+    Inspected,
+    ItemBatch,
+    Poisoned,
+    Snapshot,
+    SnapshotRequest,
+)
+from fencepost.testing.django.borrowed import borrow
 
 _CONVERSIONS: Final = ("item_key", "user_key", "item_id", "user_id", "in_transaction", "excluded")
 _BORROWED: Final = ("likers", "liked_by", "existing", "remove_item")
@@ -57,7 +67,8 @@ def write_through() -> Iterator[None]:
 def _test_engine(original: Any) -> LikeEngine:
     shards = original.shards
     is_async = original.waits.is_async
-    store: Any = _OrmStore(shards.store.schema, is_async)
+    schema = shards.store.schema
+    store: Any = (_KindStore if schema.kinds else _OrmStore)(schema, is_async)
     # A background load could not see the test's transaction.
     options = replace(shards.options, memory=0)
     build = LikeEngine.for_asyncio if is_async else LikeEngine.for_threads
@@ -92,7 +103,7 @@ class _OrmStore:
 
     def __init__(self, schema: LikeModels, is_async: bool) -> None:
         self.schema = schema
-        real = ModelStore(schema)
+        real = self._real = ModelStore(schema)
         real.write_through = True
         self.may_have_orphans = real.may_have_orphans
         self._per_like = per_like(schema)
@@ -195,3 +206,46 @@ class _OrmStore:
             likers = schema.likes([item]).values_list(schema.user.attname, flat=True)
             return count, tuple(likers.distinct())
         return None, ()
+
+
+class _KindStore(_OrmStore):
+    """An ``_OrmStore`` for reactions. It runs the real store's statements in the test's transaction.
+
+    Plain likes keep using the ORM, because ``assertNumQueries`` in existing tests counts its queries.
+    """
+
+    def __init__(self, schema: LikeModels, is_async: bool) -> None:
+        super().__init__(schema, is_async)
+        self._kinds = self._real._kinds
+        self.apply_defaults = self._real.apply_defaults
+
+    def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
+        request = SnapshotRequest(place, item, user, full_max)
+        with borrow(self.schema.using) as connection:
+            (found,) = self._real._reads.snapshot_many(connection, [request])
+        return replace(found, epoch=self.epoch(place))
+
+    def inspect(
+        self,
+        place: ShardId,
+        epoch: int,
+        fence: int | None,
+        item: Id,
+        users: Sequence[Id],
+        repair: bool,
+    ) -> Inspected:
+        inspect = self._real._maintenance.inspect_many
+        with borrow(self.schema.using) as connection:
+            (found,) = inspect(connection, place, epoch, None, {item: users}, repair)
+        return replace(found, version=(0, 0))
+
+    def commit(
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+    ) -> Committed:
+        real = self._real
+        with transaction.atomic(self.schema.using), borrow(self.schema.using) as connection:
+            existing = real._reads.existing(connection, [batch.item for batch in batches])
+            changes = {batch.item: [*batch.changes] for batch in batches if batch.item in existing}
+            changed = real._flush._apply(connection, changes, ())
+        orphans = tuple(batch.item for batch in batches if batch.item not in existing)
+        return Committed(changed=changed, orphans=orphans)

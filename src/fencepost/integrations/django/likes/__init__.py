@@ -1,17 +1,29 @@
-"""Likes on Django models, as configured in ``FENCEPOST["LIKES"]``. This needs the ``sql`` extra."""
+"""The likes and reactions that ``FENCEPOST["LIKES"]`` configures. They need the ``sql`` extra."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
+from django.core.exceptions import ImproperlyConfigured
+
 from fencepost.integrations.django.clients import get_async_client, get_client, get_guard
 from fencepost.integrations.django.database import get_engine
-from fencepost.integrations.django.like_models import LikeModels, database_of
+from fencepost.integrations.django.like_models import LikeModels, database_of, has_kinds
 from fencepost.integrations.django.likes.api import AsyncModelLikes, ModelLikes
+from fencepost.integrations.django.likes.reactions import AsyncModelReactions, ModelReactions
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.likes import LikeOptions
 
-__all__ = ["AsyncModelLikes", "ModelLikes", "get_async_likes", "get_likes"]
+__all__ = [
+    "AsyncModelLikes",
+    "AsyncModelReactions",
+    "ModelLikes",
+    "ModelReactions",
+    "get_async_likes",
+    "get_async_reactions",
+    "get_likes",
+    "get_reactions",
+]
 
 _instances: Final[dict[object, Any]] = {}
 
@@ -28,17 +40,39 @@ def get_async_likes(name: str) -> AsyncModelLikes:
     return likes
 
 
+def get_reactions(name: str) -> ModelReactions:
+    """Return the process's cache for an entry of ``LIKES`` that has a ``KIND``. This does no I/O."""
+    reactions: ModelReactions = _instance(ModelReactions, get_client(), name)
+    return reactions
+
+
+def get_async_reactions(name: str) -> AsyncModelReactions:
+    """Return the async cache for an entry of ``LIKES`` that has a ``KIND``. This does no I/O."""
+    reactions: AsyncModelReactions = _instance(AsyncModelReactions, get_async_client(), name)
+    return reactions
+
+
+def cache_of(name: str) -> ModelLikes | ModelReactions:
+    """Return the sync cache for any entry of ``FENCEPOST["LIKES"]``."""
+    return get_reactions(name) if has_kinds(name) else get_likes(name)
+
+
 def store_of(name: str) -> ModelStore:
     """Return a store for the configured models, or raise ``ImproperlyConfigured``."""
     return ModelStore(LikeModels(name))
 
 
-def _instance(kind: Any, client: Any, name: str) -> Any:
-    identity = (client, name, get_engine(database_of(name)))
+def _instance(api: Any, client: Any, name: str) -> Any:
+    identity = (api, client, name, get_engine(database_of(name)))
     if identity not in _instances:
+        if has_kinds(name) != (api in (ModelReactions, AsyncModelReactions)):
+            has, right = ("a", "reactions") if has_kinds(name) else ("no", "likes")
+            raise ImproperlyConfigured(
+                f"FENCEPOST['LIKES'][{name!r}] has {has} KIND; use get_{right}() or get_async_{right}()"
+            )
         store = store_of(name)
         options = LikeOptions(**store.schema.config.get("OPTIONS", {}))
-        likes = kind(get_guard().wrap(client), name, store=store, options=options)
+        likes = api(get_guard().wrap(client), name, store=store, options=options)
         client.components.add(likes)
         _instances.setdefault(identity, likes)
     return _instances[identity]

@@ -52,6 +52,13 @@ class Arguments:
         """Return the id of a user who can have likes."""
         return None if user is None else _saved(user, self.viewer(user))
 
+    def kind(self, kind: Any) -> Any:
+        """Return a kind's key, if the kind field is a foreign key."""
+        kinds = self._schema.kinds
+        if kinds and kinds.field.is_relation and isinstance(kind, models.Model):
+            return _saved(kind, id_of(kinds.field.related_model, kinds.field.target_field, kind))
+        return kind
+
 
 async def resolve(convert: Callable[[Any], T], value: Any) -> T:
     """Convert an argument of an async call. ``request.user`` and querysets may query the database."""

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from django.db.models import Exists, Value
+from django.db.models import Case, Count, Exists, F, Q, Value, When
 
-from fencepost._core.iterables import batches
+from fencepost._core.iterables import batches, grouped
 from fencepost.integrations.django import undocumented
+from fencepost.integrations.django.like_kinds import ModelKinds
 from fencepost.integrations.django.likes.store import ModelStore
-from fencepost.likes.pending import Change, after, count_after
+from fencepost.likes.base import require_kinds
+from fencepost.likes.pending import Change, Tally, after, count_after
 from fencepost.likes.protocol.layout import LikeStatus, status_of
 from fencepost.likes.store import Id
 
@@ -50,6 +53,8 @@ class AtomicBlock:
         The store's own read takes several, and relies on a snapshot that the caller may not have.
         """
         schema = self._schema
+        if schema.kinds is not None:
+            return self._reactions(schema.kinds, pending, user)
 
         def likes_by(users: Sequence[Id]) -> Any:
             return schema.of_outer_item(schema.likes(users=users))
@@ -69,8 +74,57 @@ class AtomicBlock:
                 found[key] = status_of(state, count_after(of_others, changes, {}))
         return found
 
+    def _reactions(
+        self, kinds: ModelKinds, pending: Mapping[Id, Mapping[Id, Change]], user: Id | None
+    ) -> dict[Id, LikeStatus]:
+        schema = self._schema
+        found = {}
+        for batch in batches(pending):
+            users = {user, *(author for item in batch for author in pending[item])} - {None}
+            groups = self._count_kinds(kinds, batch, users)
+            for value in schema.items(batch).values_list(schema.item_id.attname, flat=True):
+                item = _stored_id(schema.target, value)
+                rows = groups.get(item, ())
+                numbers: Counter[str] = Counter()
+                for _, kind, number in rows:
+                    numbers[kind] += number
+                by_user = grouped((author, kind) for author, kind, _ in rows)
+                states = {author: frozenset(own) for author, own in by_user.items()}
+                changes = pending.get(item, {})
+                state = user is not None and after(changes.get(user), states.get(user))
+                found[item] = status_of(state, count_after(Tally(numbers), changes, states))
+        return found
+
+    def _count_kinds(
+        self, kinds: ModelKinds, items: Sequence[Id], users: set[Any]
+    ) -> Mapping[Id, Sequence[tuple[Any, str, int]]]:
+        """Return each item's (user, kind, count). Everyone but ``users`` is counted under None."""
+        schema = self._schema
+        key_of = require_kinds(self._store).key
+        user = schema.user.attname
+        groups = {"fencepost_user": Case(When(Q((f"{user}__in", users)), then=F(user)))}
+        if (text := schema.exact_text(kinds.field)) is not None:
+            groups["fencepost_text"] = text
+        number = Count("*")
+        if not schema.is_unique:
+            number += Count(user, distinct=True) - Count(user)
+        columns = schema.item.attname, kinds.field.attname, *groups
+        rows = schema.likes(items).annotate(**groups).values_list(*columns)
+        return grouped(
+            (
+                _stored_id(schema.target, item),
+                (_stored_id(schema.user, author), key_of(kinds.stored(kind)), count),
+            )
+            for item, kind, author, *_, count in rows.annotate(fencepost_count=number)
+        )
+
     def on_commit(self, callback: Callable[[], None]) -> None:
         self._schema.connection.on_commit(callback)
 
     def callbacks(self) -> list[Callable[[], None]]:
         return undocumented.commit_callbacks(self._schema.connection)
+
+
+def _stored_id(field: Any, value: Any) -> Any:
+    """Return an id as the store knows it. The ORM may have read it as text or as a custom type."""
+    return None if value is None else field.get_prep_value(field.to_python(value))

@@ -40,7 +40,7 @@ class ModelStore(SqlLikes):
         liked_at = schema.liked_at
         items = tables.item_table(schema)
         computed = {
-            field: PerLike(partial(_compute_with_orm, compute))
+            field: PerLike(partial(self._compute, compute))
             for field, compute in values.per_like(schema).items()
         }
         has_hook = schema.config.get("ON_FLUSH") is not None
@@ -60,6 +60,7 @@ class ModelStore(SqlLikes):
             on_unlike=tables.by_column(schema.on_unlike) or None,
             on_flush=self._call_hook if has_hook else None,
             preserve_onupdate=schema.config.get("PRESERVE_ONUPDATE"),
+            **tables.kind_options(schema, items),
         )
 
     @property
@@ -135,7 +136,8 @@ class ModelStore(SqlLikes):
             schema.lock_items([item])
             removed = schema.pairs(schema.likes([item]))
             _, deleted = schema.likes([item]).delete()
-            if schema.where and schema.item.is_relation:  # Its downvotes cannot outlive it.
+            # Its other rows, such as downvotes, cannot outlive it.
+            if (schema.where or schema.kinds) and schema.item.is_relation:
                 schema.objects(schema.model).filter((schema.item.attname, item)).delete()
             schema.call_hook([], removed)
             schema.objects(schema.item_model).filter((schema.target.attname, item)).delete()
@@ -148,22 +150,30 @@ class ModelStore(SqlLikes):
         check_destination(self.engine)
         return super()._write_statement(work)
 
+    def _lent(self, connection: sa.Connection) -> contextlib.AbstractContextManager[None]:
+        """Let the ORM work in a flush's transaction. Under the test helper, it already does."""
+        return contextlib.nullcontext() if self.write_through else orm.lent(connection)
+
     def _call_hook(self, connection: sa.Connection, added: Pairs, removed: Pairs) -> None:
-        with orm.lent(connection):
+        with self._lent(connection):
             self.schema.call_hook(added, removed)
 
-    def _delete_dependents(self, connection: sa.Connection, pairs: Pairs) -> None:
-        with orm.lent(connection):
-            for item, of_item in grouped(pairs).items():
+    def _delete_dependents(self, connection: sa.Connection, likes: Pairs) -> None:
+        schema = self.schema
+        users = grouped(((item, *kind), user) for item, user, *kind in likes)
+        with self._lent(connection):
+            for (item, *kind), of_item in users.items():
                 for batch in batches(of_item):
-                    self.schema.delete_dependents(self.schema.likes([item], batch))
+                    rows = schema.likes([item], batch)
+                    if schema.kinds is not None:
+                        rows = rows.filter(schema.holds(schema.kinds.field, *kind))
+                    schema.delete_dependents(rows)
 
-
-def _compute_with_orm(
-    compute: values.Compute, connection: sa.Connection, pairs: Pairs
-) -> list[Any]:
-    with orm.lent(connection):
-        return compute(pairs)
+    def _compute(
+        self, compute: values.Compute, connection: sa.Connection, pairs: Pairs
+    ) -> list[Any]:
+        with self._lent(connection):
+            return compute(pairs)
 
 
 def _converted(value: Any, kind: type[Any]) -> Any:

@@ -82,8 +82,21 @@ class _PostgresTime(sa.TypeDecorator[datetime]):
 
 def item_table(schema: LikeModels) -> sa.Table:
     """Return the table that holds the items' ids and counts."""
-    counts = [] if schema.count is None else [_column(schema.count)]
+    counts = map(_column, schema.totals)
     return _table(schema.item_id.model, _column(schema.item_id, primary_key=True), *counts)
+
+
+def kind_options(schema: LikeModels, items: sa.Table) -> dict[str, Any]:
+    """Return the arguments that make a store hold reactions, if it does."""
+    if (kinds := schema.kinds) is None:
+        return {}
+    return {
+        "kind": kinds.field.column,
+        "kinds": kinds.listed(),
+        "multiple": kinds.multiple,
+        "counts": {kind: items.c[field.column] for kind, field in kinds.counts.items()},
+        "score": None if kinds.score is None else items.c[kinds.score.column],
+    }
 
 
 def where(schema: LikeModels) -> dict[str, Any]:
@@ -117,6 +130,9 @@ def like_table(schema: LikeModels) -> sa.Table:
     written = [field for field in (schema.item, schema.user, schema.liked_at) if field is not None]
     given = {*schema.where, *schema.values, schema.content_type}
     columns = [_column(schema.item), _column(schema.user)]
+    if schema.kinds is not None:
+        written.append(schema.kinds.field)
+        columns.append(_kind_column(schema.kinds.field))
     if schema.liked_at is not None:
         columns.append(_time_column(schema, schema.liked_at))
     for field in schema.model._meta.concrete_fields:
@@ -147,6 +163,12 @@ def _table(model: Any, *contents: Any) -> sa.Table:
 
 def _column(field: Any, primary_key: bool = False) -> sa.Column[Any]:
     return sa.Column(field.column, _type(field), nullable=field.null, primary_key=primary_key)
+
+
+def _kind_column(field: Any) -> sa.Column[Any]:
+    if isinstance(field, models.BooleanField):
+        return sa.Column(field.column, sa.Boolean(), nullable=field.null)
+    return _column(field)
 
 
 def _time_column(schema: LikeModels, field: Any) -> sa.Column[Any]:

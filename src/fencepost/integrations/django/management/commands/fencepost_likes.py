@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import sys
 from argparse import ArgumentParser
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
-from fencepost._core.text import printable, progress_bar
+from fencepost._core.text import printable, progress_bar, reaction_change
 from fencepost.errors import FencepostError
 from fencepost.integrations.django.clients import project_settings
-
-if TYPE_CHECKING:
-    from fencepost.likes import Likes
+from fencepost.likes import DeadLetter, Likes, ReactionDeadLetter, Reactions
 
 _ACTIONS: Final = (
     "status",
@@ -68,16 +66,16 @@ class Command(BaseCommand):
             raise CommandError("only finish-upgrade takes --undo")
         if action in _CONFIRMED and not options["noinput"] and not _confirm(action):
             raise CommandError("nothing was changed; confirm with yes, or pass --noinput")
-        from fencepost.integrations.django.likes import get_likes  # It needs the sql extra.
+        from fencepost.integrations.django.likes import cache_of  # It needs the sql extra.
 
         try:
-            failed = [name for name in names if not self._run(action, get_likes(name), options)]
+            failed = [name for name in names if not self._run(action, cache_of(name), options)]
         except (FencepostError, ImproperlyConfigured) as error:
             raise CommandError(str(error)) from error
         if failed:
             raise CommandError(f"problems remain in {', '.join(failed)}")
 
-    def _preload(self, likes: Likes) -> str:
+    def _preload(self, likes: Likes | Reactions) -> str:
         def show(line: str) -> None:
             if self.stdout.isatty():
                 self.stdout.write(f"\r\x1b[K{line}", ending="")
@@ -89,7 +87,7 @@ class Command(BaseCommand):
             show("")
         return str(likes.usage())
 
-    def _run(self, action: str, likes: Likes, options: dict[str, Any]) -> bool:
+    def _run(self, action: str, likes: Likes | Reactions, options: dict[str, Any]) -> bool:
         """Print the outcome of an action, and return whether no problem remains."""
         problems: list[str] = []
         if action == "adopt":
@@ -105,8 +103,7 @@ class Command(BaseCommand):
             reshard(likes, options["shards"])
             summary = f"start every process with {options['shards']} shards"
         elif action == "finish-upgrade":
-            likes.finish_upgrade(undo=options["undo"])
-            summary = f"the upgrade is {'undone' if options['undo'] else 'finished'}"
+            summary = _finish_upgrade(likes, options["undo"])
         elif action == "status":
             from fencepost.likes.protocol.upgrade import UNFINISHED
 
@@ -129,14 +126,26 @@ class Command(BaseCommand):
             summary = f"{report.items} items compared, {len(problems)} differences {verb}"
         else:
             saved = f"{likes.replay_dead_letters()} saved, " if action == "replay" else ""
-            problems = [
-                f"{'like' if each.liked else 'unlike'} of {each.item} by {each.user}: {each.reason}"
-                for each in likes.dead_letters(10_000)
-            ]
+            problems = [*map(_describe, likes.dead_letters(10_000))]
             summary = f"{saved}{len(problems)} dead letters"
         for line in (summary, *problems):
             self.stdout.write(f"{likes.name}: {printable(line)}")
         return action == "repair" or not problems
+
+
+def _finish_upgrade(likes: Likes | Reactions, undo: bool) -> str:
+    if isinstance(likes, Reactions):
+        return "a reaction cache has no upgrade to finish or undo"
+    likes.finish_upgrade(undo=undo)
+    return f"the upgrade is {'undone' if undo else 'finished'}"
+
+
+def _describe(letter: DeadLetter | ReactionDeadLetter) -> str:
+    if isinstance(letter, ReactionDeadLetter):
+        action = f"reaction ({reaction_change(letter.added, letter.removed, letter.replaces)}) to"
+    else:
+        action = "like of" if letter.liked else "unlike of"
+    return f"{action} {letter.item} by {letter.user}: {letter.reason}"
 
 
 def _confirm(action: str) -> bool:

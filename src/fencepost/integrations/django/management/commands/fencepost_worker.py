@@ -231,9 +231,9 @@ def _queues(alias: str | None, names: list[str]) -> dict[QueueBase, list[str]]:
 
 def _start_flushers(stack: contextlib.ExitStack) -> None:
     for name in project_settings().get("LIKES", ()):
-        from fencepost.integrations.django.likes import get_likes
+        from fencepost.integrations.django.likes import cache_of
 
-        stack.enter_context(get_likes(name).flusher())
+        stack.enter_context(cache_of(name).flusher())
 
 
 def _relays() -> list[AnyRelay]:

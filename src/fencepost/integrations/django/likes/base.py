@@ -1,0 +1,230 @@
+"""What the like and reaction APIs for Django models share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property, partial
+from typing import Any, Final, TypeVar
+
+from asgiref.sync import sync_to_async
+from django.db import transaction
+
+from fencepost._context import SyncContext
+from fencepost._core.port import run_sync
+from fencepost.errors import Refused
+from fencepost.integrations.django import like_deletions
+from fencepost.integrations.django.likes.arguments import (
+    Arguments,
+    Item,
+    User,
+    id_of,
+    resolve,
+)
+from fencepost.integrations.django.likes.atomic import AtomicBlock
+from fencepost.integrations.django.likes.store import ModelStore
+from fencepost.likes import LikeOptions, LikeStatus
+from fencepost.likes.aio import AsyncLikesBase
+from fencepost.likes.base import LikesBase, engine_of
+from fencepost.likes.engine.assembly import LikeEngine
+from fencepost.likes.engine.fallback import FAILURES
+from fencepost.likes.kinds import kinds_of
+from fencepost.likes.reactions.results import to_status
+from fencepost.likes.sync import SyncLikesBase
+
+M = TypeVar("M")
+_NO_LIKES: Final = LikeStatus(False, 0)
+
+
+class ModelCache(SyncLikesBase):
+    """The base of the sync APIs. It takes model instances, and works inside transactions."""
+
+    _store: ModelStore
+
+    def __init__(
+        self,
+        client: SyncContext,
+        name: str,
+        *,
+        store: ModelStore,
+        options: LikeOptions | None = None,
+    ) -> None:
+        self.caller = AtomicBlock(store)
+        engine = LikeEngine.for_threads(client, name, store, options, self.caller)
+        LikesBase.__init__(self, engine)
+
+    def blocked_likes_of(self, user: Any, saved: Iterable[Any]) -> int | None:
+        """Count a user's likes if removing them could wait for the caller. Otherwise return None.
+
+        ``saved`` are the items of the user's rows.
+        """
+        in_transaction = self._engine.transaction
+        return None if in_transaction is None else in_transaction.blocked_likes_of(user, saved)
+
+    @cached_property
+    def _ids(self) -> Arguments:
+        return Arguments(self._store.schema)
+
+    def preload(
+        self,
+        items: Iterable[Item] | None = None,
+        *,
+        progress: Callable[[int, int], None] | None = None,
+    ) -> int:
+        """Cache the given items, or the whole table, now. Return the number of items cached."""
+        if items is None:
+            return super().preload(progress=progress)
+        given = self._ids.items(items)
+        return super().preload([key for _, key in given], progress=progress)
+
+    def invalidate(self, item: Item) -> None:
+        """Drop an item from the cache. Call this after changing its rows directly in SQL."""
+        super().invalidate(self._ids.item(item))
+
+    def replay_dead_letters(self, item: Item | None = None, user: User | None = None) -> int:
+        """Save all dead letters, or those of an item or a user. Return how many were saved."""
+        user_id = self._ids.user(user)
+        return super().replay_dead_letters(self._ids.item(item), user_id)
+
+    def discard_dead_letters(self, item: Item | None = None, user: User | None = None) -> int:
+        """Delete all dead letters, or those of an item or a user. Return how many there were."""
+        user_id = self._ids.user(user)
+        return super().discard_dead_letters(self._ids.item(item), user_id)
+
+    def forget_item(self, item: Item, remove: Callable[[], Any] | None = None) -> None:
+        """Delete an item's likes, and then delete the item as ``Model.delete()`` does.
+
+        Args:
+            item: The item or its id.
+            remove: A function that deletes the item and its like rows instead.
+        """
+        store = self._store
+        item = store.item_id(store.item_key(self._ids.item(item)))
+        if not store.in_transaction():
+            super().forget_item(item, remove)
+            return
+        (remove or partial(store.remove_item, self._shards.home.shard_id, item))()
+        like_deletions.after_commit(store.schema, partial(submit_deletions, self), items=[item])
+
+    def forget_user(self, user: User) -> int:
+        """Remove a user's likes and dead letters, but keep the user. Return the likes removed."""
+        store = self._store
+        schema = store.schema
+        user = store.user_id(store.user_key(self._ids.user(user)))
+        if not store.in_transaction():
+            return super().forget_user(user)
+        removed = self.blocked_likes_of(user, schema.item_ids(schema.likes(users=[user])))
+        if removed is None:
+            return super().forget_user(user)
+        saved = like_deletions.lock_liked_items(schema, [user])
+        schema.subtract_likes(saved, [user])
+        schema.remove(schema.likes(users=[user]))
+        like_deletions.after_commit(schema, partial(submit_deletions, self), changed=saved)
+        transaction.on_commit(partial(super().forget_user, user), schema.using)
+        return removed
+
+    def _attach(
+        self, objects: Iterable[M], user: Any, to_attr: str, read: Callable[..., Any]
+    ) -> list[M]:
+        page = _Page(self._store, objects, user, to_attr)
+        try:
+            return page.attach(read(page.items, page.user))
+        except FAILURES as error:
+            return page.attach_from_sql(self._engine, error)
+
+
+class AsyncModelCache(AsyncLikesBase):
+    """The base of the async APIs. It takes model instances."""
+
+    _store: ModelStore
+
+    @cached_property
+    def _ids(self) -> Arguments:
+        return Arguments(self._store.schema)
+
+    async def preload(
+        self,
+        items: Iterable[Item] | None = None,
+        *,
+        progress: Callable[[int, int], None] | None = None,
+    ) -> int:
+        """Cache the given items, or the whole table, now. Return the number of items cached."""
+        if items is None:
+            return await super().preload(progress=progress)
+        given = await resolve(self._ids.items, items)
+        return await super().preload([key for _, key in given], progress=progress)
+
+    async def invalidate(self, item: Item) -> None:
+        """Drop an item from the cache. Call this after changing its rows directly in SQL."""
+        await super().invalidate(self._ids.item(item))
+
+    async def replay_dead_letters(self, item: Item | None = None, user: User | None = None) -> int:
+        """Save all dead letters, or those of an item or a user. Return how many were saved."""
+        user_id = await resolve(self._ids.user, user)
+        return await super().replay_dead_letters(self._ids.item(item), user_id)
+
+    async def discard_dead_letters(self, item: Item | None = None, user: User | None = None) -> int:
+        """Delete all dead letters, or those of an item or a user. Return how many there were."""
+        user_id = await resolve(self._ids.user, user)
+        return await super().discard_dead_letters(self._ids.item(item), user_id)
+
+    async def forget_item(self, item: Item, remove: Callable[[], Any] | None = None) -> None:
+        """Delete an item's likes, and then delete the item as ``Model.delete()`` or ``remove`` does."""
+        await super().forget_item(self._ids.item(item), remove)
+
+    async def forget_user(self, user: User) -> int:
+        """Remove a user's likes and dead letters, but keep the user. Return the likes removed."""
+        user_id = await resolve(self._ids.user, user)
+        return await super().forget_user(user_id)
+
+    async def _attach(
+        self, objects: Iterable[M], user: Any, to_attr: str, read: Callable[..., Any]
+    ) -> list[M]:
+        # A queryset and request.user are lazy, so reading them may query the database.
+        page = await sync_to_async(lambda: _Page(self._store, objects, user, to_attr))()
+        try:
+            return page.attach(await read(page.items, page.user))
+        except FAILURES as error:
+            return await sync_to_async(page.attach_from_sql)(self._engine, error)
+
+
+def submit_deletions(likes: ModelCache, deletions: like_deletions.Deletions) -> None:
+    """Update Redis after the ORM has committed deletions."""
+    cleanup = engine_of(likes).deletions
+    run_sync(cleanup.submit(deletions.items, deletions.users, deletions.changed))
+
+
+def forget_all(likes: ModelCache) -> None:
+    """Empty the like cache of a database that was emptied."""
+    run_sync(engine_of(likes).deletions.forget_all())
+
+
+class _Page:
+    """The validated arguments of ``attach``."""
+
+    def __init__(self, store: ModelStore, objects: Iterable[Any], user: Any, to_attr: str) -> None:
+        self._store = store
+        schema = store.schema
+        if hasattr(schema.item_model, to_attr):
+            raise Refused(
+                f"to_attr={to_attr!r} is already an attribute of the model; choose another"
+            )
+        self._objects, self._to_attr = list(objects), to_attr
+        self._ids = [id_of(schema.item_model, schema.target, each) for each in self._objects]
+        self.items = [each for each in self._ids if each is not None]
+        user = Arguments(schema).viewer(user)
+        self.user = None if user is None else store.user_id(store.user_key(user))
+
+    def attach(self, statuses: Mapping[Any, object]) -> list[Any]:
+        for instance, item in zip(self._objects, self._ids, strict=True):
+            status = statuses[item] if item in statuses else self._public(_NO_LIKES)
+            setattr(instance, self._to_attr, status)
+        return self._objects
+
+    def attach_from_sql(self, engine: LikeEngine, error: Exception) -> list[Any]:
+        read = partial(AtomicBlock(self._store).statuses, {i: {} for i in self.items}, self.user)
+        found = engine.fallback.on_own_connection(engine.waits.io, self.items, read, error)
+        return self.attach({item: self._public(status) for item, status in found.items()})
+
+    def _public(self, status: LikeStatus) -> object:
+        kinds = kinds_of(self._store)
+        return status if kinds is None else to_status(kinds, status)

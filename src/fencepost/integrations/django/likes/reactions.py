@@ -1,0 +1,155 @@
+"""The reaction APIs for Django models. Every call takes model instances as well as their keys."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, TypeVar
+
+from django.db import models
+
+from fencepost._context import SyncContext
+from fencepost.integrations.django.likes.arguments import (
+    Item,
+    User,
+    by_argument,
+    resolve,
+)
+from fencepost.integrations.django.likes.base import AsyncModelCache, ModelCache
+from fencepost.integrations.django.likes.store import ModelStore
+from fencepost.likes import (
+    AsyncReactions,
+    Durability,
+    LikeOptions,
+    ReactionResult,
+    Reactions,
+    ReactionStatus,
+)
+from fencepost.likes.base import require_kinds
+from fencepost.likes.kinds import Kind
+
+M = TypeVar("M")
+
+
+class ModelReactions(ModelCache, Reactions):
+    """``Reactions`` for Django models, which also works in transactions. Use ``get_reactions``."""
+
+    def __init__(
+        self,
+        client: SyncContext,
+        name: str,
+        *,
+        store: ModelStore,
+        options: LikeOptions | None = None,
+    ) -> None:
+        self._kinds = require_kinds(store)
+        super().__init__(client, name, store=store, options=options)
+
+    def react(
+        self,
+        item: Item,
+        user: User,
+        kind: Kind | models.Model,
+        *,
+        durability: Durability | None = None,
+    ) -> ReactionResult:
+        """Set a user's reaction to an item. It replaces the earlier one, unless ``MULTIPLE`` is set."""
+        ids = self._ids
+        user_id = ids.user(user)
+        return super().react(ids.item(item), user_id, ids.kind(kind), durability=durability)
+
+    def unreact(
+        self,
+        item: Item,
+        user: User,
+        kind: Kind | models.Model | None = None,
+        *,
+        durability: Durability | None = None,
+    ) -> ReactionResult:
+        """Remove a user's reaction of this kind from an item. Without a kind, remove all."""
+        ids = self._ids
+        user_id = ids.user(user)
+        return super().unreact(ids.item(item), user_id, ids.kind(kind), durability=durability)
+
+    def status(self, item: Item, user: User | None = None) -> ReactionStatus:
+        """Return an item's counts and the reactions of ``user``, who may be anonymous."""
+        user_id = self._ids.viewer(user)
+        return super().status(self._ids.item(item), user_id)
+
+    def status_many(self, items: Iterable[M], user: User | None = None) -> dict[M, ReactionStatus]:
+        """Return the status of each item that exists, keyed by the instances or ids in ``items``."""
+        given = self._ids.items(items)
+        user_id = self._ids.viewer(user)
+        return by_argument(given, super().status_many([key for _, key in given], user_id))
+
+    def attach(
+        self, objects: Iterable[M], user: Any = None, *, to_attr: str = "reaction_status"
+    ) -> list[M]:
+        """Give each object a ``ReactionStatus`` with its counts and the user's kinds. Return them.
+
+        Cached items take one round trip in total. While Redis cannot be used, the statuses come from
+        SQL and lack the pending changes.
+
+        Args:
+            objects: A queryset, a paginator's page or a list of the item model's instances.
+            user: A user, its id, an anonymous user or None.
+            to_attr: The attribute to set. The model must not have one of this name.
+        """
+        return self._attach(objects, user, to_attr, self.status_many)
+
+
+class AsyncModelReactions(AsyncModelCache, AsyncReactions):
+    """``AsyncReactions`` for Django models. Use ``get_async_reactions``."""
+
+    async def react(
+        self,
+        item: Item,
+        user: User,
+        kind: Kind | models.Model,
+        *,
+        durability: Durability | None = None,
+    ) -> ReactionResult:
+        """Set a user's reaction to an item. It replaces the earlier one, unless ``MULTIPLE`` is set."""
+        ids = self._ids
+        user_id = await resolve(ids.user, user)
+        return await super().react(ids.item(item), user_id, ids.kind(kind), durability=durability)
+
+    async def unreact(
+        self,
+        item: Item,
+        user: User,
+        kind: Kind | models.Model | None = None,
+        *,
+        durability: Durability | None = None,
+    ) -> ReactionResult:
+        """Remove a user's reaction of this kind from an item. Without a kind, remove all."""
+        ids = self._ids
+        user_id = await resolve(ids.user, user)
+        return await super().unreact(ids.item(item), user_id, ids.kind(kind), durability=durability)
+
+    async def status(self, item: Item, user: User | None = None) -> ReactionStatus:
+        """Return an item's counts and the reactions of ``user``, who may be anonymous."""
+        user_id = await resolve(self._ids.viewer, user)
+        return await super().status(self._ids.item(item), user_id)
+
+    async def status_many(
+        self, items: Iterable[M], user: User | None = None
+    ) -> dict[M, ReactionStatus]:
+        """Return the status of each item that exists, keyed by the instances or ids in ``items``."""
+        given = await resolve(self._ids.items, items)
+        user_id = await resolve(self._ids.viewer, user)
+        return by_argument(given, await super().status_many([key for _, key in given], user_id))
+
+    async def attach(
+        self, objects: Iterable[M], user: Any = None, *, to_attr: str = "reaction_status"
+    ) -> list[M]:
+        """Give each object a ``ReactionStatus`` with its counts and the user's kinds. Return them.
+
+        Cached items take one round trip in total. While Redis cannot be used, the statuses come from
+        SQL and lack the pending changes.
+
+        Args:
+            objects: A queryset, a paginator's page or a list of the item model's instances.
+            user: A user, its id, an anonymous user or None.
+            to_attr: The attribute to set. The model must not have one of this name.
+        """
+        return await self._attach(objects, user, to_attr, self.status_many)

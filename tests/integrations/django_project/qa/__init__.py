@@ -1,0 +1,1 @@
+"""An application with votes, stars and emoji."""

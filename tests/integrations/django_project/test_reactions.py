@@ -1,0 +1,322 @@
+"""What Django adds to reactions. ``test_like_contract.py`` covers their operations."""
+
+import io
+from collections import Counter
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.apps import apps
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
+from django.db import transaction
+from django.db.models import F
+from django.template import Context, Template
+
+from fencepost import Refused
+from fencepost.integrations.django.checks import check_settings
+from fencepost.integrations.django.likes import get_async_reactions, get_likes, get_reactions
+from fencepost.testing.django import Isolation, keep_likes_pending
+from integrations.django_project.like_site import on_every_database, on_sqlite
+
+APPS = [
+    "fencepost.integrations.django",
+    "django.contrib.contenttypes",
+    "integrations.django_project.qa",
+]
+SHAPES = {
+    "votes": {"MODEL": "qa.Vote", "KIND": "value", "SCORE": "score"},
+    "thumbs": {
+        "MODEL": "qa.Thumb",
+        "KIND": "is_up",
+        "SCORE": "score",
+        "ON_UNLIKE": {"is_up": None},
+    },
+    "emoji": {"MODEL": "qa.Emoji", "KIND": "name", "KINDS": None},
+    "stars": {
+        "MODEL": "qa.Star",
+        "ITEM": "target",
+        "ITEM_MODEL": "qa.Answer",
+        "KIND": "stars",
+        "SCORE": "score",
+        "ON_UNLIKE": {"stars": 0},
+    },
+}
+KINDS = {"votes": (1, -1), "thumbs": (True, False), "emoji": ("👍", "🎉"), "stars": (3, 2)}
+OPTIONS = {
+    "shards": 1,
+    "flush_delay": 3600,
+    "max_age_dirty": 86_400,
+    "dead_letter_after": 0,
+    "commit_wait": 60,
+    "load_timeout": 60,
+}
+SQLITE = {"transaction_mode": "IMMEDIATE", "timeout": 60, "init_command": "PRAGMA synchronous=OFF"}
+
+
+def model(name):
+    return apps.get_model("qa", name)
+
+
+class Site:
+    """One answer, three readers and the reaction cache "qa"."""
+
+    def __init__(self, configure):
+        self._configure = configure
+        self.reported = Counter()
+        self.rejected = None
+
+    def declare(self, shape, **changes):
+        self.up, self.down = KINDS[shape]
+        usual = {
+            "ITEM": "answer",
+            "COUNT": "total",
+            "COUNTS": {self.up: "ups", self.down: "downs"},
+            "ON_FLUSH": self.hook,
+            "OPTIONS": OPTIONS,
+        }
+        config = usual | SHAPES[shape] | changes
+        self.config = {key: value for key, value in config.items() if value is not ...}
+        self._configure(FENCEPOST=settings.FENCEPOST | {"LIKES": {"qa": self.config}})
+
+    def start(self, shape, **changes):
+        self.declare(shape, **changes)
+        call_command("migrate", run_syncdb=True, verbosity=0)
+        self.rows = apps.get_model(self.config["MODEL"]).objects
+        self.answer = model("Answer").objects.create()
+        self.readers = [model("Reader").objects.create() for _ in range(3)]
+        return get_reactions("qa"), self.answer, self.readers
+
+    def hook(self, connection, added, removed):
+        assert connection.in_atomic_block
+        assert all(kind != self.rejected for *_, kind in added)
+        self.reported.update(added)
+        self.reported.subtract(removed)
+
+    def create(self, user, kind):
+        return self.rows.create(
+            user=user, **{self.config["ITEM"]: self.answer, self.config["KIND"]: kind}
+        )
+
+    def shown(self, status):
+        return status.counts.get(self.up, 0), status.counts.get(self.down, 0), status.total
+
+    def columns(self):
+        return (
+            model("Answer")
+            .objects.values_list("ups", "downs", "total", "score")
+            .get(pk=self.answer.pk)
+        )
+
+    def expect(self, ups, downs):
+        """Check the cached counts, and the item's fields after a flush."""
+        cache = get_reactions("qa")
+        assert self.shown(cache.status(self.answer)) == (ups, downs, ups + downs)
+        assert cache.drain(60) == 0
+        score = ups * self.up + downs * self.down if "SCORE" in self.config else 0
+        assert self.columns() == (ups, downs, ups + downs, score)
+        cache.preload([self.answer])
+
+
+@pytest.fixture
+def site(configure, connect_database, database_url):
+    configure(INSTALLED_APPS=APPS, MIGRATION_MODULES={"contenttypes": None})
+    connect_database(database_url, **(SQLITE if str(database_url).startswith("sqlite") else {}))
+    yield Site(configure)
+    apps.get_model("contenttypes", "ContentType").objects.clear_cache()
+
+
+@on_every_database
+@pytest.mark.extended
+@pytest.mark.parametrize("shape", SHAPES)
+def test_totals_follow_clicks_edits_transactions_and_deletions(site, shape):
+    cache, answer, (ann, bob, cy) = site.start(shape)
+    cache.react(answer, ann, site.up, durability="committed")
+    cache.react(answer, ann, site.down)
+    site.expect(0, 1)
+    assert +site.reported == {(answer.pk, ann.pk, site.down): 1}
+    answer.save()
+    row = site.create(bob, site.up)
+    site.expect(1, 1)
+    setattr(row, site.config["KIND"], site.down)
+    row.save()
+    site.expect(0, 2)
+    if shape in ("stars", "emoji"):
+        site.create(bob, site.down)  # A duplicate counts once.
+        site.expect(0, 2)
+
+    cache.react(answer, ann, site.up)
+    for rolls_back in (True, False):
+        with transaction.atomic():
+            model("Reader").objects.create()  # This defers the click.
+            assert site.shown(cache.react(answer, cy, site.up)) == (2, 1, 3)
+            assert not cache.unreact(answer, bob, site.up).changed
+            assert cache.status(answer, bob).mine == {site.down}
+            assert site.shown(cache.status(answer)) == (2, 1, 3)
+            assert cache.status(model("Answer").objects.create()).total == 0
+            transaction.set_rollback(rolls_back)
+        site.expect(1 if rolls_back else 2, 1)
+
+    with transaction.atomic():
+        answer.save()
+        assert cache.forget_user(cy) == 1
+    site.expect(1, 1)
+    ann.delete()
+    site.expect(0, 1)
+    assert cache.audit().differences == ()
+    unreported = {(answer.pk, bob.pk, site.down): 1}
+    answer.delete()
+    assert (+site.reported, -site.reported) == ({}, unreported)
+
+
+@on_every_database
+@pytest.mark.extended
+@pytest.mark.parametrize("shape", ["votes", "stars"])
+def test_helper_saves_reactions_in_the_transaction_of_a_test(site, shape):
+    cache, answer, (ann, bob, _) = site.start(shape)
+    with Isolation(), transaction.atomic():
+        newcomer = model("Reader").objects.create()
+        cache.react(answer, newcomer, site.up)
+        cache.react(answer, newcomer, site.down)
+        assert site.columns() == (0, 1, 1, site.down)
+        assert async_to_sync(get_async_reactions("qa").react)(answer, ann, site.up).total == 2
+        with keep_likes_pending():
+            assert cache.react(answer, bob, site.up).mine == {site.up}
+            assert not site.rows.filter(user=bob).exists()
+        site.expect(2, 1)
+        cache.unreact(answer, ann)
+        assert cache.forget_user(bob) == 1
+        assert +site.reported == {(answer.pk, newcomer.pk, site.down): 1}
+        model("Answer").objects.update(score=7)
+        assert len(cache.repair().differences) == 1
+        site.expect(0, 1)
+        transaction.set_rollback(True)
+    assert not site.rows.exists()
+    site.expect(0, 0)
+
+
+@on_sqlite
+def test_page_shows_the_choices_of_the_field(site):
+    votes, answer, (ann, *_) = site.start("votes")
+    votes.react(str(answer.pk), ann, model("Vote").Value.DOWN)
+    with pytest.raises(Refused, match=r"one of \[1, -1\]"):
+        votes.react(answer, ann, 2)
+    page = Template(
+        "{% for a in answers %}{% for kind, n in a.reaction_status.counts.items %}"
+        "{{ kind }}:{{ n }}{% if kind in a.reaction_status.mine %}*{% endif %} "
+        "{% endfor %}{% endfor %}"
+    )
+    answers = votes.attach([answer, model("Answer")()], ann)
+    assert page.render(Context({"answers": answers})) == "1:0 -1:1* 1:0 -1:0 "
+
+
+@on_sqlite
+def test_copy_of_an_item_starts_all_totals_at_zero(site):
+    site.start("votes")
+    site.answer = copy = model("Answer").objects.create(id=9, ups=1, downs=2, total=3, score=-1)
+    assert site.columns() == (1, 2, 3, -1)
+    copy.pk = None
+    copy._state.adding = True
+    copy.save()
+    assert site.columns() == (0, 0, 0, 0)
+
+
+@on_sqlite
+def test_update_of_a_queryset_switches_and_moves_votes(site):
+    _, _, (ann, *_) = site.start("votes")
+    site.create(ann, 1)
+    site.expect(1, 0)
+    assert site.rows.filter(value=1).update(value=-F("value")) == 1
+    site.expect(0, 1)
+    other = model("Answer").objects.create()
+    site.rows.update(answer=other)
+    site.expect(0, 0)
+    site.answer = other
+    site.expect(0, 1)
+
+
+@on_sqlite
+def test_own_view_keeps_its_own_counter(site):
+    thumbs, answer, (ann, *_) = site.start("thumbs", COUNT=..., COUNTS=..., SCORE=..., ON_FLUSH=...)
+    model("Answer").objects.update(like_count=5)
+    for is_up, mine in ((True, {True}), (None, set()), (False, {False})):
+        thumbs.preload()
+        site.rows.update_or_create(answer=answer, user=ann, defaults={"is_up": is_up})
+        assert thumbs.status(answer, ann).mine == mine
+    ann.delete()
+    assert thumbs.status(answer).counts == {True: 0, False: 0}
+    assert model("Answer").objects.get().like_count == 5
+    assert check_settings() == []
+
+
+@on_every_database
+def test_removal_deletes_only_the_dependents_of_its_kind(site):
+    emoji, answer, (ann, *_) = site.start("emoji", MULTIPLE=True, KINDS=...)
+    for name in model("Emoji").Name:
+        model("Notice").objects.create(emoji=site.create(ann, name))
+    assert emoji.unreact(answer, ann, model("Emoji").Name.YES).mine == {"🎉"}
+    site.expect(0, 1)
+    assert model("Notice").objects.get().emoji.name == "🎉"
+
+
+@on_sqlite
+def test_kind_can_be_a_foreign_key(site):
+    awards, answer, (ann, *_) = site.start("emoji", MODEL="qa.Award", KIND="badge", COUNTS=...)
+    badge = model("Badge").objects.create()
+    assert awards.react(answer, ann, badge, durability="committed").counts == {badge.pk: 1}
+    badge.delete()
+    site.expect(0, 0)
+
+
+@on_sqlite
+def test_command_lists_and_replays_dead_letters(site):
+    emoji, answer, (ann, bob, _) = site.start("emoji")
+    site.rejected = "\x1b[2J"
+    emoji.react(answer, bob, "👍")
+    emoji.react(answer, ann, "\x1b[2J")
+    output = io.StringIO()
+    call_command("fencepost_likes", "drain", stdout=output)
+    with pytest.raises(CommandError, match="problems remain in qa"):
+        call_command("fencepost_likes", "dead-letters", stdout=output)
+    assert f'[2J") to {answer.pk} by {ann.pk}' in output.getvalue()
+    site.rejected = None
+    for action in ("replay", "status", "preload", "audit", "finish-upgrade"):
+        call_command("fencepost_likes", action, stdout=output)
+    assert "\x1b" not in output.getvalue()
+    assert site.rows.get(user=ann).name == "\x1b[2J"
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("changes", "code", "text"),
+    [
+        ({"KIND": ...}, "E001", "COUNTS needs KIND"),
+        ({"KIND": "changed"}, "E001", "is a DateTimeField"),
+        ({"KINDS": "12"}, "E001", "KINDS must list"),
+        ({"KINDS": ["up"]}, "E001", "kind must be int"),
+        ({"MODEL": "qa.Award", "KIND": "badge"}, "E001", "KINDS must list"),
+        ({"WHERE": {"value": 1}}, "E001", "remove it from the other settings"),
+        ({"MULTIPLE": True}, "E001", "remove MULTIPLE"),
+        ({"COUNTS": ["ups"]}, "E001", "COUNTS must be a dict"),
+        ({"COUNTS": {1: "total"}}, "E001", "different columns"),
+        ({"COUNTS": ..., "SCORE": "ups"}, "E001", "cannot be negative"),
+        ({"SCORE": "like_count"}, "W001", "ScoreField"),
+        ({"COUNTS": {1: "like_count"}}, "W001", "LikeCountField"),
+    ],
+)
+def test_system_check_names_a_mistake(site, changes, code, text):
+    site.declare("votes", **changes)
+    (message,) = check_settings()
+    assert message.id == f"fencepost.{code}"
+    assert text in str(message)
+
+
+@on_sqlite
+def test_wrong_function_names_the_right_one(site):
+    site.declare("votes")
+    get_reactions("qa")
+    with pytest.raises(ImproperlyConfigured, match="use get_reactions"):
+        get_likes("qa")
+    site.declare("votes", KIND=..., COUNTS=..., SCORE=...)
+    with pytest.raises(ImproperlyConfigured, match="use get_likes"):
+        get_async_reactions("qa")
