@@ -20,6 +20,7 @@ from support.until import until_sync
 ROOT = Path(__file__).parents[3]
 pytestmark = pytest.mark.extended
 
+PAGES = {"blog": ("django-likes.md", "testing.md"), "qa": ("reactions.md",)}
 SEED = """
 from django.core.management import call_command
 from django.test import Client
@@ -49,6 +50,25 @@ class ApiTests(TestCase):
         assert self.client.get("/api/posts/2/").json()["like_count"] == 1
         assert self.client.delete("/api/posts/2/like/").json()["like_count"] == 0
 """
+VOTE_TEST = """
+import re
+from django.contrib.auth.models import User
+from django.test import TestCase
+from .models import Answer
+
+class VoteTests(TestCase):
+    def click(self, value):
+        page = self.client.post("/1/vote", {"value": value}, follow=True).text
+        return re.findall(r'value="(-?.)">[^<]*(. [0-9])', page), Answer.objects.get().score
+
+    def test_vote_switch_and_withdraw(self):
+        Answer.objects.create(pk=1)
+        self.client.force_login(User.objects.create())
+        assert self.click(1) == ([("0", "▲ 1"), ("-1", "▼ 0")], 1)
+        assert self.click(-1) == ([("1", "▲ 0"), ("0", "▼ 1")], -1)
+        assert self.click(0) == ([("1", "▲ 0"), ("-1", "▼ 0")], 0)
+        assert self.client.post("/1/vote", {"value": 2}).status_code == 400
+"""
 MYPY = """
 [mypy]
 strict = True
@@ -68,16 +88,16 @@ Post().like_count.upper()
 
 
 class Project:
-    def __init__(self, folder, fork_server):
+    def __init__(self, folder, fork_server, app):
         self.fork_server = fork_server
         self.folder = folder
         self.database = folder / "db.sqlite3"
         self.env = {**os.environ, "FENCEPOST_URL": "", "REDIS_URL": ""}
         call_command("startproject", "mysite", str(folder))
-        (folder / "blog/templates").mkdir(parents=True)
-        (folder / "blog/__init__.py").touch()
+        (folder / app / "templates").mkdir(parents=True)
+        (folder / app / "__init__.py").touch()
         (folder / "mysite/urls.py").unlink()
-        for page in ("django-likes.md", "testing.md"):
+        for page in PAGES[app]:
             blocks = r"```(?:py|html)\n\{?# (\S+)(?: #})?\n(.*?)```"
             for name, code in re.findall(blocks, (ROOT / "docs" / page).read_text(), re.DOTALL):
                 with open(folder / name, "a") as file:
@@ -125,11 +145,11 @@ class Project:
 
 
 @pytest.fixture
-def project(tmp_path):
+def project(request, tmp_path):
     command = [sys.executable, Path(__file__).with_name("fork_server.py")]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, cwd=tmp_path, text=True, **pipes) as fork_server:
-        yield Project(tmp_path, fork_server)
+        yield Project(tmp_path, fork_server, getattr(request, "param", "blog"))
 
 
 @pytest.fixture
@@ -189,6 +209,14 @@ def test_migrate_like_list_test_reset_and_restore(project):
         assert like(http, 1).is_redirect
         assert buttons(http) == ["♡ 0", "♥ 1"]
         eventually(project.saved_likes, [1])
+
+
+@pytest.mark.usefixtures("redis")
+@pytest.mark.parametrize("project", ["qa"], indirect=True)
+def test_votes_of_the_guide_to_reactions(project):
+    project.manage("makemigrations", "qa")
+    (project.folder / "qa/tests.py").write_text(VOTE_TEST)
+    assert "Ran 1 test" in project.manage("test", REDIS_URL="")
 
 
 @pytest.mark.robustness  # A first run of mypy takes too long for CI.

@@ -2,10 +2,16 @@
 
 import pytest
 
-from fencepost.integrations.django.likes import AsyncModelLikes, ModelLikes
+from fencepost.integrations.django.likes import (
+    AsyncModelLikes,
+    AsyncModelReactions,
+    ModelLikes,
+    ModelReactions,
+)
 from integrations.django_project.contract.django_site import DjangoSite
 from likes.contract.cases import LIKES
 from likes.contract.database import databases
+from likes.contract.reaction_cases import REACTIONS
 
 __all__ = ["databases"]
 
@@ -38,3 +44,13 @@ def test_likes(case, site):
 @pytest.mark.parametrize("cache_class", [ModelLikes, AsyncModelLikes])
 def test_every_public_operation_has_a_case(cache_class):
     assert LIKES.missing_from(cache_class) <= {"blocked_likes_of"}  # A step of forget_user().
+
+
+@REACTIONS.parametrize("sync", "async", "atomic")
+def test_reactions(case, site):
+    REACTIONS.run(case, site)
+
+
+@pytest.mark.parametrize("cache_class", [ModelReactions, AsyncModelReactions])
+def test_every_operation_of_reactions_has_a_case(cache_class):
+    assert REACTIONS.missing_from(cache_class) <= {"blocked_likes_of"}

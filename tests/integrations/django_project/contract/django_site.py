@@ -7,9 +7,14 @@ from django.db import transaction
 from django.test import override_settings
 
 from fencepost.integrations.django import get_async_client, get_client
-from fencepost.integrations.django.likes import get_async_likes, get_likes
+from fencepost.integrations.django.likes import (
+    get_async_likes,
+    get_async_reactions,
+    get_likes,
+    get_reactions,
+)
 from likes.contract.sites import Site
-from likes.contract.tables import PHOTO, POST
+from likes.contract.tables import PHOTO, POST, ReactionTable
 
 
 def model(name):
@@ -20,6 +25,12 @@ def report(_connection, added, removed):
     for pairs, step in ((added, 1), (removed, -1)):
         for item, user in pairs:
             model("Report").objects.create(item=item, liker=user, step=step)
+
+
+def report_kinds(_connection, added, removed):
+    for reactions, step in ((added, 1), (removed, -1)):
+        for item, user, kind in reactions:
+            model("Report").objects.create(item=item, liker=user, step=step, kind=kind)
 
 
 SETTINGS = {
@@ -41,9 +52,29 @@ SETTINGS = {
         "ON_UNLIKE": {"deleted": 1},
         "ON_FLUSH": report,
     },
+    "ballot": {
+        "MODEL": "contract.Ballot",
+        "ITEM": "post",
+        "LIKED_AT": "liked_at",
+        "KIND": "value",
+        "KINDS": [1, -1],
+        "COUNT": "like_count",
+        "COUNTS": {1: "ups", -1: "downs"},
+        "SCORE": "score",
+        "ON_FLUSH": report_kinds,
+    },
+    "emoji": {
+        "MODEL": "contract.Emoji",
+        "ITEM": "post",
+        "LIKED_AT": "liked_at",
+        "KIND": "name",
+        "KINDS": None,
+        "MULTIPLE": True,
+        "ON_FLUSH": report_kinds,
+    },
 }
 IN_VIEWS = {
-    *("like", "unlike", "set", "forget_item", "forget_user", "invalidate"),
+    *("like", "unlike", "set", "react", "unreact", "forget_item", "forget_user", "invalidate"),
     *("status", "status_many", "attach", "likers", "likers_many", "liked_by", "count_liked_by"),
 }
 
@@ -76,7 +107,10 @@ class DjangoSite(Site):
         return self.open_cache()
 
     def open_cache(self):
-        get_cache = get_async_likes if self.portal else get_likes
+        if isinstance(self.table, ReactionTable):
+            get_cache = get_async_reactions if self.portal else get_reactions
+        else:
+            get_cache = get_async_likes if self.portal else get_likes
         return get_cache(self.table.name)
 
     def post(self, item):

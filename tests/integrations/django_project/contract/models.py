@@ -2,7 +2,7 @@ from django.contrib.contenttypes.fields import GenericForeignKey, GenericRelatio
 from django.contrib.contenttypes.models import ContentType
 from django.db import models
 
-from fencepost.integrations.django.fields import LikeCountField
+from fencepost.integrations.django.fields import LikeCountField, ScoreField
 from fencepost.integrations.django.models import AbstractLike
 
 
@@ -23,6 +23,9 @@ class Generic(models.Model):
 
 class Post(models.Model):
     like_count = LikeCountField()
+    ups = LikeCountField()
+    downs = LikeCountField()
+    score = ScoreField()
     generic_likes = GenericRelation(Generic)
 
 
@@ -48,7 +51,19 @@ class Soft(PostRow):
     deleted = models.IntegerField(null=True)
 
 
+class Ballot(PostRow, AbstractLike):
+    value = models.IntegerField()
+
+
+class Emoji(PostRow):
+    name = models.CharField(max_length=20, null=True)
+
+    class Meta:
+        unique_together = (("post", "user", "name"),)
+
+
 class Report(models.Model):
     item = models.IntegerField()
     liker = models.IntegerField()
     step = models.IntegerField()
+    kind = models.CharField(max_length=20, null=True)
