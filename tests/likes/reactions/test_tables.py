@@ -215,3 +215,24 @@ def test_sqlite_finds_a_users_rows_without_a_scan(make_site, analyzed):
         connection.connection.set_progress_handler(lambda: steps.append(1), 1000)
         assert site.store()._reads.states(connection, [(1, 7), (2, 7)]) == {(1, 7): {"a"}}
     assert steps == []
+
+
+def test_conversion_keeps_a_kind_under_another_partial_key(make_site, postgres_url):
+    site = make_site(postgres_url, key="", multiple=True, extra=[partial("kind IN (1, -1)")])
+    site.sql("CREATE UNIQUE INDEX star ON reactions (item, who) WHERE kind = 5")
+    site.insert((1, 7, 1), (1, 7, 5))
+    cache = site.open()
+    cache.preload([1])
+    cache.unreact(1, 7, 1)
+    cache.react(1, 7, 9)
+    cache.drain(60)
+    assert site.rows() == {(1, 7, 5), (1, 7, 9)}
+
+
+def test_key_that_rejects_a_second_withdrawal_is_refused(make_site):
+    site = make_site(key="item who kind", on_unlike={"kind": 0})
+    with pytest.raises(Refused, match="only one withdrawn"):
+        site.open().react(1, 7, 1)
+    site.open(site.store(on_unlike={"kind": None})).check()
+    site.sql("CREATE UNIQUE INDEX one ON reactions (item, who)")
+    site.open().check()

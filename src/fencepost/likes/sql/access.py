@@ -201,12 +201,26 @@ def check_kinds(connection: Connection, tables: LikeTables, ids: Ids) -> None:
             f"a unique key of the table {tables.likes.name} allows one row per item and user; "
             f"remove multiple=True, or add {kinds.column.name} to that key"
         )
+    if kinds.removed is not None and _withdrawals_collide(connection, tables):
+        raise Refused(
+            f"a unique key of the table {tables.likes.name} includes {kinds.column.name}, so it allows "
+            "only one withdrawn reaction per item and user; remove on_unlike=, or let it write None"
+        )
     for schema in extra_schemas(ids):
         if missing := schema.missing(connection):
             raise Refused(
                 f"reactions need the table {missing[0]}; call the store's create_tables(), or run "
                 "`fencepost db upgrade` (in Django, `manage.py migrate`)"
             )
+
+
+def _withdrawals_collide(connection: Connection, tables: LikeTables) -> bool:
+    """Return whether a user can get several rows, which ``on_unlike`` would give the same key."""
+    if tables.keys.read(connection).conflict is not None:
+        return False
+    unchanged = tables.where.keys() - tables.on_unlike.keys()
+    fixed = {column.name for column in (*tables.identity, *unchanged)}
+    return any(names <= fixed and predicate is None for names, predicate in tables.keys.known)
 
 
 def check_mysql_tables(connection: Connection, tables: LikeTables) -> None:

@@ -28,6 +28,7 @@ class KindColumn(Kinds):
         is_text: Whether the column has a collation, under which different kinds may be equal.
         is_set: The condition that a row has a kind.
         groups: The expressions by which rows of one kind are grouped.
+        removed: The stored value of a withdrawn reaction, unless that is NULL.
 
     Raises:
         Refused: The column has an unsupported type, or cannot hold a listed kind.
@@ -58,11 +59,11 @@ class KindColumn(Kinds):
         self.is_text = stored_type is str and self._labels is None
         self.groups = [column, as_bytes(dialect, column)] if self.is_text else [column]
         self.is_set: ColumnElement[bool] = column.is_not(None)
-        self._removed = None
+        self.removed = None
         if not isinstance(removed, Null | None):
             if callable(removed) or isinstance(removed, ColumnElement):
                 raise Refused(f"on_unlike= needs one fixed value for {column.key!r}")
-            self._removed = self._to_stored(removed)
+            self.removed = self._to_stored(removed)
             self.is_set &= ~holds(dialect, column, removed)
         super().__init__(stored_type, listed, multiple)
 
@@ -100,7 +101,7 @@ class KindColumn(Kinds):
         return self._type.from_database(stored) if self._type.converts else stored
 
     def _check_stored(self, stored: Any) -> None:
-        if stored == self._removed:
+        if stored == self.removed:
             raise Refused(f"on_unlike= uses {brief(stored)} for no reaction; call unreact()")
         if not self._fits(stored):
             raise Refused(

@@ -144,8 +144,9 @@ class KindWriter(RowWriter):
         )
 
     def _switch(self, connection: Connection, likes: dict[Reaction, NewLike], keys: Keys) -> int:
-        # With both sorts of key, only its former kind identifies the row to convert.
-        if self._arrays is not None and (keys.conflict is None or keys.conflict_in_kind is None):
+        # If several of a user's rows can hold a key, only its former kind identifies the right one.
+        is_only_holder = keys.conflict is None or (keys.one_kind and keys.conflict_in_kind is None)
+        if self._arrays is not None and is_only_holder:
             return self._arrays.convert(connection, [*likes.values()], keys)
         had_kind = self._kinds.column.is_not_distinct_from(self._given_kind)
         return self._update_each(connection, likes, and_(self._pair, had_kind, or_(*_blocks(keys))))
