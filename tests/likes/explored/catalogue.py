@@ -1,6 +1,16 @@
 """All scenarios. Importing their modules registers them."""
 
-from likes.explored import damage, inline, popular, scenarios, uncached, upgrade
+from likes.explored import damage, inline, popular, reactions, scenarios, uncached, upgrade
 from likes.explored.world import CASES, SCENARIOS
 
-__all__ = ["CASES", "SCENARIOS", "damage", "inline", "popular", "scenarios", "uncached", "upgrade"]
+__all__ = [
+    "CASES",
+    "SCENARIOS",
+    "damage",
+    "inline",
+    "popular",
+    "reactions",
+    "scenarios",
+    "uncached",
+    "upgrade",
+]

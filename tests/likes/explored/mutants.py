@@ -21,6 +21,7 @@ from fencepost.likes.store import Change, Id, ItemBatch, ShardId
 from fencepost.testing import Scenario
 from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow, Version
 from likes.explored.catalogue import SCENARIOS
+from likes.explored.reaction_world import ModelReactions
 from likes.explored.world import without
 
 
@@ -75,6 +76,17 @@ class EpochStays(ModelLikes):
             if self.epoch(shard_id)
             else super().raise_epoch(shard_id, seen, epoch)
         )
+
+
+class KindsOfAnyVersion(AnyVersion, ModelReactions):
+    """A reaction store that ignores item versions."""
+
+
+class HalfSwitch(ModelReactions):
+    """A store that removes the old kind without adding the new one."""
+
+    def put_item(self, item: Id, row: Any) -> None:
+        super().put_item(item, ItemRow(row.count, row.likers & self.rows, row.version))
 
 
 @dataclass(frozen=True, slots=True)
@@ -897,6 +909,210 @@ MUTANTS = [
         "await invalidate_all(io, shards)",
         "pass",
     ),
+    # Reactions
+    cut(
+        "set takes reactions for likes",
+        "racing_switches",
+        "set",
+        "format == '3' and load_kinds()",
+        "false",
+    ),
+    cut(
+        "set writes a bucket without kinds",
+        "racing_switches",
+        "set",
+        "'2', kinds.with_state",
+        "'2', with_state",
+    ),
+    cut("a switch only removes", "racing_switches", "set", "kinds and wanted:match('^[^?]+') or "),
+    cut(
+        "a switch keeps the old kind",
+        "racing_switches",
+        "set",
+        "not older or clears(newer)",
+        "not older",
+    ),
+    cut(
+        "a switch is counted under both kinds",
+        "racing_switches",
+        "set",
+        "before:gsub('~', '#') ..",
+        "'0' ..",
+    ),
+    cut(
+        "a switch keeps the head's count",
+        "racing_switches",
+        "set",
+        "click and click.count or",
+        "click and cached.count or",
+    ),
+    cut(
+        "a switch keeps the user's old word",
+        "racing_switches",
+        "set",
+        "if from then bucket =",
+        "if false then bucket =",
+    ),
+    cut(
+        "set finds no kinds in a bucket",
+        "racing_switches",
+        "set",
+        "return from and '0' ..",
+        "return false and '0' ..",
+    ),
+    cut(
+        "a kind gets a second count", "racing_switches", "set", "if from then\n", "if false then\n"
+    ),
+    cut("a removed kind keeps its count", "racing_switches", "set", "and 1 or -1)", "and 1 or 0)"),
+    cut(
+        "a click replaces the entry",
+        "merged_changes_and_flush",
+        "set",
+        "click and click.pending or want",
+        "want",
+    ),
+    cut(
+        "a click ignores the entry",
+        "merged_changes_and_flush",
+        "set",
+        "cached.count, redis.call('HGET', journal, user))",
+        "cached.count)",
+    ),
+    cut(
+        "a merge forgets a removal",
+        "merged_changes_and_flush",
+        "set",
+        "sign == '#' and clears(older)",
+        "sign == '#'",
+    ),
+    cut(
+        "a merge overwrites other kinds",
+        "merged_changes_and_flush",
+        "set",
+        "if other ~= kind then return nil end",
+    ),
+    cut(
+        "a merge drops a new kind",
+        "merged_changes_and_flush",
+        "set",
+        "if not is_named then",
+        "if false then",
+    ),
+    cut(
+        "an entry of another kind covers a click",
+        "merged_changes_and_flush",
+        "set",
+        " and (not older or older == pending)",
+    ),
+    cut(
+        "a loaded state hides the entry",
+        "merged_changes_and_flush",
+        "set",
+        "kinds.state(loaded, entry) or",
+        "kinds.state(loaded) or",
+    ),
+    cut(
+        "an entry hides the loaded state",
+        "merged_changes_and_flush",
+        "set",
+        "entry and merged(loaded,",
+        "entry and merged('0',",
+    ),
+    cut(
+        "an entry of some kinds is taken for the state",
+        "merged_changes_and_flush",
+        "set",
+        "known and clears(known) and known or nil",
+        "known and merged('0', known)",
+    ),
+    cut(
+        "a committed reaction is taken for a repeat",
+        "committed_kind_and_journal_lost",
+        "set",
+        "is_repeat = click.is_repeat",
+        "is_repeat = true",
+    ),
+    cut(
+        "the last reaction leaves a count of its kind",
+        "last_reaction_and_load",
+        "set",
+        "count = number > 0 and",
+        "count = number >= 0 and",
+    ),
+    cut(
+        "the last reaction is still counted",
+        "last_reaction_and_load",
+        "set",
+        "count == '' and '0' or count",
+        "count == '' and '1' or count",
+    ),
+    cut(
+        "the last reaction leaves its user",
+        "last_reaction_and_load",
+        "set",
+        "after == '0' and bucket or ",
+    ),
+    cut(
+        "a count of 0 is taken for a kind",
+        "last_reactions_and_page",
+        "set",
+        "tonumber(count) and '' or count",
+        "tonumber(count) and '~0:1' or count",
+    ),
+    cut(
+        "a load brings the last reaction back",
+        "last_reaction_and_load",
+        "store",
+        "if kinds then with_state = kinds.with_state end",
+    ),
+    cut(
+        "store takes reactions for likes",
+        "merged_changes_and_load",
+        "store",
+        "format == '3' and load_kinds()",
+        "false",
+    ),
+    cut(
+        "store does not count logged reactions",
+        "merged_changes_and_load",
+        "store",
+        "changes .. change:sub(2)",
+        "changes",
+    ),
+    cut(
+        "inspect takes reactions for likes",
+        "switch_and_audit",
+        "inspect",
+        "format == '3' and load_kinds()",
+        "false",
+    ),
+    cut(
+        "a load applies a change to no kinds",
+        "merged_changes_and_load",
+        "load_buckets.Load.apply",
+        "pending.after(change, before)",
+        "pending.after(change, None)",
+    ),
+    cut(
+        "a miss takes some kinds for all",
+        "added_kind_and_page",
+        "misses.look_up",
+        "sum(map(is_total, found.pending.values()))",
+        "len(found.pending)",
+    ),
+    cut(
+        "an entry of another kind confirms a commit",
+        "committed_kind_and_journal_lost",
+        "durable.classify",
+        "entry != version and not overrides",
+        "False and not overrides",
+    ),
+    Mutant("SQL saves half of a switch", "racing_switches", model=HalfSwitch),
+    Mutant(
+        "a failover restores a removed kind",
+        "committed_removal_and_failover",
+        model=KindsOfAnyVersion,
+    ),
     # SQL
     Mutant("SQL takes any epoch", "emptied_twice", model=AnyEpoch),
     Mutant("SQL takes any fence", "flushers_part_by_part", model=AnyFence),
@@ -915,24 +1131,20 @@ MUTANTS = [
 # Conditions that need no mutant, by reason. Each is a script and a part of a line.
 
 NO_GUARD = {
-    "selects the rules for kinds; tests/likes/reactions has the cases": [
-        ("inspect", "local kinds ="),
-        ("set", "local kinds ="),
-        ("set", "if kinds then"),
-        ("set", "then is_repeat ="),
+    "follows the type of the count; the wrong branch fails every reaction or every load": [
         ("set", "if click then -- "),
-        ("set", "local click ="),
         ("set", "local template ="),
-        ("set", "local want ="),
-        ("set", "kinds.state(loaded"),
-        ("set", "click.pending or want"),
-        ("set", "cached.count = click and"),
-        ("set", "local refusal ="),
-        ("store", "local kinds ="),
-        ("store", "then with_state ="),
         ("store", "if kinds then -- "),
         ("store", "kinds and '' or 0"),
         ("store", "kinds and '3' or '2'"),
+    ],
+    "limits on kinds; reactions/test_api.py has the cases": [
+        ("set", "local refusal ="),
+        ("set", "#after <= limit"),
+        ("set", "new > limit"),
+        ("set", "'LIMIT user '"),
+        ("set", "'LIMIT item '"),
+        ("set", "'LIMIT pending '"),
     ],
     "ids with separators; test_inline.py has the cases": [("set", "'^[^%c,]*'")],
     "compares inline ids; test_inline.py has the control": [("inspect", "if cached.ids")],
@@ -958,6 +1170,7 @@ NO_GUARD = {
         ("set", "string.format('KINDS"),
         ("set", "string.format('%s %d %s%s'"),
         ("set", "local code ="),
+        ("set", "local older ="),
         ("set", "return {count = count and"),
         ("set", "if not cached.generation"),
         ("set", "local lifetime ="),
@@ -1013,7 +1226,7 @@ NO_GUARD = {
     "recovers from a lost due list; see test_audit.py": [("inspect", "listed == 0")],
 }
 CONDITION = re.compile(r"\b(if|and|or)\b")
-SNIPPETS = {"set": ("_head", "_bucket")}  # Their conditions are checked as part of this script.
+SNIPPETS = {"set": ("_head", "_bucket", "_kinds")}  # They are checked as part of this script.
 
 
 def branches() -> list[tuple[str, str]]:

@@ -222,6 +222,8 @@ class LikesWorld:
         **options: Arguments for ``LikeOptions``.
     """
 
+    sizes = TINY
+
     def __init__(
         self,
         items: Mapping[int, Sequence[int]] | None = None,
@@ -317,7 +319,9 @@ class LikesWorld:
         async def work(io: SimPort) -> None:
             shard = self.own()
             requests = [LoadRequest(shard, self.known, str(item), None) for item in self.items]
-            loads = await load_likers(io, requests, unlimited, take_over=take_over, sizes=TINY)
+            loads = await load_likers(
+                io, requests, unlimited, take_over=take_over, sizes=self.sizes
+            )
             raise_script_errors([load.reply for load in loads])
 
         return work
@@ -422,20 +426,9 @@ class LikesWorld:
         With the ``Grouping`` store it first acts as the shared committer. It takes no turn, so the
         safety of that path is explored with any number of committers at once.
         """
-        pair = (item, user)
 
         def acknowledged() -> None:
-            truth, row = self.truth.state, self.store.state.item(item)
-            has_row = row is not None and user in row.likers
-            refused = liked and pair in dict(self.store.state.aside)
-            if ((pair in truth.likes) == liked or refused) and liked != has_row:
-                truth = truth._replace(
-                    violation=f"confirmed that {pair}={liked} is in SQL, which has {has_row}"
-                )
-            elif (pair in truth.likes) == liked:
-                committed = tuple(sorted({**dict(truth.committed), pair: liked}.items()))
-                truth = truth._replace(committed=committed)
-            self.truth.state = truth
+            self.confirmed(item, user, liked)
 
         async def work(io: SimPort) -> bool:
             shard = self.own()
@@ -513,6 +506,20 @@ class LikesWorld:
 
     def fail(self, violation: str) -> None:
         self.truth.state = self.truth.state._replace(violation=violation)
+
+    def confirmed(self, item: int, user: int, liked: bool) -> None:
+        pair = (item, user)
+        truth, row = self.truth.state, self.store.state.item(item)
+        has_row = row is not None and user in row.likers
+        refused = liked and pair in dict(self.store.state.aside)
+        if ((pair in truth.likes) == liked or refused) and liked != has_row:
+            truth = truth._replace(
+                violation=f"confirmed that {pair}={liked} is in SQL, which has {has_row}"
+            )
+        elif (pair in truth.likes) == liked:
+            committed = tuple(sorted({**dict(truth.committed), pair: liked}.items()))
+            truth = truth._replace(committed=committed)
+        self.truth.state = truth
 
     def on_invalidate(self, *_: Any) -> None:
         self.truth.state = self.truth.state._replace(outside=False)
