@@ -7,6 +7,7 @@ import contextlib
 import json
 import random
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
@@ -49,6 +50,23 @@ class Site:
     def close(self):
         self.stopping = True
         self.stack.close()
+
+    def cli(self, *arguments):
+        """Return a command's exit status and output. ``--app __main__:likes`` is the like cache."""
+        from click.testing import CliRunner
+
+        from fencepost.cli.main import main
+
+        sys.modules["__main__"].likes = self.likes
+        result = CliRunner().invoke(main, arguments, catch_exceptions=False)
+        return result.exit_code, result.output
+
+    def flush_until_failure(self):
+        """Run a flusher, and return its first error."""
+        with self.likes.flusher(drain=0) as stats:
+            while not stats.last_failure:
+                time.sleep(0.01)
+            return stats.last_failure
 
     def start_traffic(self, name, items):
         """Start a flusher, and callers that each act as one user. ``items`` may have repetitions."""
