@@ -236,3 +236,10 @@ def test_key_that_rejects_a_second_withdrawal_is_refused(make_site):
     site.open(site.store(on_unlike={"kind": None})).check()
     site.sql("CREATE UNIQUE INDEX one ON reactions (item, who)")
     site.open().check()
+
+
+def test_padded_kind_can_be_removed(make_site, postgres_url):
+    site = make_site(postgres_url, kind_type=sa.CHAR(4))
+    site.insert((1, 7, "up"))
+    site.open(durability="committed").unreact(1, 7)
+    assert site.rows() == set()

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 from typing import Any, TypeVar
 
-from sqlalchemy import CHAR, BigInteger, Column, ColumnElement, Dialect, Enum, Null, and_
+from sqlalchemy import CHAR, BigInteger, Column, ColumnElement, Dialect, Enum, Null, and_, func
 
 from fencepost._core.iterables import grouped
 from fencepost._core.text import brief
@@ -71,9 +71,11 @@ class KindColumn(Kinds):
         """Return the condition that a row has exactly this kind."""
         if not self.is_text:
             return self.column == given
+        # A CHAR column loses its padding in the cast to text.
+        exact = func.rtrim(given) if self._is_padded else given
         dialect = self._dialect
         return and_(
-            self.column == given, as_bytes(dialect, self.column) == as_bytes(dialect, given)
+            self.column == given, as_bytes(dialect, self.column) == as_bytes(dialect, exact)
         )
 
     def by_owner(self, rows: Iterable[tuple[K, Any]]) -> KindsBy[K]:
