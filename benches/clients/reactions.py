@@ -6,10 +6,10 @@ import itertools
 import random
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
-from benches.clients import DEFAULTS, RunRound, in_threads
+from benches.clients import DEFAULTS, Round, RunRound, in_threads
 
 POSTS = range(1, 1001)
 KINDS = {"votes": [1, -1], "emoji": ["+1", "heart", "laugh", "hooray", "eyes", "rocket"]}
@@ -39,8 +39,10 @@ class Work:
         self.columns = {kind: f"n{number}" for number, kind in enumerate(self.kinds)}
         self._random = random.Random(self.call)
 
-    def runner(self, page: Callable[..., object], click: Callable[..., object]) -> RunRound:
-        """Return a runner that has reached its steady state."""
+    def next_call(
+        self, page: Callable[..., object], click: Callable[..., object]
+    ) -> Callable[[], object]:
+        """Reach the steady state, and return a function that makes one more call."""
         if self.call == "page":
             handler = page
             requests = itertools.cycle([self._page() for _ in range(1000)])
@@ -49,7 +51,7 @@ class Work:
             requests = self._clicks()
         for request in itertools.islice(requests, 3 * _USERS_PER_STEP):
             handler(*request)
-        return in_threads(lambda: handler(*next(requests)), 1)
+        return lambda: handler(*next(requests))
 
     def _post(self) -> int:
         return self._random.choices(POSTS, cum_weights=_POPULARITY)[0]
@@ -98,22 +100,29 @@ async def fencepost(**arguments: Any) -> AsyncIterator[RunRound]:
         counts={kind: posts.c[name] for kind, name in work.columns.items()},
     )
     store.create_tables()
-    clicks = itertools.count(1)
 
     def click(post: int, user: int, kind: Any) -> None:
         change = cache.unreact if kind is None else cache.react
         change(post, user, kind, durability=work.call)
-        if work.call == "behind" and next(clicks) % _DRAIN_EVERY == 0:
-            cache.drain(60)
+
+    def click_and_drain() -> None:
+        for _ in range(_DRAIN_EVERY):
+            call()
+        cache.drain(60)
+
+    run_batches = in_threads(click_and_drain, 1)
+
+    async def run_behind(seconds: float) -> Round:
+        batches = await run_batches(seconds)
+        return replace(batches, calls=batches.calls * _DRAIN_EVERY, p99=None)
 
     with Client.from_url(work.url, timeout=30, defaults=DEFAULTS) as client:
-        # Clicks that stay pending while the other sides run are saved in this side's next round.
         cache = client.reactions(
             work.site, store=store, keep_warm=True, auto_flush=False, throttle_after=600
         )
         cache.preload()
-        yield work.runner(cache.status_many, click)
-        cache.drain(60)
+        call = work.next_call(cache.status_many, click)
+        yield run_behind if work.call == "behind" else in_threads(call, 1)
 
 
 async def plain(has_columns: bool, **arguments: Any) -> AsyncIterator[RunRound]:
@@ -141,7 +150,7 @@ async def plain(has_columns: bool, **arguments: Any) -> AsyncIterator[RunRound]:
     with connect(dsn, autocommit=True, prepare_threshold=0) as connection:
         connection.execute("SET plan_cache_mode = force_generic_plan")
         cursor = RawCursor(connection)
-        yield work.runner(page, click)
+        yield in_threads(work.next_call(page, click), 1)
 
 
 def tallies(work: Work) -> str:
