@@ -73,6 +73,7 @@ SHAPES = {
     "kind in the key": (lambda: {"key": "who item kind"}, 3),
     "no key": (lambda: {"key": ""}, 3),
     "zero is no vote": (lambda: {"on_unlike": {"kind": 0}}, 1),
+    "zero, no key": (lambda: {"key": "", "on_unlike": {"kind": 0}}, 1),
     "null is no vote": (lambda: {"on_unlike": {"kind": None}}, 1),
     "soft": (lambda: soft("item who"), 1),
     "soft, kind in the key": (lambda: soft("item who kind"), 1),
@@ -124,6 +125,20 @@ def test_shape_of_key(request, make_site, database, name):
     up, down = [(1, 7, 1)], [(1, 7, -1)]
     assert calls == [(up, []), (down, up), ([], down), (up, []), ([], up)]
     assert site.rows() == set()
+
+
+def test_reuse_of_withdrawn_rows_spares_duplicates_and_other_stores(make_site, database_url):
+    topic = sa.Column("topic", sa.Integer, server_default="1")
+    site = make_site(database_url, key="", extra=[topic], where={"topic": 1}, on_unlike={"kind": 0})
+    site.insert((1, 6, 0))
+    site.sql("UPDATE reactions SET topic = 2")
+    site.insert((1, 7, 0), (1, 7, 0), (1, 8, 0), (1, 8, -1), (1, 9, 0), (1, 9, -1), (1, 9, -1))
+    votes = site.open(durability="committed")
+    for user in (6, 7, 8, 9):
+        votes.react(1, user, 1)
+    saved = site.sql("SELECT who, kind FROM reactions WHERE kind <> 0 ORDER BY who")
+    assert saved == [(6, 1), (7, 1), (8, 1), (9, 1)]
+    assert site.rows(topic == 2) == {(1, 6, 0)}
 
 
 def test_odd_rows_are_counted_repaired_and_removed(make_site, database_url, caplog):

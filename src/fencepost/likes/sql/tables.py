@@ -162,7 +162,14 @@ class LikeTables:
             raise Refused("kinds=, multiple=, counts= and score= need the kind column; set kind=")
         elif self.count is not None:
             self.counts = Counts(self.item, [self.count], preserve_onupdate)
-        self.keys = UniqueKeys(self.like_item, self.like_user, self.where, self.values, kind_column)
+        self.keys = UniqueKeys(
+            self.like_item,
+            self.like_user,
+            self.where,
+            self.values,
+            kind_column,
+            self._reusable_rows(),
+        )
         self.number_of_likes: ColumnElement[int] = func.count()
         if not self.keys.is_declared:  # Rows without a user count too, as after SET NULL.
             user = self.like_user
@@ -299,6 +306,18 @@ class LikeTables:
         self.identity.append(column)
         return kinds
 
+    def _reusable_rows(self) -> ColumnElement[bool] | None:
+        """Return the condition for this store's rows, if a removal only clears a row's kind.
+
+        Such a site expects one row per item and user, even if no unique key enforces that.
+        """
+        kinds = self.kinds
+        if kinds is None or kinds.multiple or kinds.column not in self.on_unlike:
+            return None
+        if self.on_unlike.keys() & self.where.keys():
+            return None
+        return and_(true(), *(holds(self.dialect, *pair) for pair in self.where.items()))
+
     def _resolve_totals(
         self, kinds: KindColumn, counts: Any, score: Any, preserve: bool | None
     ) -> None:
@@ -403,7 +422,8 @@ class UniqueKeys:
     """The unique keys of a like table. ``where`` and ``values`` are those of ``LikeTables``.
 
     A downvote or a soft-deleted like may hold the unique key that a new like needs. The keys are
-    read from the database, because an application's ``Table`` may omit them.
+    read from the database, because an application's ``Table`` may omit them. In a table of
+    reactions without a key, the rows that meet ``reusable`` are treated as if they held one.
 
     Attributes:
         is_declared: Whether the table's definition alone shows that likes are unique.
@@ -419,7 +439,9 @@ class UniqueKeys:
         where: Mapping[Column[Any], Any],
         values: Mapping[Column[Any], Any],
         kind: Column[Any] | None = None,
+        reusable: ColumnElement[bool] | None = None,
     ) -> None:
+        self._reusable = reusable
         self._table = item.table
         self._pair = {item.name, user.name}
         self._kind = set() if kind is None else {kind.name}
@@ -465,7 +487,7 @@ class UniqueKeys:
                 "the table %s has no unique key on its item and user, so other code can store a "
                 "like twice; such rows count once, and an unlike removes them all%s",
                 table.name,
-                _NO_CONVERSION if self._where else "",
+                _NO_CONVERSION if self._where and not self._kind else "",
             )
         if self._kind:
             self._keys = self._for_kinds(found)
@@ -483,7 +505,7 @@ class UniqueKeys:
         return Keys(
             unique=False,
             on_pair=False,
-            conflict=self._conflict(without),
+            conflict=self._conflict(without) if keys else self._reusable,
             conflict_in_kind=self._conflict(with_kind),
             one_kind=self._conflict(for_all) is not None,
         )

@@ -80,7 +80,7 @@ class _Plan:
         for kind in map(kinds.value, sorted(after - before)):
             self.added.append((*pair, kind))
             holders = [row for row in spare if row.blocks_own and row.kind == kind]
-            holders += [row for row in spare if row.blocks_any]
+            holders += _convertible(spare)
             if not holders:
                 self.inserts.append((*pair, kind, time))
                 continue
@@ -88,6 +88,17 @@ class _Plan:
             self.conversions[*pair, holder.kind] = (*pair, kind, time)
         left = dict.fromkeys(row.kind for row in spare if row.is_reaction)
         self.removals += [(*pair, kind) for kind in left]
+
+
+def _convertible(spare: list[_Row]) -> list[_Row]:
+    """Return the rows that can take any kind. An UPDATE must be able to find each by its old kind.
+
+    Duplicates rule that out. Reactions come first, because a removal could make one a duplicate.
+    """
+    rows = [row for row in spare if row.blocks_any]
+    if len({row.kind for row in rows}) < len(rows):
+        return []
+    return sorted(rows, key=lambda row: not row.is_reaction)
 
 
 class KindWriter(RowWriter):
