@@ -17,6 +17,7 @@ from fencepost.jobs import outbox
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from fencepost.sql.gate import AsyncSqlGate, SqlGate
 from support.defaults import NEWEST
+from support.worlds import reactions
 
 from . import schema
 from .model import Hold
@@ -64,6 +65,12 @@ class Site:
         self.likes = client.likes(
             "posts", store=store, options=LikeOptions(shards=2, on_down="raise")
         )
+        self.reactions = {
+            table: client.reactions(
+                table, store=self.Store(self.engine, **arguments), shards=2, on_down="raise"
+            )
+            for table, arguments in reactions.STORES.items()
+        }
         self.gate = self.Gate(self.engine)
         self.drafts = client.cache("drafts", shards=2)
         self.writer = self.drafts.behind(self.save_many, gate=self.gate)
@@ -79,7 +86,8 @@ class Site:
 
         self.note = note
         self.model.progress["any", "schedule"] = 0
-        await self.enter(self.likes.flusher())
+        for cache in self.likes, *self.reactions.values():
+            await self.enter(cache.flusher())
         await self.enter(self.writer.flusher())
         await self.enter(queue.worker())
         await self.enter(self.Relay(client, self.engine).running())
@@ -104,6 +112,9 @@ class Site:
         return {
             "likes": self._like,
             "committed likes": partial(self._like, durability="committed"),
+            "votes": self._vote,
+            "committed votes": partial(self._vote, durability="committed"),
+            "emoji": self._emoji,
             "write-behind": self._write_behind,
             "cache": partial(self._edit_and_read, client.cache("strict", **strict), 0),
             "near cache": partial(self._edit_and_read, near, NEAR_TTL),
@@ -157,6 +168,40 @@ class Site:
         for each in user, earlier:
             status = await self.call(self.likes.status, post, each)
             if status.liked != self.model.acknowledged[feature][each]:
+                self.model.wrong_reads[feature].append(each)
+
+    async def _vote(self, feature, **options):
+        """Vote, and switch to the other kind."""
+        table, answer = schema.ANSWERS[feature]
+        user = next(self.model.keys)
+        final = 1 if user % 2 else -1
+
+        def write(kinds):
+            return self.reactions[table].react(answer, user, *kinds, **options)
+
+        await self._overwrite(feature, user, write, {-final}, {final})
+        await self._read_reactions(feature, user)
+
+    async def _emoji(self, feature):
+        """Add two kinds, and remove the second."""
+        table, answer = schema.ANSWERS[feature]
+        emoji = self.reactions[table]
+        user = next(self.model.keys)
+        await self.call(emoji.react, answer, user, "heart")
+
+        def write(kinds):
+            change = emoji.react if "eyes" in kinds else emoji.unreact
+            return change(answer, user, "eyes")
+
+        await self._overwrite(feature, user, write, {"heart", "eyes"}, {"heart"})
+        await self._read_reactions(feature, user)
+
+    async def _read_reactions(self, feature, user):
+        table, answer = schema.ANSWERS[feature]
+        acknowledged = self.model.acknowledged[feature]
+        for each in user, random.choice(list(acknowledged)):
+            status = await self.call(self.reactions[table].status, answer, each)
+            if status.mine != acknowledged[each]:
                 self.model.wrong_reads[feature].append(each)
 
     async def _write_behind(self, feature):

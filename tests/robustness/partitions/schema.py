@@ -5,8 +5,11 @@ import sqlalchemy as sa
 from fencepost.jobs import outbox
 from fencepost.likes import SqlLikes
 from fencepost.sql.gate import SqlGate
+from support.worlds import reactions
 
 POSTS = {"likes": 1, "committed likes": 2}
+ANSWERS = {"votes": ("votes", 1), "committed votes": ("votes", 2), "emoji": ("emoji", 3)}
+"""The table and the item of each feature with reactions."""
 
 metadata = sa.MetaData()
 posts = sa.Table(
@@ -34,6 +37,7 @@ def create(engine):
     metadata.create_all(engine)
     SqlLikes(engine, **LIKE_TABLES).create_tables()
     SqlGate(engine).create_tables()
+    reactions.create(engine)
     outbox.create_tables(engine)
     with engine.begin() as connection:
         connection.execute(posts.insert(), [{"id": post} for post in POSTS.values()])
@@ -55,4 +59,6 @@ def read(engine):
             users = connection.scalars(sa.select(likes.c.user_id).where(likes.c.post_id == post))
             saved[feature] = dict.fromkeys(users, True)
             assert counts[post] == len(saved[feature])
+        for feature, (table, answer) in ANSWERS.items():
+            saved[feature] = reactions.saved(connection, table, answer)
     return saved

@@ -14,7 +14,7 @@ from support.until import until_sync
 from .trial import LONG, Trial
 
 pytestmark = pytest.mark.robustness
-ONLY_IN_REDIS = {"likes", "write-behind", "jobs"}
+ONLY_IN_REDIS = {"likes", "votes", "emoji", "write-behind", "jobs"}
 MIN_REPLICAS = ("--min-replicas-to-write", "1", "--min-replicas-max-lag", "3")
 
 
