@@ -77,8 +77,8 @@ def assert_unharmed(crowds):
     ("table", "moment"),
     [
         ("emoji", "before"),
-        ("votes", "during"),
         ("votes", "after"),
+        pytest.param("votes", "during", marks=pytest.mark.robustness),
         pytest.param("votes", "before", marks=pytest.mark.robustness),
         pytest.param("emoji", "during", marks=pytest.mark.robustness),
         pytest.param("emoji", "after", marks=pytest.mark.robustness),
@@ -125,6 +125,7 @@ def test_outdated_replica_undoes_no_committed_reaction(stack, start, control):
             assert_unharmed([crowd])
 
 
+@pytest.mark.robustness
 def test_replicated_reactions_survive_a_sentinel_failover(stack, start):
     deployment = stack.enter_context(SentinelDeployment(stable=True))
     crowds = start(deployment.url, replicas=1)
