@@ -146,3 +146,10 @@ def test_replicated_reactions_survive_a_cluster_failover(stack, start):
     assert journals[busiest]
     cluster.nodes[busiest].kill()
     assert_unharmed(crowds)
+
+
+def test_automatic_flusher_saves_reactions(start, server_url, auto_flush):
+    (crowd,) = start(server_url, ["votes"], auto_flush=True)
+    crowd.click()
+    until_sync(lambda: not crowd.cache.backlog().items, timeout=LONG, interval=0.05)
+    crowd.assert_saved()
