@@ -9,9 +9,10 @@ from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
-from django.db import transaction
+from django.db import connections, transaction
 from django.db.models import F
 from django.template import Context, Template
+from django.test.utils import CaptureQueriesContext
 
 from fencepost import Refused
 from fencepost.integrations.django.checks import check_settings
@@ -233,6 +234,15 @@ def test_update_of_a_queryset_switches_and_moves_votes(site):
     site.expect(0, 0)
     site.answer = other
     site.expect(0, 1)
+
+
+@on_sqlite
+def test_update_of_another_field_is_one_statement(site):
+    _, _, (ann, *_) = site.start("votes")
+    vote = site.create(ann, 1)
+    with CaptureQueriesContext(connections["default"]) as queries:
+        assert site.rows.update(changed=vote.changed) == 1
+    assert len(queries) == 1
 
 
 @on_sqlite

@@ -281,7 +281,7 @@ class LikeQuerySet(models.QuerySet):
     def update(self, **kwargs: Any) -> Any:
         """Update the rows. If they are reactions, as in a switch of votes, recount their items."""
         using = undocumented.write_alias(self)
-        schemas = [schema for schema in _schemas_of(self.model, using) if schema.kinds]
+        schemas = [each for each in _schemas_of(self.model, using) if _affects(each, kwargs)]
         if not schemas:
             return super().update(**kwargs)
         # Afterwards the rows may no longer match the filter, and may belong to other items.
@@ -294,6 +294,18 @@ class LikeQuerySet(models.QuerySet):
             for schema, items in before.items():
                 _changed(schema, items | _items_of_keys(schema, keys))
         return updated
+
+
+def _affects(schema: LikeModels, names: Iterable[str]) -> bool:
+    """Return whether an update of the named fields can change a reaction."""
+    if schema.kinds is None:
+        return False
+    fields = {schema.item, schema.user, schema.kinds.field, schema.content_type, *schema.where}
+    return any(
+        field.generated or name in (field.name, field.attname)
+        for field in fields - {None}
+        for name in names
+    )
 
 
 def _items_of_keys(schema: LikeModels, keys: list[Any]) -> set[Any]:
