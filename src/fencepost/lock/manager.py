@@ -34,8 +34,10 @@ A = TypeVar("A", bound=AsyncBlock)
 S = TypeVar("S", bound=SyncBlock)
 
 
-@dataclass(slots=True, weakref_slot=True, eq=False)
+@dataclass(eq=False)
 class _Block(Generic[L]):
+    # On Python 3.11.2, weakref_slot=True makes an attribute that raises when a profiler reads it.
+    __slots__ = ("__weakref__", "caller", "frame", "lease", "scope")
     caller: object
     """The task or the thread id that entered the block."""
     frame: FrameType | None
