@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
 from pathlib import Path
@@ -183,6 +184,16 @@ def database_url(request):
 def _no_lease_sweeps():
     """Keep timed sweeps out of tests that count keys or connections. Tests of sweeping undo this."""
     sweep.FIRST_DELAY = float("inf")
+
+
+@pytest.fixture(autouse=True)
+def _restore_log_level():
+    """A command that runs in this process turns on INFO records, which later tests would capture."""
+    logger = logging.getLogger("fencepost")
+    level = logger.level
+    yield
+    if logger.level != level:
+        logger.setLevel(level)
 
 
 @pytest.fixture
