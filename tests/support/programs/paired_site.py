@@ -16,7 +16,6 @@ import sqlalchemy as sa
 
 from fencepost import Client, ConfigMismatch
 from fencepost.journal import protocol
-from fencepost.journal.pairing import presence
 from fencepost.likes import SqlLikes
 
 kind, url, namespace, path = sys.argv[1:]
@@ -77,6 +76,8 @@ def pause(likes):
 
 
 def late(_likes):
+    from fencepost.journal.pairing import presence  # Earlier releases run this program too.
+
     presence.Presence.timeout = 0.0
     presence.Presence.renew_soon = lambda _: None
 
