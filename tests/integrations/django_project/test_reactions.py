@@ -236,6 +236,14 @@ def test_update_of_a_queryset_switches_and_moves_votes(site):
     site.expect(0, 1)
 
 
+@on_every_database
+def test_update_of_a_locking_queryset_needs_no_transaction(site):
+    _, _, (ann, *_) = site.start("votes")
+    site.create(ann, 1)
+    assert site.rows.select_for_update().update(value=-1) == 1
+    site.expect(0, 1)
+
+
 @on_sqlite
 def test_update_of_another_field_is_one_statement(site):
     _, _, (ann, *_) = site.start("votes")

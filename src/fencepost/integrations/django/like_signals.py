@@ -285,7 +285,8 @@ class LikeQuerySet(models.QuerySet):
         if not schemas:
             return super().update(**kwargs)
         # Afterwards the rows may no longer match the filter, and may belong to other items.
-        keys = list(self.using(using).values_list("pk", flat=True))
+        rows = undocumented.without_locks(self.using(using))  # Django's update() ignores them too.
+        keys = list(rows.values_list("pk", flat=True))
         before = {schema: _items_of_keys(schema, keys) for schema in schemas}
         with transaction.atomic(using, savepoint=False):
             for schema, items in before.items():

@@ -98,6 +98,13 @@ def write_alias(rows: Any) -> str:
     return str(chosen or router.db_for_write(rows.model))
 
 
+def without_locks(rows: Any) -> Any:
+    """Return a queryset without its ``select_for_update()``, or else an unchanged copy."""
+    copy = rows.all()
+    copy.query.select_for_update = False
+    return copy
+
+
 def set_queryset_class(model: Any, queryset: type) -> None:
     """Make a model's managers return querysets of another class, or else log a warning."""
     for manager in (*getattr(model._meta, "local_managers", ()), *model._meta.managers):
