@@ -90,7 +90,7 @@ explore: setup-test ## explore all interleavings and try new random examples
 	$(PYTEST) -m "explore or hypothesis" --hypothesis-profile fuzz --timeout 0 -v $(PARALLEL) $(ARGS)
 
 robustness: setup-test ## pause, kill and disconnect servers under traffic
-	$(PYTEST) -m robustness --timeout 0 $(ARGS)
+	$(PYTEST) -m robustness --timeout 0 $(PARALLEL) $(ARGS)
 
 fuzz: setup-test ## feed mutated inputs to the parsers for about a minute
 	FUZZ_RUNS=$${FUZZ_RUNS:-200000} FUZZ_SEED=$${FUZZ_SEED:-$$(date +%s)} $(PYTEST) tests/fuzz $(ARGS)
