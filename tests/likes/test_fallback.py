@@ -1,6 +1,7 @@
 """Reads that the cache cannot answer, because a flush is stuck or Redis is down."""
 
 import socket
+import threading
 from pathlib import Path
 from urllib.parse import urlparse
 
@@ -20,6 +21,7 @@ from fencepost import (
 )
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.engine import fallback
+from fencepost.wire import health
 from support.defaults import original_defaults
 from support.servers.valkey import ServerProcess
 from support.until import until
@@ -111,6 +113,38 @@ async def test_drifted_count_includes_the_viewer_in_an_outage_too(open_likes, en
     own_server.kill()
     assert await likes.status(1, "ann") == LikeStatus(True, 1)
     assert await likes.status(1, "bob") == LikeStatus(False, 0)
+
+
+@pytest.mark.parametrize("waits", [True, False], ids=["protected", "control"])
+async def test_first_like_after_an_outage_shows_in_the_next_read(
+    open_likes, own_server, monkeypatch, waits
+):
+    may_recover = threading.Event()
+    recover = health.Health._recover
+    wait_for_recovery = health.Health.wait_for_recovery
+
+    def recover_late(self, *args):
+        if may_recover.is_set():
+            recover(self, *args)
+
+    async def allow_and_wait(self, *args):
+        if waits:
+            may_recover.set()
+            await wait_for_recovery(self, *args)
+
+    monkeypatch.setattr(health, "_RECOVERY_WAIT", 60)
+    monkeypatch.setattr(health.Health, "_recover", recover_late)
+    monkeypatch.setattr(health.Health, "wait_for_recovery", allow_and_wait)
+    monkeypatch.setattr(health.Health, "grace", 0.1)
+    likes = open_likes(url=own_server.url, on_down="load", retry_invalidations=True)
+    await likes.check()
+    own_server.kill()
+    await likes.invalidate(2)  # The outage lasts until this has been repeated.
+    own_server.restart(empty=True)
+
+    assert (await likes.like(1, "ann")).changed
+    assert (await likes.status(1, "ann")).liked is waits
+    may_recover.set()
 
 
 async def test_failed_snapshot_is_not_repeated(open_likes, engine):

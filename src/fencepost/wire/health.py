@@ -30,6 +30,7 @@ from fencepost._core import commands, forks, uwsgi
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.outage import Fallback, fallback_of
+from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost._core.services import Service, Stage
 from fencepost._core.sync import SyncPort
@@ -51,6 +52,8 @@ _CLOSE_WAIT: Final = 0.2  # A probe of an unresponsive server ends later, by its
 _CLOSE_PAUSE: Final = 0.05
 _INLINE_REST: Final = 4  # Probes of a silent server may take a fifth of a caller's time.
 _MAX_GRACE: Final = 10.0
+_RECOVERY_WAIT = 0.5
+_RECOVERY_POLL: Final = 0.005
 _OpenTransport = Callable[[Endpoint, WireOptions, Hook, None, Peers], Transport]
 
 
@@ -75,12 +78,14 @@ class Outage:
         grace_ends: The ``monotonic()`` time from which invalidations no longer wait.
         confirmed: Whether a call has waited for the server in vain, for as long as it could.
         timed_out: Whether that call ended at its timeout.
+        recovery_due: The ``monotonic()`` time at which ``wait_for_recovery()`` gives up.
     """
 
     error: FencepostError
     grace_ends: float
     confirmed: bool = False
     timed_out: bool = False
+    recovery_due: float | None = None
 
     def rejects(self, call: Call[Any]) -> bool:
         """Return whether the sender of a call would now rather fail than wait."""
@@ -195,6 +200,19 @@ class Health(Service, forks.PerProcess):
             self._thread.wake()
         else:
             self._end_outage(server)
+
+    async def wait_for_recovery(self, io: Port, key: str) -> None:
+        """Wait briefly until reads use the server of ``key`` again, after it has accepted a write.
+
+        All callers share one deadline, so a slow recovery delays only the first writes.
+        """
+        if (outage := self.outage(key)) is None:
+            return
+        if outage.recovery_due is None:
+            outage.recovery_due = monotonic() + _RECOVERY_WAIT
+            self._thread.wake()
+        while self.outage(key) is outage and monotonic() < outage.recovery_due:
+            await io.sleep(_RECOVERY_POLL)
 
     def owe(self, owed: Owed, entries: Entries, error: Exception, share: float = 1.0) -> None:
         """Repeat invalidations that have failed with ``error``, until they succeed.

@@ -78,7 +78,7 @@ class LikeEngine:
         self.fallback = fallback = ReadFallback(shards, source)
         accesses = Accesses(client, name, merges=waits.is_async)
         self._reader = Reader(shards, self.cache, source, fallback, self.flushing, accesses, waits)
-        self._writer = Writer(shards, source, self.flushing, accesses, waits)
+        self._writer = Writer(shards, source, self.flushing, accesses, client.health, waits)
         self.transaction: InTransaction | None = None
         if caller is not None:
             self.transaction = InTransaction(

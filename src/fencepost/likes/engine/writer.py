@@ -27,6 +27,7 @@ from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcom
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import LikeResult
 from fencepost.observe import OnceAMinute
+from fencepost.wire.health import Health
 from fencepost.wire.resp import is_out_of_memory
 from fencepost.wire.retry import from_server
 
@@ -61,6 +62,7 @@ class Writer:
         source: SqlReads,
         flushing: Flushing,
         accesses: Accesses,
+        health: Health,
         waits: Waits,
     ) -> None:
         self._shards = shards
@@ -68,6 +70,7 @@ class Writer:
         self._load = source.load
         self._flushing = flushing
         self._accesses = accesses
+        self._health = health
         self._waits = waits
         self._io = waits.request_io
         self._commits = Commits(source, flushing, waits)
@@ -146,6 +149,9 @@ class Writer:
             if liked is True and shard.options.hints:
                 with contextlib.suppress(FencepostError):  # The like itself has been applied.
                     await io.all(lists.hint(self._shards.hint_key(user_key), key, time.time()))
+        if self._health.failing and durability != "committed" and shard.options.on_down == "load":
+            # Until the outage has ended, the caller's next read would use SQL and lack this change.
+            await self._health.wait_for_recovery(io, shard.keys.due)
         if self._waits.io.now() >= pressure.next_poll:  # This avoids creating a coroutine.
             await flushing.poll_backlog(io)
         return result
