@@ -119,3 +119,14 @@ def test_new_object_keeps_an_explicit_count_but_its_copy_does_not(database):
     post.pk, post._state.adding = None, True
     post.save()
     assert Post.objects.get(pk=post.pk).like_count == 0
+
+
+def test_copy_of_an_object_that_an_earlier_release_pickled_starts_at_zero(database):
+    Post.objects.create(author=Member.objects.create(), like_count=5)
+    post = Post.objects.get()
+    assert post._state.counted_pk == post.pk
+    del post._state.counted_pk_like_count  # 0.10 pickled only the attribute above.
+    post.pk = None
+    post._state.adding = True
+    post.save()
+    assert Post.objects.get(pk=post.pk).like_count == 0

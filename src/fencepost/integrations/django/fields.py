@@ -23,6 +23,7 @@ class _Count(DeferredAttribute):
         values[self.field.attname] = value
         pk = values.get(self.field.model._meta.pk.attname)
         setattr(instance._state, f"counted_pk_{self.field.attname}", pk)
+        instance._state.counted_pk = pk  # 0.10 has one for all fields, and may share our pickles.
 
 
 class ProtectedField(models.IntegerField):
@@ -38,7 +39,8 @@ class ProtectedField(models.IntegerField):
         if not add:
             return models.F(self.attname)
         state, pk = model_instance._state, getattr(model_instance, self.model._meta.pk.attname)
-        counted_pk = getattr(state, f"counted_pk_{self.attname}", None)
+        shared_pk = getattr(state, "counted_pk", None)
+        counted_pk = getattr(state, f"counted_pk_{self.attname}", shared_pk)
         if not state.adding or counted_pk not in (None, pk):
             setattr(model_instance, self.attname, 0)
         return super().pre_save(model_instance, add)
