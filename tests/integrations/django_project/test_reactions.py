@@ -244,6 +244,20 @@ def test_update_of_a_locking_queryset_needs_no_transaction(site):
     site.expect(0, 1)
 
 
+@on_every_database
+def test_writes_ignore_the_clauses_that_django_ignores(site):
+    _, _, (ann, *_) = site.start("votes")
+    site.create(ann, 1)
+    site.answer = model("Answer").objects.create()
+    site.create(ann, 1)
+    assert site.rows.order_by("value", "pk").distinct("value").update(value=-1) == 2
+    site.expect(0, 1)
+    with CaptureQueriesContext(connections["default"]) as queries:
+        site.rows.select_for_update(skip_locked=True).delete()
+    assert not [query for query in queries if "SKIP LOCKED" in query["sql"]]
+    site.expect(0, 0)
+
+
 @on_sqlite
 def test_update_of_another_field_is_one_statement(site):
     _, _, (ann, *_) = site.start("votes")

@@ -266,7 +266,8 @@ class LikeQuerySet(models.QuerySet):
     def delete(self) -> Any:
         """Delete the likes and recount their items."""
         using = undocumented.write_alias(self)
-        return _change_likes(self.model, using, super().delete, rows=self)
+        rows = undocumented.written_rows(self)
+        return _change_likes(self.model, using, super().delete, rows=rows)
 
     vars(delete).update(alters_data=True, queryset_only=True)  # Managers must not have delete().
 
@@ -280,12 +281,18 @@ class LikeQuerySet(models.QuerySet):
 
     def update(self, **kwargs: Any) -> Any:
         """Update the rows. If they are reactions, as in a switch of votes, recount their items."""
-        using = undocumented.write_alias(self)
-        schemas = [each for each in _schemas_of(self.model, using) if _affects(each, kwargs)]
+        schemas = [
+            each
+            for each in _schemas
+            if issubclass(self.model, each.model)
+            and _affects(each, kwargs)
+            and each.using == undocumented.write_alias(self)  # This may call the site's router.
+        ]
         if not schemas:
             return super().update(**kwargs)
+        using = schemas[0].using
         # Afterwards the rows may no longer match the filter, and may belong to other items.
-        rows = undocumented.without_locks(self.using(using))  # Django's update() ignores them too.
+        rows = undocumented.written_rows(self.using(using))
         keys = list(rows.values_list("pk", flat=True))
         before = {schema: _items_of_keys(schema, keys) for schema in schemas}
         with transaction.atomic(using, savepoint=False):

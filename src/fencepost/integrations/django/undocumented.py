@@ -98,10 +98,11 @@ def write_alias(rows: Any) -> str:
     return str(chosen or router.db_for_write(rows.model))
 
 
-def without_locks(rows: Any) -> Any:
-    """Return a queryset without its ``select_for_update()``, or else an unchanged copy."""
+def written_rows(rows: Any) -> Any:
+    """Copy a queryset without the clauses that a write ignores, or else with them."""
     copy = rows.all()
     copy.query.select_for_update = False
+    copy.query.distinct_fields = ()
     return copy
 
 
