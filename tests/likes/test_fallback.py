@@ -21,6 +21,7 @@ from fencepost import (
 )
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.engine import fallback
+from fencepost.likes.protocol import layout
 from fencepost.wire import health
 from support.defaults import original_defaults
 from support.servers.valkey import ServerProcess
@@ -145,6 +146,26 @@ async def test_first_like_after_an_outage_shows_in_the_next_read(
     assert (await likes.like(1, "ann")).changed
     assert (await likes.status(1, "ann")).liked is waits
     may_recover.set()
+
+
+async def test_owed_invalidations_are_repeated_together(open_likes, own_server, monkeypatch):
+    dropped = []
+    drop = layout.drop
+
+    async def drop_and_count(io, items):
+        await drop(io, items)
+        dropped.append(len(items))
+
+    monkeypatch.setattr(layout, "drop", drop_and_count)
+    monkeypatch.setattr(health.Health, "grace", 0.1)
+    likes = open_likes(url=own_server.url, retry_invalidations=True)
+    await likes.check()
+    own_server.kill()
+    for item in range(50):
+        await likes.invalidate(item)
+    own_server.restart(empty=True)
+    await until(lambda: dropped)
+    assert dropped[0] == 50
 
 
 async def test_failed_snapshot_is_not_repeated(open_likes, engine):

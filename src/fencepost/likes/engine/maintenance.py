@@ -19,7 +19,7 @@ from fencepost.likes.backlog import Backlog, read_backlog
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import Waits
-from fencepost.likes.protocol import lifecycle, marks, replay, users
+from fencepost.likes.protocol import layout, lifecycle, marks, replay, users
 from fencepost.likes.protocol.audit import AuditReport, audit_all
 from fencepost.likes.store import DeadLetter, Id
 from fencepost.likes.sweep.record import CacheUsage, read_usage
@@ -109,7 +109,7 @@ class Maintenance:
         return await read_backlog(self._io, self._shards)
 
     async def _drop(self, io: Port, items: Iterable[str]) -> None:
-        for key in items:
-            await self._shards.check_format(io, [key])
-            await lifecycle.invalidate(io, self._shards.of(key), key)
-            await self.free_memory(io, [key])
+        keys = list(items)
+        await self._shards.check_format(io, keys)
+        await layout.drop(io, [(self._shards.of(key), key) for key in keys])
+        await self.free_memory(io, keys)

@@ -30,7 +30,7 @@ from fencepost.journal.protocol import all_dirty, dirty_items, retries_exhausted
 from fencepost.likes import pending
 from fencepost.likes import scripts as s
 from fencepost.likes.kinds import text_of
-from fencepost.likes.protocol import layout
+from fencepost.likes.protocol import layout, lifecycle
 from fencepost.likes.protocol.flush import shard_batches
 from fencepost.likes.protocol.load_buckets import join_ids, scan_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows_and_likers
@@ -164,7 +164,7 @@ async def audit_items(
                 results[item] += [wrong for wrong in found if wrong.kind == "heart"]
             # "rows" is included because a load in progress may have read the wrong count.
             if repair and any(found.kind in ("rows", "count", "heart") for found in results[item]):
-                await layout.drop(io, [(shard, item)])
+                await lifecycle.invalidate(io, shard, item)
     return results
 
 
