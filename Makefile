@@ -42,6 +42,8 @@ setup-test:
 serve: setup-serve ## run campus on http://127.0.0.1:8000 (HOST= PORT= DATA=)
 	@exec $(BIN)/fencepost serve --host "$(HOST)" --port "$(PORT)" --data "$(DATA)"
 
+# A first run compiles the tests while mypy leaves a core idle. Otherwise every worker would do that.
+test: BESIDE_MYPY = $(if $(wildcard .mypy_cache),,$(PYTEST) --collect-only >/dev/null 2>&1 | )
 test: lint ## lint, then test every feature (ARGS="-k likes" selects tests)
 	$(PYTEST) -m "not ($(if $(LONG),,extended or )$(DEEP))" $(PARALLEL) $(ARGS)
 
@@ -80,7 +82,7 @@ docs: setup-test ## build the manual into build/site
 lint: setup-test ## ruff, mypy, import-linter
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy
+	$(BESIDE_MYPY)$(BIN)/mypy
 	$(BIN)/lint-imports
 
 lock: ## write requirements/*.txt from pyproject.toml (UPGRADE=1: newest versions)

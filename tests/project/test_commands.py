@@ -348,7 +348,7 @@ def test_serve_passes_port_and_data_and_ignores_the_host_variable() -> None:
 
 
 def test_make_test_lints_first() -> None:
-    lines = make("-n", "test").splitlines()
+    lines = make("-n", "test").replace("pytest --collect-only", "").splitlines()
     steps = ["ruff check", "ruff format", "mypy", "lint-imports", "pytest"]
     assert [step for line in lines for step in steps if step in line] == steps
 

@@ -13,8 +13,8 @@ from xml.etree import ElementTree
 import pytest
 
 LIST = Path(__file__).with_suffix(".txt")
-BUDGET = 440
-"""The seconds of all tests of ``make test`` together, measured in four processes on two cores."""
+BUDGET = 560
+"""The seconds of all tests of ``make test`` together, measured in four processes on two 2 GHz cores."""
 ALWAYS_KEPT = (
     # The races with their controls, among them the last unlike and the expired loader.
     "tests/cache/races/",
@@ -41,6 +41,7 @@ ALWAYS_KEPT = (
     "tests/integrations/django_project/test_likes.py",
     "tests/integrations/test_fastapi.py",
     "tests/integrations/test_flask.py",
+    "tests/integrations/test_track_changes.py::test_pages_follow_each_write_of_a_like_object",
     "tests/jobs/test_api.py",
     "tests/likes/contract/",
     "tests/likes/test_api.py",
