@@ -285,6 +285,11 @@ async def test_update_is_immediately_visible_in_other_services(
             assert created not in [activity["id"] for activity in board]
 
 
+def is_renewal(statement):
+    words = ("fencepost_", "julianday", "BEGIN", "COMMIT", "PRAGMA")
+    return "activities" not in statement and any(word in statement for word in words)
+
+
 class Statements:
     """Records the services' SQL statements, and blocks each one until ``proceed`` returns True."""
 
@@ -301,6 +306,8 @@ class Statements:
     def _execute(self, _c: Any, _cursor: Any, statement: str, *_: Any) -> None:
         if statement in ("BEGIN", "ROLLBACK"):  # These enclose each read.
             return
+        if is_renewal(statement):
+            return  # A lease can be renewed at any moment.
         with self._changed:
             self.seen.append(statement)
             self._changed.notify_all()

@@ -14,7 +14,7 @@ from django.db.models import F
 from django.db.models.signals import post_delete, post_save
 
 from fencepost import Client
-from fencepost.integrations.django.clients import get_client
+from fencepost.integrations.django.clients import get_client, get_guard
 from fencepost.integrations.django.likes import get_likes, store_of
 from fencepost.likes import LikeStatus
 from fencepost.testing.django import FencepostTestMixin
@@ -148,7 +148,7 @@ def test_clicks_work_in_an_outage_and_show_after_it(site):
             site.click(recipe, 1)
             assert get_likes("stars").status(recipe, 1) == LikeStatus(True, 1)
         server.resume()
-        until_sync(lambda: not get_client().health.failing)
+        until_sync(lambda: not get_guard().health.failing)
         assert shown(other_process) == {(1, 1), (2, 1)}
         get_client().close()
 

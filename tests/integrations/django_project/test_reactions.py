@@ -3,6 +3,7 @@
 import io
 from collections import Counter
 
+import django
 import pytest
 from asgiref.sync import async_to_sync
 from django.apps import apps
@@ -250,7 +251,10 @@ def test_writes_ignore_the_clauses_that_django_ignores(site):
     site.create(ann, 1)
     site.answer = model("Answer").objects.create()
     site.create(ann, 1)
-    assert site.rows.order_by("value", "pk").distinct("value").update(value=-1) == 2
+    rows = site.rows.order_by("value", "pk")
+    if django.VERSION < (6,):  # The newest Django rejects this clause in an update.
+        rows = rows.distinct("value")
+    assert rows.update(value=-1) == 2
     site.expect(0, 1)
     with CaptureQueriesContext(connections["default"]) as queries:
         site.rows.select_for_update(skip_locked=True).delete()
