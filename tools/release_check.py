@@ -27,7 +27,7 @@ CHECKS = {
     "rehearse": "make rehearse",
     "explore": "make explore",
     "robustness": "make robustness",
-    "bench": "make bench",
+    "bench": "make bench ARGS=--json=build/benchmarks.json",
 }
 #: These variables could narrow a check, which would then count as passed.
 IGNORED_VARIABLES = {"ARGS", "EXPLORE_STATES", "MAKEFLAGS", "ONLY", "PYTEST_ADDOPTS"}

@@ -58,7 +58,8 @@ def check(root, *names, **env):
 
 def test_second_run_repeats_only_the_failed_check(root):
     verdicts = ["passed"] * 3 + ["FAILED"] + ["passed"] * 3
-    assert check(root, FAILS="rehearse", ARGS="narrowed") == (1, COMMANDS, verdicts)
+    ran = [*COMMANDS, "--json=build/benchmarks.json"]
+    assert check(root, FAILS="rehearse", ARGS="narrowed") == (1, ran, verdicts)
     assert check(root) == (0, ["rehearse"], ["passed"] * 7)
 
 
