@@ -34,6 +34,7 @@ from support.servers.databases import DATABASES
 from support.servers.mariadb import MYSQL_8, MariaDbProcess, has_mariadb
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess, find_binary
+from support.shared_folders import run_folder
 from support.variants import keep_one_variant
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # Each PyMySQL connection and each httpx client parses this file. The system's takes 40 ms.
     os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "support" / "one_authority.pem")
     keep_connections_of_disposed_engines()
+    run_folder()  # The workers start later, and inherit it.
     required()  # Fail early if FENCEPOST_REQUIRE contains an unknown name.
 
 

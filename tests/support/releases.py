@@ -1,14 +1,14 @@
 """Released versions of fencepost, taken from git history, for tests of mixed deployments."""
 
-import atexit
 import functools
 import os
 import shutil
 import subprocess
-import tempfile
 from pathlib import Path
+from urllib.parse import quote
 
 from support.require import require
+from support.shared_folders import shared_folder
 
 ROOT = Path(__file__).parents[2]
 EARLY_RELEASES = {"0.1.0": "a28170f", "0.2.0": "dcda952"}
@@ -20,17 +20,19 @@ PREVIOUS_RELEASE = ALL_RELEASES[PREVIOUS_VERSION]
 RECENT_RELEASES = {"0.4.0": "52056f9", "0.5.0": "cd988337"}  # These may run beside this version.
 
 
-@functools.cache
-def release_tree(commit):
-    """Return a folder with the files of a released commit."""
+def extract(commit, folder):
+    """Write the files of a released commit into a folder."""
     require("history", shutil.which("git") is not None)
     command = ["git", "archive", commit]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True)
     require("history", archive.returncode == 0)
-    folder = tempfile.mkdtemp(prefix="fp-release-")
-    atexit.register(shutil.rmtree, folder, ignore_errors=True)
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    return Path(folder)
+
+
+def release_tree(commit):
+    """Return a folder with the files of a released commit. All test processes share its bytecode."""
+    name = f"release-{quote(commit, safe='')}"
+    return shared_folder(name, functools.partial(extract, commit))
 
 
 def release_env(commit):

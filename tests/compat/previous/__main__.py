@@ -10,7 +10,8 @@ from os import environ
 from compat.previous.internals import Suite, public_paths
 from compat.previous.pruning import prune
 from compat.previous.results import read_results
-from support.releases import PREVIOUS_RELEASE, PREVIOUS_VERSION, ROOT, release_tree
+from support.releases import PREVIOUS_RELEASE, PREVIOUS_VERSION, ROOT, extract
+from support.shared_folders import run_folder
 
 COMPAT = ROOT / "tests/compat"
 REPLACED = ["tests/support/flushers.py"]
@@ -22,7 +23,9 @@ def main():
     parser.add_argument("--internals", action="store_true", help="keep the tests that use them")
     options, arguments = parser.parse_known_args()
     expected = tomllib.loads((COMPAT / "previous/expected_failures.toml").read_text())
-    tree = release_tree(PREVIOUS_RELEASE)
+    tree = run_folder() / "previous"
+    tree.mkdir()
+    extract(PREVIOUS_RELEASE, tree)
     if not options.internals:
         suite = Suite(tree, public_paths(COMPAT / f"v{PREVIOUS_VERSION}/api.json"))
         print(f"Left out {prune(suite)} test functions that use internals.", flush=True)

@@ -15,11 +15,13 @@ import socket
 import subprocess
 import tempfile
 import time
+import zlib
 from pathlib import Path
 
 from sqlalchemy import make_url
 
 from support.servers.valkey import INSTALLED, READY_WITHIN, _reaper
+from support.shared_folders import shared_folder
 
 MYSQLD = os.environ.get("FENCEPOST_TEST_MYSQLD")
 MYSQL_8 = INSTALLED / "mysql-8" / "bin" / "mysqld"
@@ -49,7 +51,6 @@ class MariaDbProcess:
         self._process = None
         self._options = [
             "--no-defaults",
-            f"--datadir={self.home / 'data'}",
             f"--tmpdir={self.home}",
             "--innodb-buffer-pool-size=32M",
             "--innodb-log-file-size=16M",
@@ -60,21 +61,23 @@ class MariaDbProcess:
         ]
         _reaper.send(f"pid 0 {self.home}")
 
+    def _install(self, data):
+        options = [*self._options, f"--datadir={data}"]
+        if self._mysqld:
+            command = [self._mysqld, *options, "--initialize-insecure"]
+        else:
+            command = ["mariadb-install-db", *options]
+            command += ["--auth-root-authentication-method=normal", "--skip-test-db"]
+        subprocess.run(command, check=True, capture_output=True)
+
     def start(self):
         """Start the server and wait until it accepts connections."""
-        if not (self.home / "data").exists():
-            install = (
-                [self._mysqld, *self._options, "--initialize-insecure"]
-                if self._mysqld
-                else [
-                    "mariadb-install-db",
-                    *self._options,
-                    "--auth-root-authentication-method=normal",
-                    "--skip-test-db",
-                ]
-            )
-            subprocess.run(install, check=True, capture_output=True)
+        data = self.home / "data"
+        if not data.exists():
+            name = f"mysql-{zlib.crc32(os.fsencode(self._mysqld))}" if self._mysqld else "mariadb"
+            shutil.copytree(shared_folder(name, self._install), data)
         settings = [
+            f"--datadir={data}",
             f"--socket={self.socket}",
             "--skip-networking",
             "--character-set-server=utf8mb4",
