@@ -26,7 +26,7 @@ from fencepost.journal.flushing import background
 from fencepost.journal.pairing import presence
 from fencepost.sql.connections import connecting, watchdog
 from support.network import servers
-from support.servers.freezable import Freezable, FreezableDatabase, drops_packets
+from support.servers.freezable import ASYNC_DRIVER, Freezable, FreezableDatabase, drops_packets
 from support.worlds.sql_site import DRIVERS, SqlSite, start_database, with_driver
 
 CLOSE_TIME = background.LAST_FLUSH_TIME + presence._RELEASE_TIMEOUT
@@ -346,7 +346,7 @@ def late_when_silent(server, postgres_url, monkeypatch):
 @drops_packets
 async def test_limits_hold_while_a_server_is_silent(late_when_silent, silent, api):
     rows = [row for row in ROWS if row.silent == silent]
-    driver = {"sync": "psycopg", "async": "psycopg_async"}[api]
+    driver = {"sync": "psycopg", "async": ASYNC_DRIVER}[api]
     assert await late_when_silent(rows, driver, BUSY_MACHINE) == []
 
 

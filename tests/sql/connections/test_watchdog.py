@@ -18,7 +18,7 @@ from fencepost.errors import Unavailable, WaitTimeout
 from fencepost.likes.sweep import sweeper
 from fencepost.sql.connections import connecting, sockets, watchdog
 from fencepost.sql.transactions import transact, transact_async
-from support.servers.freezable import FreezableDatabase, drop_packets, drops_packets
+from support.servers.freezable import ASYNC_DRIVER, FreezableDatabase, drop_packets, drops_packets
 from support.until import TIMEOUT, until
 from support.worlds.sql_site import DRIVERS, SqlSite, with_driver
 
@@ -31,7 +31,7 @@ on_linux = pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="needs
 
 @pytest.fixture(params=["sync", "async"])
 def driver(request):
-    return {"sync": "psycopg", "async": "psycopg_async"}[request.param]
+    return {"sync": "psycopg", "async": ASYNC_DRIVER}[request.param]
 
 
 @pytest.fixture

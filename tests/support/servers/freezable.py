@@ -6,6 +6,7 @@ import ctypes
 import socket
 import struct
 
+import psycopg
 import pytest
 import sqlalchemy as sa
 
@@ -13,6 +14,10 @@ from fencepost.testing.proxy import LoopThread
 
 _SO_ATTACH_FILTER = 26
 _BPF_RETURN = 6
+
+# Before libpq 17, psycopg holds the GIL while it cancels a statement. The proxy's thread could then
+# never forward the request, and no timeout could end the test.
+ASYNC_DRIVER = "psycopg_async" if psycopg.capabilities.has_cancel_safe() else "asyncpg"
 
 
 def drop_packets(sock, drop):
