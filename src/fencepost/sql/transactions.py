@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
@@ -183,9 +183,21 @@ def _run_autocommit(connection: Connection, work: Work[T]) -> T:
 
 def in_bare_transaction(connection: Connection, work: Work[T]) -> T:
     """Run ``work`` between BEGIN and COMMIT, without the statement that limits its waits."""
-    result = work(connection.execution_options(isolation_level="READ COMMITTED"))
+    if not _is_pg8000_at_read_committed(connection):
+        connection.execution_options(isolation_level="READ COMMITTED")
+    result = work(connection)
     connection.commit()
     return result
+
+
+def _is_pg8000_at_read_committed(connection: Connection) -> bool:
+    """Return whether pg8000 can be spared the six round trips that set and restore the level."""
+    if connection.dialect.driver != "pg8000":
+        return False
+    driver: Any = connection.connection.driver_connection
+    options = connection.get_execution_options()
+    level = options.get("isolation_level", connection.default_isolation_level)
+    return level == "READ COMMITTED" and not driver.autocommit
 
 
 def _needs_transaction(connection: Connection) -> bool:
@@ -195,9 +207,10 @@ def _needs_transaction(connection: Connection) -> bool:
     # A listener may choose the tenant, the role or the schema with SET LOCAL.
     if undocumented.has_application_listeners(connection, "begin"):
         return True
-    # Its pre-ping leaves a transaction open, which the pool would roll back with the statement.
+    # pg8000 sends a statement in three parts. A migration between them would hang the connection,
+    # and a pooler could mix them with another client's. Its pre-ping also leaves a transaction open.
     if connection.dialect.driver == "pg8000":
-        return undocumented.pg8000_in_transaction(connection.connection.driver_connection)
+        return True
     if connection.dialect.driver != "asyncpg":
         return False
     # asyncpg sends a statement and its parameters separately. Outside a transaction, PgBouncer in

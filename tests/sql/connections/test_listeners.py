@@ -38,7 +38,7 @@ async def test_only_a_listener_of_the_application_costs_a_transaction(postgres_u
             return await autocommit_async(engine, tenant_and_autocommit)
         return autocommit(engine, tenant_and_autocommit)
 
-    assert await read(engine) == (None, True)
+    assert await read(engine) == (None, driver != "pg8000")  # It always needs a transaction.
     listeners = [(plain, "begin", choose_tenant), (sa.Engine, "begin", choose_tenant)]
     if is_async:
         listeners.append((plain, "before_cursor_execute", choose_tenant_per_statement))
