@@ -1,12 +1,17 @@
 """A frozen process loses its SQL locks, and slow application code still finishes."""
 
+import asyncio
+from types import SimpleNamespace
+
 import pytest
 import sqlalchemy as sa
 
+from fencepost.journal.pairing.leases import Lease
 from fencepost.likes import SqlLikes
 from fencepost.likes.store import Change, ItemBatch, ShardId
 from fencepost.sql import dialects, idle
 from fencepost.sql.gate import SqlGate
+from fencepost.sql.leases import SqlLeases
 from fencepost.sql.transactions import transact
 from support.until import until_sync
 from support.worlds.likes import TABLES, activities, add_item, metadata, rows_of
@@ -114,3 +119,18 @@ def test_stalled_save_many_loses_its_locks_and_then_gets_more_time(engine, clien
     assert limits[0] == 1
     assert limits[1] >= 2
     assert all(restored)
+
+
+@pytest.mark.parametrize("engine", ["postgres"], indirect=True)
+async def test_limit_applies_to_a_lease_that_is_extended_in_a_transaction(engine, monkeypatch):
+    monkeypatch.setattr(idle, "LIMIT", 30.0)
+    io = SimpleNamespace(call=asyncio.to_thread)
+    leases = SqlLeases(engine, "posts", "here")
+    own = await leases.renew(io, Lease("holder", "address", "server", "database"), "", "")
+    limits = []
+    sa.event.listen(engine, "begin", lambda connection: None)
+    sa.event.listen(engine, "commit", lambda connection: limits.append(limit_of(connection)))
+    assert await leases.extend(io, own)
+    with engine.begin():
+        pass
+    assert limits == [30, 0]

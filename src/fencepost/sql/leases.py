@@ -26,7 +26,7 @@ from fencepost._core.text import printable
 from fencepost.errors import Unavailable
 from fencepost.journal.pairing.leases import LEASE_TIME, Database, Lease, rival
 from fencepost.journal.pairing.presence import LOCAL_HOSTS
-from fencepost.sql import dialects, failures
+from fencepost.sql import dialects, failures, idle
 from fencepost.sql.fence import fences, leases
 from fencepost.sql.transactions import Work, autocommit, autocommit_async, transact, transact_async
 
@@ -90,6 +90,8 @@ class SqlLeases:
         row = update(leases).filter_by(
             scope=self.scope, holder=own.holder, server=own.server, database_id=own.database
         )
+        if self.engine.dialect.name == "postgresql":  # Some engines need a transaction even here.
+            row = row.where(literal_column(idle.postgres_limit(idle.LIMIT)).is_not(None))
         # A lease that is about to expire needs the lock of `renew`, because a rival may be reading it.
         statement = row.where(leases.c.expires_ms > now + _EXPIRY_MARGIN_MS).values(
             renewed_ms=own.renewed, expires_ms=now + int(LEASE_TIME * 1000)
