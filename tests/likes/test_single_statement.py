@@ -106,7 +106,8 @@ async def test_each_driver_sends_one_short_statement(engine):
             sent.clear()
             assert (await commit(store, *claim(seq + 1, False, user=seq))).changed == 1
             assert (await commit(store, *claim(seq + 2, user=seq + 2))).changed == 1
-            assert [len(text) < 4096 for text in sent] == [True, True], (driver, name)
+            statements = [text for text in sent if (driver, text) != ("pg8000", "COMMIT")]
+            assert [len(text) < 4096 for text in statements] == [True, True], (driver, name)
         await own.dispose() if is_async else own.dispose()
 
 

@@ -131,6 +131,11 @@ def socket_descriptor(driver: Any) -> int:
     return int(owner.fileno())
 
 
+def pg8000_in_transaction(driver: Any) -> bool:
+    """Return whether a connection of pg8000 has an open transaction, or else true."""
+    return bool(getattr(driver, "_in_transaction", True))
+
+
 # asyncpg
 
 

@@ -176,28 +176,39 @@ def discarding_if_read_only(connection: Connection) -> Iterator[None]:
 
 
 def _run_autocommit(connection: Connection, work: Work[T]) -> T:
-    if not _needs_transaction(connection):
-        return work(connection.execution_options(isolation_level="AUTOCOMMIT"))
-    return in_bare_transaction(connection, work)
+    if _needs_transaction(connection):
+        return in_bare_transaction(connection, work)
+    if connection.dialect.driver == "pg8000":
+        return _run_on_pg8000(connection, work)
+    return work(connection.execution_options(isolation_level="AUTOCOMMIT"))
+
+
+def _run_on_pg8000(connection: Connection, work: Work[T]) -> T:
+    """Run one statement in a transaction, at the session's isolation level as autocommit would.
+
+    pg8000 sends a statement in three parts. Outside a transaction, a migration between them would
+    hang the connection, and a pooler could mix them with those of another client.
+    """
+    driver: Any = connection.connection.driver_connection
+    was_autocommit = driver.autocommit
+    try:
+        driver.autocommit = False
+        result = work(connection)
+        if undocumented.pg8000_in_transaction(driver):
+            connection.exec_driver_sql("COMMIT")  # The driver's commit() takes three round trips.
+    except BaseException:
+        _try_rollback(connection.rollback)
+        raise
+    finally:
+        driver.autocommit = was_autocommit
+    return result
 
 
 def in_bare_transaction(connection: Connection, work: Work[T]) -> T:
     """Run ``work`` between BEGIN and COMMIT, without the statement that limits its waits."""
-    if not _is_pg8000_at_read_committed(connection):
-        connection.execution_options(isolation_level="READ COMMITTED")
-    result = work(connection)
+    result = work(connection.execution_options(isolation_level="READ COMMITTED"))
     connection.commit()
     return result
-
-
-def _is_pg8000_at_read_committed(connection: Connection) -> bool:
-    """Return whether pg8000 can be spared the six round trips that set and restore the level."""
-    if connection.dialect.driver != "pg8000":
-        return False
-    driver: Any = connection.connection.driver_connection
-    options = connection.get_execution_options()
-    level = options.get("isolation_level", connection.default_isolation_level)
-    return level == "READ COMMITTED" and not driver.autocommit
 
 
 def _needs_transaction(connection: Connection) -> bool:
@@ -207,10 +218,9 @@ def _needs_transaction(connection: Connection) -> bool:
     # A listener may choose the tenant, the role or the schema with SET LOCAL.
     if undocumented.has_application_listeners(connection, "begin"):
         return True
-    # pg8000 sends a statement in three parts. A migration between them would hang the connection,
-    # and a pooler could mix them with another client's. Its pre-ping also leaves a transaction open.
+    # Its pre-ping leaves a transaction open, whose snapshot may be older than the statement.
     if connection.dialect.driver == "pg8000":
-        return True
+        return undocumented.pg8000_in_transaction(connection.connection.driver_connection)
     if connection.dialect.driver != "asyncpg":
         return False
     # asyncpg sends a statement and its parameters separately. Outside a transaction, PgBouncer in

@@ -14,8 +14,11 @@ every_level = pytest.mark.parametrize("level", [None, "AUTOCOMMIT", "SERIALIZABL
 
 @pytest.fixture(params=[True, False], ids=["protected", "control"])
 def protected(request, monkeypatch):
+    def without_transaction(connection, work):
+        return work(connection.execution_options(isolation_level="AUTOCOMMIT"))
+
     if not request.param:
-        monkeypatch.setattr(transactions, "_needs_transaction", lambda connection: False)
+        monkeypatch.setattr(transactions, "_run_autocommit", without_transaction)
     return request.param
 
 
@@ -95,22 +98,34 @@ def test_pooler_does_not_run_the_statement_of_another_client(postgres_url, prote
 
 
 @every_level
-@pytest.mark.parametrize("as_option", [False, True], ids=["engine", "option"])
-def test_isolation_level_is_set_only_if_it_differs(postgres_url, monkeypatch, level, as_option):
-    def isolation(connection):
-        return connection.scalar(sa.text("SHOW transaction_isolation"))
+def test_statement_takes_five_round_trips(postgres_url, level):
+    def receive(context):
+        replies.append(context)
+        type(driver).handle_messages(driver, context)
 
-    def record(connection, new_level):
-        changes.append(new_level)
-        set_level(connection, new_level)
+    replies = []
+    run(postgres_url, "CREATE TABLE notes (n int)")
+    with pg8000_engine(postgres_url, isolation_level=level) as engine:
+        driver = autocommit(engine, lambda db: db.connection.driver_connection)
+        driver.handle_messages = receive
+        autocommit(engine, lambda db: db.exec_driver_sql("INSERT INTO notes VALUES (%s)", (1,)))
+    assert len(replies) == 5
+    assert run(postgres_url, "SELECT count(*) FROM notes") == 1
 
-    changes = []
-    with pg8000_engine(postgres_url, isolation_level=None if as_option else level) as engine:
-        if as_option and level:
-            engine.update_execution_options(isolation_level=level)
-        set_level = engine.dialect.set_isolation_level
-        monkeypatch.setattr(engine.dialect, "set_isolation_level", record)
-        assert autocommit(engine, isolation) == "read committed"
-        assert bool(changes) == bool(level)
+
+@every_level
+@pytest.mark.parametrize("divisor", [1, 0], ids=["success", "failure"])
+def test_connection_returns_to_the_pool_as_it_came(postgres_url, level, divisor):
+    def state():
         with engine.connect() as connection:
-            assert (isolation(connection) == "serializable") == (level == "SERIALIZABLE")
+            driver = connection.connection.driver_connection
+            flags = driver.autocommit, driver._in_transaction
+            return *flags, connection.scalar(sa.text("SHOW transaction_isolation"))
+
+    name = sa.make_url(postgres_url).database
+    run(postgres_url, f"ALTER DATABASE {name} SET default_transaction_isolation = serializable")
+    with pg8000_engine(postgres_url, isolation_level=level) as engine:
+        before = state()
+        with contextlib.nullcontext() if divisor else pytest.raises(sa.exc.DBAPIError):
+            autocommit(engine, lambda db: db.exec_driver_sql("SELECT 1 / %s", (divisor,)))
+        assert state() == before
