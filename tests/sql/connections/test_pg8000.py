@@ -75,7 +75,8 @@ def test_migration_does_not_leave_the_connection_waiting(postgres_url, protected
             driver._usock.settimeout(0.2)
             with pytest.raises(connection.dialect.loaded_dbapi.InterfaceError) as raised:
                 driver.cursor().execute("SELECT 1")
-            connection.invalidate()
+            with driver._sock:  # The traceback would keep this file of the socket open.
+                connection.invalidate()
             return type(raised.value.__cause__)
 
     run(postgres_url, "CREATE TABLE notes (n int)")
