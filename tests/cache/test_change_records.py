@@ -1,6 +1,10 @@
 """An invalidation removes every form of a call, but leaves change records for at most four."""
 
+import datetime
+import enum
 import itertools
+import subprocess
+import sys
 import uuid
 from decimal import Decimal
 from unittest import mock
@@ -11,10 +15,11 @@ from sqlalchemy.orm import Session
 
 from fencepost._core.aio import clock
 from fencepost.cache import Loaded, SourceView
-from fencepost.cache.functions import forms
+from fencepost.cache.functions import forms, templates
 from fencepost.cache.protocol import write
 from fencepost.errors import RefreshRejected, Unavailable
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
+from support.releases import ALL_RELEASES, release_env
 from support.until import until_sync
 
 MIXES = [*itertools.product((42, "42"), (1, "1"), (20, "20"), (False, "False"))]
@@ -116,7 +121,8 @@ def test_control_with_a_record_for_each_form(cache, count_records, monkeypatch):
         (nearby, [42, 10115], [42, "10115"], False),
         (priced, ["en", 5], ["en", "5"], False),
         (priced, ["en", "5"], ["en", Decimal(5)], False),
-        (feed, [42], [42, "1"], True),  # This is the stated limit, and the control.
+        (feed, [42], [42, "1"], False),
+        (feed, [43], [42, "1"], True),  # This is the control.
     ],
 )
 def test_older_transaction_cannot_store_a_likely_form(
@@ -128,6 +134,81 @@ def test_older_transaction_cannot_store_a_likely_form(
     assert count_records() <= 4
     cached(*called)
     assert (cache.peek(cached.key(*called)) is not None) == is_stored
+
+
+class Order(enum.StrEnum):
+    NEW = "new"
+
+
+def ordered(user: int, page: int, order: Order):
+    return "feed"
+
+
+def variadic(*ids):
+    return "feed"
+
+
+@pytest.mark.parametrize(
+    ("function", "key", "arguments"),
+    [
+        (feed, None, [42, 1, 20, False]),
+        (unannotated, "feed:{size}:{user}:{page}", [42, -1, None]),
+        (unannotated, None, [ID, uuid.UUID("f" * 32), datetime.date(2020, 1, 2)]),
+        (unannotated, None, [42, 1.5, datetime.time(12)]),
+        (nearby, None, [42, 10115, 1]),
+        (priced, None, ["en", Decimal(5), 1]),
+        (ordered, None, [42, 1, Order.NEW]),
+        (variadic, None, [42, 1, 20]),
+    ],
+)
+@pytest.mark.parametrize("protected", [True, False])
+def test_older_transaction_stores_no_mix(cache, monkeypatch, function, key, arguments, protected):
+    if not protected:
+        monkeypatch.setattr(templates, "typed_form", lambda parts: None)
+    older = Transaction()
+    cached = cache.cached(key=key, session=lambda *_: older)(function)
+    cached.invalidate(*arguments)
+    mixes = [*itertools.product(*((each, str(each)) for each in arguments))]
+    for mix in mixes:
+        cached(*mix)
+    stored = [mix for mix in mixes if cache.peek(cached.key(*mix))]
+    assert bool(stored) != protected, stored
+
+
+def test_load_of_a_common_form_lists_no_forms(cache, monkeypatch):
+    monkeypatch.setattr(templates, "typed_form", mock.Mock(side_effect=AssertionError))
+    older = Transaction()
+    for function, *arguments in [(feed, 42), (feed, "42"), (nearby, 42, "10115")]:
+        assert cache.cached(session=lambda *_: older)(function)(*arguments) == "feed"
+
+
+def test_records_are_written_before_rare_forms_are_removed(cache):
+    with mock.patch.object(write, "invalidation", wraps=write.invalidation) as build:
+        cache.cached()(feed).invalidate(42)
+    assert [call.kwargs["recorded"] for call in build.mock_calls] == [True] * 3 + [False] * 13
+
+
+EARLIER_INVALIDATION = """
+import sys
+from fencepost import Client
+
+with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
+    @client.cache("feeds", remember=3600).cached(sys.argv[3])
+    def feed(user, page=1, size=20): ...
+
+    feed.invalidate(42)
+"""
+
+
+def test_invalidation_by_an_earlier_release_rejects_a_mix(cache, server_url, namespace):
+    template = "feed:{user}:{page}:{size}"
+    function = cache.cached(template)(unannotated)
+    older = Transaction()
+    command = [sys.executable, "-c", EARLIER_INVALIDATION, server_url, namespace, template]
+    subprocess.run(command, env=release_env(ALL_RELEASES["0.11.1"]), check=True, timeout=120)
+    keys = [function.key("42", "1"), function.key("43", "1")]
+    cache.get_many(keys, lambda keys: dict.fromkeys(keys, "old"), session=older)
+    assert [cache.peek(key) is not None for key in keys] == [False, True]
 
 
 def test_rare_form_that_is_also_named_gets_its_record(cache):

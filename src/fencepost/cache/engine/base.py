@@ -96,6 +96,7 @@ class CacheBase(ABC, Generic[T]):
             call_later=ThreadTimers().call_later,
             renewal_port=renewal_port,
             function_codec=self._function_codecs.find,
+            typed_forms=self._function_keys.typed_forms,
         )
         self._flights = make_flights(partial(release_leases, self._io, ctx))
         self._health = client.health

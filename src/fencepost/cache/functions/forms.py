@@ -5,7 +5,7 @@ mean the same row, and no process knows which types the others pass. An invalida
 The forms are derived from the key's text, so the result of ``key()`` is enough to find them.
 
 A change record takes memory even if its form was never cached, so only the likeliest forms get one.
-The others lose their entry and their lease, but an older transaction can store them again.
+The others lose their entry and their lease, and their loads read the record of the typed form.
 """
 
 from __future__ import annotations
@@ -56,12 +56,11 @@ class Part(NamedTuple):
 
 def keys_alike(parts: Sequence[Part], on_limit: Callable[[], None]) -> Forms:
     """Return the keys for all forms of the arguments. Call ``on_limit`` if there are too many."""
-    for limit in (_MAX_WITH_DECIMALS, _MAX_WITH_CONSTANTS, _MAX_KEYS):
-        choices = [_likely_forms(text, known, limit) for text, known, _ in parts]
-        if math.prod(map(len, choices)) <= limit:
-            keys = ["".join(each) for each in product(*choices)]
-            recorded = keys if len(keys) <= _MAX_RECORDS else _likeliest_keys(parts, choices)
-            return {key: key in recorded for key in keys}
+    choices = _choices(parts)
+    if math.prod(map(len, choices)) <= _MAX_KEYS:
+        keys = ["".join(each) for each in product(*choices)]
+        recorded = keys if len(keys) <= _MAX_RECORDS else _likeliest_keys(parts, choices)
+        return {key: key in recorded for key in keys}
     on_limit()
     as_given = [part.text for part in parts]
     as_text = [forms[0] for forms in choices]
@@ -70,6 +69,24 @@ def keys_alike(parts: Sequence[Part], on_limit: Callable[[], None]) -> Forms:
         for text, known, _ in parts
     ]
     return {"".join(each): True for each in (as_given, as_text, as_typed)}
+
+
+def typed_form(parts: Sequence[Part]) -> str | None:
+    """Return the form that every invalidation of a call records, unless it records this one too."""
+    choices = _choices(parts)
+    if math.prod(map(len, choices)) <= _MAX_RECORDS:
+        return None
+    as_given, as_typed, first_as_text, _ = _likeliest_keys(parts, choices)
+    return None if as_given in (as_typed, first_as_text) else as_typed
+
+
+def _choices(parts: Sequence[Part]) -> list[list[str]]:
+    """Return the forms of each part, without the rare ones if there would be too many keys."""
+    for limit in (_MAX_WITH_DECIMALS, _MAX_WITH_CONSTANTS, _MAX_KEYS):
+        choices = [_likely_forms(text, known, limit) for text, known, _ in parts]
+        if math.prod(map(len, choices)) <= limit:
+            break
+    return choices
 
 
 def _likeliest_keys(parts: Sequence[Part], choices: Sequence[list[str]]) -> list[str]:

@@ -103,6 +103,21 @@ class KeyRegistry:
                     found[form] = recorded or found.get(form, False)
         return found
 
+    def typed_forms(self, key: str) -> list[str]:
+        """Return the other keys whose change records a load of ``key`` must read."""
+        names = self._names
+        if len(key) > MAX_MATCHED_LENGTH:
+            return []
+        if shape := names.default_shapes.get(key.partition("(")[0]):
+            call, mark, suffix = key.partition("#")
+            if (form := shape.typed_form(call)) is None:
+                return []
+            # Another instance of a closure does not know this one's suffix.
+            return [form, form + mark + suffix] if suffix else [form]
+        if not key.startswith(names.prefixes):
+            return []
+        return [form for shape in [*names.shapes.values()] if (form := shape.typed_form(key))]
+
     def issue(self, key: str) -> str:
         """Record and return a key that a function built."""
         if len(issued := self._names.issued) >= _MAX_REMEMBERED:

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from fencepost._core.serialization.call_keys import CallSignature, encode_argument
 from fencepost.cache.arguments import MAX_TAG_CHARS
-from fencepost.cache.functions.forms import Forms, Part, keys_alike
+from fencepost.cache.functions.forms import Forms, Part, keys_alike, typed_form
 from fencepost.cache.functions.parameters import PARSERS, Parameters, printing_as
 
 _TAG_FIELD: Final = re.compile(r"(?<!\{)\{([^\W\d]\w*)(?:[.\[!:][^{}]*)?\}")
@@ -24,6 +24,8 @@ _STRING: Final = re.compile(
 )
 _OTHER_TYPE: Final = re.compile(r"[!~(\[<@*][^ ]*")
 _BETWEEN_ARGUMENTS: Final = re.compile(r"([(),]|\w+=)")
+_VALUE_AS_TEXT: Final = re.compile(r"'.|(?:None|True|False)$|[0-9a-f]{8}%2D")
+_ID_AS_TEXT: Final = re.compile(r"'[0-9]+$|'?[0-9a-f]{8}%2D")
 _MAX_MEANINGS: Final = 256
 
 
@@ -92,6 +94,38 @@ class KeyShape(NamedTuple):
         """
         if (values := self._split(key, False)) is None:
             return {}
+        message = (
+            f"an invalidation of {self.name} may miss calls that mix strings and numbers, because "
+            "its key has too many arguments; always pass the same types, or use a tag"
+        )
+        return keys_alike(self._parts(values, same_row), lambda: warn(message))
+
+    def typed_form(self, key: str) -> str | None:
+        """Return the key whose change record counts for ``key``, if that may get none of its own."""
+        values = self._split(key, False)
+        if values is None or not any(map(self._may_be_rare, self.fields, values)):
+            return None
+        return typed_form(self._parts(values, False))
+
+    def _may_be_rare(self, name: str, text: str) -> bool:
+        """Return whether an argument can make a form rare. This is much faster than listing forms."""
+        parameters = self.parameters
+        if parameters.is_variadic(name):
+            return any(map(_VALUE_AS_TEXT.match, _BETWEEN_ARGUMENTS.split(text)))
+        if len(self.fields) == 1 or text == "!None":
+            return False
+        if _ID_AS_TEXT.match(text):
+            return name != self.fields[0] and not parameters.is_string(name)
+        if _VALUE_AS_TEXT.match(text):
+            return True
+        classes = parameters.classes(name) - {str}
+        if _STRING.fullmatch(text):
+            return bool(classes)  # It may stand for an enum or a path.
+        if _INTEGER.fullmatch(text):
+            classes.add(int)
+        return parameters.is_string(name) or len(classes) > 1
+
+    def _parts(self, values: Sequence[str], same_row: bool) -> list[Part]:
         parts = [Part(self.literals[0])]
         for name, text, literal in zip(self.fields, values, self.literals[1:], strict=True):
             classes = self.parameters.classes(name) | self.parameters.enums
@@ -100,11 +134,7 @@ class KeyShape(NamedTuple):
             is_string = self.parameters.is_string(name)
             parts += [Part(piece, classes if varies else None, is_string) for piece in pieces]
             parts.append(Part(literal))
-        message = (
-            f"an invalidation of {self.name} may miss calls that mix strings and numbers, because "
-            "its key has too many arguments; always pass the same types, or use a tag"
-        )
-        return keys_alike(parts, lambda: warn(message))
+        return parts
 
     def _split(self, key: str, prefix: bool) -> list[str] | None:
         if not key.startswith(self.literals[0]):

@@ -216,6 +216,7 @@ class CacheContext:
         function_codec: Returns the codec of the cached function that reads a key, if it differs.
         borrowers: The refreshes in this process that use their caller's session. Each ``LoadContext``
             maps to the view of that session.
+        typed_forms: Returns the other keys whose change records count for the key of a function.
     """
 
     name: str
@@ -232,6 +233,7 @@ class CacheContext:
     function_codec: Callable[[str], Codec[Any] | None] | None = field(default=None, compare=False)
     renewal_port: Callable[[], Callable[[], Port]] | None = field(default=None, compare=False)
     borrowers: dict[Any, SourceView] = field(default_factory=dict, compare=False)
+    typed_forms: Callable[[str], Sequence[str]] = field(default=lambda _: (), compare=False)
 
     @property
     def remember_ms(self) -> int:

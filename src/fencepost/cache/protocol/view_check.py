@@ -59,6 +59,8 @@ class ViewCheck:
         self._missed_by_reads: dict[str, bool] = {}
         self._missed_clears: list[KeyScope] = []
         self._written = False
+        self._records: dict[str, list[str]] = {}  # Each key's own, then those of its typed forms.
+        self._typed_records: set[str] = set()
         self._changed: dict[str, float] = {}  # The latest possible local time of each last change.
         self._observe()
 
@@ -67,8 +69,16 @@ class ViewCheck:
         """The local time of the oldest read that the loader can use."""
         return min(self._snapshot_began, self._reads.began if self._reads else math.inf)
 
-    def _predates(self, key: str, own: str, common: list[str], loads: bool) -> bool:
-        names = (own, *common)
+    def _records_of(self, key: str) -> list[str]:
+        if key not in self._records:
+            ctx = self._ctx
+            typed = [ctx.keys(form).meta for form in ctx.typed_forms(key)]
+            self._typed_records.update(typed)
+            self._records[key] = [ctx.keys(key).meta, *typed]
+        return self._records[key]
+
+    def _predates(self, key: str, common: list[str], loads: bool) -> bool:
+        names = (*self._records[key], *common)
         if any(self._changed[name] >= self._snapshot_began for name in names):
             return True
         if self._reads is None:
@@ -76,7 +86,7 @@ class ViewCheck:
         is_cleared = any(scope.covers(key) for scope in self._missed_clears)
         is_missed = is_cleared or any(map(self._missed_by_reads.get, names))
         rejects = self._reads.reject if loads else self._reads.would_reject
-        return is_missed and rejects(own)
+        return is_missed and rejects(names[0])
 
     async def _narrow_clears(self) -> None:
         """Replace a ``clear()`` that only the request has missed with the keys that it covered."""
@@ -116,13 +126,11 @@ class ViewCheck:
         if self.started - self._snapshot_began >= ctx.options.remember:
             ctx.recorder.warn_old_session(ctx.name, self.started)
             return dict.fromkeys(keys, OLD_SNAPSHOT)
-        own = {key: ctx.keys(key).meta for key in keys}
+        own = [name for key in keys for name in self._records_of(key)]
         common = [ctx.tag_meta(tag) for tag in dict.fromkeys((TAG_EPOCH, *tags))]
-        await self._measure(
-            [name for name in (*own.values(), *common) if name not in self._changed]
-        )
+        await self._measure([name for name in (*own, *common) if name not in self._changed])
         await self._narrow_clears()
-        return {key: OLD_SNAPSHOT for key in own if self._predates(key, own[key], common, loads)}
+        return {key: OLD_SNAPSHOT for key in keys if self._predates(key, common, loads)}
 
     async def arrival(self, keys: Collection[str], read: ReadOptions) -> Arrival | None:
         """Return the proof that lets a caller share a load if its view becomes outdated later."""
@@ -147,17 +155,19 @@ class ViewCheck:
         return all(self._changed[name] < self.began for name in names)
 
     async def _read_ages(self, calls: dict[str, Call[float]]) -> dict[str, float]:
-        """Read change records. Without a snapshot, that of ``clear()`` is left out if it fails.
+        """Read change records. Without a snapshot, those of ``clear()`` and typed forms may fail.
 
-        It is on one node of a cluster, whose failure must not stop the caching on the others.
+        They are on other nodes of a cluster, whose failure must not stop the caching on the key's.
         """
-        cleared = self._ctx.tag_meta(TAG_EPOCH)
-        if self._snapshot_began < math.inf or cleared not in calls:
+        optional = calls.keys() & {self._ctx.tag_meta(TAG_EPOCH), *self._typed_records}
+        if self._snapshot_began < math.inf or not optional:
             return dict(zip(calls, await self._io.all([*calls.values()]), strict=True))
-        calls[cleared].fallback = True
+        for name in optional:
+            calls[name].fallback = True
         ages = dict(zip(calls, await self._io.all([*calls.values()], True), strict=True))
-        if isinstance(ages[cleared], Exception):
-            del ages[cleared]
+        for name in optional:
+            if isinstance(ages[name], Exception):
+                del ages[name]
         raise_errors([*ages.values()])
         return ages
 

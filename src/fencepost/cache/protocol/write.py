@@ -186,6 +186,8 @@ async def invalidate(
 
     ``overrides`` gives single keys another revision. The ``unrecorded`` keys get no change record.
     """
+    if unrecorded:  # A load that follows their removal must find the record of the typed form.
+        keys = sorted(keys, key=lambda key: key in unrecorded)
     floors = {key: revision_text((overrides or {}).get(key, revision)) for key in keys}
     calls = [
         invalidation(io, ctx, ctx.keys(key), hard, floor, recorded=key not in unrecorded)
