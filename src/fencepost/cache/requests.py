@@ -23,6 +23,7 @@ from fencepost._core.aio import clock
 
 _MAX_NOTES: Final = 4096
 _MAX_REJECTIONS: Final = 3
+_SHORTEST_TTL: Final = 1.0
 _LOOK_BACK: Final = 30.0
 """Earlier changes do not count, so that a long request can still cache a key that changes at times."""
 
@@ -65,11 +66,13 @@ class EarlierReads(NamedTuple):
     Attributes:
         began: The local time of the first query.
         load: The serial number of the load, which can be checked several times.
+        suspect: The entries of which this load may have missed a change.
     """
 
     request: Request
     began: float
     load: int
+    suspect: set[str]
 
     def reject(self, entry: str) -> bool:
         """Count a load that may have missed a change, and return whether to reject it.
@@ -77,6 +80,7 @@ class EarlierReads(NamedTuple):
         A request that keeps loading one entry is a loop, such as a stream or an export.
         It would otherwise run its loader in every pass, so only its first passes are rejected.
         """
+        self.suspect.add(entry)
         rejected = self.request.rejected
         if len(rejected) > _MAX_NOTES:
             rejected.clear()
@@ -84,6 +88,15 @@ class EarlierReads(NamedTuple):
         if len(passes) < _MAX_REJECTIONS:
             passes.add(self.load)
         return self.load in passes
+
+    def max_ttl_ms(self, entry: str) -> int | None:
+        """Return the limit of the TTL, if this load is stored although it may have missed a change.
+
+        The limit is the age of the request, so that a long loop needs only a few more loads.
+        """
+        if entry not in self.suspect:
+            return None
+        return int(min(max(clock() - self.began, _SHORTEST_TTL), _LOOK_BACK) * 1000)
 
     def would_reject(self, entry: str) -> bool:
         """Return the answer of ``reject()`` without counting a load."""
@@ -105,4 +118,5 @@ def earlier_reads() -> EarlierReads | None:
     request = current.get()
     if request is None or request.finished or request.first_query == math.inf:
         return None
-    return EarlierReads(request, max(request.first_query, clock() - _LOOK_BACK), next(_loads))
+    began = max(request.first_query, clock() - _LOOK_BACK)
+    return EarlierReads(request, began, next(_loads), set())

@@ -44,6 +44,12 @@ def native(cache):
     return get_client().cache("c")
 
 
+@pytest.fixture
+def lasting_fourth_load(monkeypatch):
+    """Keep a value from expiring before a busy machine has read it."""
+    monkeypatch.setattr(requests, "_SHORTEST_TTL", 30)
+
+
 @contextlib.contextmanager
 def request_that_has_read():
     request_started.send(None)
@@ -101,6 +107,7 @@ def test_control_outside_a_request(cache, native):
 @pytest.mark.parametrize(
     "between", [lambda: Member.objects.count(), lambda: None], ids=["query", "nothing"]
 )
+@pytest.mark.usefixtures("lasting_fourth_load")
 def test_loop_has_three_loads_rejected(cache, native, change, between):
     with request_that_has_read():
         elsewhere(CHANGES[change], cache, native)
@@ -108,6 +115,47 @@ def test_loop_has_three_loads_rejected(cache, native, change, between):
             assert stored(cache, native) == (False, False)
             between()
         assert stored(cache, native) == (True, True)
+
+
+@pytest.mark.usefixtures("lasting_fourth_load")
+@pytest.mark.parametrize(("value", "timeout"), [(1, 3600), (None, None)])
+@pytest.mark.parametrize("protected", [True, False])
+def test_fourth_load_expires_soon(cache, monkeypatch, value, timeout, protected):
+    if not protected:
+        monkeypatch.setattr(requests.EarlierReads, "max_ttl_ms", lambda *_: None)
+    native = get_client().cache("c", ttl=3600, stale=3600, negative_ttl=3600)
+
+    def expires_soon(key):
+        names = cache._key(key, None), native._context.entry(key)
+        return [0 < get_client().command("PTTL", name) <= 30_000 for name in names]
+
+    with request_that_has_read():
+        elsewhere(CHANGES["delete"], cache, native)
+        for keys in (["k"], ["k"], ["k"], ["k", "unchanged"]):
+            native.get_many(keys, lambda keys: dict.fromkeys(keys, value))
+            for key in keys:
+                cache.get_or_set(key, lambda: value, timeout)
+    assert expires_soon("k") == [protected, protected]
+    assert expires_soon("unchanged") == [False, False]
+
+
+@pytest.mark.parametrize(("age", "ttl_ms"), [(0, 1000), (7, 7000), (45, 30_000)])
+def test_ttl_of_a_suspect_load_is_the_age_of_its_request(monkeypatch, age, ttl_ms):
+    monkeypatch.setattr(requests, "clock", lambda: age)
+    assert requests.EarlierReads(requests.Request(), 0, 0, {"k"}).max_ttl_ms("k") == ttl_ms
+
+
+def test_request_cannot_store_a_mixed_form(native):
+    @native.cached()
+    def feed(user, page, size=20):
+        return 1
+
+    with request_that_has_read():
+        elsewhere(feed.invalidate, 42, 1)
+        feed.invalidate(43, 1)  # Its own change does not count.
+        assert feed("42", "1") == feed("43", "1") == 1
+    assert native.peek(feed.key("42", "1")) is None
+    assert native.peek(feed.key("43", "1")) is not None
 
 
 def test_waiting_uses_up_no_rejection(cache, native):
@@ -118,6 +166,7 @@ def test_waiting_uses_up_no_rejection(cache, native):
         assert stored(cache, native) == (False, False)
 
 
+@pytest.mark.usefixtures("lasting_fourth_load")
 def test_async_loop_has_three_loads_rejected(cache, native):
     loads = []
 

@@ -39,17 +39,23 @@ class Handoff:
         io: The port.
         prefix: The common start of the two Redis keys, with a hash tag.
         scripts: The Lua scripts.
+        successor_lease: For loaders that do not renew their lease, the seconds for which one waiter
+            takes over whenever it expires. With 0, all waiters then load.
 
     Attributes:
         offer: The token with which this caller owns or has requested the lease, if any.
     """
 
-    def __init__(self, io: Port, prefix: str, scripts: Scripts = SCRIPTS) -> None:
+    def __init__(
+        self, io: Port, prefix: str, scripts: Scripts = SCRIPTS, successor_lease: float = 0
+    ) -> None:
         self._io = io
         self._scripts = scripts
         self._result_key = f"{prefix}:result"
         self.lease_key = f"{prefix}:lease"
         self.offer = ""
+        self._successor_ms = int(successor_lease * 1000)
+        self._has_sent = False
         self._clock_us = 0  # A reading of the server's clock.
         self._clock_received = 0.0
 
@@ -74,16 +80,20 @@ class Handoff:
             keys = (self.lease_key, self._result_key)
             return self._scripts.join(keys, (offer, changed_us, arrived_us, lease_ms))
 
+        sent = io.now()
         reply = await io.run(join(int(lease * 1000)))
-        if isinstance(reply, Won):
-            return None
-        self.offer = ""
         polls = 0
-        # A waiter never takes over, so a loader that always fails builds no queue.
+        # No waiter takes over a released lease, so a loader that always fails builds no queue.
         while isinstance(reply, Wait) and io.now() < deadline:
+            expires = sent + (reply.left_ms - 1) / 1000  # The server rounds to milliseconds.
             await io.sleep(_POLL_BACKOFF.delay(polls, io.chance()))
             polls += 1
+            sent = io.now()
             reply = await io.run(join(0))
+            if self._successor_ms and not isinstance(reply, Wait | Value) and io.now() >= expires:
+                reply = await io.run(join(self._successor_ms))
+        if not isinstance(reply, Won):
+            self.offer = ""
         return reply.entry.partition(b";")[2] if isinstance(reply, Value) else None
 
     def _header(self, began: float) -> str:
@@ -97,11 +107,16 @@ class Handoff:
             record = self._header(began).encode() + result
             with contextlib.suppress(FencepostError):
                 await self._io.run(commands.raw("SET", self._result_key, record, "PX", _RESULT_MS))
+                self._has_sent = True
 
     async def release(self) -> None:
         """End this caller's load. Without a result, each waiter then runs its own."""
-        if self.offer:
-            with contextlib.suppress(FencepostError):  # The lease expires.
+        if not self.offer:
+            return
+        with contextlib.suppress(FencepostError):  # The lease expires.
+            if self._successor_ms and not self._has_sent:  # A successor may have the lease by now.
+                await self._io.run(commands.raw("DEL", self.lease_key))
+            else:
                 await self._io.run(self._scripts.release((self.lease_key,), (self.offer,)))
 
 

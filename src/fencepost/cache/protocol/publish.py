@@ -210,6 +210,14 @@ class Expiry(Struct, frozen=True, gc=False):
     stale_ms: int
     ttl_ms: int
 
+    def limited(self, max_ttl_ms: int, now_ms: float) -> Expiry:
+        """Return the deadlines of an entry that must be gone after ``max_ttl_ms``.
+
+        The key's TTL cuts the stale period short. Its length stays, since ``NotModified`` copies it.
+        """
+        fresh_until = min(self.fresh_until, int(now_ms) + max_ttl_ms)
+        return Expiry(fresh_until, self.stale_ms, min(self.ttl_ms, max_ttl_ms))
+
 
 async def load_and_publish(
     io: Port,
@@ -296,9 +304,12 @@ async def _publish(
 ) -> Outcomes:
     calls = []
     expiries: list[Expiry] = []
+    reads = None if state.view is None else state.view._earlier_reads()  # noqa: SLF001
     for lease in state.leases:
         candidate = candidates[lease.key]
         expiry = candidate.expiry(io, ctx, read)
+        if reads is not None and (max_ttl_ms := reads.max_ttl_ms(lease.keys.meta)):
+            expiry = expiry.limited(max_ttl_ms, io.server_ms())
         arguments = candidate.script_arguments(ctx, lease.key, lease.token, expiry, versions)
         calls.append(ctx.scripts.publish(lease.script_keys(), (*arguments, lease.seen)))
         if not expiries and candidate.value is not None:  # A bulk load counts once.

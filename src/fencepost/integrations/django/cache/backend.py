@@ -27,6 +27,10 @@ from fencepost.observe import Hook
 from fencepost.port import Cancelled, Port, run_sync
 
 # Any other default may contain a lazy queryset, so storing it counts as a load.
+_SLOW_LOAD: Final = (
+    "get_or_set() loaded %r in %.3g s, but another caller repeats a load after the lease of %g s; "
+    "lease in the cache's OPTIONS should exceed the slowest load"
+)
 _CONSTANTS: Final = (str, bytes, int, float, type(None))
 
 
@@ -314,6 +318,8 @@ class FencepostCache(ExtraMethods, ContainerMethods):
                 key = name.removeprefix(self._prefix)
                 refresh = RefreshRecord("django", key, began, ended, outcome, reason, None, "")
                 _recorder(self._client.hook).record(refresh)
+                if ended - began > lease:
+                    _recorder(self._client.hook).warn_once(_SLOW_LOAD, key, ended - began, lease)
 
         lease, view, compressor = self._options.lease, transactions.LoaderView(), self._compressor
         return protocol.get_or_load(

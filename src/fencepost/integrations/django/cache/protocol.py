@@ -9,7 +9,9 @@ Every write, deletion and eviction destroys the marker, and no token is used twi
 began before such a change thus cannot store its result, however long its process pauses.
 
 The first part of a marker's TTL is a lease, during which other callers wait. The lease only limits
-duplicate work, so it needs no renewal and no background thread.
+duplicate work, so it needs no renewal and no background thread. Whenever it ends, one waiter loads
+too, under the same marker and for twice the configured lease. It grows no further, because a killed
+loader would then hold the others for longer.
 
 A loader can use rows from before its marker, which its transaction or its request has read. Each
 deletion therefore leaves a change record, and a load is not published if those reads are older than
@@ -23,9 +25,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import pkgutil
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from fencepost._core.iterables import batches
 from fencepost._core.outage import IndependentSteps, with_fallback
@@ -54,8 +57,10 @@ CLAIM, SWAP, INCREMENT, EXPIRE, REMOVE, INSPECT = (
 RECORD_PATTERN: Final = load_script(__package__, "record_pattern", int, "fencepost.cache")
 MISSING: Final = object()
 _GRACE_MS: Final = 3_600_000  # A load can still publish for this long after its lease.
+_SUCCESSOR_LEASES: Final = 2
 _FIRST_POLL: Final = 0.005
 _LONGEST_POLL: Final = 0.1
+_HEAD_START: Final = 2 * _LONGEST_POLL
 _TTL_STEP: Final = 0.001  # The server rounds a TTL to this many seconds.
 _SCAN_PAGE: Final = 500
 _MAX_UNSTORED: Final = 1024
@@ -243,34 +248,14 @@ async def get_or_load(
 ) -> Any:
     """Return a key's value, and call ``load`` at most once if it has none.
 
-    A caller waits for at most two leases, which lets one successor replace a failed loader. If its
-    own result is rejected, it returns the newer value or, without one, its result uncached.
+    If the caller's result is rejected, this returns the newer value, or else that result uncached.
     ``cancelled`` is the exception with which the caller's runtime cancels a load. ``report``
     receives the verdict and reason of a ``Refresh`` event.
     """
-    if key in _unstored and getattr(view, "writing", False):
-        lease = 0  # This load will not be stored either, so it neither waits nor makes others wait.
     marker = b"L" + io.token().encode()
-    invalid = b""
-    deadline = io.now() + SHARED_LOADS * lease
-    pause = _FIRST_POLL
-    ttl_ms = int(lease * 1000) + _GRACE_MS
-    owners = set()
-    arrival = None
-    while True:
-        state, stored = await io.run(CLAIM((key,), (marker, invalid, ttl_ms, _GRACE_MS)))
-        if state == b"VALUE":
-            if (value := serializer.loads(key, stored, MISSING)) is not MISSING:
-                return value
-            invalid = stored
-            continue
-        owners.add(stored)
-        if state == b"LOAD" or len(owners) > SHARED_LOADS or io.now() >= deadline:
-            break
-        if view is not None and pause == _FIRST_POLL and not getattr(view, "writing", False):
-            arrival = await _check_age(io, key, view)
-        await io.sleep(pause)
-        pause = min(pause * 2, _LONGEST_POLL)
+    value, state, stored, arrival = await _claim(io, key, marker, lease, view)
+    if value is not MISSING:
+        return value
 
     async def release() -> None:
         if state == b"LOAD":  # Another caller's marker stays, so that its load can still be stored.
@@ -293,6 +278,9 @@ async def get_or_load(
         report("unpublished", UNCOMMITTED if view.has_written() else OLD_SNAPSHOT)
         return value
     _unstored.discard(key)
+    reads = None if view is None else view._earlier_reads()  # noqa: SLF001
+    if reads is not None and (max_ttl_ms := reads.max_ttl_ms(key)):
+        expiry = max_ttl_ms if expiry == "never" else min(expiry, max_ttl_ms)
     conflict = await _swap(io, key, stored, data, expiry, loaded=True)
     if conflict is None:
         report("published", "")
@@ -301,6 +289,66 @@ async def get_or_load(
     else:  # Several loads had the same marker, and only one can replace it.
         report("unpublished", "contended")
     return serializer.loads(key, conflict, value)
+
+
+class _Claim(NamedTuple):
+    """The end of a wait: the value or ``MISSING``, the last reply, and the waiter's arrival."""
+
+    value: Any
+    state: bytes
+    stored: bytes
+    arrival: Arrival | None
+
+
+async def _claim(
+    io: Port, key: str, marker: bytes, lease: float, view: SourceView | None
+) -> _Claim:
+    """Wait until a key has a value, or until the caller should load it."""
+    writing = getattr(view, "writing", False)
+    if writing and key in _unstored:
+        lease = 0  # This load will not be stored either, so it neither waits nor makes others wait.
+    began = io.now()
+    invalid = b""
+    pause = _FIRST_POLL
+    ttl_ms = int(lease * 1000) + _GRACE_MS
+    successor_ttl_ms = int(_SUCCESSOR_LEASES * lease * 1000) + _GRACE_MS
+    grace_ms = _GRACE_MS
+    owners: set[bytes] = set()
+    arrival = None
+    while True:
+        arguments = (marker, invalid, ttl_ms, grace_ms, successor_ttl_ms)
+        state, stored = await io.run(CLAIM((key,), arguments))
+        if state == b"VALUE":
+            if (value := serializer.loads(key, stored, MISSING)) is not MISSING:
+                return _Claim(value, state, stored, arrival)
+            invalid = stored
+            continue
+        follows_unstored_load = bool(owners) and stored not in owners
+        owners.add(stored)
+        if state == b"LOAD" or len(owners) > SHARED_LOADS:
+            break
+        if io.now() >= began + SHARED_LOADS * lease:
+            if writing:
+                break  # Its transaction may hold a lock that every other loader needs.
+            if follows_unstored_load and not await _changed_since(io, key, began):
+                break  # A slow load has failed, and the next one would probably fail as slowly.
+        if view is not None and pause == _FIRST_POLL and not writing:
+            arrival = await _check_age(io, key, view)
+            if arrival is not None:
+                # The waiters could hold the whole pool, so one with a connection takes over first.
+                grace_ms += int(min(_HEAD_START, lease / 10) * 1000)
+        await io.sleep(pause)
+        pause = min(pause * 2, _LONGEST_POLL)
+    return _Claim(MISSING, state, stored, arrival)
+
+
+async def _changed_since(io: Port, key: str, began: float) -> bool:
+    """Return whether a key, or any pattern, is known to have been deleted since a local time."""
+    records = changes.of_entry(key), changes.of_namespace(key)
+    with with_fallback():
+        ttls = await io.all([command("PTTL", name, resend=True) for name in records], True)
+    oldest_ttl = max(REMEMBER_MS - (io.now() - began) * 1000, 0)
+    return any(isinstance(ttl, int) and ttl > oldest_ttl for ttl in ttls)
 
 
 async def _load_outdated(
@@ -314,8 +362,8 @@ async def _load_outdated(
     compressor: Any,
 ) -> Any:
     """Run or await one load for the waiters whose transactions are too old to fill the cache."""
-    handoff = Handoff(io, changes.of_waiters(key))
-    received = await handoff.receive(arrival, lease, lease)
+    handoff = Handoff(io, changes.of_waiters(key), successor_lease=_SUCCESSOR_LEASES * lease)
+    received = await handoff.receive(arrival, lease, math.inf)
     if received is not None and (value := serializer.loads(key, received, MISSING)) is not MISSING:
         return value
     try:

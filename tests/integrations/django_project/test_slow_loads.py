@@ -1,0 +1,189 @@
+"""When a load outlasts its lease, one waiter takes over and the others keep waiting.
+
+The lease is an hour. The tests end it on the server, and advance the waiters' clock.
+"""
+
+import asyncio
+import collections
+import subprocess
+import sys
+
+import pytest
+from django.conf import settings
+
+from fencepost._core.aio import clock
+from fencepost.cache.protocol.view_check import Arrival
+from fencepost.integrations.django import get_client, transactions
+from fencepost.integrations.django.cache import backend, changes, protocol
+from support.releases import ALL_RELEASES, release_env
+from support.until import until
+
+LEASE = 3600
+CALLERS = 6
+
+
+class Callers:
+    """Concurrent callers of one key, whose loads run until the test ends them."""
+
+    def __init__(self, cache, monkeypatch):
+        self.cache = cache
+        self.name = cache._key("k", None)
+        self.loads = []
+        self.tasks = []
+        self.polls = collections.Counter()
+        self.skipped = 0
+        monkeypatch.setattr(cache._aio, "sleep", self.poll)
+        monkeypatch.setattr(cache._aio, "now", lambda: clock() + self.skipped)
+
+    async def poll(self, seconds):
+        self.polls[asyncio.current_task()] += 1
+        await asyncio.sleep(0.001)
+
+    async def load(self):
+        self.loads.append(outcome := asyncio.Future())
+        return await outcome
+
+    async def start(self, call=None):
+        call = call or (lambda: self.cache.aget_or_set("k", self.load))
+        self.tasks = [asyncio.create_task(call()) for _ in range(CALLERS)]
+        return await self.count_loads()
+
+    async def count_loads(self):
+        """Return the number of loads, once every other caller has decided to keep waiting."""
+        self.polls.clear()
+        await until(lambda: len(self.loads) + sum(n > 2 for n in self.polls.values()) >= CALLERS)
+        return len(self.loads)
+
+    async def end_lease(self):
+        self.skipped += 2 * LEASE
+        get_client().command("PEXPIRE", self.name, protocol._GRACE_MS)
+        return await self.count_loads()
+
+    async def fail_first_load(self):
+        self.loads[0].set_exception(KeyError())
+        await until(lambda: any(task.done() for task in self.tasks))
+        return await self.count_loads()
+
+    async def finish(self):
+        for outcome in self.loads:
+            if not outcome.done():
+                outcome.set_result("v")
+        return await asyncio.gather(*self.tasks, return_exceptions=True)
+
+
+@pytest.fixture
+def callers(make_cache, monkeypatch):
+    monkeypatch.setattr(protocol, "_unstored", set())
+    return Callers(make_cache(OPTIONS={"lease": LEASE}), monkeypatch)
+
+
+async def test_one_waiter_takes_over_with_twice_the_lease(callers):
+    assert await callers.start() == 1
+    for loads in (2, 3):
+        assert await callers.end_lease() == loads
+        lease_ms = get_client().command("PTTL", callers.name) - protocol._GRACE_MS
+        assert LEASE < lease_ms / 1000 <= 2 * LEASE
+    callers.loads[-1].set_result("last")  # The other two loaders hang.
+    await until(lambda: sum(task.done() for task in callers.tasks) == CALLERS - 2)
+    assert await callers.finish() == ["last"] * CALLERS
+
+
+async def test_control_without_a_lease_for_the_successor(callers, monkeypatch):
+    monkeypatch.setattr(protocol, "_SUCCESSOR_LEASES", 0)
+    await callers.start()
+    assert await callers.end_lease() == CALLERS
+    await callers.finish()
+
+
+async def test_slow_failure_builds_no_queue(callers):
+    await callers.start()
+    await callers.end_lease()
+    assert await callers.fail_first_load() == CALLERS
+    await callers.finish()
+
+
+@pytest.mark.parametrize("method", ["delete", "delete_pattern"])
+async def test_waiters_share_the_load_after_a_late_deletion(callers, method):
+    await callers.start()
+    await callers.end_lease()
+    getattr(callers.cache, method)("k")
+    assert await callers.count_loads() == 3
+    assert await callers.finish() == ["v"] * CALLERS
+
+
+async def test_transaction_that_has_written_waits_for_two_leases(callers, monkeypatch):
+    view = transactions.LoaderView()
+    view.writing = True
+    monkeypatch.setattr(transactions, "LoaderView", lambda: view)
+    assert await callers.start() == 1
+    assert await callers.end_lease() == CALLERS
+    await callers.finish()
+
+
+@pytest.mark.parametrize(("age", "loads"), [(0, 2), (None, 1)], ids=["connection", "none"])
+async def test_waiter_with_a_connection_takes_over_first(callers, monkeypatch, age, loads):
+    monkeypatch.setattr(protocol, "_HEAD_START", 300)
+    monkeypatch.setattr(transactions.LoaderView, "age", lambda self: age)
+    await callers.start()
+    get_client().command("PEXPIRE", callers.name, protocol._GRACE_MS + 300_000)
+    assert await callers.count_loads() == loads
+    await callers.finish()
+
+
+@pytest.mark.parametrize("ending", ["value", "error", "control"])
+async def test_one_outdated_waiter_takes_over(callers, monkeypatch, ending):
+    if ending == "control":
+        monkeypatch.setattr(protocol, "_SUCCESSOR_LEASES", 0)
+    arrival = Arrival(at=clock() - 600, changed=clock() - 1200, began=clock() - 600)
+    arguments = (callers.load, LEASE, asyncio.CancelledError, transactions.LoaderView(), arrival)
+    io = callers.cache._aio
+    assert (
+        await callers.start(lambda: protocol._load_outdated(io, callers.name, *arguments, None))
+        == 1
+    )
+    callers.skipped += 2 * LEASE
+    get_client().command("DEL", f"{changes.of_waiters(callers.name)}:lease")
+    assert await callers.count_loads() == (CALLERS if ending == "control" else 2)
+    if ending == "error":
+        assert await callers.fail_first_load() == CALLERS
+    assert (await callers.finish()).count("v") == CALLERS - (ending == "error")
+
+
+@pytest.mark.parametrize(("seconds", "warnings"), [(LEASE + 1, 1), (1, 0)])
+def test_slow_load_is_logged_once(make_cache, monkeypatch, caplog, seconds, warnings):
+    cache = make_cache(OPTIONS={"lease": LEASE})
+    durations = []
+    monkeypatch.setattr(backend, "clock", lambda: sum(durations))
+    for key in "ab":
+        cache.get_or_set(key, lambda: durations.append(seconds))
+    assert caplog.text.count("should exceed the slowest load") == warnings
+
+
+EARLIER_LOADER = """
+import sys
+from django.conf import settings
+from django.core.cache import cache
+
+url, namespace, secret = sys.argv[1:]
+options = {"namespace": namespace, "lease": 3600, "timeout": 60}
+backend = "fencepost.integrations.django.FencepostCache"
+settings.configure(
+    SECRET_KEY=secret, CACHES={"default": {"BACKEND": backend, "LOCATION": url, "OPTIONS": options}}
+)
+cache.get_or_set("k", lambda: input("loading\\n"))
+"""
+
+
+async def test_slow_loader_of_an_earlier_release_still_publishes(callers, server_url):
+    arguments = [server_url, get_client().namespace, settings.SECRET_KEY]
+    command = [sys.executable, "-c", EARLIER_LOADER, *arguments]
+    env = release_env(ALL_RELEASES["0.11.1"])
+    pipe = subprocess.PIPE
+    earlier = await asyncio.create_subprocess_exec(*command, env=env, stdin=pipe, stdout=pipe)
+    try:
+        assert await earlier.stdout.readline() == b"loading\n"
+        assert await callers.start() == 0
+        assert await callers.end_lease() == 1
+    finally:
+        await earlier.communicate(b"earlier\n")
+    assert await callers.finish() == ["earlier"] * CALLERS
