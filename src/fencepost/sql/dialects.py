@@ -23,11 +23,12 @@ from sqlalchemy import (
     literal_column,
     select,
 )
-from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 
 from fencepost._core import undocumented
 from fencepost.errors import Refused
 from fencepost.sql import failures, idle
+from fencepost.sql.connections.watchdog import Wait
 from fencepost.sql.types import MYSQL
 
 # Waits for row locks are bounded because the lock holder may be the caller, who is waiting for us.
@@ -154,13 +155,74 @@ def begin(connection: Connection, *, write: bool) -> Transaction:
     level = "READ COMMITTED" if write else "REPEATABLE READ"
     if is_mysql(connection.dialect):
         return _begin_mysql(connection, level, write)
-    connection = connection.execution_options(isolation_level=level)
-    if write:
-        limits = _set_wait_timeout(LOCK_WAIT, idle.LIMIT)
-        connection.info[idle.POSTGRES_OWN] = connection.scalar(limits, lock_wait_parameters())
-    else:
-        connection.exec_driver_sql(f"SELECT {idle.postgres_limit(idle.LIMIT)}").close()
+    transaction = begin_postgres(connection, level)
+    try:
+        if write:
+            limits = _set_wait_timeout(LOCK_WAIT, idle.LIMIT)
+            connection.info[idle.POSTGRES_OWN] = connection.scalar(limits, lock_wait_parameters())
+        else:
+            connection.exec_driver_sql(f"SELECT {idle.postgres_limit(idle.LIMIT)}").close()
+    except BaseException:
+        try_rollback(transaction.rollback)
+        raise
+    return transaction
+
+
+def try_rollback(rollback: Callable[[], object]) -> None:
+    """Roll back after an error, without replacing that error."""
+    # A task that was cancelled mid-statement has lost its connection, which SQLAlchemy reports as
+    # InvalidRequestError.
+    with contextlib.suppress(DBAPIError, InvalidRequestError):
+        rollback()
+
+
+def begin_postgres(connection: Connection, level: str) -> Transaction:
+    """Begin a PostgreSQL transaction at an isolation level, without limits. The caller must end it."""
+    if connection.dialect.driver == "pg8000" and not connection.in_transaction():
+        return _begin_pg8000(connection, level)
+    connection.execution_options(isolation_level=level)  # This rejects an open transaction.
     return Transaction(connection, connection.commit, connection.rollback)
+
+
+def _begin_pg8000(connection: Connection, level: str) -> Transaction:
+    # SQLAlchemy's isolation_level option would change the session, which a pooler gives to others.
+    driver: Any = connection.connection.driver_connection
+    was_autocommit = driver.autocommit
+    statement = f"BEGIN ISOLATION LEVEL {level}"
+    if undocumented.pg8000_in_transaction(driver):
+        # A pre-ping or a listener of the pool has run. ROLLBACK would undo that listener's SET.
+        statement = f"COMMIT; {statement}"
+    driver.autocommit = True  # Otherwise the driver sends its own BEGIN first.
+    _send_without_listeners(connection, statement)  # A listener's query would fix the level.
+    driver.autocommit = False
+
+    def end(finish: Callable[[], object]) -> None:
+        try:
+            finish()
+            # SQLAlchemy ends only a transaction in which it has sent a statement.
+            if not connection.invalidated and undocumented.pg8000_in_transaction(driver):
+                _send_without_listeners(connection, "ROLLBACK")
+        finally:
+            driver.autocommit = was_autocommit
+
+    commit = partial(end, connection.commit)
+    rollback = partial(end, connection.rollback)
+    return Transaction(connection, commit, rollback)
+
+
+def _send_without_listeners(connection: Connection, statement: str) -> None:
+    """Send BEGIN or ROLLBACK through a sync driver. Any failure discards the connection."""
+    pooled = connection.connection
+    driver_error = connection.dialect.loaded_dbapi.Error
+    try:
+        with Wait(pooled), contextlib.closing(pooled.cursor()) as cursor:
+            cursor.execute(statement)
+    except (driver_error, OSError) as error:
+        undocumented.invalidate_pool(connection, error)
+        raise DBAPIError(statement, None, error, connection_invalidated=True) from error
+    except BaseException as error:
+        connection.invalidate(error)  # Its reply may still arrive.
+        raise
 
 
 def _begin_sqlite(connection: Connection, write: bool) -> Transaction:
@@ -217,6 +279,8 @@ def is_autocommit(connection: Connection) -> bool:
     if level != "AUTOCOMMIT":
         return False
     driver: Any = connection.connection.driver_connection
+    if connection.dialect.driver == "pg8000":
+        return bool(driver.autocommit)  # It is off during a transaction from ``begin``.
     return connection.dialect.name != "sqlite" or not driver.in_transaction
 
 

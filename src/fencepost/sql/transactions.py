@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from sqlalchemy import Connection, Engine
-from sqlalchemy.exc import DBAPIError, InvalidRequestError
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from fencepost._core import undocumented
@@ -68,7 +69,7 @@ def reading(engine: Engine) -> Iterator[Connection]:
         try:
             yield transaction.connection
         finally:
-            _try_rollback(transaction.rollback)
+            dialects.try_rollback(transaction.rollback)
 
 
 def _repeat(engine: Engine, attempt: Work[T], *, autocommits: bool = False) -> T:
@@ -77,7 +78,7 @@ def _repeat(engine: Engine, attempt: Work[T], *, autocommits: bool = False) -> T
     while True:
         engines.prepare(engine)
         try:
-            with Watched(), engine.connect() as connection:
+            with Watched(), _connect(engine) as connection:
                 tries.sent = autocommits
                 return attempt(connection)
         except (DBAPIError, PoolTimeout) as error:
@@ -127,6 +128,18 @@ async def _run_on_sqlite(connection: AsyncConnection, work: Work[T], write: bool
         raise
 
 
+def _connect(engine: Engine) -> Connection:
+    """Connect, and turn the socket errors of pg8000's TLS handshake into ``Unavailable``."""
+    try:
+        return engine.connect()
+    except (ConnectionError, TimeoutError, ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:
+        raise _unreachable(error) from error
+
+
+def _unreachable(error: Exception) -> Unavailable:
+    return Unavailable(f"the database is unreachable, so nothing was sent: {error}")
+
+
 @contextlib.asynccontextmanager
 async def _connected(engine: AsyncEngine) -> AsyncIterator[AsyncConnection]:
     """Connect, and turn the driver errors that SQLAlchemy does not wrap into ``Unavailable``."""
@@ -135,9 +148,7 @@ async def _connected(engine: AsyncEngine) -> AsyncIterator[AsyncConnection]:
             connection = await stack.enter_async_context(engine.connect())
         except Exception as error:
             if failures.is_unwrapped_connect_error(error):
-                raise Unavailable(
-                    f"the database is unreachable, so nothing was sent: {error}"
-                ) from error
+                raise _unreachable(error) from error
             raise
         yield connection
 
@@ -197,7 +208,7 @@ def _run_on_pg8000(connection: Connection, work: Work[T]) -> T:
         if undocumented.pg8000_in_transaction(driver):
             connection.exec_driver_sql("COMMIT")  # The driver's commit() takes three round trips.
     except BaseException:
-        _try_rollback(connection.rollback)
+        dialects.try_rollback(connection.rollback)
         raise
     finally:
         driver.autocommit = was_autocommit
@@ -206,8 +217,13 @@ def _run_on_pg8000(connection: Connection, work: Work[T]) -> T:
 
 def in_bare_transaction(connection: Connection, work: Work[T]) -> T:
     """Run ``work`` between BEGIN and COMMIT, without the statement that limits its waits."""
-    result = work(connection.execution_options(isolation_level="READ COMMITTED"))
-    connection.commit()
+    transaction = dialects.begin_postgres(connection, "READ COMMITTED")
+    try:
+        result = work(connection)
+    except BaseException:
+        dialects.try_rollback(transaction.rollback)
+        raise
+    transaction.commit()
     return result
 
 
@@ -268,25 +284,19 @@ def _run_transaction(connection: Connection, work: Work[T], write: bool) -> T:
         with discarding_if_read_only(connection):
             result = work(connection)
     except BaseException:
-        _try_rollback(rollback)
+        dialects.try_rollback(rollback)
         raise
     try:
         commit()
     except DBAPIError as error:
         if failures.is_not_committed(error):
-            _try_rollback(rollback)  # SQLite leaves the transaction open after a failed COMMIT.
+            # SQLite leaves the transaction open after a failed COMMIT.
+            dialects.try_rollback(rollback)
             raise
         raise OutcomeUnknown(
             f"the reply to COMMIT was lost, so it was applied once or not at all: {error.orig}"
         ) from error
     return result
-
-
-def _try_rollback(rollback: Callable[[], object]) -> None:
-    # Keep the original error. A task that was cancelled mid-statement has lost its connection,
-    # which SQLAlchemy reports as InvalidRequestError.
-    with contextlib.suppress(DBAPIError, InvalidRequestError):
-        rollback()
 
 
 def _retry_delay(error: DBAPIError | PoolTimeout, tries: int) -> float:
