@@ -31,6 +31,7 @@ from sqlalchemy import (
     func,
     inspect,
     literal_column,
+    null,
     or_,
     select,
     true,
@@ -52,7 +53,7 @@ from fencepost.likes.sql.kinds.column import KindColumn, Totals
 from fencepost.likes.sql.lookup import holds
 from fencepost.likes.sql.times import MICROSECONDS, Unit
 from fencepost.likes.sql.values import Pairs as Pairs
-from fencepost.likes.sql.values import PerLike, resolve, takes_pair
+from fencepost.likes.sql.values import PerLike, bound_nones, resolve, takes_pair
 from fencepost.sql import dialects
 
 if TYPE_CHECKING:
@@ -182,6 +183,7 @@ class LikeTables:
             else cast(func.coalesce(self.count, 0), BigInteger)
         )
         self.has_python_defaults = self._check_defaults()
+        self._bind_nones()
 
     @property
     def user(self) -> Column[Any] | None:
@@ -296,6 +298,15 @@ class LikeTables:
             if column in self.where
         ):
             raise Refused("on_unlike= must change a column of where=, or the row would stay a like")
+
+    def _bind_nones(self) -> None:
+        """Let every writer pass None through its column's type. ``keys`` keeps the plain values."""
+        bound = bound_nones(self.values, self.dialect)
+        for column in bound.keys() & self.where.keys():
+            if holds(self.dialect, column, None).compare(column.is_(null())):
+                bound[column] = null()  # With any other value, the new row would not be a like.
+        self.values = self.values | bound
+        self.on_unlike = self.on_unlike | bound_nones(self.on_unlike, self.dialect)
 
     def _resolve_kinds(self, column: Column[Any], listed: Any, multiple: bool) -> KindColumn:
         if column in {*self.written, *self.values}:

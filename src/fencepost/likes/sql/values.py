@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 
-from sqlalchemy import Column, ColumnElement, Connection, Select, select
+from sqlalchemy import Column, ColumnElement, Connection, Dialect, Select, literal, select
 
 from fencepost.errors import Refused
 from fencepost.likes.sql.lookup import rows_in
@@ -46,6 +46,22 @@ def resolve(value: Any, item: Column[Any], like_user: Column[Any]) -> Any:
         f"values= can copy columns of the item, or of the table that {like_user} refers to, got "
         f"{expression}; pass a function of the item and the user that returns a subquery"
     )
+
+
+def bound_nones(values: Mapping[Column[Any], Any], dialect: Dialect) -> dict[Column[Any], Any]:
+    """Return a parameter for each None that its column's type may convert, as in a plain INSERT.
+
+    Inside an expression, SQLAlchemy renders None as NULL without calling the type.
+    """
+    parameters = {}
+    for column, value in values.items():
+        if value is not None:
+            continue
+        parameter = literal(None, column.type)
+        stored = column.type.dialect_impl(dialect)
+        if stored.bind_processor(dialect) or stored.bind_expression(parameter) is not None:
+            parameters[column] = parameter
+    return parameters
 
 
 def takes_pair(value: Any) -> bool:

@@ -1,0 +1,118 @@
+"""Every writer stores a None of ``values`` and ``on_unlike`` as SQLAlchemy's own INSERT does."""
+
+import pytest
+import sqlalchemy as sa
+
+from fencepost.likes import SqlLikes
+from fencepost.likes.sql.tables import LikeTables
+
+
+class InPython(sa.TypeDecorator):
+    impl = sa.String(20)
+    cache_ok = True
+
+    def process_bind_param(self, value, dialect):
+        return value or "none"
+
+
+class InSql(sa.TypeDecorator):
+    impl = sa.String(20)
+    cache_ok = True
+
+    def bind_expression(self, value):
+        return sa.func.coalesce(sa.type_coerce(value, sa.String()), "none")
+
+
+class InComparisons(InPython):
+    cache_ok = True
+    coerce_to_is_types = ()
+
+
+TYPES = {
+    "in_python": InPython(),
+    "in_sql": InSql(),
+    "variant": sa.String(20).with_variant(InPython(), "postgresql", "sqlite"),
+    "json_null": sa.JSON(),
+    "sql_null": sa.JSON(none_as_null=True),
+    "choice": sa.Enum("a", name="choice"),
+    "flag": sa.Boolean(),
+    "number": sa.Integer(),
+}
+NONES = dict.fromkeys(TYPES)
+metadata = sa.MetaData()
+posts = sa.Table("posts", metadata, sa.Column("id", sa.Integer, primary_key=True))
+votes = sa.Table(
+    "votes",
+    metadata,
+    sa.Column("post_id", sa.ForeignKey(posts.c.id), primary_key=True),
+    sa.Column("user_id", sa.Integer, primary_key=True),
+    sa.Column("kind", sa.Integer),
+    sa.Column("compared", InComparisons()),
+    *(sa.Column(name, type_) for name, type_ in TYPES.items()),
+)
+pytestmark = pytest.mark.parametrize("database_url", ["sqlite", "postgres"], indirect=True)
+
+
+@pytest.fixture
+def engine(database_url):
+    engine = sa.create_engine(database_url)
+    metadata.create_all(engine)
+    with engine.begin() as connection:
+        connection.execute(posts.insert(), [{"id": 1}, {"id": 2}])
+        connection.execute(votes.insert(), {"post_id": 2, "user_id": 0, **NONES})
+    make_store(engine).create_tables()
+    yield engine
+    engine.dispose()
+
+
+def make_store(engine, **options):
+    return SqlLikes(engine, item=posts.c.id, likes=votes, count=None, liked_at=None, **options)
+
+
+def stored(engine, post):
+    query = sa.select(*(sa.cast(votes.c[name], sa.Text) for name in TYPES))
+    with engine.connect() as connection:
+        return set(connection.execute(query.where(votes.c.post_id == post)))
+
+
+def save(cache, click, users, *kind):
+    for user in users:
+        click(1, user, *kind)
+    cache.drain(within=60)
+
+
+@pytest.mark.parametrize("protected", [True, False], ids=["protected", "control"])
+def test_likes_in_small_and_large_flushes(client, engine, monkeypatch, protected):
+    if not protected:
+        monkeypatch.setattr(LikeTables, "_bind_nones", lambda _: None)
+    likes = client.likes("posts", store=make_store(engine, values=NONES))
+    for users in ([1], [2, 3], range(4, 10)):
+        save(likes, likes.like, users)
+        assert (stored(engine, 1) == stored(engine, 2)) is protected
+
+
+def test_new_and_switched_reactions(client, engine):
+    store = make_store(engine, values=NONES, kind="kind", kinds=[1, -1])
+    store.create_tables()
+    reactions = client.reactions("posts", store=store)
+    for kind in (1, -1):
+        save(reactions, reactions.react, [1, 2], kind)
+        assert stored(engine, 1) == stored(engine, 2)
+
+
+def test_unlikes_that_keep_their_rows(client, engine):
+    store = make_store(engine, where={"kind": 1}, on_unlike={"kind": 0, **NONES})
+    likes = client.likes("posts", store=store)
+    for users in ([1], [2, 3], range(4, 10)):
+        save(likes, likes.like, users)
+        save(likes, likes.unlike, users)
+        assert stored(engine, 1) == stored(engine, 2)
+
+
+def test_new_row_matches_a_none_of_where(client, engine):
+    store = make_store(engine, where={"compared": None, **NONES})
+    likes = client.likes("posts", store=store)
+    for users in ([1], range(2, 8)):
+        save(likes, likes.like, users)
+    likes.invalidate(1)
+    assert likes.status(1).count == 7
