@@ -28,7 +28,7 @@ from sqlalchemy.orm.attributes import get_history, instance_state
 
 from fencepost.integrations.sqlalchemy._deletions import _Tracker, register, trackers_of
 from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
-from fencepost.likes.sql.mapped import mapped_column
+from fencepost.likes.sql.mapped import attribute_of, mapped_column
 from fencepost.likes.sql.tables import ColumnRef
 from fencepost.likes.store import Id
 
@@ -119,7 +119,11 @@ def _after_flush_postexec(session: Session, _: object) -> None:
 
 
 def _maps_likes(tracker: _Tracker, mapper: Mapper[Any]) -> bool:
-    return tracker.follows_changes and mapped_column(mapper, tracker.tables.like_item) is not None
+    column = tracker.tables.like_item
+    if not tracker.follows_changes or mapped_column(mapper, column) is None:
+        return False
+    # Without a discriminator, even a class that omits the column can load a like's row.
+    return mapper.polymorphic_on is None or attribute_of(mapper, column) is not None
 
 
 def _writes_likes(tracker: _Tracker, mapper: Mapper[Any]) -> bool:
@@ -169,7 +173,8 @@ def _stored_value(connection: Connection, instance: object, column: Column[Any])
     primary_key = dict(zip(mapper.primary_key, state.identity, strict=True))
     if own in primary_key:
         return primary_key[own]
-    if loaded := state.attrs[mapper.get_property_by_column(own).key].history.non_added():
+    attribute = attribute_of(mapper, column)
+    if attribute is not None and (loaded := state.attrs[attribute.key].history.non_added()):
         return loaded[0]
     of_row = [key == value for key, value in primary_key.items()]
     return connection.scalar(select(own).select_from(mapper.persist_selectable).where(*of_row))

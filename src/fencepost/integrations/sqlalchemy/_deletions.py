@@ -27,7 +27,7 @@ from fencepost.integrations.sqlalchemy._session import after_commit, run_to_end
 from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
 from fencepost.likes.base import LikesBase, engine_of
 from fencepost.likes.sql.cascades import Cascades
-from fencepost.likes.sql.mapped import mapped_column, value_of
+from fencepost.likes.sql.mapped import attribute_of, mapped_column, value_of
 from fencepost.likes.sql.removals import Removal
 from fencepost.likes.sql.tables import ColumnRef, LikeTables
 from fencepost.likes.store import Id
@@ -244,7 +244,7 @@ class _Tracker:
 
 
 def _has(mapper: Mapper[Any], column: Column[Any] | None) -> bool:
-    return column is not None and mapped_column(mapper, column) is not None
+    return column is not None and attribute_of(mapper, column) is not None
 
 
 def _ids(objects: Sequence[object], column: Column[Any] | None) -> set[Id]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from sqlalchemy import Column, inspect
-from sqlalchemy.orm import Mapper
+from sqlalchemy.orm import Mapper, MapperProperty
 from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm.exc import UnmappedColumnError
 
 from fencepost.errors import Refused
 
@@ -24,17 +25,26 @@ def mapped_column(mapper: Mapper[Any], column: Column[Any]) -> Any:
     return None
 
 
+def attribute_of(mapper: Mapper[Any], column: Column[Any]) -> MapperProperty[Any] | None:
+    """Return the attribute for a column, or None. Classes that share a table map only part of it."""
+    if (own := mapped_column(mapper, column)) is None:
+        return None
+    try:
+        return mapper.get_property_by_column(own)
+    except UnmappedColumnError:
+        return None
+
+
 def value_of(instance: object, column: Column[Any]) -> Any:
     """Return an object's value of a column. A primary key needs no query, even after a commit.
 
     Raises:
-        Refused: The object belongs to another table.
+        Refused: The object belongs to another table, or its class does not map the column.
     """
     state = instance_state(instance)
     mapper = state.mapper
-    if (own := mapped_column(mapper, column)) is None:
+    if (attribute := attribute_of(mapper, column)) is None:
         raise Refused(f"expected a row of {column.table.name}, got {mapper.class_.__name__}")
-    attribute = mapper.get_property_by_column(own)
     for key, value in zip(mapper.primary_key, state.identity or (), strict=False):
         if mapper.get_property_by_column(key) is attribute:
             return value
