@@ -410,7 +410,7 @@ async def _read_records(io: Port, shards: Mapping[int, Shard]) -> dict[int, Epoc
     return {
         n: reply
         for n, reply in zip(shards, replies, strict=True)
-        if isinstance(reply, EpochRecord) and reply.format in shards[n].formats
+        if isinstance(reply, EpochRecord) and _is_usable(shards[n], reply)
     }
 
 
@@ -508,6 +508,12 @@ def _record_call(shard: Shard) -> Call[EpochRecord]:
     return shard.scripts.look((shard.keys.epoch_record,), (SERVER,))
 
 
+def _is_usable(shard: Shard, record: EpochRecord) -> bool:
+    """Return whether a record has a supported format, or has none because it was never opened."""
+    is_unopened = not record.identity and record.format == FORMAT
+    return is_unopened or record.format in shard.formats
+
+
 def _check_format(shard: Shard, record: EpochRecord) -> None:
     if record.format.startswith("resharding"):  # fencepost.resharding writes these two states.
         raise ConfigMismatch(
@@ -521,8 +527,7 @@ def _check_format(shard: Shard, record: EpochRecord) -> None:
             "the number that was given to `fencepost reshard` "
             "(in Django, `manage.py fencepost_likes reshard`). Nothing was changed"
         )
-    is_missing = not record.epoch and record.format == FORMAT
-    if record.format not in shard.formats and not is_missing:
+    if not _is_usable(shard, record):
         is_shared = shard.feature == "likes"
         advice = ", or give likes and reactions different names" if is_shared else ""
         raise ConfigMismatch(
