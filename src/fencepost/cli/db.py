@@ -11,13 +11,21 @@ import click
 
 from fencepost.cli.output import echo, printable
 from fencepost.cli.params import URL, data_option, setting
-from fencepost.doctor.schemas import ALL_SCHEMAS, CAMPUS_SCHEMAS, installed_schemas, load_schema
+from fencepost.doctor.schemas import (
+    ALL_SCHEMAS,
+    CAMPUS_SCHEMAS,
+    OPTIONAL_SCHEMAS,
+    installed_schemas,
+    load_schema,
+)
 from fencepost.errors import FencepostError
 from fencepost.server import installation
 from fencepost.server.format import check_format
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
+
+    from fencepost.sql.migrations import SchemaStatus
 
 database_option = setting(
     "--database", **URL, help="A SQLAlchemy URL. The default is the database of the data folder."
@@ -47,6 +55,8 @@ def upgrade(
     """Create or upgrade the fencepost_* tables, and those of campus if the database has them.
 
     It is safe to run this repeatedly or concurrently. With --sql the database is only read.
+    If the role may not create the tables of reactions, they are skipped with a warning, unless
+    --schema names them.
     """
     with reported_errors():
         from fencepost.sql import urls
@@ -59,23 +69,38 @@ def upgrade(
 
 def _upgrade(engine: Engine, names: tuple[str, ...], campus: bool, sql: bool) -> None:
     from fencepost.sql import migrations
+    from fencepost.sql.migrations import optional
 
     with engine.connect() as connection:
-        selected = set(names or ALL_SCHEMAS.keys() - CAMPUS_SCHEMAS)
+        selected = set(names or ALL_SCHEMAS.keys() - CAMPUS_SCHEMAS - OPTIONAL_SCHEMAS.keys())
         needs_activities = "campus" in names or "details" in names
         if needs_activities or campus or (not names and "campus" in installed_schemas(connection)):
             selected |= CAMPUS_SCHEMAS
         schemas = [load_schema(name) for name in ALL_SCHEMAS if name in selected]
         statuses = [schema.status(connection) for schema in schemas]
+        unrequested = () if names else map(load_schema, OPTIONAL_SCHEMAS)
+        extras = {
+            schema: status
+            for schema in unrequested
+            if (status := optional.status_if_allowed(connection, schema))
+        }
     if sql:
-        click.echo(migrations.upgrade_sql(engine, *schemas) or "-- Nothing to upgrade.")
+        click.echo(migrations.upgrade_sql(engine, *schemas, *extras) or "-- Nothing to upgrade.")
         return
     migrations.upgrade(engine, *schemas, strict=True)
     for status in statuses:
-        action = "up to date" if status.current else "upgraded" if status.installed else "created"
-        if status.installed and status.absent:
-            action = f"added {', '.join(status.absent)}, on which the application needs privileges"
-        echo(f"{status.name}: {action} (revision {status.head})")
+        _report(status)
+    for schema, status in extras.items():
+        with optional.skip_if_denied(schema):
+            migrations.upgrade(engine, schema, strict=True)
+            _report(status)
+
+
+def _report(before: SchemaStatus) -> None:
+    action = "up to date" if before.current else "upgraded" if before.installed else "created"
+    if before.installed and before.absent:
+        action = f"added {', '.join(before.absent)}, on which the application needs privileges"
+    echo(f"{before.name}: {action} (revision {before.head})")
 
 
 def default_database(data: Path) -> str | None:

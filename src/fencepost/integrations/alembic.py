@@ -23,6 +23,9 @@ def create_tables(connection: Connection) -> None:
     The statements run in the connection's transaction, which the caller commits. Tables that are up
     to date are only read. Like the rest of a migration, this must run in one process at a time.
 
+    If the role may not create or read the tables of reactions, they are skipped with a warning, and
+    the transaction stays usable. No other feature needs them.
+
     Args:
         connection: In a migration, ``op.get_bind()``. With an ``AsyncConnection``, call
             ``await connection.run_sync(create_tables)``.
@@ -44,11 +47,14 @@ def create_tables(connection: Connection) -> None:
     from fencepost.likes.sql import schema as likes
     from fencepost.likes.sql.kinds import schema as reactions
     from fencepost.sql import fence, gate, guards
+    from fencepost.sql.migrations import optional
     from fencepost.sql.migrations.runner import upgrade_in
 
-    upgrade_in(
-        connection, [each.SCHEMA for each in (fence, gate, guards, likes, reactions, outbox)]
-    )
+    # This comes first, so that nothing is changed if the tables of reactions are too new.
+    status = optional.status_if_allowed(connection, reactions.SCHEMA)
+    upgrade_in(connection, [each.SCHEMA for each in (fence, gate, guards, likes, outbox)])
+    if status is not None and not status.current:
+        optional.upgrade_if_allowed(connection, reactions.SCHEMA)
 
 
 def include_name(name: str | None, type_: str, parent_names: object) -> bool:
