@@ -11,13 +11,14 @@ from sqlalchemy import Connection, Table, false, inspect, literal, select, text,
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
+from fencepost.likes.sql.charsets import unstorable
 from fencepost.likes.sql.dead_letters import extra_schemas
 from fencepost.likes.sql.ids import holds_uuids
 from fencepost.likes.sql.kinds.column import KindColumn
 from fencepost.likes.sql.kinds.reads import count_kinds
 from fencepost.likes.sql.lookup import rows_in
 from fencepost.likes.sql.maintenance import count_rows, wrong_columns
-from fencepost.likes.sql.schema import SCHEMA
+from fencepost.likes.sql.schema import SCHEMA, poisoned
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Ids
 from fencepost.sql import controls, dialects, failures, fence
@@ -30,6 +31,7 @@ _SAMPLE: Final = 10
 _MAX_SAMPLED_COUNT: Final = 10_000
 _MAX_SAMPLED_KINDS: Final = 200
 _CONFUSABLE: Final = ("👍", "🎉", "a", "A")
+_COMPLETE_CHARSETS: Final = ("utf8mb4", "UTF8", None)
 
 _STORAGE_ENGINE = text(
     "SELECT engine FROM information_schema.tables JOIN information_schema.engines USING (engine) "
@@ -74,7 +76,7 @@ def write_problems(connection: Connection, tables: LikeTables, ids: Ids) -> list
         return [f"Its role could not be checked: {error.orig}"]
     if not problems:
         try:  # These are only warnings, so a table that cannot be read yet is no error.
-            for examine in (_examine_join, _examine_tables, _examine_indexes):
+            for examine in (_examine_join, _examine_tables, _examine_indexes, _examine_charset):
                 controls.attempt(connection, partial(examine, connection, tables))
             if tables.kinds is not None:
                 for check in (_examine_totals, _examine_collation):
@@ -140,12 +142,44 @@ def _examine_totals(connection: Connection, tables: LikeTables, kinds: KindColum
         return
 
 
+def _examine_charset(connection: Connection, tables: LikeTables) -> None:
+    """Warn if the connection cannot carry every kind or user id that the store accepts."""
+    samples: list[str] = []
+    if tables.kinds is not None and tables.kinds.stored_type is str:
+        samples += map(str, _sample_kinds(tables.kinds))
+    if tables.user_ids.kind is str and not holds_uuids(tables.like_user):
+        samples += _CONFUSABLE
+    if not (lost := unstorable(connection, poisoned.c.member, samples)):
+        return
+    if dialects.is_mysql(connection.dialect):
+        query = "SELECT @@character_set_client, @@character_set_connection, @@character_set_results"
+        fix = "connect with charset=utf8mb4, and use utf8mb4 for the columns too"
+    else:
+        query = "SELECT current_setting('server_encoding'), current_setting('client_encoding')"
+        fix = "use UTF8 as the database's encoding and as client_encoding"
+    names = connection.exec_driver_sql(query).one()
+    if narrow := [name for name in names if name not in _COMPLETE_CHARSETS]:
+        log.warning(
+            "the connection's character set is %s, which cannot store %a, so a change of the table "
+            "%s with such a character would be dead-lettered; %s",
+            *(narrow[0], min(lost), tables.likes.name, fix),
+        )
+
+
+def _sample_kinds(kinds: KindColumn) -> Sequence[Any]:
+    if kinds.is_text and not kinds.listed:
+        return _CONFUSABLE
+    return kinds.samples()[:_MAX_SAMPLED_KINDS]
+
+
 def _examine_collation(connection: Connection, tables: LikeTables, kinds: KindColumn) -> None:
     """Warn if the kind column cannot store some kinds, or if a unique key takes two for equal."""
     if not kinds.is_text:
         return
     column = kinds.column
-    samples = [*kinds.listed.values()][:_MAX_SAMPLED_KINDS] or _CONFUSABLE
+    # A kind that the connection cannot carry shows nothing about the column.
+    unsent = unstorable(connection, poisoned.c.member, map(str, _sample_kinds(kinds)))
+    samples = [kind for kind in _sample_kinds(kinds) if unsent.isdisjoint(str(kind))]
     is_mysql = dialects.is_mysql(connection.dialect)
     exact = exact_collation(connection.dialect) if is_mysql else "an exact one"
     # The empty first part gives the column's collation to the others.

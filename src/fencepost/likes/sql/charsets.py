@@ -1,0 +1,125 @@
+"""Find the characters that a connection or a column cannot store, and spell text without them.
+
+The spellings are part of the stored format of dead letters. They cannot be mistaken for a key or a
+change, because ``keys.escape`` always escapes ``%`` and ``~``, and never a character outside ASCII.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Iterable
+from typing import Any, Final
+from urllib.parse import quote, unquote
+
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Dialect,
+    event,
+    false,
+    func,
+    literal,
+    select,
+    union,
+)
+from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.exc import DBAPIError
+
+from fencepost._core.keys import MAX_ID_BYTES
+from fencepost.sql import failures
+
+_KEY_LENGTH: Final = 255
+_MYSQL_INVALID_STRING: Final = 1300
+_NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
+_ENCODED: Final = re.compile(r"(?:%[89A-F][0-9A-F])+")
+
+
+def unstorable(
+    connection: Connection, column: ColumnElement[Any], texts: Iterable[str]
+) -> set[str]:
+    """Return the characters of ``texts`` that the connection cannot store in a column.
+
+    Call this in a transaction. ASCII text needs no statement.
+    """
+    characters = "".join(sorted({*"".join(_NOT_ASCII.findall("".join(texts)))}))
+    if not characters or connection.dialect.name == "sqlite":
+        return set()
+    if _survives(connection, column, characters):
+        return set()
+    if len(characters) == 1:
+        return {characters}
+    middle = len(characters) // 2
+    first = unstorable(connection, column, characters[:middle])
+    return first | unstorable(connection, column, characters[middle:])
+
+
+def _survives(connection: Connection, column: ColumnElement[Any], text: str) -> bool:
+    """Return whether text comes back unchanged. MySQL may replace characters without an error."""
+    try:
+        return _echo(connection, column, text) == text
+    except UnicodeError:
+        return False
+    except DBAPIError as error:
+        if not _rejects_text(error):
+            raise
+        return False
+
+
+def _echo(connection: Connection, column: ColumnElement[Any], text: str) -> object:
+    if connection.dialect.name != "postgresql":
+        # The empty first part gives the column's character set to the second.
+        return connection.scalar(union(select(column).where(false()), select(literal(text))))
+    data = func.decode(text.encode().hex(), "hex")  # Any driver can send this.
+    with connection.begin_nested():
+        return connection.scalar(select(func.convert_from(data, "UTF8")))
+
+
+def _rejects_text(error: DBAPIError) -> bool:
+    return (
+        failures.is_row_error(error)
+        or failures.is_charset_mismatch(error)
+        or failures.mysql_code(error) == _MYSQL_INVALID_STRING
+    )
+
+
+@event.listens_for(Dialect, "handle_error")
+def _discard_broken_connection(context: ExceptionContext) -> None:
+    """Close a pg8000 connection that could not encode a parameter.
+
+    The driver has left a reply unread, so each later statement would get the previous one's result.
+    """
+    if (
+        isinstance(context.original_exception, UnicodeEncodeError)
+        and context.dialect.driver == "pg8000"
+        and context.execution_context is not None
+        and (context.statement or "").isascii()
+    ):
+        context.is_disconnect = True
+        context.invalidate_pool_on_disconnect = False
+
+
+def encode(escaped: str) -> str:
+    """Percent-encode the characters outside ASCII. ``keys.unescape`` still gives the same text."""
+    return _NOT_ASCII.sub(lambda match: quote(match[0]), escaped)
+
+
+def decode(stored: str) -> str:
+    """Reverse ``encode``. Text that was not encoded is returned unchanged."""
+    return _ENCODED.sub(lambda match: unquote(match[0]), stored)
+
+
+def encode_key(key: str) -> str:
+    """Return an id's key in at most 255 ASCII characters."""
+    if len(encoded := encode(key)) <= _KEY_LENGTH:
+        return encoded
+    # The padding makes it too long for an id, so an older release cannot replay it as another user.
+    packed = base64.b85encode(key.encode().ljust(MAX_ID_BYTES))
+    return "~" + packed.decode().replace("%", ":")
+
+
+def decode_key(stored: str) -> str:
+    """Reverse ``encode_key``. A key that was not encoded is returned unchanged."""
+    if not stored.startswith("~"):
+        return decode(stored)
+    return base64.b85decode(stored[1:].replace(":", "%")).decode().rstrip(" ")
