@@ -35,6 +35,7 @@ from fencepost.sql.types import MYSQL
 LOCK_WAIT = "5s"
 MYSQL_LOCK_WAIT_SECONDS = 5
 _MYSQL_DEFAULT_LOCK_WAIT: Final = 50
+_MYSQL_TABLE_WAIT: Final = "@@session.lock_wait_timeout"
 _brief_wait: Final = ContextVar("fencepost_brief_lock_wait", default="")
 
 
@@ -52,13 +53,15 @@ def limit_lock_waits(connection: Connection, seconds: float) -> None:
     """Set the lock timeout for the rest of a write transaction from ``begin``.
 
     MariaDB counts whole seconds, so it does not wait at all below 0.1 s. MySQL waits at least 1 s.
+    Both wait at least 1 s for a table, which even an online schema change locks for a moment.
     """
     if connection.dialect.name == "postgresql":
         connection.exec_driver_sql(f"SET LOCAL lock_timeout = {seconds * 1000:.0f}")
     elif is_mysql(connection.dialect):
         no_wait = seconds < 0.1 and getattr(connection.dialect, "is_mariadb", False)
         whole = 0 if no_wait else math.ceil(seconds)
-        connection.exec_driver_sql(f"SET @@session.innodb_lock_wait_timeout = {whole}")
+        for_rows = f"@@session.innodb_lock_wait_timeout = {whole}"
+        connection.exec_driver_sql(f"SET {for_rows}, {_MYSQL_TABLE_WAIT} = {max(whole, 1)}")
 
 
 def lock_wait_parameters() -> dict[str, str]:
@@ -261,6 +264,8 @@ def _begin_mysql(connection: Connection, level: str, write: bool) -> Transaction
         seconds = 1 if _brief_wait.get() else usual
         limits += f", @fencepost_lock_wait = {setting}, {setting} = CAST({seconds} AS UNSIGNED)"
         restore += f", {setting} = @fencepost_lock_wait"
+        limits += f", @fencepost_table_wait = {_MYSQL_TABLE_WAIT}"  # See ``limit_lock_waits``.
+        restore += f", {_MYSQL_TABLE_WAIT} = @fencepost_table_wait"
     connection.exec_driver_sql(f"SET {limits}")
 
     def end(finish: Callable[[], object]) -> None:
