@@ -26,11 +26,11 @@ from fencepost.integrations.django.translation import translate
 from fencepost.observe import Hook
 from fencepost.port import Cancelled, Port, run_sync
 
-# Any other default may contain a lazy queryset, so storing it counts as a load.
 _SLOW_LOAD: Final = (
     "get_or_set() loaded %r in %.3g s, but another caller repeats a load after the lease of %g s; "
     "lease in the cache's OPTIONS should exceed the slowest load"
 )
+# Any other default may contain a lazy queryset, so storing it counts as a load.
 _CONSTANTS: Final = (str, bytes, int, float, type(None))
 
 
