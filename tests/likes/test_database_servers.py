@@ -40,6 +40,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from fencepost import AsyncClient, Client
+from fencepost._core import sql_limits
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from fencepost.likes.protocol.flush import flush_items
@@ -602,7 +603,8 @@ def test_a_flush_whose_connection_breaks_is_sent_again_and_not_doubled(
         lab.unlike(item, "a")
         before = cutter.commits
         cutter.cut(when)
-        assert lab.flush_now(item).changed == (2 if when == "before" else 0)
+        with sql_limits.AwaitedCommit(60):  # The proxy takes the statement for a commit.
+            assert lab.flush_now(item).changed == (2 if when == "before" else 0)
         # A transaction finds out why the resent statement has changed nothing.
         assert cutter.commits == before + (2 if when == "before" else 3)
         lab.assert_likers(item, {"u"}, {"a"})

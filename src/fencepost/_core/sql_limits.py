@@ -1,12 +1,14 @@
 """Passes a caller's time limit down to the code that waits for a SQL database.
 
 A limit interrupts nothing by itself. Once it is over, ``sql/connections/watchdog.py`` ends the waits for a database
-that is unresponsive. Application code and the statements of a live database continue.
+that is unresponsive. Application code and the statements of a live database continue. The exception is
+a statement that cannot limit its own wait for a table lock. See ``AwaitedCommit``.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
@@ -15,6 +17,7 @@ from typing import Final, Self
 Report = Callable[[Exception], None]
 _current: Final[ContextVar[Limit | None]] = ContextVar("fencepost_limit", default=None)
 _watched: Final[ContextVar[Watched | None]] = ContextVar("fencepost_watched", default=None)
+_awaited: Final[ContextVar[AwaitedCommit | None]] = ContextVar("fencepost_awaited", default=None)
 current: Final = _current.get
 watched: Final = _watched.get
 
@@ -81,22 +84,54 @@ def within(seconds: float, on_stuck: Report | None = None) -> Limit:
     return Limit(lambda: time.monotonic() >= end, on_stuck)
 
 
+class AwaitedCommit:
+    """A ``with`` block that saves the changes of callers who wait for them for ``seconds`` more.
+
+    Only such a block may write without setting a lock timeout first, which saves round trips. It
+    must then give its deadline to the watchdog, with a ``Watched`` block.
+    """
+
+    __slots__ = ("_outer", "deadline")
+
+    def __init__(self, seconds: float) -> None:
+        self.deadline: float | None = time.monotonic() + seconds
+        self._outer = _awaited.get()
+
+    def __enter__(self) -> None:
+        _awaited.set(self)
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.deadline = None  # A task that the block has started keeps a copy of the context.
+        if _awaited.get() is self:  # The garbage collector closes a coroutine in any context.
+            _awaited.set(self._outer)
+
+
+def commit_deadline() -> float | None:
+    """Return the deadline of the enclosing ``AwaitedCommit``, if there is one."""
+    block = _awaited.get()
+    return None if block is None else block.deadline
+
+
 class Watched:
     """A ``with`` block whose SQL calls are made for fencepost, so that the watchdog sees them.
 
     Args:
         by_application: Whether the application has written the statements, which may then be slow.
+        deadline: The monotonic time after which a call is ended even if the server's host answers.
 
     Attributes:
         active: Whether calls in this context are watched.
-        was_cut: Whether the watchdog has ended one of them.
+        was_cut: Whether the watchdog has ended one of the calls.
+        was_overdue: Whether it did so because of ``deadline``.
     """
 
     active = False
     was_cut = False
+    was_overdue = False
 
-    def __init__(self, *, by_application: bool = False) -> None:
+    def __init__(self, *, by_application: bool = False, deadline: float = math.inf) -> None:
         self.by_application = by_application
+        self.deadline = deadline
 
     def __enter__(self) -> Self:
         self._outer = _watched.get()

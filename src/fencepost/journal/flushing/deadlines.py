@@ -31,13 +31,11 @@ class Activity:
     Attributes:
         application_time: The seconds of the application's code that has returned.
         lost_time: The seconds of the attempts that were lost to the idle limit and then made up for.
-        has_deadline: Whether this is a drain, which must limit each of its waits.
     """
 
     def __init__(self) -> None:
         self.application_time = 0.0
         self.lost_time = 0.0
-        self.has_deadline = False
         self._progressed_at = time.monotonic()
         self._entered_at: float | None = None
         self._longest = 0.0
@@ -102,7 +100,6 @@ class Deadline:
     def __init__(self, io: Port, within: float) -> None:
         self._io = io
         self._activity = current()
-        self._activity.has_deadline = True
         self._end = io.now() + within
 
     @property

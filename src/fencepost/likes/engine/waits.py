@@ -73,8 +73,8 @@ class Waits(Protocol):
     def join_read(self, group: Any, request: Any) -> Awaitable[Any]:
         """Wait for the result of a group that opens a shard or reads SQL."""
 
-    def join_write(self, group: Any, request: Any) -> Awaitable[Any]:
-        """Wait for up to ``commit_wait`` for the result of a group that commits."""
+    def join_write(self, group: Any, request: Any, seconds: float) -> Awaitable[Any]:
+        """Wait for up to ``seconds`` for the result of a group that commits."""
 
     def deliver_early(self, group: Any, results: Sequence[object]) -> None:
         """Release a group's callers before their changes have left the journal, if possible."""
@@ -127,9 +127,9 @@ class ThreadWaits(Service):
         with sql_limits.within(self._options.load_timeout):
             return group.join(request, _THREAD_WAIT)
 
-    async def join_write(self, group: GroupCommit[Any, R], request: Any) -> R:
-        with sql_limits.within(self._options.commit_wait):
-            return group.join(request, self._options.commit_wait)
+    async def join_write(self, group: GroupCommit[Any, R], request: Any, seconds: float) -> R:
+        with sql_limits.within(seconds):
+            return group.join(request, seconds)
 
     def deliver_early(self, group: Any, results: Sequence[object]) -> None:
         """Do nothing, because one of the callers runs the batch."""
@@ -189,8 +189,10 @@ class AsyncWaits(Service):
         except TimeoutError as error:
             raise _load_timeout(self._options.load_timeout) from error
 
-    def join_write(self, group: AsyncGroupCommit[Any, R], request: Any) -> Awaitable[R]:
-        return group.join(request, self._options.commit_wait)
+    def join_write(
+        self, group: AsyncGroupCommit[Any, R], request: Any, seconds: float
+    ) -> Awaitable[R]:
+        return group.join(request, seconds)
 
     def deliver_early(self, group: AsyncGroupCommit[Any, Any], results: Sequence[object]) -> None:
         group.deliver_early(results)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Awaitable, Sequence
 from functools import partial
@@ -35,6 +36,7 @@ from fencepost.wire.retry import from_server
 _MIN_SHARING_CALLERS = 3
 _LINGER: Final = 0.25  # The fraction of a commit's duration that the next one waits for callers.
 _MAX_SHEDS: Final = 8
+_GRACE: Final = 1.0  # The seconds after commit_wait in which a later attempt may still finish.
 _CONTENDED_FOR = 10.0  # The seconds for which processes take turns on an item where they met.
 
 
@@ -225,11 +227,12 @@ class Commits:
         """Apply a change, and return once SQL has it."""
         io = self._waits.request_io
         join = partial(self._join_shard, shard)
+        request.deadline = io.now() + shard.options.commit_wait
         caller = object()
         self._callers.add(caller)
         try:
             if self._flushing.shares_commits and self._is_busy(shard, request.item):
-                share = partial(self._waits.join_write, self._shared_group)
+                share = partial(self._join_shared, shard, request.deadline)
                 with sql_limits.within(shard.options.commit_wait):  # It covers both kinds of group.
                     return await committer.set_shared(
                         io, shard, request, send, share, join, self._load
@@ -256,27 +259,52 @@ class Commits:
         return item == contended and self._waits.io.now() < until
 
     def _join_shard(self, shard: Shard, request: ChangeRequest) -> Awaitable[ChangeResult]:
-        return self._waits.join_write(self._shard_groups[shard.shard_id.shard], request)
+        seconds = shard.options.commit_wait
+        # A later attempt gets only the remaining time, unless the application's code may need more.
+        if request.applied is not None and _runs_only_sql(shard):
+            seconds = min(seconds, request.deadline + _GRACE - self._waits.io.now())
+            if seconds <= 0:
+                raise TimeoutError(f"commit_wait ({shard.options.commit_wait:g} s) is over")
+        return self._waits.join_write(self._shard_groups[shard.shard_id.shard], request, seconds)
+
+    def _join_shared(
+        self, shard: Shard, deadline: float, change: committer.AppliedChange
+    ) -> Awaitable[str]:
+        request = change, deadline
+        return self._waits.join_write(self._shared_group, request, shard.options.commit_wait)
+
+    def _awaited(self, deadline: float) -> contextlib.AbstractContextManager[None]:
+        """Return the block for a batch's commit. Only a ``"committed"`` like has a deadline."""
+        if deadline == math.inf:
+            return contextlib.nullcontext()
+        return sql_limits.AwaitedCommit(deadline - self._waits.io.now())
 
     async def _commit_shard(
         self, number: int, requests: Sequence[ChangeRequest]
     ) -> Sequence[ChangeResult]:
         shard = self._flushing.shards[number]
         on_commit = partial(self._waits.deliver_early, self._shard_groups[number])
-        results, report = await durable.commit_group(
-            self._waits.io, shard, requests, on_commit, wait=False
-        )
+        with self._awaited(min(request.deadline for request in requests)):
+            results, report = await durable.commit_group(
+                self._waits.io, shard, requests, on_commit, wait=False
+            )
         self.groups += 1
         self._flushing.count(report)
         # The commit also contains the changes of other processes' callers.
         is_crowded = report.entries - report.stuck >= _MIN_SHARING_CALLERS
         # A shared commit that fails is repeated, which must not add to the runs of a hook.
-        if is_crowded and getattr(shard.store, "_runs_only_sql", False):
+        if is_crowded and _runs_only_sql(shard):
             self._contended[number] = (requests[0].item, self._waits.io.now() + _CONTENDED_FOR)
         return results
 
-    def _commit_shared(
-        self, changes: Sequence[committer.AppliedChange]
-    ) -> Awaitable[Sequence[str]]:
+    async def _commit_shared(
+        self, requests: Sequence[tuple[committer.AppliedChange, float]]
+    ) -> Sequence[str]:
         self.groups += 1
-        return self._committer.commit(self._waits.io, changes)
+        changes, deadlines = zip(*requests, strict=True)
+        with self._awaited(min(deadlines)):
+            return await self._committer.commit(self._waits.io, changes)
+
+
+def _runs_only_sql(shard: Shard) -> bool:
+    return getattr(shard.store, "_runs_only_sql", False)

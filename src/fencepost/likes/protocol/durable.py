@@ -16,6 +16,7 @@ Success does not mean that the row stays. The user or another writer may change 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
@@ -70,6 +71,7 @@ class ChangeRequest:
         applied: The reply from an earlier group. The change is then only committed, because applying
             it again could undo a newer one.
         urgent: Whether a rejection is final, because the caller will not retry.
+        deadline: The time on the port's clock at which the caller's ``commit_wait`` ends.
     """
 
     item: str
@@ -79,6 +81,7 @@ class ChangeRequest:
     cache_result: LikeResult | None = None
     applied: LikeResult | None = None
     urgent: bool = False
+    deadline: float = math.inf
 
 
 @dataclass(slots=True)
@@ -161,7 +164,7 @@ async def set_committed(
     for _ in range(3):
         change = await set_in_group(io, shard, request, join, shared_load)
         if change.outcome is Outcome.LOCKED:
-            change = await _wait_for_lock(io, shard, request, change, join)
+            change = await _wait_for_lock(io, request, change, join)
         result = change.result
         if change.outcome is Outcome.RETRY:
             change = await _retry_rejected(io, shard, request, join, shared_load)
@@ -205,12 +208,11 @@ async def _retry_rejected(
 
 
 async def _wait_for_lock(
-    io: Port, shard: Shard, request: ChangeRequest, change: ChangeResult, join: Join
+    io: Port, request: ChangeRequest, change: ChangeResult, join: Join
 ) -> ChangeResult:
     """Ask later groups to commit an applied change, so that no other caller waits for its lock."""
     again = replace(request, applied=change.result)
-    deadline = io.now() + shard.options.commit_wait
-    while change.outcome is Outcome.LOCKED and io.now() < deadline:
+    while change.outcome is Outcome.LOCKED and io.now() < request.deadline:
         await io.sleep(0.1)
         try:
             change = await join(again)

@@ -17,9 +17,9 @@ from sqlalchemy import Connection, and_, column, exists, inspect, or_, select, t
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
+from fencepost._core import sql_limits
 from fencepost._core.port import run_sync
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
-from fencepost.journal.flushing import deadlines
 from fencepost.journal.policy import (
     Control,
     Decision,
@@ -35,7 +35,7 @@ from fencepost.likes.sql import dead_letters
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.flush import BatchWriter, GroupWriter
 from fencepost.likes.sql.postgres_single import was_rejected
-from fencepost.likes.sql.row_locks import BRIEF_WAIT, LockedItems, lock_conflict
+from fencepost.likes.sql.row_locks import BRIEF_WAIT, LockedItems, is_fence_conflict, lock_conflict
 from fencepost.likes.sql.rows import AFTER_COMMIT, Changes, HookFailed
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, Id, Ids, ItemBatch
@@ -54,6 +54,10 @@ FatalSteps = dict[Hashable, Exception]
 Apply = Callable[[Connection, Changes], int]
 
 
+class _Abandoned(OutcomeUnknown):
+    """The server may still run an overdue statement. Its token and version make that harmless."""
+
+
 class Commits:
     """The flushes and replays of one store. ``transact`` and ``autocommit`` run on its engine."""
 
@@ -65,6 +69,9 @@ class Commits:
         self._policy = FailurePolicy()
         self._groups = GroupWriter(tables, writer, ids)
         self._locked = LockedItems(tables.items.name)
+        # An abandoned statement keeps its connection on the server until it gets its lock. No other
+        # may queue behind it, until a changed row shows that the tables are free.
+        self._has_abandoned = False
 
     async def commit(
         self,
@@ -80,6 +87,8 @@ class Commits:
         try:
             done = await self._try_single_statement(claim, lock_wait)
             result = done if done else await self.transact(shard, lambda db: write(db, *claim))
+        except _Abandoned:
+            raise
         except Exception as error:
             # A repeat settles a lost COMMIT, but the application's code waits for the next flush.
             can_settle = isinstance(error, OutcomeUnknown) and self._writer.runs_only_sql
@@ -108,33 +117,51 @@ class Commits:
             return None
         if lock_wait not in (None, BRIEF_WAIT):  # The item is known to be blocked.
             return None
-        has_hook = self._tables.on_flush is not None
-        # A statement takes its table locks before it can set its own lock timeout.
-        needs_transaction = has_hook or deadlines.current().has_deadline
+        # A statement takes its table locks before it can set its own lock timeout, so only a
+        # transaction gives way to a migration.
+        deadline = sql_limits.commit_deadline()
+        needs_transaction = self._tables.on_flush is not None or self._has_abandoned
 
         def save(connection: Connection) -> Committed | None:
-            if self._writer.save_single(request, connection):
-                return Committed(changed=len(request.batches[0].changes))
+            if done := self._writer.save_single(request, connection):
+                return done
             # Unless the keys have ruled the statement out, the wait for other flushers is over.
-            can_continue = has_hook and statement.accepts(request)
-            return self._writer.commit(connection, *request) if can_continue else None
+            return self._writer.commit(connection, *request) if statement.accepts(request) else None
+
+        try:
+            with nullcontext() if lock_wait is None else dialects.brief_lock_waits(lock_wait):
+                if deadline is None or needs_transaction:
+                    return await self.transact(request.place, save)
+                return await self._save_alone(request, deadline)
+        except (Unavailable, DBAPIError) as error:
+            # After a brief wait, the transaction can wait longer for another flusher.
+            has_waited = lock_wait is None and lock_conflict(error)
+            if has_waited or not (was_rejected(error) or is_fence_conflict(error)):
+                raise
+            return None
+
+    async def _save_alone(self, request: CommitRequest, deadline: float) -> Committed | None:
+        """Send only the single statement, and let the watchdog end it after the deadline."""
+
+        def save(connection: Connection) -> Committed | None:
+            with sql_limits.Watched(deadline=deadline) as block:
+                try:
+                    return self._writer.save_single(request, connection, alone=True)
+                except Exception as error:
+                    if not block.was_overdue:
+                        raise
+                    self._has_abandoned = True
+                    raise _Abandoned(
+                        "the database did not answer within commit_wait; a migration may have "
+                        "locked a table"
+                    ) from error
 
         def save_and_commit(connection: Connection) -> Committed | None:
             if not self._writer.must_serve_listeners(connection, "before_cursor_execute"):
                 return save(connection)
             return in_bare_transaction(connection, save)  # A listener may use SET LOCAL.
 
-        try:
-            with nullcontext() if lock_wait is None else dialects.brief_lock_waits(lock_wait):
-                if needs_transaction:
-                    return await self.transact(request.place, save)
-                done: Committed | None = await self._autocommit(save_and_commit)
-        except (Unavailable, DBAPIError) as error:
-            # After a brief wait, the transaction can wait longer for another flusher.
-            has_waited = lock_wait is None and lock_conflict(error)
-            if has_waited or not was_rejected(error):
-                raise
-            return None
+        done: Committed | None = await self._autocommit(save_and_commit)
         return done
 
     async def commit_unlocked(
@@ -166,12 +193,14 @@ class Commits:
         first, *others = requests
         may_be_short = not others and self._writer.runs_only_sql
         if may_be_short and (done := await self._try_single_statement(first, BRIEF_WAIT)):
-            return [done]
+            return [None if done.orphans else done]
         with dialects.brief_lock_waits():
             return await self.transact(first.place, partial(self._groups.commit, requests))
 
     def record_success(self, batches: Sequence[ItemBatch], changed: int) -> None:
         """Count a commit as evidence that the database works, if it has inserted a row."""
+        if changed:
+            self._has_abandoned = False
         if changed > sum(
             not only_adds(change.liked) for batch in batches for change in batch.changes
         ):

@@ -170,20 +170,22 @@ class BatchWriter:
         """
         return self._postgres is None and undocumented.has_application_listeners(connection, event)
 
-    def save_single(self, request: CommitRequest, connection: Connection) -> bool:
-        """Apply a request that ``single_statement`` accepts. Return false if it needs ``commit``."""
+    def save_single(
+        self, request: CommitRequest, connection: Connection, *, alone: bool = False
+    ) -> Committed | None:
+        """Apply a request that ``single_statement`` accepts. Return None if it needs ``commit``."""
         if self.must_serve_listeners(connection, "before_execute"):  # They may rewrite an INSERT.
-            return False
+            return None
         (batch,) = request.batches
         statement = self.single_statement
         times = self._timestamps(connection, [batch.changes])
         with allowance.application_code(connection), conflicts.raising(connection):
-            if statement is None or not statement.save(connection, request, times):
-                return False
+            if statement is None or not statement.save(connection, request, times, alone=alone):
+                return None
             added = [(batch.item, change.user) for change in batch.changes if change.liked]
             removed = [(batch.item, change.user) for change in batch.changes if not change.liked]
             call_hook(connection, self._tables, added, removed)
-        return True
+        return Committed(changed=len(batch.changes))
 
     def lock_items(
         self, connection: Connection, scope: str, items: Sequence[Id], *, nowait: bool = False

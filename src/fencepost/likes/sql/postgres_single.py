@@ -73,7 +73,7 @@ class SingleStatement:
         self._can_unlike = not (has_dependents or _unlike_runs_python(tables))
         self._is_unique = True  # Until the database's keys have been read.
         self._is_supported = True
-        self._statements: dict[tuple[bool, ...], Precompiled] = {}
+        self._statements: dict[tuple[tuple[bool, ...], bool], Precompiled] = {}
 
     @property
     def writes_any_row(self) -> bool:
@@ -90,9 +90,17 @@ class SingleStatement:
         return all(self._can_like if each.liked else self._can_unlike for each in batch.changes)
 
     def save(
-        self, connection: Connection, request: CommitRequest, times: Mapping[Any, Any]
+        self,
+        connection: Connection,
+        request: CommitRequest,
+        times: Mapping[Any, Any],
+        *,
+        alone: bool,
     ) -> bool:
-        """Return whether an accepted request has changed its likes. ``times`` are keyed by version."""
+        """Return whether an accepted request has changed its likes.
+
+        ``times`` are keyed by version. A statement that is sent ``alone`` limits its own waits.
+        """
         tables = self._tables
         keys = tables.keys.read(connection)
         # Only a unique key stops the insert of a row that is newer than the snapshot.
@@ -102,9 +110,9 @@ class SingleStatement:
         (batch,) = request.batches
         changes = sorted(batch.changes, key=lambda change: change.liked)
         states = tuple(change.liked for change in changes)
-        if states not in self._statements:
-            statement = _statement(tables, keys.conflict, states)
-            self._statements[states] = Precompiled(statement, writes=True)
+        if (states, alone) not in self._statements:
+            statement = _statement(tables, keys.conflict, states, alone)
+            self._statements[states, alone] = Precompiled(statement, writes=True)
         parameters = {
             "of_journal": request.place.scope,
             "of_scope": scope_of(request.place),
@@ -123,7 +131,7 @@ class SingleStatement:
             if times:
                 parameters[f"given_at{n}"] = str(times[change.version])
         try:
-            return bool(self._statements[states].one(connection, parameters)[0])
+            return bool(self._statements[states, alone].one(connection, parameters)[0])
         except DBAPIError as error:
             if failures.sqlstate(error).startswith(_LASTING_ERRORS) and not failures.is_denied(
                 error
@@ -150,7 +158,7 @@ def _unlike_runs_python(tables: LikeTables) -> bool:
 
 
 def _statement(
-    tables: LikeTables, conflict: ColumnElement[bool] | None, states: Sequence[bool]
+    tables: LikeTables, conflict: ColumnElement[bool] | None, states: Sequence[bool], alone: bool
 ) -> Any:
     """Build the statement. psycopg parses one of over 4,096 bytes again for each execution."""
     item_id = _given("item", array_element_type(tables.item))
@@ -163,7 +171,7 @@ def _statement(
         for pair, liked in zip(pairs, states, strict=True)
     ]
 
-    held = _wrote(_store_token(tables), "held")
+    held = _wrote(_store_token(alone), "held")
     lock = select(_SCOPE, _ITEM_KEY, *_version("newest")).with_for_update(key_share=True)
     lock = lock.where(held, tables.item == item_id, *differ)
     remembered = _wrote(_raise_version(lock), "remembered")
@@ -195,13 +203,13 @@ def _statement(
     return select(cast(outcome, Integer())).add_cte(*superseded)
 
 
-def _store_token(tables: LikeTables) -> Any:
+def _store_token(alone: bool) -> Any:
     current = update(fences).where(
         fences.c.scope == _SCOPE,
         fences.c.epoch == bindparam("of_epoch"),
         fences.c.fence <= bindparam("of_fence"),
     )
-    if tables.on_flush is None:  # A hook's transaction has its own limits.
+    if alone:  # A transaction has its own limits.
         current = current.where(wait_timeout().is_not(None))  # This precedes the first row lock.
     return current.values(fence=bindparam("of_fence"))
 

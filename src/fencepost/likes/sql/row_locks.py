@@ -57,6 +57,12 @@ def lock_conflict(error: Exception) -> DBAPIError | None:
     return cause if isinstance(cause, DBAPIError) and failures.is_lock_conflict(cause) else None
 
 
+def is_fence_conflict(error: Exception) -> bool:
+    """Return whether a statement that needs a shard's fence row has waited in vain."""
+    conflict = lock_conflict(error)
+    return conflict is not None and fences.name in (conflict.statement or "")
+
+
 @dataclass(slots=True)
 class _Blocked:
     """When an item was last left out and last tried, and how many of its turns have timed out."""
@@ -89,9 +95,8 @@ class _Parts:
         try:
             part = await self._commit(batches, wait)
         except Exception as error:
-            conflict = lock_conflict(error)
             # Every part needs the shard's fence row, so splitting cannot avoid that one.
-            if conflict is None or fences.name in (conflict.statement or ""):
+            if lock_conflict(error) is None or is_fence_conflict(error):
                 raise
             self.wasted += time.monotonic() - started
             return False

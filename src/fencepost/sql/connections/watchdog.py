@@ -1,12 +1,13 @@
 """Reports and ends the waits for an unresponsive database.
 
 A quick call only enters and leaves a set. One thread examines the calls that last, and ends a call by
-shutting its socket down. Every driver reports that as a lost connection. A call is ended in three cases:
+shutting its socket down. Every driver reports that as a lost connection. A call is ended in four cases:
 
 1. The server's host has acknowledged no packet for ``DEAD_AFTER`` seconds.
 2. It has acknowledged none for ``GRACE`` seconds, and the caller's ``Limit`` is over.
 3. The caller has been cancelled or is discarding the connection, but the driver keeps waiting. While the
    host answers, the driver gets ``DEAD_AFTER`` seconds to cancel the statement on the server.
+4. Its block has a deadline, and the call has lasted for ``GRACE`` seconds beyond that.
 
 A late reply proves nothing. The database may be busy, resuming, or behind a pooler's queue.
 
@@ -36,7 +37,7 @@ REPORT_AFTER = 10.0
 REPORT_APPLICATION_AFTER = 80.0
 """The seconds after which the application's statement is reported although its host answers."""
 GRACE = 1.0
-"""The seconds of silence that a call is allowed even after its limit."""
+"""The seconds that a call is allowed even after its limit or deadline."""
 _TICK: Final = 0.25
 _MAX_TICK: Final = 1.0  # A longer one means that the process was frozen.
 _LINGER: Final = 0.75  # The thread outlasts the pause between two polls of a relay.
@@ -76,7 +77,7 @@ class Wait:
         self._method = method
         self._block = sql_limits.watched()
         self._limit = sql_limits.current()
-        self._counted_until = monotonic()
+        self._started_at = self._counted_until = monotonic()
 
     def __enter__(self) -> Self:
         _watchdog.add(self)
@@ -110,6 +111,8 @@ class Wait:
             self._report(waited)
         if self._is_unresponsive(silence) or self._is_unwanted(waited, silence):
             self._cut()
+        elif self._is_overdue(waited):
+            self._cut(overdue=True)
 
     def _longest_usual_wait(self) -> float:
         is_statement = self._connection is not None and self._method != "do_ping"
@@ -163,13 +166,20 @@ class Wait:
             return True
         return silence >= DEAD_AFTER and not self.socket.has_own_timeout
 
-    def _cut(self) -> None:
+    def _is_overdue(self, waited: float) -> bool:
+        if self._block is None or self.socket is None or self._was_cut:
+            return False
+        allowed = max(self._block.deadline - self._started_at, 0.0)
+        return waited >= allowed + GRACE
+
+    def _cut(self, *, overdue: bool = False) -> None:
         with _watchdog.lock:
             if self._has_ended:
                 return
             self._was_cut = True
             if self._block is not None:
                 self._block.was_cut = True
+                self._block.was_overdue |= overdue
             if self.socket is not None:
                 self.socket.cut()
         if self._task is not None:
