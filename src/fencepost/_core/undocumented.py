@@ -7,6 +7,7 @@ Check this module when one of them is updated. Each function says what it does w
 from __future__ import annotations
 
 import sys
+import traceback
 from typing import Any, Final
 
 # The modules whose listeners only observe, and set nothing in a transaction.
@@ -134,6 +135,18 @@ def socket_descriptor(driver: Any) -> int:
 def pg8000_in_transaction(driver: Any) -> bool:
     """Return whether a connection of pg8000 has an open transaction, or else true."""
     return bool(getattr(driver, "_in_transaction", True))
+
+
+def pg8000_ssl_reply(error: BaseException) -> object:
+    """Return the reply that pg8000 has reported as a refusal of SSL, or None if it is unknown.
+
+    A real refusal is "N". pg8000 raises the same error for a closed connection, and only a local
+    variable keeps the difference. A second connection could reach a server in another state.
+    """
+    if str(error) != "Server refuses SSL":
+        return None
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return frames[-1].f_locals.get("resp") if frames else None
 
 
 # asyncpg

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import re
 import sqlite3
-import traceback
 from typing import Final
 
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, ProgrammingError
 
+from fencepost._core import undocumented
 from fencepost._core.iterables import causes
 from fencepost.errors import Refused
 
@@ -118,21 +118,9 @@ def message(error: BaseException) -> str:
     cause = getattr(error, "orig", None) or error
     if cause.args and isinstance(fields := cause.args[0], dict) and "M" in fields:  # pg8000
         return f"{fields['M']}\n{fields.get('D', '')}"
-    if _pg8000_ssl_reply(cause) in ("", "E"):  # "E" comes from a server that cannot fork.
+    if undocumented.pg8000_ssl_reply(cause) in ("", "E"):  # A server that cannot fork sends "E".
         return "the server closed the connection before the TLS handshake"
     return str(cause) or type(cause).__name__
-
-
-def _pg8000_ssl_reply(error: BaseException) -> object:
-    """Return the reply that pg8000 has reported as a refusal of SSL, or None if it is unknown.
-
-    A real refusal is "N". pg8000 raises the same error for a closed connection, and only a local
-    variable keeps the difference. A second connection could reach a server in another state.
-    """
-    if str(error) != "Server refuses SSL":
-        return None
-    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return frames[-1].f_locals.get("resp") if frames else None
 
 
 def kind(error: Exception) -> object:
