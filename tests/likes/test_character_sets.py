@@ -173,6 +173,19 @@ def test_dead_letters_can_be_settled_once_the_url_is_corrected(
     assert saved(with_utf8mb4(engine)) == expected
 
 
+@pytest.mark.parametrize("engine", ["postgres psycopg UTF8"], indirect=True)
+def test_single_statement_supersedes_an_encoded_dead_letter(engine):
+    shard = ShardId("posts", 0, 1)
+    url = engine.url.update_query_dict({"client_encoding": "latin1"})
+    narrow = SqlLikes(sa.create_engine(url, poolclass=sa.NullPool), **LIKES)
+    narrow.raise_epoch(shard, 0, 1)
+    changes = [Change(user, True, (1, seq)) for seq, user in enumerate(["👍", "👎", "eve"], 1)]
+    assert len(narrow.commit(shard, 1, 1, [ItemBatch(1, True, tuple(changes))]).poison) == 2
+    wide = SqlLikes(engine, **LIKES)
+    wide.commit(shard, 1, 2, [ItemBatch(1, True, (Change("👍", True, (1, 4)),))])
+    assert [letter.user for letter in wide.poison(shard, 10)] == ["👎"]
+
+
 OLD_RELEASE = """
 import sys
 import sqlalchemy as sa

@@ -43,6 +43,7 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.types import TypeEngine
 
+from fencepost.likes.sql.charsets import encode_key
 from fencepost.likes.sql.counts import is_python_default
 from fencepost.likes.sql.effects import NO_EFFECT
 from fencepost.likes.sql.epochs import scope_of
@@ -126,7 +127,10 @@ class SingleStatement:
         parameters["newest_epoch"], parameters["newest_seq"] = ordered[-1]
         for n, change in enumerate(changes):
             parameters[f"given_member{n}"] = str(change.user)
-            parameters[f"given_member_key{n}"] = self._ids.user_key(change.user)
+            key = self._ids.user_key(change.user)
+            parameters[f"given_member_key{n}"] = key
+            if tables.user_ids.kind is str:
+                parameters[f"encoded{n}"] = encode_key(key)
             parameters[f"change{n}_epoch"], parameters[f"change{n}_seq"] = change.version
             if times:
                 parameters[f"given_at{n}"] = str(times[change.version])
@@ -185,7 +189,7 @@ def _statement(
         else:
             write = _removal(tables).where(remembered, pairs[n], tables.is_like)
         written.append(_wrote(write, f"changed{n}"))
-        superseded.append(_delete_dead_letter(n).where(remembered).cte(f"superseded{n}"))
+        superseded.append(_delete_dead_letter(tables, n).where(remembered).cte(f"superseded{n}"))
     complete = and_(*written)
     delta = states.count(True) - states.count(False)
     if (counts := tables.counts) is not None and delta:
@@ -236,11 +240,14 @@ def _removal(tables: LikeTables) -> Any:
     return update(tables.likes).values(_expressions(tables.on_unlike))
 
 
-def _delete_dead_letter(n: int) -> Any:
+def _delete_dead_letter(tables: LikeTables, n: int) -> Any:
+    of_user = poisoned.c.member == bindparam(f"given_member_key{n}")
+    if tables.user_ids.kind is str:  # Another connection may have lacked one of its characters.
+        of_user |= poisoned.c.member == bindparam(f"encoded{n}")
     return delete(poisoned).where(
         poisoned.c.scope == bindparam("of_journal"),
         poisoned.c.item == _ITEM_KEY,
-        poisoned.c.member == bindparam(f"given_member_key{n}"),
+        of_user,
         tuple_(poisoned.c.epoch, poisoned.c.seq) <= tuple_(*_version(f"change{n}")),
     )
 
