@@ -63,6 +63,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "0.11.1"
+__version__ = "0.11.2"
 
 _moved.install()
