@@ -32,6 +32,13 @@ _READ: Final = re.compile(
 _PLAIN_WRITE: Final = re.compile(r"(?:WITH \w+ AS\s+\()?(?:INSERT|UPDATE|DELETE) ")
 _ROW_LOCK: Final = re.compile(r"\bFOR \s+ (?:NO\s+KEY\s+)? UPDATE\b", _FLAGS)
 _CHANGE: Final = re.compile(r"\b(?:INSERT|UPDATE|DELETE|MERGE|TRUNCATE|REPLACE(?!\s*\())\b", _FLAGS)
+_LOCKS: Final = ("for update", "key update", "for share", "share mode", "_advisory_", "get_lock(")
+
+
+def may_lock(sql: str) -> bool:
+    """Return whether a query seems to lock rows, or to take an advisory lock."""
+    lowered = sql.lower()
+    return any(map(lowered.__contains__, _LOCKS))
 
 
 def changes_rows(sql: str) -> bool:

@@ -10,6 +10,7 @@ import sys
 
 import pytest
 from django.conf import settings
+from django.db import connection, transaction
 
 from fencepost._core.aio import clock
 from fencepost.cache.protocol.view_check import Arrival
@@ -95,9 +96,17 @@ async def test_control_without_a_lease_for_the_successor(callers, monkeypatch):
     await callers.finish()
 
 
+async def test_wait_has_a_limit(callers):
+    await callers.start()
+    callers.skipped += 12 * LEASE
+    assert await callers.count_loads() == CALLERS
+    await callers.finish()
+
+
 async def test_slow_failure_builds_no_queue(callers):
     await callers.start()
     await callers.end_lease()
+    callers.cache.delete_pattern("unrelated:*")
     assert await callers.fail_first_load() == CALLERS
     await callers.finish()
 
@@ -111,13 +120,41 @@ async def test_waiters_share_the_load_after_a_late_deletion(callers, method):
     assert await callers.finish() == ["v"] * CALLERS
 
 
-async def test_transaction_that_has_written_waits_for_two_leases(callers, monkeypatch):
+async def test_caller_that_may_block_the_loaders_waits_for_two_leases(callers, monkeypatch):
     view = transactions.LoaderView()
-    view.writing = True
-    monkeypatch.setattr(transactions, "LoaderView", lambda: view)
+    view.blocks_loaders = True
+    monkeypatch.setattr(transactions, "LoaderView", lambda key: view)
     assert await callers.start() == 1
     assert await callers.end_lease() == CALLERS
     await callers.finish()
+
+
+@pytest.mark.parametrize(
+    ("statement", "blocks"),
+    [
+        ("SELECT updated FROM shops", False),
+        ("SELECT id FROM shops FOR UPDATE", True),
+        ("SELECT id FROM shops FOR NO KEY UPDATE", True),
+        ("select pg_advisory_xact_lock(1)", True),
+        ("DELETE FROM shops", True),
+    ],
+)
+def test_transaction_with_a_lock_may_block_the_loaders(
+    connect_database, sqlite_url, statement, blocks
+):
+    connect_database(sqlite_url)
+    with transaction.atomic():
+        track = transactions._tracker(connection)
+        track(lambda *_: None, statement, (), False, {"connection": connection})
+        assert transactions.LoaderView("k").blocks_loaders == blocks
+
+
+@pytest.mark.parametrize("inner", ["k", "other"])
+def test_call_inside_a_load_of_its_key_blocks_that_load(make_cache, inner):
+    cache = make_cache()
+    name = cache._key(inner, None)
+    blocks = cache.get_or_set("k", lambda: transactions.LoaderView(name).blocks_loaders)
+    assert blocks == (inner == "k")
 
 
 @pytest.mark.parametrize(("age", "loads"), [(0, 2), (None, 1)], ids=["connection", "none"])

@@ -25,7 +25,7 @@ from django.db.backends.signals import connection_created
 
 from fencepost._core.aio import clock
 from fencepost.cache import requests
-from fencepost.cache.statements import may_write
+from fencepost.cache.statements import may_lock, may_write
 from fencepost.cache.view import SourceView, add_view_provider
 from fencepost.integrations.django import driver_calls, undocumented
 
@@ -47,12 +47,14 @@ class Transaction:
 
     Attributes:
         began: The ``clock()`` time of its first statement.
+        locked: Whether one of its queries has taken a lock.
         inserted: The tables that it has inserted into, quoted as in the statements.
     """
 
     began: float
     written: bool = False
     committed: bool = False
+    locked: bool = False
     inserted: set[str] = field(default_factory=set)
 
 
@@ -62,16 +64,26 @@ class LoaderView(SourceView):
     The caller's open transactions count towards the age too, because a loader can use what its
     caller has read.
 
+    Args:
+        key: The key that ``get_or_set`` loads.
+
     Attributes:
         writing: Whether the caller was in a transaction that had written.
+        blocks_loaders: Whether other loads of the key may be waiting for the caller. Its
+            transaction holds locks, or it runs inside such a load.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, key: str | None = None) -> None:
+        self.key = key
         self.queried: set[Transaction] = set()
-        _views.set((*(view for view in _views.get() if view()), weakref.ref(self)))
+        outer = [view for reference in _views.get() if (view := reference())]
+        _views.set((*map(weakref.ref, outer), weakref.ref(self)))
         found = [_tracker(each).current for each in connections.all(initialized_only=True)]
         opened = [transaction for transaction in found if transaction is not None]
         self.writing = any(transaction.written for transaction in opened)
+        holds_locks = self.writing or any(transaction.locked for transaction in opened)
+        is_nested = key is not None and any(view.key == key for view in outer)
+        self.blocks_loaders: bool = holds_locks or is_nested
         self._opened_at = [max(each.began, clock() - _LOOK_BACK) for each in opened]
         self._reads = requests.earlier_reads()
 
@@ -110,6 +122,8 @@ class _Tracker:
         if _in_transaction(context["connection"]):
             current = self.current = self.current or Transaction(clock())
             current.written = current.written or may_write(str(sql))
+            if not (current.written or current.locked):
+                current.locked = may_lock(str(sql))
             if insert := _INSERT.match(str(sql)):
                 current.inserted.add(insert[1])
             for reference in _views.get():

@@ -321,9 +321,10 @@ class FencepostCache(ExtraMethods, ContainerMethods):
                 if ended - began > lease:
                     _recorder(self._client.hook).warn_once(_SLOW_LOAD, key, ended - began, lease)
 
-        lease, view, compressor = self._options.lease, transactions.LoaderView(), self._compressor
+        lease = self._options.lease
+        view = transactions.LoaderView(name)
         return protocol.get_or_load(
-            io, name, run, expiry, lease, cancelled, view, compressor, report
+            io, name, run, expiry, lease, cancelled, view, self._compressor, report
         )
 
     def _set_operation(

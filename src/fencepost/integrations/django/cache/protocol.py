@@ -25,7 +25,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import math
 import pkgutil
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
@@ -38,7 +37,7 @@ from fencepost.cache.protocol.context import raise_errors
 from fencepost.cache.protocol.handoff import Handoff
 from fencepost.cache.protocol.lease import SHARED_LOADS
 from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, UNCOMMITTED, Arrival
-from fencepost.cache.requests import EarlierReads, note_changes
+from fencepost.cache.requests import EarlierReads, Request, note_changes
 from fencepost.cache.view import SourceView
 from fencepost.errors import FencepostError, OutcomeUnknown, Refused, ServerError, Unavailable
 from fencepost.integrations.django.cache import changes, serializer
@@ -58,6 +57,8 @@ RECORD_PATTERN: Final = load_script(__package__, "record_pattern", int, "fencepo
 MISSING: Final = object()
 _GRACE_MS: Final = 3_600_000  # A load can still publish for this long after its lease.
 _SUCCESSOR_LEASES: Final = 2
+_MAX_LEASES: Final = 12
+_MAX_WAIT: Final = 60.0  # A caller waits for this long or for _MAX_LEASES, whichever is longer.
 _FIRST_POLL: Final = 0.005
 _LONGEST_POLL: Final = 0.1
 _HEAD_START: Final = 2 * _LONGEST_POLL
@@ -308,6 +309,7 @@ async def _claim(
     if writing and key in _unstored:
         lease = 0  # This load will not be stored either, so it neither waits nor makes others wait.
     began = io.now()
+    deadline = began + _wait_limit(lease, view, SHARED_LOADS)
     invalid = b""
     pause = _FIRST_POLL
     ttl_ms = int(lease * 1000) + _GRACE_MS
@@ -325,13 +327,11 @@ async def _claim(
             continue
         follows_unstored_load = bool(owners) and stored not in owners
         owners.add(stored)
-        if state == b"LOAD" or len(owners) > SHARED_LOADS:
+        if state == b"LOAD" or len(owners) > SHARED_LOADS or io.now() >= deadline:
             break
-        if io.now() >= began + SHARED_LOADS * lease:
-            if writing:
-                break  # Its transaction may hold a lock that every other loader needs.
-            if follows_unstored_load and not await _changed_since(io, key, began):
-                break  # A slow load has failed, and the next one would probably fail as slowly.
+        is_slow = io.now() >= began + SHARED_LOADS * lease
+        if is_slow and follows_unstored_load and not await _changed_since(io, key, began):
+            break  # A slow load has failed, and the next one would probably fail as slowly.
         if view is not None and pause == _FIRST_POLL and not writing:
             arrival = await _check_age(io, key, view)
             if arrival is not None:
@@ -342,13 +342,23 @@ async def _claim(
     return _Claim(MISSING, state, stored, arrival)
 
 
+def _wait_limit(lease: float, view: SourceView | None, if_blocking: int) -> float:
+    """Return the seconds to wait. A caller that may block the loaders has ``if_blocking`` leases."""
+    if not lease or getattr(view, "blocks_loaders", False):
+        return if_blocking * lease
+    return max(_MAX_LEASES * lease, _MAX_WAIT)
+
+
 async def _changed_since(io: Port, key: str, began: float) -> bool:
-    """Return whether a key, or any pattern, is known to have been deleted since a local time."""
+    """Return whether a key is known to have been deleted since a local time."""
     records = changes.of_entry(key), changes.of_namespace(key)
     with with_fallback():
         ttls = await io.all([command("PTTL", name, resend=True) for name in records], True)
     oldest_ttl = max(REMEMBER_MS - (io.now() - began) * 1000, 0)
-    return any(isinstance(ttl, int) and ttl > oldest_ttl for ttl in ttls)
+    by_name, by_pattern = (isinstance(ttl, int) and ttl > oldest_ttl for ttl in ttls)
+    if by_name or not by_pattern:
+        return by_name
+    return await _missed_a_pattern(io, key, EarlierReads(Request(), began, 0, set()))
 
 
 async def _load_outdated(
@@ -363,7 +373,7 @@ async def _load_outdated(
 ) -> Any:
     """Run or await one load for the waiters whose transactions are too old to fill the cache."""
     handoff = Handoff(io, changes.of_waiters(key), successor_lease=_SUCCESSOR_LEASES * lease)
-    received = await handoff.receive(arrival, lease, math.inf)
+    received = await handoff.receive(arrival, lease, _wait_limit(lease, view, 1))
     if received is not None and (value := serializer.loads(key, received, MISSING)) is not MISSING:
         return value
     try:
