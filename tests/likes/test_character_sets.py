@@ -1,6 +1,7 @@
 """Changes with characters that the connection or the database cannot store."""
 
 import contextlib
+import contextvars
 import subprocess
 import sys
 
@@ -12,6 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost import AsyncClient, Unavailable
 from fencepost._core.keys import escape
+from fencepost._core.sql_limits import Watched
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import AsyncSqlLikes, SqlLikes
 from fencepost.likes.sql import charsets, dead_letters
@@ -60,7 +62,7 @@ def engine(request, namespace, no_background_loads):
         if driver == "pg8000":
             socket = f"{url.query['host']}/.s.PGSQL.{url.query.get('port', 5432)}"
             url = url.set(query={"unix_sock": socket})
-        if charset == "SQL_ASCII":
+        elif charset == "SQL_ASCII":
             url = url.update_query_dict({"client_encoding": "utf8"})
         engine = sa.create_engine(url)
         stack.callback(engine.dispose)
@@ -186,6 +188,37 @@ def test_single_statement_supersedes_an_encoded_dead_letter(engine):
     assert [letter.user for letter in wide.poison(shard, 10)] == ["👎"]
 
 
+@pytest.mark.parametrize("engine", ["postgres pg8000 SQL_ASCII"], indirect=True)
+def test_check_fetches_nothing_that_the_driver_cannot_decode(engine, client, caplog):
+    cache = open_reactions(client, engine)
+    errors = []
+    sa.event.listen(engine, "handle_error", errors.append)
+    cache.check()
+    assert not errors
+    assert "the connection's character set is SQL_ASCII" in caplog.text
+    assert saved(engine) == {"ann": "heart"}
+
+
+@pytest.mark.parametrize("engine", ["postgres pg8000 SQL_ASCII"], indirect=True)
+def test_only_a_statement_of_fencepost_discards_its_connection(engine):
+    def discards(value):
+        with engine.connect() as connection:
+            with pytest.raises(UnicodeError):
+                connection.execute(sa.select(value))
+            discarded = connection.invalidated
+            connection.invalidate()
+        return discarded
+
+    for value in (sa.literal("é"), sa.func.chr(233)):
+        assert not discards(value)
+        with Watched():
+            assert discards(value)
+            inherited = contextvars.copy_context()
+            with Watched(by_application=True):
+                assert not discards(value)
+        assert not inherited.run(discards, value)
+
+
 OLD_RELEASE = """
 import sys
 import sqlalchemy as sa
@@ -218,6 +251,18 @@ def test_release_0_11_shares_the_dead_letters(engine, client, server_url):
     listed = subprocess.check_output(command, env=release_env("bb63716b"), text=True)
     assert listed.strip() == ascii([("bannedé", kind), ("👍", "🎉")])
     assert letters(cache) == [("banned%C3%A9", kind), ("👍", "🎉")]
+
+
+@on_utf8mb3
+def test_only_a_long_id_gets_the_spelling_that_stops_replays_in_0_11(engine, client):
+    cache = open_reactions(client, engine)
+    cache.react(1, "b👍", "heart")
+    cache.react(1, "eve", "heart")
+    cache.drain(60)
+    with engine.connect() as connection:
+        member = connection.scalar(sa.text("SELECT member FROM fencepost_reaction_poison"))
+    assert member == "b%F0%9F%91%8D"
+    assert charsets.encode_key(LONGEST_ID).startswith("~")
 
 
 @given(st.text(min_size=1, max_size=50))

@@ -7,6 +7,7 @@ change, because ``keys.escape`` always escapes ``%`` and ``~``, and never a char
 from __future__ import annotations
 
 import base64
+import importlib
 import re
 from collections.abc import Iterable
 from typing import Any, Final
@@ -26,6 +27,7 @@ from sqlalchemy import (
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
+from fencepost._core import sql_limits
 from fencepost._core.keys import MAX_ID_BYTES
 from fencepost.sql import failures
 
@@ -71,8 +73,15 @@ def _echo(connection: Connection, column: ColumnElement[Any], text: str) -> obje
         # The empty first part gives the column's character set to the second.
         return connection.scalar(union(select(column).where(false()), select(literal(text))))
     data = func.decode(text.encode().hex(), "hex")  # Any driver can send this.
+    stored = func.convert_from(data, "UTF8")
     with connection.begin_nested():
-        return connection.scalar(select(func.convert_from(data, "UTF8")))
+        if connection.dialect.driver != "pg8000":
+            return connection.scalar(select(stored))
+        # pg8000 abandons a reply that it cannot decode, so fetch bytes and apply its codec here.
+        encoding = func.pg_client_encoding()
+        name, raw = connection.execute(select(encoding, func.convert_to(stored, encoding))).one()
+    codecs = importlib.import_module("pg8000.converters").PG_PY_ENCODINGS
+    return raw.decode(codecs.get(name.lower(), name))
 
 
 def _rejects_text(error: DBAPIError) -> bool:
@@ -85,12 +94,15 @@ def _rejects_text(error: DBAPIError) -> bool:
 
 @event.listens_for(Dialect, "handle_error")
 def _discard_broken_connection(context: ExceptionContext) -> None:
-    """Close a pg8000 connection that could not encode a parameter.
+    """Close a pg8000 connection that could not convert text for a statement of fencepost.
 
     The driver has left a reply unread, so each later statement would get the previous one's result.
     """
+    block = sql_limits.watched()
+    if block is None or not block.active or block.by_application:
+        return
     if (
-        isinstance(context.original_exception, UnicodeEncodeError)
+        isinstance(context.original_exception, UnicodeError)
         and context.dialect.driver == "pg8000"
         and context.execution_context is not None
         and (context.statement or "").isascii()
