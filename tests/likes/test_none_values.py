@@ -28,6 +28,14 @@ class InComparisons(InPython):
     coerce_to_is_types = ()
 
 
+class Strict(sa.TypeDecorator):
+    impl = sa.String(20)
+    cache_ok = True
+
+    def process_bind_param(self, value, dialect):
+        return value.lower()
+
+
 TYPES = {
     "in_python": InPython(),
     "in_sql": InSql(),
@@ -47,6 +55,7 @@ votes = sa.Table(
     sa.Column("post_id", sa.ForeignKey(posts.c.id), primary_key=True),
     sa.Column("user_id", sa.Integer, primary_key=True),
     sa.Column("kind", sa.Integer),
+    sa.Column("strict", Strict()),
     sa.Column("compared", InComparisons()),
     *(sa.Column(name, type_) for name, type_ in TYPES.items()),
 )
@@ -116,3 +125,48 @@ def test_new_row_matches_a_none_of_where(client, engine):
         save(likes, likes.like, users)
     likes.invalidate(1)
     assert likes.status(1).count == 7
+
+
+def column_values(engine, name):
+    with engine.connect() as connection:
+        return connection.scalars(sa.select(votes.c[name]).where(votes.c.post_id == 1)).all()
+
+
+def test_type_that_rejects_none_stores_null(client, engine):
+    none = {"strict": None}
+    store = make_store(engine, where={"kind": 1}, values=none, on_unlike={"kind": 0, **none})
+    likes = client.likes("posts", store=store)
+    for users in ([1], range(2, 8)):
+        for click in (likes.like, likes.unlike, likes.like):
+            save(likes, click, users)
+            assert not likes.dead_letters()
+    assert column_values(engine, "strict") == [None] * 7
+
+
+def test_type_is_not_called_before_a_write(client, engine, monkeypatch):
+    calls = []
+    context = {}
+
+    def from_context(self, value, dialect):
+        calls.append(value)
+        return context["tenant"]
+
+    monkeypatch.setattr(Strict, "process_bind_param", from_context)
+    store = make_store(engine, values={"strict": None})
+    assert not calls
+    likes = client.likes("posts", store=store)
+    for user, tenant in enumerate("ab"):
+        context["tenant"] = tenant
+        save(likes, likes.like, [user])
+    assert sorted(column_values(engine, "strict")) == ["a", "b"]
+
+
+@pytest.mark.parametrize("kind", ["in_python", "strict"])
+def test_withdrawn_kind_is_null(client, engine, kind):
+    store = make_store(engine, kind=kind, kinds=["a"], on_unlike={kind: None})
+    store.create_tables()
+    reactions = client.reactions("posts", store=store)
+    for users in ([1], range(2, 8)):
+        save(reactions, reactions.react, users, "a")
+        save(reactions, reactions.unreact, users)
+    assert column_values(engine, kind) == [None] * 7

@@ -306,7 +306,10 @@ class LikeTables:
             if holds(self.dialect, column, None).compare(column.is_(null())):
                 bound[column] = null()  # With any other value, the new row would not be a like.
         self.values = self.values | bound
-        self.on_unlike = self.on_unlike | bound_nones(self.on_unlike, self.dialect)
+        marks = bound_nones(self.on_unlike, self.dialect)
+        if self.kinds is not None and self.kinds.column in marks:
+            marks[self.kinds.column] = null()  # Any other value would be read as a kind.
+        self.on_unlike = self.on_unlike | marks
 
     def _resolve_kinds(self, column: Column[Any], listed: Any, multiple: bool) -> KindColumn:
         if column in {*self.written, *self.values}:

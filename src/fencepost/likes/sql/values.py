@@ -8,7 +8,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 
-from sqlalchemy import Column, ColumnElement, Connection, Dialect, Select, literal, select
+from sqlalchemy import (
+    Column,
+    ColumnElement,
+    Connection,
+    Dialect,
+    Select,
+    literal,
+    select,
+    type_coerce,
+)
+from sqlalchemy.types import NullType, TypeDecorator, TypeEngine
 
 from fencepost.errors import Refused
 from fencepost.likes.sql.lookup import rows_in
@@ -48,6 +58,32 @@ def resolve(value: Any, item: Column[Any], like_user: Column[Any]) -> Any:
     )
 
 
+class _OrNull(TypeDecorator[Any]):
+    """Converts None as another type does, or to NULL if that type raises an error.
+
+    Each write decides anew. A trial call could have effects, or lack the context of a write.
+    """
+
+    impl: Any = NullType
+    cache_ok = True
+
+    def __init__(self, inner: TypeEngine[Any]) -> None:
+        self.impl = self.inner = inner
+
+    def bind_processor(self, dialect: Dialect) -> Callable[[Any], Any] | None:
+        convert = super().bind_processor(dialect)
+        if convert is None:
+            return None
+
+        def convert_or_null(value: Any) -> Any:
+            try:
+                return convert(value)
+            except Exception:
+                return None
+
+        return convert_or_null
+
+
 def bound_nones(values: Mapping[Column[Any], Any], dialect: Dialect) -> dict[Column[Any], Any]:
     """Return a parameter for each None that its column's type may convert, as in a plain INSERT.
 
@@ -60,7 +96,8 @@ def bound_nones(values: Mapping[Column[Any], Any], dialect: Dialect) -> dict[Col
         parameter = literal(None, column.type)
         stored = column.type.dialect_impl(dialect)
         if stored.bind_processor(dialect) or stored.bind_expression(parameter) is not None:
-            parameters[column] = parameter
+            # A bare parameter would lose this type when a writer coerces it to the column's.
+            parameters[column] = type_coerce(parameter, _OrNull(column.type))
     return parameters
 
 
