@@ -49,19 +49,22 @@ def brief_lock_waits(seconds: float = 0.25) -> Iterator[None]:
         _brief_wait.reset(token)
 
 
-def limit_lock_waits(connection: Connection, seconds: float) -> None:
+def limit_lock_waits(connection: Connection, seconds: float, *, mysql_tables: bool) -> None:
     """Set the lock timeout for the rest of a write transaction from ``begin``.
 
     MariaDB counts whole seconds, so it does not wait at all below 0.1 s. MySQL waits at least 1 s.
-    Both wait at least 1 s for a table, which even an online schema change locks for a moment.
+    Both limit the wait for a table only with ``mysql_tables``, because that limit also fails a COMMIT
+    during a backup. It is at least 1 s, since even an online schema change locks its table briefly.
     """
     if connection.dialect.name == "postgresql":
         connection.exec_driver_sql(f"SET LOCAL lock_timeout = {seconds * 1000:.0f}")
     elif is_mysql(connection.dialect):
         no_wait = seconds < 0.1 and getattr(connection.dialect, "is_mariadb", False)
         whole = 0 if no_wait else math.ceil(seconds)
-        for_rows = f"@@session.innodb_lock_wait_timeout = {whole}"
-        connection.exec_driver_sql(f"SET {for_rows}, {_MYSQL_TABLE_WAIT} = {max(whole, 1)}")
+        limits = f"@@session.innodb_lock_wait_timeout = {whole}"
+        if mysql_tables:
+            limits += f", {_MYSQL_TABLE_WAIT} = {max(whole, 1)}"
+        connection.exec_driver_sql(f"SET {limits}")
 
 
 def lock_wait_parameters() -> dict[str, str]:

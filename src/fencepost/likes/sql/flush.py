@@ -142,7 +142,7 @@ class BatchWriter:
             return Committed(refused=outdated)
         batches = sorted(batches, key=lambda batch: batch.item)
         if lock_wait is not None:
-            dialects.limit_lock_waits(connection, lock_wait)
+            self.limit_lock_waits(connection, lock_wait)
         items = [batch.item for batch in batches]
         committed = self.lock_items(connection, scope, items, nowait=lock_wait == BRIEF_WAIT)
         orphans = tuple(batch.item for batch in batches if batch.item not in committed)
@@ -162,6 +162,10 @@ class BatchWriter:
                 connection, self._ids, shard.scope, batches, rejected
             )
         return replace(done, skipped=skipped, orphans=orphans, poison=rejected)
+
+    def limit_lock_waits(self, connection: Connection, seconds: float) -> None:
+        """Make the transaction give way, except where a backup would then repeat the hook."""
+        dialects.limit_lock_waits(connection, seconds, mysql_tables=self._tables.on_flush is None)
 
     def must_serve_listeners(self, connection: Connection, event: str) -> bool:
         """Return whether the application's listeners can rely on ordinary writes in a transaction.
@@ -350,7 +354,7 @@ class GroupWriter:
         scopes = [scope_of(request.place) for request in requests]
         rows = connection.execute(_LOCK_FENCES, {"scopes": scopes})
         stored = {scope: (epoch, fence) for scope, epoch, fence in rows.all()}
-        dialects.limit_lock_waits(connection, BRIEF_WAIT)
+        self._writer.limit_lock_waits(connection, BRIEF_WAIT)
         refusals = [*map(outdated, map(stored.get, scopes), requests)]
         current: dict[str, CommitRequest] = {}
         for scope, request, refusal in zip(scopes, requests, refusals, strict=True):
