@@ -17,6 +17,7 @@ from fencepost import AsyncClient, OutcomeUnknown
 from fencepost._core import sql_limits
 from fencepost.likes import AsyncSqlLikes, SqlLikes
 from fencepost.likes.engine import writer
+from fencepost.likes.sql import overdue
 from fencepost.likes.store import Change, ItemBatch, ShardId
 from fencepost.sql.connections import watchdog
 from likes.conftest import AwaitableLikes
@@ -164,13 +165,15 @@ async def likes(driver, engine, client, server_url, namespace):
 )
 async def test_click_abandons_its_statement(likes, engine, shared, monkeypatch):
     monkeypatch.setattr(writer, "_MIN_SHARING_CALLERS", 1 if shared else 99)
+    monkeypatch.setattr(overdue, "CANCEL_TIME", TIMEOUT)
     await likes.like(1, 6, durability="behind")
     await likes.unlike(1, 7, durability="behind")  # This loads the user's state.
     with building_an_index(engine) as migration:
         await unconfirmed(likes.like(1, 7))
         # An async caller returns before the statement ends and frees its connection.
         await until(lambda: likes.api._shards.store._commits._has_abandoned)
-        assert waiting(migration) <= 1
+        await until(lambda: not waiting(migration))
+        migration.exec_driver_sql("ALTER TABLE posts ADD title text")
         await likes.unlike(1, 7, durability="behind")
     assert await likes.drain(60) == 0
     assert likers(engine) == {6}
@@ -192,7 +195,10 @@ def store(engine):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
-def test_transactions_follow_an_abandoned_statement_until_a_row_changes(engine, store, control):
+def test_transactions_follow_an_abandoned_statement_until_a_row_changes(
+    engine, store, control, monkeypatch
+):
+    monkeypatch.setattr(overdue, "cancel_waiting", lambda _: None)
     with building_an_index(engine) as migration:
         with pytest.raises(OutcomeUnknown, match="commit_wait"):
             click(store, 1, 0)
@@ -245,12 +251,13 @@ async def test_click_and_page_keep_their_limits_on_mysql(open_likes, engine):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("database", ["mariadb", "mysql"])
-def test_flush_restores_the_sessions_wait_for_tables(engine, store):
+def test_hooks_and_later_queries_keep_the_sessions_wait_for_tables(engine, store):
     with engine.connect() as connection:
         connection.exec_driver_sql("SET lock_wait_timeout = 77")
+    click(store, 1, 60)
     during = []
     setting = sa.text("SELECT @@lock_wait_timeout")
     store = SqlLikes(engine, **TABLES, on_flush=lambda db, *_: during.append(db.scalar(setting)))
-    click(store, 1, 60)
+    click(store, 2, 60)
     with engine.connect() as connection:
-        assert (during, connection.scalar(setting)) == ([1], 77)
+        assert (during, connection.scalar(setting)) == ([77], 77)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -31,7 +31,7 @@ from fencepost.journal.policy import (
 )
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.pending import adds, only_adds, write_change
-from fencepost.likes.sql import dead_letters
+from fencepost.likes.sql import dead_letters, overdue
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.flush import BatchWriter, GroupWriter
 from fencepost.likes.sql.postgres_single import was_rejected
@@ -54,10 +54,6 @@ FatalSteps = dict[Hashable, Exception]
 Apply = Callable[[Connection, Changes], int]
 
 
-class _Abandoned(OutcomeUnknown):
-    """The server may still run an overdue statement. Its token and version make that harmless."""
-
-
 class Commits:
     """The flushes and replays of one store. ``transact`` and ``autocommit`` run on its engine."""
 
@@ -69,8 +65,8 @@ class Commits:
         self._policy = FailurePolicy()
         self._groups = GroupWriter(tables, writer, ids)
         self._locked = LockedItems(tables.items.name)
-        # An abandoned statement keeps its connection on the server until it gets its lock. No other
-        # may queue behind it, until a changed row shows that the tables are free.
+        # An abandoned statement that could not be cancelled keeps its connection on the server.
+        # No other may queue behind it, until a changed row shows that the tables are free.
         self._has_abandoned = False
 
     async def commit(
@@ -87,7 +83,7 @@ class Commits:
         try:
             done = await self._try_single_statement(claim, lock_wait)
             result = done if done else await self.transact(shard, lambda db: write(db, *claim))
-        except _Abandoned:
+        except overdue.Abandoned:
             raise
         except Exception as error:
             # A repeat settles a lost COMMIT, but the application's code waits for the next flush.
@@ -141,27 +137,22 @@ class Commits:
             return None
 
     async def _save_alone(self, request: CommitRequest, deadline: float) -> Committed | None:
-        """Send only the single statement, and let the watchdog end it after the deadline."""
-
-        def save(connection: Connection) -> Committed | None:
-            with sql_limits.Watched(deadline=deadline) as block:
-                try:
-                    return self._writer.save_single(request, connection, alone=True)
-                except Exception as error:
-                    if not block.was_overdue:
-                        raise
-                    self._has_abandoned = True
-                    raise _Abandoned(
-                        "the database did not answer within commit_wait; a migration may have "
-                        "locked a table"
-                    ) from error
+        """Send only the single statement, and abandon it after the deadline."""
+        save = overdue.limited(partial(self._writer.save_single, request, alone=True), deadline)
 
         def save_and_commit(connection: Connection) -> Committed | None:
             if not self._writer.must_serve_listeners(connection, "before_cursor_execute"):
                 return save(connection)
             return in_bare_transaction(connection, save)  # A listener may use SET LOCAL.
 
-        done: Committed | None = await self._autocommit(save_and_commit)
+        try:
+            done: Committed | None = await self._autocommit(save_and_commit)
+        except overdue.Abandoned:
+            self._has_abandoned = True
+            cancel = overdue.limited(overdue.cancel_waiting, time.monotonic() + overdue.CANCEL_TIME)
+            with suppress(Exception), sql_limits.within(0):  # The database may be unreachable.
+                await self._autocommit(cancel)
+            raise
         return done
 
     async def commit_unlocked(

@@ -1,0 +1,56 @@
+"""Ends a committed like's single statement, which cannot limit its own wait for a table.
+
+The watchdog closes the connection, but PostgreSQL notices that only after the wait. Until then, the
+statement would keep a connection slot and its lock on the item table. Another connection therefore
+cancels it. A driver's own cancellation cannot serve: pg8000 has none, and before libpq 17, psycopg
+blocks all threads until the server has answered.
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeVar
+
+from sqlalchemy import Connection, text
+
+from fencepost._core.sql_limits import Watched
+from fencepost.errors import OutcomeUnknown
+from fencepost.sql.fence import fences
+from fencepost.sql.transactions import Work
+
+T = TypeVar("T")
+CANCEL_TIME = 1.0
+"""The seconds for the cancellation, in addition to the watchdog's grace."""
+# A pooler hides the id of the server's process, so the statement is found by its text. Another like
+# that waits for the same migration can match too, and then continues with a transaction.
+_CANCEL: Final = text(
+    "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity "
+    "WHERE datname = current_database() AND usename = session_user "
+    "AND wait_event = 'relation' AND query LIKE :statement"
+).bindparams(statement=f"%WITH held AS%UPDATE %{fences.name} SET%")
+
+
+class Abandoned(OutcomeUnknown):
+    """The server may still run an overdue statement. Its token and version make that harmless."""
+
+
+def limited(work: Work[T], deadline: float) -> Work[T]:
+    """Make ``work`` raise ``Abandoned`` if the watchdog has to end one of its statements."""
+
+    def run(connection: Connection) -> T:
+        with Watched(deadline=deadline) as block:
+            try:
+                return work(connection)
+            except Exception as error:
+                if not block.was_overdue:
+                    raise
+                raise Abandoned(
+                    "the database did not answer within commit_wait; a migration may have "
+                    "locked a table"
+                ) from error
+
+    return run
+
+
+def cancel_waiting(connection: Connection) -> None:
+    """Cancel this role's single statements that are waiting for a table."""
+    connection.scalar(_CANCEL)
