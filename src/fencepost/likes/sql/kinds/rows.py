@@ -159,8 +159,14 @@ class KindWriter(RowWriter):
         is_only_holder = keys.conflict is None or (keys.one_kind and keys.conflict_in_kind is None)
         if self._arrays is not None and is_only_holder:
             return self._arrays.convert(connection, [*likes.values()], keys)
-        had_kind = self._kinds.column.is_not_distinct_from(self._given_kind)
-        return self._update_each(connection, likes, and_(self._pair, had_kind, or_(*_blocks(keys))))
+        column = self._kinds.column
+        written = 0
+        # The column's type may convert a None parameter, which would then not match NULL.
+        for is_null, group in grouped((old[2] is None, old) for old in likes).items():
+            had_kind = column.is_(None) if is_null else column == self._given_kind
+            match = and_(self._pair, had_kind, or_(*_blocks(keys)))
+            written += self._update_each(connection, {old: likes[old] for old in group}, match)
+        return written
 
     def _add(self, connection: Connection, new: list[NewLike]) -> int:
         if self._arrays is not None:
