@@ -3,6 +3,7 @@
 import pytest
 import sqlalchemy as sa
 
+from fencepost import FencepostError
 from fencepost.likes import SqlLikes
 from fencepost.likes.sql.tables import LikeTables
 
@@ -170,3 +171,13 @@ def test_withdrawn_kind_is_null(client, engine, kind):
         save(reactions, reactions.react, users, "a")
         save(reactions, reactions.unreact, users)
     assert column_values(engine, kind) == [None] * 7
+    save(reactions, reactions.react, range(1, 8), "a")
+    assert column_values(engine, kind) == ["a"] * 7
+
+
+def test_other_error_of_a_type_rejects_the_row(client, engine, monkeypatch):
+    monkeypatch.setattr(Strict, "process_bind_param", lambda *_: {}["tenant"])
+    likes = client.likes("posts", store=make_store(engine, values={"strict": None}))
+    with pytest.raises(FencepostError, match="tenant"):
+        likes.like(1, 1, durability="committed")
+    assert column_values(engine, "strict") == []

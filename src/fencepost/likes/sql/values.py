@@ -59,7 +59,7 @@ def resolve(value: Any, item: Column[Any], like_user: Column[Any]) -> Any:
 
 
 class _OrNull(TypeDecorator[Any]):
-    """Converts None as another type does, or to NULL if that type raises an error.
+    """Converts None as another type does, or to NULL if that type does not expect None.
 
     Each write decides anew. A trial call could have effects, or lack the context of a write.
     """
@@ -78,7 +78,7 @@ class _OrNull(TypeDecorator[Any]):
         def convert_or_null(value: Any) -> Any:
             try:
                 return convert(value)
-            except Exception:
+            except (AttributeError, TypeError):  # Any other error must reject the row.
                 return None
 
         return convert_or_null
