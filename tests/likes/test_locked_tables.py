@@ -198,7 +198,7 @@ def store(engine):
 def test_transactions_follow_an_abandoned_statement_until_a_row_changes(
     engine, store, control, monkeypatch
 ):
-    monkeypatch.setattr(overdue, "cancel_waiting", lambda _: None)
+    monkeypatch.setattr(overdue, "_CANCEL_ATTEMPTS", 0)
     with building_an_index(engine) as migration:
         with pytest.raises(OutcomeUnknown, match="commit_wait"):
             click(store, 1, 0)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -149,9 +149,7 @@ class Commits:
             done: Committed | None = await self._autocommit(save_and_commit)
         except overdue.Abandoned:
             self._has_abandoned = True
-            cancel = overdue.limited(overdue.cancel_waiting, time.monotonic() + overdue.CANCEL_TIME)
-            with suppress(Exception), sql_limits.within(0):  # The database may be unreachable.
-                await self._autocommit(cancel)
+            await overdue.cancel(self._autocommit)
             raise
         return done
 

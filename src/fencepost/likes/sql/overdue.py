@@ -8,11 +8,14 @@ blocks all threads until the server has answered.
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+import contextlib
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, TypeVar
 
 from sqlalchemy import Connection, text
 
-from fencepost._core.sql_limits import Watched
+from fencepost._core.sql_limits import Watched, within
 from fencepost.errors import OutcomeUnknown
 from fencepost.sql.fence import fences
 from fencepost.sql.transactions import Work
@@ -20,6 +23,9 @@ from fencepost.sql.transactions import Work
 T = TypeVar("T")
 CANCEL_TIME = 1.0
 """The seconds for the cancellation, in addition to the watchdog's grace."""
+_CANCEL_ATTEMPTS: Final = (
+    10  # A full server needs a moment to free the slot of a closed connection.
+)
 # A pooler hides the id of the server's process, so the statement is found by its text. Another like
 # that waits for the same migration can match too, and then continues with a transaction.
 _CANCEL: Final = text(
@@ -51,6 +57,13 @@ def limited(work: Work[T], deadline: float) -> Work[T]:
     return run
 
 
-def cancel_waiting(connection: Connection) -> None:
-    """Cancel this role's single statements that are waiting for a table."""
-    connection.scalar(_CANCEL)
+async def cancel(run: Callable[[Work[Any]], Awaitable[Any]]) -> None:
+    """Try to cancel this role's single statements that are waiting for a table."""
+    work = limited(lambda connection: connection.scalar(_CANCEL), time.monotonic() + CANCEL_TIME)
+    with within(CANCEL_TIME) as limit:
+        for _ in range(_CANCEL_ATTEMPTS):
+            with contextlib.suppress(Exception):  # The caller reports the abandoned statement.
+                await run(work)
+                return
+            if limit.is_over:
+                return
