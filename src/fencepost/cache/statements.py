@@ -32,13 +32,22 @@ _READ: Final = re.compile(
 _PLAIN_WRITE: Final = re.compile(r"(?:WITH \w+ AS\s+\()?(?:INSERT|UPDATE|DELETE) ")
 _ROW_LOCK: Final = re.compile(r"\bFOR \s+ (?:NO\s+KEY\s+)? UPDATE\b", _FLAGS)
 _CHANGE: Final = re.compile(r"\b(?:INSERT|UPDATE|DELETE|MERGE|TRUNCATE|REPLACE(?!\s*\())\b", _FLAGS)
-_LOCKS: Final = ("for update", "key update", "for share", "share mode", "_advisory_", "get_lock(")
+_LOCKS: Final = ("for update", "key update", "for share", "key share", "share mode", "_xact_lock")
 
 
 def may_lock(sql: str) -> bool:
-    """Return whether a query seems to lock rows, or to take an advisory lock."""
+    """Return whether a query seems to take a lock that lasts until its transaction ends."""
     lowered = sql.lower()
     return any(map(lowered.__contains__, _LOCKS))
+
+
+def session_locks_taken(sql: str) -> int:
+    """Return how many advisory locks a query seems to take for its session, minus those it releases."""
+    lowered = sql.lower()
+    if "lock" not in lowered:
+        return 0
+    taken = lowered.count("advisory_lock") + lowered.count("get_lock(")
+    return taken - lowered.count("advisory_unlock") - lowered.count("release_lock(")
 
 
 def changes_rows(sql: str) -> bool:

@@ -135,6 +135,7 @@ async def test_caller_that_may_block_the_loaders_waits_for_two_leases(callers, m
         ("SELECT updated FROM shops", False),
         ("SELECT id FROM shops FOR UPDATE", True),
         ("SELECT id FROM shops FOR NO KEY UPDATE", True),
+        ("SELECT id FROM shops FOR KEY SHARE", True),
         ("select pg_advisory_xact_lock(1)", True),
         ("DELETE FROM shops", True),
     ],
@@ -147,6 +148,18 @@ def test_transaction_with_a_lock_may_block_the_loaders(
         track = transactions._tracker(connection)
         track(lambda *_: None, statement, (), False, {"connection": connection})
         assert transactions.LoaderView("k").blocks_loaders == blocks
+
+
+@pytest.mark.parametrize(
+    ("lock", "unlock"), [("pg_advisory_lock", "pg_advisory_unlock"), ("GET_LOCK", "RELEASE_LOCK")]
+)
+def test_session_lock_may_block_the_loaders(connect_database, sqlite_url, lock, unlock):
+    connect_database(sqlite_url)
+    connection.ensure_connection()
+    track = transactions._tracker(connection)
+    for function in (lock, unlock):
+        track(lambda *_: None, f"SELECT {function}(1)", (), False, {"connection": connection})
+        assert transactions.LoaderView().blocks_loaders == (function == lock)
 
 
 @pytest.mark.parametrize("inner", ["k", "other"])

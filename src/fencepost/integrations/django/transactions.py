@@ -25,7 +25,7 @@ from django.db.backends.signals import connection_created
 
 from fencepost._core.aio import clock
 from fencepost.cache import requests
-from fencepost.cache.statements import may_lock, may_write
+from fencepost.cache.statements import may_lock, may_write, session_locks_taken
 from fencepost.cache.view import SourceView, add_view_provider
 from fencepost.integrations.django import driver_calls, undocumented
 
@@ -70,7 +70,7 @@ class LoaderView(SourceView):
     Attributes:
         writing: Whether the caller was in a transaction that had written.
         blocks_loaders: Whether other loads of the key may be waiting for the caller. Its
-            transaction holds locks, or it runs inside such a load.
+            connection holds locks, or it runs inside such a load.
     """
 
     def __init__(self, key: str | None = None) -> None:
@@ -78,10 +78,11 @@ class LoaderView(SourceView):
         self.queried: set[Transaction] = set()
         outer = [view for reference in _views.get() if (view := reference())]
         _views.set((*map(weakref.ref, outer), weakref.ref(self)))
-        found = [_tracker(each).current for each in connections.all(initialized_only=True)]
-        opened = [transaction for transaction in found if transaction is not None]
+        trackers = [_tracker(each) for each in connections.all(initialized_only=True)]
+        opened = [tracker.current for tracker in trackers if tracker.current is not None]
         self.writing = any(transaction.written for transaction in opened)
         holds_locks = self.writing or any(transaction.locked for transaction in opened)
+        holds_locks |= any(tracker.session_locks for tracker in trackers)
         is_nested = key is not None and any(view.key == key for view in outer)
         self.blocks_loaders: bool = holds_locks or is_nested
         self._opened_at = [max(each.began, clock() - _LOOK_BACK) for each in opened]
@@ -106,6 +107,7 @@ class _Tracker:
     def __init__(self, connection: Any) -> None:
         # Nothing is known about a transaction that began before this module was imported.
         self.current = Transaction(-math.inf, True) if _in_transaction(connection) else None
+        self.session_locks = 0
         setattr(connection, _TRACKER, self)
         undocumented.add_execute_wrapper(connection, self)
         connection.commit = partial(
@@ -119,6 +121,8 @@ class _Tracker:
         request = _current_request()
         if request is not None and request.first_query == math.inf:
             request.first_query = clock()
+        if taken := session_locks_taken(str(sql)):
+            self.session_locks = max(0, self.session_locks + taken)
         if _in_transaction(context["connection"]):
             current = self.current = self.current or Transaction(clock())
             current.written = current.written or may_write(str(sql))
@@ -162,7 +166,9 @@ def _tracker(connection: Any) -> _Tracker:
 
 
 def _on_connect(connection: Any, **_: object) -> None:
-    _tracker(connection).current = None
+    tracker = _tracker(connection)
+    tracker.current = None
+    tracker.session_locks = 0
 
 
 def _current_request() -> requests.Request | None:
