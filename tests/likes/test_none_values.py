@@ -175,9 +175,21 @@ def test_withdrawn_kind_is_null(client, engine, kind):
     assert column_values(engine, kind) == ["a"] * 7
 
 
+@pytest.mark.parametrize("error", [ValueError("not a member"), KeyError(None)], ids=repr)
+def test_type_that_finds_no_code_for_none_stores_null(client, engine, monkeypatch, error):
+    def reject(*_):
+        raise error
+
+    monkeypatch.setattr(Strict, "process_bind_param", reject)
+    likes = client.likes("posts", store=make_store(engine, values={"strict": None}))
+    save(likes, likes.like, [1])
+    assert column_values(engine, "strict") == [None]
+
+
 def test_other_error_of_a_type_rejects_the_row(client, engine, monkeypatch):
     monkeypatch.setattr(Strict, "process_bind_param", lambda *_: {}["tenant"])
-    likes = client.likes("posts", store=make_store(engine, values={"strict": None}))
+    store = make_store(engine, values={"strict": None})
+    likes = client.likes("posts", store=store, commit_wait=60, load_timeout=60)
     with pytest.raises(FencepostError, match="tenant"):
         likes.like(1, 1, durability="committed")
     assert column_values(engine, "strict") == []

@@ -78,7 +78,11 @@ class _OrNull(TypeDecorator[Any]):
         def convert_or_null(value: Any) -> Any:
             try:
                 return convert(value)
-            except (AttributeError, TypeError):  # Any other error must reject the row.
+            except (AttributeError, TypeError, ValueError):
+                return None
+            except KeyError as error:
+                if error.args != (None,):  # It lacks something else, such as its tenant.
+                    raise
                 return None
 
         return convert_or_null
