@@ -34,7 +34,7 @@ hearts = sa.Table(
 )
 TABLES = {"item": posts.c.id, "likes": hearts, "count": None, "liked_at": None}
 SHARD = ShardId("likes:x", 0, 1)
-CLICKS = {"shards": 1, "durability": "committed", "commit_wait": 0.2}
+CLICKS = {"shards": 1, "durability": "committed", "commit_wait": 0.2, "auto_flush": False}
 
 
 @pytest.fixture
@@ -226,6 +226,15 @@ async def test_click_outlasts_a_lock_that_ends_before_its_deadline(engine, store
         done = asyncio.ensure_future(asyncio.to_thread(click, store, 1, 600))
         await until(has_waited)
     assert (await done).changed == 1
+
+
+async def test_click_that_another_process_cancels_uses_transactions(engine, store):
+    with building_an_index(engine) as migration:
+        first = asyncio.ensure_future(asyncio.to_thread(click, store, 1, 600))
+        await until(lambda: waiting(migration))
+        migration.execute(overdue._CANCEL)
+        assert (await asyncio.wait_for(first, TIMEOUT)).locked == (1,)
+        assert click(store, 2, 0).locked == (1,)
 
 
 def test_work_that_a_click_has_started_does_not_remain_a_click():

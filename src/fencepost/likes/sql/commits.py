@@ -151,6 +151,9 @@ class Commits:
             self._has_abandoned = True
             await overdue.cancel(self._autocommit)
             raise
+        except Unavailable as error:
+            self._has_abandoned |= overdue.was_cancelled(error)
+            raise
         return done
 
     async def commit_unlocked(

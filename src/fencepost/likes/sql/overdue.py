@@ -14,9 +14,11 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
 from sqlalchemy import Connection, text
+from sqlalchemy.exc import DBAPIError
 
 from fencepost._core.sql_limits import Watched, within
 from fencepost.errors import OutcomeUnknown
+from fencepost.sql import failures
 from fencepost.sql.fence import fences
 from fencepost.sql.transactions import Work
 
@@ -26,6 +28,7 @@ CANCEL_TIME = 1.0
 _CANCEL_ATTEMPTS: Final = (
     10  # A full server needs a moment to free the slot of a closed connection.
 )
+_QUERY_CANCELED: Final = "57014"
 # A pooler hides the id of the server's process, so the statement is found by its text. Another like
 # that waits for the same migration can match too, and then continues with a transaction.
 _CANCEL: Final = text(
@@ -55,6 +58,12 @@ def limited(work: Work[T], deadline: float) -> Work[T]:
                 ) from error
 
     return run
+
+
+def was_cancelled(error: Exception) -> bool:
+    """Return whether the server has cancelled a statement, as another process's ``cancel`` does."""
+    cause = error.__cause__
+    return isinstance(cause, DBAPIError) and failures.sqlstate(cause) == _QUERY_CANCELED
 
 
 async def cancel(run: Callable[[Work[Any]], Awaitable[Any]]) -> None:
