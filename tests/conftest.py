@@ -22,6 +22,7 @@ pytest.register_assert_rewrite(
 )
 
 from fencepost import Client
+from fencepost.cache import requests
 from fencepost.lock import sweep
 from fencepost.testing import ScratchServer
 from support.defaults import NEWEST
@@ -196,6 +197,14 @@ def _restore_log_level():
     yield
     if logger.level != level:
         logger.setLevel(level)
+
+
+@pytest.fixture(autouse=True)
+def _finish_request():
+    """End a Django request that a test left open. Later loads would count as part of it."""
+    yield
+    if (request := requests.current.get()) is not None:
+        request.finished = True
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from django.conf import settings
 from django.db import connection, transaction
 
 from fencepost._core.aio import clock
+from fencepost.cache import requests
 from fencepost.cache.protocol.view_check import Arrival
 from fencepost.integrations.django import get_client, transactions
 from fencepost.integrations.django.cache import backend, changes, protocol
@@ -111,9 +112,15 @@ async def test_slow_failure_builds_no_queue(callers):
     await callers.finish()
 
 
+@pytest.mark.parametrize("has_queried", [False, True], ids=["task", "request"])
 @pytest.mark.parametrize("method", ["delete", "delete_pattern"])
-async def test_waiters_share_the_load_after_a_late_deletion(callers, method):
-    await callers.start()
+async def test_waiters_share_the_load_after_a_late_deletion(callers, method, has_queried):
+    async def call():
+        if has_queried:
+            requests.current.set(requests.Request(first_query=clock()))
+        return await callers.cache.aget_or_set("k", callers.load)
+
+    await callers.start(call)
     await callers.end_lease()
     getattr(callers.cache, method)("k")
     assert await callers.count_loads() == 3
