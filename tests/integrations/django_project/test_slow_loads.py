@@ -112,6 +112,16 @@ async def test_slow_failure_builds_no_queue(callers):
     await callers.finish()
 
 
+@pytest.mark.parametrize(("waited", "loads"), [(1.5, CALLERS), (0.5, 2)], ids=["slow", "quick"])
+async def test_only_a_slow_failure_ends_the_wait_after_two_leases(callers, waited, loads):
+    await callers.start()
+    callers.skipped += waited * LEASE
+    assert await callers.fail_first_load() == 2
+    callers.skipped += (2 - waited) * LEASE
+    assert await callers.count_loads() == loads
+    await callers.finish()
+
+
 @pytest.mark.parametrize("has_queried", [False, True], ids=["task", "request"])
 @pytest.mark.parametrize("method", ["delete", "delete_pattern"])
 async def test_waiters_share_the_load_after_a_late_deletion(callers, method, has_queried):

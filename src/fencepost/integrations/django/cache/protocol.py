@@ -329,9 +329,10 @@ async def _claim(
         owners.add(stored)
         if state == b"LOAD" or len(owners) > SHARED_LOADS or io.now() >= deadline:
             break
-        is_slow = io.now() >= began + SHARED_LOADS * lease
+        is_slow = io.now() >= began + lease
         if is_slow and follows_unstored_load and not await _changed_since(io, key, began):
-            break  # A slow load has failed, and the next one would probably fail as slowly.
+            # A slow load has failed, and the next one would probably fail as slowly.
+            deadline = began + SHARED_LOADS * lease
         if view is not None and pause == _FIRST_POLL and not writing:
             arrival = await _check_age(io, key, view)
             if arrival is not None:
