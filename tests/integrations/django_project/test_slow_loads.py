@@ -34,6 +34,7 @@ class Callers:
         self.tasks = []
         self.polls = collections.Counter()
         self.skipped = 0
+        self.is_finishing = False
         monkeypatch.setattr(cache._aio, "sleep", self.poll)
         monkeypatch.setattr(cache._aio, "now", lambda: clock() + self.skipped)
 
@@ -42,6 +43,8 @@ class Callers:
         await asyncio.sleep(0.001)
 
     async def load(self):
+        if self.is_finishing:  # An earlier load was not stored.
+            return "v"
         self.loads.append(outcome := asyncio.Future())
         return await outcome
 
@@ -67,6 +70,7 @@ class Callers:
         return await self.count_loads()
 
     async def finish(self):
+        self.is_finishing = True
         for outcome in self.loads:
             if not outcome.done():
                 outcome.set_result("v")
@@ -187,14 +191,30 @@ def test_call_inside_a_load_of_its_key_blocks_that_load(make_cache, inner):
     assert blocks == (inner == "k")
 
 
-@pytest.mark.parametrize(("age", "loads"), [(0, 2), (None, 1)], ids=["connection", "none"])
-async def test_waiter_with_a_connection_takes_over_first(callers, monkeypatch, age, loads):
+@pytest.mark.parametrize(
+    ("age", "is_connected", "loads"),
+    [(0, False, 2), (LEASE, False, 2), (None, True, 2), (None, False, 1)],
+    ids=["transaction", "outdated transaction", "connection", "none"],
+)
+async def test_waiter_with_a_connection_takes_over_first(
+    callers, monkeypatch, age, is_connected, loads
+):
+    view = transactions.LoaderView()
+    view.age = lambda: age
+    view.is_connected = is_connected
+    monkeypatch.setattr(transactions, "LoaderView", lambda key: view)
     monkeypatch.setattr(protocol, "_HEAD_START", 300)
-    monkeypatch.setattr(transactions.LoaderView, "age", lambda self: age)
     await callers.start()
     get_client().command("PEXPIRE", callers.name, protocol._GRACE_MS + 300_000)
     assert await callers.count_loads() == loads
     await callers.finish()
+
+
+def test_view_sees_a_connection_outside_a_request(connect_database, sqlite_url):
+    connect_database(sqlite_url)
+    assert not transactions.LoaderView().is_connected
+    connection.ensure_connection()
+    assert transactions.LoaderView().is_connected
 
 
 @pytest.mark.parametrize("ending", ["value", "error", "control"])

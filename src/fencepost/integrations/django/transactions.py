@@ -68,6 +68,7 @@ class LoaderView(SourceView):
         key: The key that ``get_or_set`` loads.
 
     Attributes:
+        is_connected: Whether the caller had an open connection.
         writing: Whether the caller was in a transaction that had written.
         blocks_loaders: Whether other loads of the key may be waiting for the caller. Its
             connection holds locks, or it runs inside such a load.
@@ -78,7 +79,9 @@ class LoaderView(SourceView):
         self.queried: set[Transaction] = set()
         outer = [view for reference in _views.get() if (view := reference())]
         _views.set((*map(weakref.ref, outer), weakref.ref(self)))
-        trackers = [_tracker(each) for each in connections.all(initialized_only=True)]
+        found = connections.all(initialized_only=True)
+        self.is_connected = any(each.connection is not None for each in found)
+        trackers = [_tracker(each) for each in found]
         opened = [tracker.current for tracker in trackers if tracker.current is not None]
         self.writing = any(transaction.written for transaction in opened)
         holds_locks = self.writing or any(transaction.locked for transaction in opened)

@@ -335,7 +335,7 @@ async def _claim(
             deadline = began + SHARED_LOADS * lease
         if view is not None and pause == _FIRST_POLL and not writing:
             arrival = await _check_age(io, key, view)
-            if arrival is not None:
+            if _has_read(view) or getattr(view, "is_connected", False):
                 # The waiters could hold the whole pool, so one with a connection takes over first.
                 grace_ms += int(min(_HEAD_START, lease / 10) * 1000)
         await io.sleep(pause)
