@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from fencepost._core import commands
@@ -41,15 +42,22 @@ class Handoff:
         scripts: The Lua scripts.
         successor_lease: For loaders that do not renew their lease, the seconds for which one waiter
             takes over whenever it expires. With 0, all waiters then load.
+        sleep: Pauses between two polls. The default is the port's.
 
     Attributes:
         offer: The token with which this caller owns or has requested the lease, if any.
     """
 
     def __init__(
-        self, io: Port, prefix: str, scripts: Scripts = SCRIPTS, successor_lease: float = 0
+        self,
+        io: Port,
+        prefix: str,
+        scripts: Scripts = SCRIPTS,
+        successor_lease: float = 0,
+        sleep: Callable[[float], Awaitable[None]] | None = None,
     ) -> None:
         self._io = io
+        self._sleep = sleep or io.sleep
         self._scripts = scripts
         self._result_key = f"{prefix}:result"
         self.lease_key = f"{prefix}:lease"
@@ -86,7 +94,7 @@ class Handoff:
         # No waiter takes over a released lease, so a loader that always fails builds no queue.
         while isinstance(reply, Wait) and io.now() < deadline:
             expires = sent + (reply.left_ms - 1) / 1000  # The server rounds to milliseconds.
-            await io.sleep(_POLL_BACKOFF.delay(polls, io.chance()))
+            await self._sleep(_POLL_BACKOFF.delay(polls, io.chance()))
             polls += 1
             sent = io.now()
             reply = await io.run(join(0))

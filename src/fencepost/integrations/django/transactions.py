@@ -31,6 +31,7 @@ from fencepost.integrations.django import driver_calls, undocumented
 
 _INSERT: Final = re.compile(r"\s*INSERT(?: OR)?(?: IGNORE)? INTO ([^\s(]+)", re.IGNORECASE)
 _TRACKER: Final = "_fencepost_tracker"
+_IDLE_IN_TRANSACTION: Final = 2  # This is libpq's PQTRANS_INTRANS.
 _LOOK_BACK: Final = 30.0
 """The age limit of a transaction that the loader does not query. Changes are remembered for only a
 minute, so without it a long import could cache nothing, not even the replies of other services."""
@@ -90,6 +91,20 @@ class LoaderView(SourceView):
         self.blocks_loaders: bool = holds_locks or is_nested
         self._opened_at = [max(each.began, clock() - _LOOK_BACK) for each in opened]
         self._reads = requests.earlier_reads()
+        self._idle_since = clock()
+
+    def keep_alive(self, interval: float) -> None:
+        """Send ``SELECT 1`` in this thread's PostgreSQL transactions, once per ``interval`` seconds.
+
+        The server or a pooler may end a transaction that stays idle while its request waits.
+        """
+        if clock() - self._idle_since < interval:
+            return
+        self._idle_since = clock()
+        for connection in connections.all(initialized_only=True):
+            info = getattr(connection.connection, "info", None)
+            if getattr(info, "transaction_status", None) == _IDLE_IN_TRANSACTION:
+                connection.is_usable()
 
     def _earlier_reads(self) -> requests.EarlierReads | None:
         return self._reads

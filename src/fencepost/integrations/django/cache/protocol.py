@@ -338,9 +338,16 @@ async def _claim(
             if _has_read(view) or getattr(view, "is_connected", False):
                 # The waiters could hold the whole pool, so one with a connection takes over first.
                 grace_ms += int(min(_HEAD_START, lease / 10) * 1000)
-        await io.sleep(pause)
+        await _sleep(io, view, lease, pause)
         pause = min(pause * 2, _LONGEST_POLL)
     return _Claim(MISSING, state, stored, arrival)
+
+
+async def _sleep(io: Port, view: SourceView | None, lease: float, seconds: float) -> None:
+    """Pause between two polls, without leaving the caller's transaction idle for long."""
+    await io.sleep(seconds)
+    if keep_alive := getattr(view, "keep_alive", None):
+        keep_alive(SHARED_LOADS * lease)
 
 
 def _wait_limit(lease: float, view: SourceView | None, if_blocking: int) -> float:
@@ -373,7 +380,12 @@ async def _load_outdated(
     compressor: Any,
 ) -> Any:
     """Run or await one load for the waiters whose transactions are too old to fill the cache."""
-    handoff = Handoff(io, changes.of_waiters(key), successor_lease=_SUCCESSOR_LEASES * lease)
+    handoff = Handoff(
+        io,
+        changes.of_waiters(key),
+        successor_lease=_SUCCESSOR_LEASES * lease,
+        sleep=functools.partial(_sleep, io, view, lease),
+    )
     received = await handoff.receive(arrival, lease, _wait_limit(lease, view, 1))
     if received is not None and (value := serializer.loads(key, received, MISSING)) is not MISSING:
         return value
