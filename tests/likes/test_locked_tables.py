@@ -270,3 +270,21 @@ def test_hooks_and_later_queries_keep_the_sessions_wait_for_tables(engine, store
     click(store, 2, 60)
     with engine.connect() as connection:
         assert (during, connection.scalar(setting)) == ([77], 77)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("database", ["mariadb"])
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+def test_failed_commit_leaves_no_timeout_in_the_pool(engine, store, control, monkeypatch):
+    settings = sa.text("SELECT @@innodb_lock_wait_timeout, @@lock_wait_timeout, @@wait_timeout")
+    with engine.connect() as connection:
+        own = connection.execute(settings).one()
+    if control:
+        monkeypatch.setattr(sa.Connection, "invalidate", lambda self: None)
+    with engine.connect() as backup:
+        backup.detach()  # Closing the connection ends the backup.
+        backup.exec_driver_sql("BACKUP STAGE START")
+        backup.exec_driver_sql("BACKUP STAGE BLOCK_COMMIT")
+        assert click(store, 1, 60).locked == (1,)
+    with engine.connect() as first, engine.connect() as second:
+        assert ({first.execute(settings).one(), second.execute(settings).one()} == {own}) != control

@@ -272,10 +272,17 @@ def _begin_mysql(connection: Connection, level: str, write: bool) -> Transaction
     connection.exec_driver_sql(f"SET {limits}")
 
     def end(finish: Callable[[], object]) -> None:
-        finish()
-        if not connection.invalidated:
-            with contextlib.suppress(DBAPIError):  # The transaction's outcome is already known.
-                connection.exec_driver_sql(f"SET {restore}")
+        is_restored = False
+        try:
+            finish()
+            if not connection.invalidated:
+                with contextlib.suppress(DBAPIError):  # The transaction's outcome is already known.
+                    connection.exec_driver_sql(f"SET {restore}")
+                    is_restored = True
+        finally:
+            # SQLAlchemy accepts no statement after a failed COMMIT, such as one during a backup.
+            if not is_restored:
+                connection.invalidate()
 
     return Transaction(connection, partial(end, connection.commit), partial(end, rollback))
 
