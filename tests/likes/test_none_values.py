@@ -1,5 +1,7 @@
 """Every writer stores a None of ``values`` and ``on_unlike`` as SQLAlchemy's own INSERT does."""
 
+from decimal import InvalidOperation
+
 import pytest
 import sqlalchemy as sa
 
@@ -175,7 +177,11 @@ def test_withdrawn_kind_is_null(client, engine, kind):
     assert column_values(engine, kind) == ["a"] * 7
 
 
-@pytest.mark.parametrize("error", [ValueError("not a member"), KeyError(None)], ids=repr)
+@pytest.mark.parametrize(
+    "error",
+    [ValueError("not a member"), KeyError(None), InvalidOperation(), AssertionError()],
+    ids=repr,
+)
 def test_type_that_finds_no_code_for_none_stores_null(client, engine, monkeypatch, error):
     def reject(*_):
         raise error

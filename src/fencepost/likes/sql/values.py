@@ -78,7 +78,7 @@ class _OrNull(TypeDecorator[Any]):
         def convert_or_null(value: Any) -> Any:
             try:
                 return convert(value)
-            except (AttributeError, TypeError, ValueError):
+            except (ArithmeticError, AssertionError, AttributeError, TypeError, ValueError):
                 return None
             except KeyError as error:
                 if error.args != (None,):  # It lacks something else, such as its tenant.
