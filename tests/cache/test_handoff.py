@@ -152,9 +152,11 @@ def test_result_reaches_only_the_callers_that_it_is_recent_enough_for(client, wa
 
     prefix = f"{{{client.namespace}}}"
     loader = Handoff(client.port, prefix)
-    assert run_sync(loader.receive(arrival(), 60, 0)) is None
+    assert run_sync(loader.receive(arrival(), 60, lambda: 0)) is None
     run_sync(loader.send(b"value", arrival().began))
-    assert run_sync(Handoff(client.port, prefix).receive(arrival(**waiter), 60, 0)) == received
+    assert (
+        run_sync(Handoff(client.port, prefix).receive(arrival(**waiter), 60, lambda: 0)) == received
+    )
 
 
 @only_async

@@ -5,11 +5,9 @@ The lease is an hour. The tests end it on the server, and advance the waiters' c
 
 import asyncio
 import collections
-import contextlib
 import subprocess
 import sys
 
-import psycopg
 import pytest
 from django.conf import settings
 from django.db import connection, transaction
@@ -145,7 +143,7 @@ async def test_waiters_share_the_load_after_a_late_deletion(callers, method, has
 
 async def test_caller_that_may_block_the_loaders_waits_for_two_leases(callers, monkeypatch):
     view = transactions.LoaderView()
-    view.blocks_loaders = True
+    view.blocks_loaders = lambda: True
     monkeypatch.setattr(transactions, "LoaderView", lambda key: view)
     assert await callers.start() == 1
     assert await callers.end_lease() == CALLERS
@@ -170,7 +168,7 @@ def test_transaction_with_a_lock_may_block_the_loaders(
     with transaction.atomic():
         track = transactions._tracker(connection)
         track(lambda *_: None, statement, (), False, {"connection": connection})
-        assert transactions.LoaderView("k").blocks_loaders == blocks
+        assert transactions.LoaderView("k").blocks_loaders() == blocks
 
 
 @pytest.mark.parametrize(
@@ -182,14 +180,14 @@ def test_session_lock_may_block_the_loaders(connect_database, sqlite_url, lock, 
     track = transactions._tracker(connection)
     for function in (lock, unlock):
         track(lambda *_: None, f"SELECT {function}(1)", (), False, {"connection": connection})
-        assert transactions.LoaderView().blocks_loaders == (function == lock)
+        assert transactions.LoaderView().blocks_loaders() == (function == lock)
 
 
 @pytest.mark.parametrize("inner", ["k", "other"])
 def test_call_inside_a_load_of_its_key_blocks_that_load(make_cache, inner):
     cache = make_cache()
     name = cache._key(inner, None)
-    blocks = cache.get_or_set("k", lambda: transactions.LoaderView(name).blocks_loaders)
+    blocks = cache.get_or_set("k", lambda: transactions.LoaderView(name).blocks_loaders())
     assert blocks == (inner == "k")
 
 
@@ -217,48 +215,6 @@ def test_view_sees_a_connection_outside_a_request(connect_database, sqlite_url):
     assert not transactions.LoaderView().is_connected
     connection.ensure_connection()
     assert transactions.LoaderView().is_connected
-
-
-@pytest.mark.parametrize("path", ["claim", "handoff"])
-@pytest.mark.parametrize(
-    ("leases", "atomic", "pings"),
-    [(2, True, True), (1, True, False), (2, False, False)],
-    ids=["long wait", "short wait", "autocommit"],
-)
-def test_long_wait_keeps_a_transaction_from_idling(
-    postgres_url, connect_database, make_cache, monkeypatch, path, leases, atomic, pings
-):
-    connect_database(postgres_url)
-    cache = make_cache(OPTIONS={"lease": LEASE})
-    name = cache._key("k", None)
-    handoff_lease = f"{changes.of_waiters(name)}:lease"
-    command = get_client().command
-    command("SET", name, "Lother", "PX", 2 * protocol._GRACE_MS)
-    command("SET", handoff_lease, f"{2**52},{2**52};other", "EX", LEASE)
-    skipped = []
-
-    async def poll(seconds):
-        if path == "handoff" and command("EXISTS", name):
-            cache.delete("k")  # The waiter's transaction is now outdated.
-        else:
-            skipped.append(leases * LEASE)
-            command("DEL", name)
-            command("DEL", handoff_lease)
-
-    monkeypatch.setattr(cache._io, "sleep", poll)
-    monkeypatch.setattr(transactions, "clock", lambda: clock() + sum(skipped))
-    monkeypatch.setattr(transactions.LoaderView, "age", lambda self: clock() - began)
-    with (
-        transaction.atomic() if atomic else contextlib.nullcontext(),
-        psycopg.connect(postgres_url.replace("+psycopg", "")) as observer,
-    ):
-        with connection.cursor() as cursor:
-            (pid,) = cursor.execute("SELECT pg_backend_pid()").fetchone()
-        began = clock()
-        assert cache.get_or_set("k", lambda: "v") == "v"
-        last = observer.execute("SELECT query FROM pg_stat_activity WHERE pid = %s", [pid])
-        assert skipped
-        assert (last.fetchone() == ("SELECT 1",)) == pings
 
 
 @pytest.mark.parametrize("ending", ["value", "error", "control"])

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any, Final
 
 from fencepost._core import commands
@@ -42,22 +42,15 @@ class Handoff:
         scripts: The Lua scripts.
         successor_lease: For loaders that do not renew their lease, the seconds for which one waiter
             takes over whenever it expires. With 0, all waiters then load.
-        sleep: Pauses between two polls. The default is the port's.
 
     Attributes:
         offer: The token with which this caller owns or has requested the lease, if any.
     """
 
     def __init__(
-        self,
-        io: Port,
-        prefix: str,
-        scripts: Scripts = SCRIPTS,
-        successor_lease: float = 0,
-        sleep: Callable[[float], Awaitable[None]] | None = None,
+        self, io: Port, prefix: str, scripts: Scripts = SCRIPTS, successor_lease: float = 0
     ) -> None:
         self._io = io
-        self._sleep = sleep or io.sleep
         self._scripts = scripts
         self._result_key = f"{prefix}:result"
         self.lease_key = f"{prefix}:lease"
@@ -67,17 +60,24 @@ class Handoff:
         self._clock_us = 0  # A reading of the server's clock.
         self._clock_received = 0.0
 
-    async def receive(self, arrival: Arrival, lease: float, max_wait: float) -> bytes | None:
-        """Return another caller's result, or None if this caller must load and then ``release``."""
+    async def receive(
+        self, arrival: Arrival, lease: float, max_wait: Callable[[], float]
+    ) -> bytes | None:
+        """Return another caller's result, or None if this caller must load and then ``release``.
+
+        ``max_wait`` returns the limit of the whole wait in seconds, and is called before each poll.
+        """
         try:
-            return await self._receive(arrival, lease, self._io.now() + max_wait)
+            return await self._receive(arrival, lease, max_wait)
         except FencepostError:
             self.offer = ""
             return None
 
-    async def _receive(self, arrival: Arrival, lease: float, deadline: float) -> bytes | None:
+    async def _receive(
+        self, arrival: Arrival, lease: float, max_wait: Callable[[], float]
+    ) -> bytes | None:
         io = self._io
-        sent = io.now()
+        began = sent = io.now()
         self._clock_us = await io.run(self._scripts.clock((self.lease_key,), ()))
         self._clock_received = io.now()
         changed_us = self._clock_us - _microseconds(sent - arrival.changed)
@@ -92,9 +92,9 @@ class Handoff:
         reply = await io.run(join(int(lease * 1000)))
         polls = 0
         # No waiter takes over a released lease, so a loader that always fails builds no queue.
-        while isinstance(reply, Wait) and io.now() < deadline:
+        while isinstance(reply, Wait) and io.now() < began + max_wait():
             expires = sent + (reply.left_ms - 1) / 1000  # The server rounds to milliseconds.
-            await self._sleep(_POLL_BACKOFF.delay(polls, io.chance()))
+            await io.sleep(_POLL_BACKOFF.delay(polls, io.chance()))
             polls += 1
             sent = io.now()
             reply = await io.run(join(0))

@@ -49,7 +49,7 @@ async def load_outdated(
     key = min(pending)
     keys = ctx.keys(key)
     handoff = Handoff(io, f"{keys.meta}:{_digest(ctx, pending, arrival)}", ctx.scripts)
-    received = await handoff.receive(arrival, ctx.options.lease, ctx.options.max_wait)
+    received = await handoff.receive(arrival, ctx.options.lease, lambda: ctx.options.max_wait)
     if received is not None:
         with contextlib.suppress(DecodeError, Undecodable):
             return _decode(ctx, received)

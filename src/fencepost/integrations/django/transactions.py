@@ -27,11 +27,11 @@ from fencepost._core.aio import clock
 from fencepost.cache import requests
 from fencepost.cache.statements import may_lock, may_write, session_locks_taken
 from fencepost.cache.view import SourceView, add_view_provider
-from fencepost.integrations.django import driver_calls, undocumented
+from fencepost.integrations.django import blocking, driver_calls, undocumented
 
 _INSERT: Final = re.compile(r"\s*INSERT(?: OR)?(?: IGNORE)? INTO ([^\s(]+)", re.IGNORECASE)
 _TRACKER: Final = "_fencepost_tracker"
-_IDLE_IN_TRANSACTION: Final = 2  # This is libpq's PQTRANS_INTRANS.
+_CHECK_INTERVAL: Final = 1.0
 _LOOK_BACK: Final = 30.0
 """The age limit of a transaction that the loader does not query. Changes are remembered for only a
 minute, so without it a long import could cache nothing, not even the replies of other services."""
@@ -71,8 +71,6 @@ class LoaderView(SourceView):
     Attributes:
         is_connected: Whether the caller had an open connection.
         writing: Whether the caller was in a transaction that had written.
-        blocks_loaders: Whether other loads of the key may be waiting for the caller. Its
-            connection holds locks, or it runs inside such a load.
     """
 
     def __init__(self, key: str | None = None) -> None:
@@ -88,23 +86,22 @@ class LoaderView(SourceView):
         holds_locks = self.writing or any(transaction.locked for transaction in opened)
         holds_locks |= any(tracker.session_locks for tracker in trackers)
         is_nested = key is not None and any(view.key == key for view in outer)
-        self.blocks_loaders: bool = holds_locks or is_nested
+        self._blocks_loaders: bool = holds_locks or is_nested
         self._opened_at = [max(each.began, clock() - _LOOK_BACK) for each in opened]
         self._reads = requests.earlier_reads()
-        self._idle_since = clock()
+        self._checked_at = clock()
 
-    def keep_alive(self, interval: float) -> None:
-        """Send ``SELECT 1`` in this thread's PostgreSQL transactions, once per ``interval`` seconds.
+    def blocks_loaders(self) -> bool:
+        """Return whether other loads of the key may be waiting for the caller.
 
-        The server or a pooler may end a transaction that stays idle while its request waits.
+        They may if it holds locks, runs inside such a load, or holds up a migration. Only the database
+        knows the last case. Asking it also keeps an idle timeout from ending the transaction.
         """
-        if clock() - self._idle_since < interval:
-            return
-        self._idle_since = clock()
-        for connection in connections.all(initialized_only=True):
-            info = getattr(connection.connection, "info", None)
-            if getattr(info, "transaction_status", None) == _IDLE_IN_TRANSACTION:
-                connection.is_usable()
+        if not self._blocks_loaders and clock() - self._checked_at >= _CHECK_INTERVAL:
+            found = filter(open_transaction, connections.all(initialized_only=True))
+            self._blocks_loaders = any(map(blocking.blocks_others, found))
+            self._checked_at = clock()
+        return self._blocks_loaders
 
     def _earlier_reads(self) -> requests.EarlierReads | None:
         return self._reads

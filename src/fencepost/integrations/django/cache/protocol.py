@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import pkgutil
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
@@ -309,7 +310,7 @@ async def _claim(
     if writing and key in _unstored:
         lease = 0  # This load will not be stored either, so it neither waits nor makes others wait.
     began = io.now()
-    deadline = began + _wait_limit(lease, view, SHARED_LOADS)
+    deadline = math.inf
     invalid = b""
     pause = _FIRST_POLL
     ttl_ms = int(lease * 1000) + _GRACE_MS
@@ -327,7 +328,10 @@ async def _claim(
             continue
         follows_unstored_load = bool(owners) and stored not in owners
         owners.add(stored)
-        if state == b"LOAD" or len(owners) > SHARED_LOADS or io.now() >= deadline:
+        if state == b"LOAD" or len(owners) > SHARED_LOADS:
+            break
+        deadline = min(deadline, began + _wait_limit(lease, view, SHARED_LOADS))
+        if io.now() >= deadline:
             break
         is_slow = io.now() >= began + lease
         if is_slow and follows_unstored_load and not await _changed_since(io, key, began):
@@ -338,21 +342,15 @@ async def _claim(
             if _has_read(view) or getattr(view, "is_connected", False):
                 # The waiters could hold the whole pool, so one with a connection takes over first.
                 grace_ms += int(min(_HEAD_START, lease / 10) * 1000)
-        await _sleep(io, view, lease, pause)
+        await io.sleep(pause)
         pause = min(pause * 2, _LONGEST_POLL)
     return _Claim(MISSING, state, stored, arrival)
 
 
-async def _sleep(io: Port, view: SourceView | None, lease: float, seconds: float) -> None:
-    """Pause between two polls, without leaving the caller's transaction idle for long."""
-    await io.sleep(seconds)
-    if keep_alive := getattr(view, "keep_alive", None):
-        keep_alive(SHARED_LOADS * lease)
-
-
 def _wait_limit(lease: float, view: SourceView | None, if_blocking: int) -> float:
     """Return the seconds to wait. A caller that may block the loaders has ``if_blocking`` leases."""
-    if not lease or getattr(view, "blocks_loaders", False):
+    blocks_loaders = getattr(view, "blocks_loaders", None)
+    if not lease or (blocks_loaders is not None and blocks_loaders()):
         return if_blocking * lease
     return max(_MAX_LEASES * lease, _MAX_WAIT)
 
@@ -380,13 +378,8 @@ async def _load_outdated(
     compressor: Any,
 ) -> Any:
     """Run or await one load for the waiters whose transactions are too old to fill the cache."""
-    handoff = Handoff(
-        io,
-        changes.of_waiters(key),
-        successor_lease=_SUCCESSOR_LEASES * lease,
-        sleep=functools.partial(_sleep, io, view, lease),
-    )
-    received = await handoff.receive(arrival, lease, _wait_limit(lease, view, 1))
+    handoff = Handoff(io, changes.of_waiters(key), successor_lease=_SUCCESSOR_LEASES * lease)
+    received = await handoff.receive(arrival, lease, lambda: _wait_limit(lease, view, 1))
     if received is not None and (value := serializer.loads(key, received, MISSING)) is not MISSING:
         return value
     try:

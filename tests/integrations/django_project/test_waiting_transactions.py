@@ -1,0 +1,110 @@
+"""A caller of get_or_set that waits in a transaction neither holds up a migration nor idles out."""
+
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import sqlalchemy as sa
+from django.db import connection, transaction
+
+from fencepost._core.aio import clock
+from fencepost.integrations.django import blocking, get_client, transactions
+from fencepost.integrations.django.cache import changes, protocol
+from support.until import until_sync
+
+LEASE = 3600
+WAITING = {
+    "postgresql": "SELECT 1 FROM pg_locks WHERE NOT granted",
+    "mysql": "SELECT 1 FROM information_schema.processlist WHERE state LIKE '%metadata lock'",
+}
+
+
+def query(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.description and cursor.fetchall()
+
+
+@pytest.fixture
+def server_kind():
+    return "postgres"
+
+
+@pytest.fixture
+def other(request, server_kind):
+    """A second session of a database that has the table ``shops``."""
+    url = request.getfixturevalue(f"{server_kind}_url")
+    request.getfixturevalue("connect_database")(url)
+    query("CREATE TABLE shops (id integer)")
+    engine = sa.create_engine(url, isolation_level="AUTOCOMMIT", poolclass=sa.NullPool)
+    with engine.connect() as other:
+        yield other
+
+
+@pytest.fixture
+def wait(make_cache, monkeypatch):
+    """A function that waits for loaders that hang, and returns the number of leases that it took."""
+    cache = make_cache(OPTIONS={"lease": LEASE})
+    name = cache._key("k", None)
+    command = get_client().command
+    command("SET", name, "Lother", "PX", 2 * protocol._GRACE_MS)
+    command("SET", f"{changes.of_waiters(name)}:lease", f"{2**52},{2**52};other", "EX", LEASE)
+    skipped = []
+
+    def wait(outdated=False):
+        async def poll(seconds):
+            if outdated and command("EXISTS", name):
+                cache.delete("k")
+            else:
+                skipped.append(LEASE)
+
+        began = clock()
+        monkeypatch.setattr(transactions.LoaderView, "age", lambda self: clock() - began)
+        monkeypatch.setattr(transactions, "clock", lambda: clock() + sum(skipped))
+        monkeypatch.setattr(cache._io, "now", lambda: clock() + sum(skipped))
+        monkeypatch.setattr(cache._io, "sleep", poll)
+        assert cache.get_or_set("k", lambda: "v") == "v"
+        return len(skipped)
+
+    return wait
+
+
+@pytest.mark.parametrize(
+    "server_kind", ["postgres", "mariadb", pytest.param("mysql", marks=pytest.mark.extended)]
+)
+@pytest.mark.parametrize(
+    ("case", "leases"), [("current", 2), ("outdated", 1), ("negative control", 12)]
+)
+def test_waiter_gives_way_to_a_migration(other, wait, monkeypatch, case, leases):
+    if case == "negative control":
+        monkeypatch.setattr(blocking, "blocks_others", lambda connection: False)
+    with ThreadPoolExecutor(1) as thread, transaction.atomic():
+        query("SELECT id FROM shops")
+        migration = thread.submit(other.exec_driver_sql, "ALTER TABLE shops ADD name text")
+        until_sync(lambda: query(WAITING[connection.vendor]))
+        assert wait(outdated=case == "outdated") == leases
+    migration.result()
+
+
+@pytest.mark.parametrize("server_kind", ["postgres", "mariadb"])
+def test_waiter_that_blocks_nobody_keeps_waiting(other, wait):
+    with transaction.atomic():
+        query("SELECT id FROM shops")
+        assert wait() == 12
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_only_a_transaction_is_kept_from_idling(other, wait, atomic):
+    with transaction.atomic() if atomic else contextlib.nullcontext():
+        ((pid,),) = query("SELECT pg_backend_pid()")
+        wait()
+        last = other.exec_driver_sql(f"SELECT query FROM pg_stat_activity WHERE pid = {pid}")
+        assert (last.scalar() != "SELECT pg_backend_pid()") == atomic
+
+
+def test_failed_check_ends_the_wait_and_keeps_the_transaction(other, wait):
+    other.exec_driver_sql("REVOKE SELECT ON pg_locks FROM PUBLIC")
+    with transaction.atomic():
+        query("SET LOCAL ROLE pg_monitor")
+        assert wait() == 2
+        assert query("SELECT current_user") == [("pg_monitor",)]
