@@ -116,4 +116,10 @@ SINCE_0_10_1 = [
     ),
 ]
 
-INTENDED = {"c73e3b2": SINCE_0_8_0, "44a5e70": SINCE_0_10_1}
+SINCE_0_11_1 = because(
+    "A request's fourth load may be outdated, so it expires after the request's age.",
+    "one_key_in_each_row django/*",
+    {"effects: exchange rate": [6]},
+)
+
+INTENDED = {"c73e3b2": SINCE_0_8_0, "44a5e70": SINCE_0_10_1, "bb63716": SINCE_0_11_1}
