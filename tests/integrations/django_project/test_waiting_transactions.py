@@ -3,9 +3,10 @@
 import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
+import pymysql
 import pytest
 import sqlalchemy as sa
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 
 from fencepost._core.aio import clock
 from fencepost.integrations.django import blocking, get_client, transactions
@@ -69,15 +70,13 @@ def wait(make_cache, monkeypatch):
     return wait
 
 
-@pytest.mark.parametrize(
-    "server_kind", ["postgres", "mariadb", pytest.param("mysql", marks=pytest.mark.extended)]
-)
+@pytest.mark.parametrize("server_kind", ["postgres", "mariadb"])
 @pytest.mark.parametrize(
     ("case", "leases"), [("current", 2), ("outdated", 1), ("negative control", 12)]
 )
 def test_waiter_gives_way_to_a_migration(other, wait, monkeypatch, case, leases):
     if case == "negative control":
-        monkeypatch.setattr(blocking, "blocks_others", lambda connection: False)
+        monkeypatch.setattr(blocking, "may_block_others", lambda *_: False)
     with ThreadPoolExecutor(1) as thread, transaction.atomic():
         query("SELECT id FROM shops")
         migration = thread.submit(other.exec_driver_sql, "ALTER TABLE shops ADD name text")
@@ -86,7 +85,6 @@ def test_waiter_gives_way_to_a_migration(other, wait, monkeypatch, case, leases)
     migration.result()
 
 
-@pytest.mark.parametrize("server_kind", ["postgres", "mariadb"])
 def test_waiter_that_blocks_nobody_keeps_waiting(other, wait):
     with transaction.atomic():
         query("SELECT id FROM shops")
@@ -108,3 +106,32 @@ def test_failed_check_ends_the_wait_and_keeps_the_transaction(other, wait):
         query("SET LOCAL ROLE pg_monitor")
         assert wait() == 2
         assert query("SELECT current_user") == [("pg_monitor",)]
+
+
+def test_wait_takes_no_snapshot(other, wait):
+    with transaction.atomic():
+        query("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        wait()
+        other.exec_driver_sql("INSERT INTO shops VALUES (1)")
+        assert query("SELECT id FROM shops") == [(1,)]
+
+
+@pytest.mark.parametrize("server_kind", ["mariadb"])
+def test_wait_keeps_the_rows_of_a_streaming_cursor(other, wait):
+    other.exec_driver_sql("INSERT INTO shops VALUES (1), (2)")
+    with transaction.atomic():
+        query("SELECT id FROM shops")
+        with connection.connection.cursor(pymysql.cursors.SSCursor) as stream:
+            stream.execute("SELECT id FROM shops")
+            wait()
+            assert len(stream.fetchall()) == 2
+
+
+def test_lost_connection_raises_its_own_error(other, wait):
+    def view():
+        ((pid,),) = query("SELECT pg_backend_pid()")
+        other.exec_driver_sql(f"SELECT pg_terminate_backend({pid}, 30000)")
+        wait()
+
+    with pytest.raises(OperationalError, match="administrator command"):
+        transaction.atomic(view)()

@@ -7,45 +7,39 @@ of the application's rows and must not count as one of a loader's queries.
 
 from __future__ import annotations
 
-import contextlib
 from typing import Any, Final
 
-_POSTGRES: Final = (
+_BLOCKED: Final = (
     "SELECT 1 FROM pg_catalog.pg_locks "
     "WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)) LIMIT 1"
-)
-# Finding the holder needs a privilege. A user can always see its own sessions, such as the loaders.
-_MYSQL: Final = (
-    "SELECT 1 FROM information_schema.processlist "
-    "WHERE state = 'Waiting for table metadata lock' AND db = DATABASE() LIMIT 1"
 )
 _IDLE_IN_TRANSACTION: Final = 2  # This is libpq's PQTRANS_INTRANS.
 
 
-def blocks_others(connection: Any) -> bool:
-    """Return whether a session may be waiting for an open transaction, or true if the query fails."""
-    driver = connection.connection
-    if driver is None or connection.vendor not in ("postgresql", "mysql"):
-        return False
-    try:
-        if connection.vendor == "postgresql":
-            return _blocks_on_postgres(driver)
-        with contextlib.closing(driver.cursor()) as cursor:
-            cursor.execute(_MYSQL)
-            return bool(cursor.fetchall())
-    except connection.Database.Error:
+def may_block_others(connection: Any, has_selected: bool) -> bool:
+    """Return whether a session waits for an open transaction, or true if it is not safe to ask.
+
+    Raises:
+        django.db.OperationalError: The connection was lost, and the transaction with it.
+    """
+    if connection.vendor != "postgresql":
+        # On MySQL, a query would silently discard the rows that the application has not fetched.
+        return bool(connection.vendor == "mysql")
+    if not has_selected:  # The query would take the transaction's snapshot too early.
         return True
-
-
-def _blocks_on_postgres(driver: Any) -> bool:
+    driver = connection.connection
     status = getattr(getattr(driver, "info", None), "transaction_status", None)
     if status != _IDLE_IN_TRANSACTION:  # It has failed, or it is still sending rows.
         return True
-    with driver.cursor() as cursor:
+    with connection.wrap_database_errors, driver.cursor() as cursor:
         cursor.execute("SAVEPOINT fencepost_blocking")  # An error must not abort the transaction.
         try:
-            cursor.execute(_POSTGRES)
-            return bool(cursor.fetchall())
-        finally:
-            cursor.execute("ROLLBACK TO SAVEPOINT fencepost_blocking")
-            cursor.execute("RELEASE SAVEPOINT fencepost_blocking")
+            cursor.execute(_BLOCKED)
+            is_blocking = bool(cursor.fetchall())
+        except connection.Database.Error:
+            if driver.closed:
+                raise
+            is_blocking = True
+        cursor.execute("ROLLBACK TO SAVEPOINT fencepost_blocking")
+        cursor.execute("RELEASE SAVEPOINT fencepost_blocking")
+    return is_blocking

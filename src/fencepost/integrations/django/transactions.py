@@ -30,6 +30,7 @@ from fencepost.cache.view import SourceView, add_view_provider
 from fencepost.integrations.django import blocking, driver_calls, undocumented
 
 _INSERT: Final = re.compile(r"\s*INSERT(?: OR)?(?: IGNORE)? INTO ([^\s(]+)", re.IGNORECASE)
+_SELECT: Final = re.compile(r"[\s(]*(?:SELECT|WITH)\b", re.IGNORECASE)
 _TRACKER: Final = "_fencepost_tracker"
 _CHECK_INTERVAL: Final = 1.0
 _LOOK_BACK: Final = 30.0
@@ -48,6 +49,7 @@ class Transaction:
 
     Attributes:
         began: The ``clock()`` time of its first statement.
+        selected: Whether it has run a SELECT, and thus has its snapshot.
         locked: Whether one of its queries has taken a lock.
         inserted: The tables that it has inserted into, quoted as in the statements.
     """
@@ -55,6 +57,7 @@ class Transaction:
     began: float
     written: bool = False
     committed: bool = False
+    selected: bool = False
     locked: bool = False
     inserted: set[str] = field(default_factory=set)
 
@@ -98,8 +101,8 @@ class LoaderView(SourceView):
         knows the last case. Asking it also keeps an idle timeout from ending the transaction.
         """
         if not self._blocks_loaders and clock() - self._checked_at >= _CHECK_INTERVAL:
-            found = filter(open_transaction, connections.all(initialized_only=True))
-            self._blocks_loaders = any(map(blocking.blocks_others, found))
+            found = connections.all(initialized_only=True)
+            self._blocks_loaders = any(map(_may_block_others, found))
             self._checked_at = clock()
         return self._blocks_loaders
 
@@ -141,6 +144,7 @@ class _Tracker:
         if _in_transaction(context["connection"]):
             current = self.current = self.current or Transaction(clock())
             current.written = current.written or may_write(str(sql))
+            current.selected = current.selected or bool(_SELECT.match(str(sql)))
             if not (current.written or current.locked):
                 current.locked = may_lock(str(sql))
             if insert := _INSERT.match(str(sql)):
@@ -161,6 +165,11 @@ class _Tracker:
 def open_transaction(connection: Any) -> Transaction | None:
     """Return a connection's transaction, if it has run a statement."""
     return _tracker(connection).current if _in_transaction(connection) else None
+
+
+def _may_block_others(connection: Any) -> bool:
+    transaction = open_transaction(connection)
+    return transaction is not None and blocking.may_block_others(connection, transaction.selected)
 
 
 def atomic_connections() -> list[Any]:
