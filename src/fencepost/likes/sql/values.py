@@ -61,7 +61,7 @@ def resolve(value: Any, item: Column[Any], like_user: Column[Any]) -> Any:
 class _OrNull(TypeDecorator[Any]):
     """Converts None as another type does, or to NULL if that type does not expect None.
 
-    Each write decides anew. A trial call could have effects, or lack the context of a write.
+    Each write tries the type again. A trial call could have effects, or lack the context of a write.
     """
 
     impl: Any = NullType
