@@ -190,6 +190,9 @@ class CacheBase(ABC, Generic[T]):
                     return
                 if isinstance(reply, Exception):
                     raise reply
+            if shards and replies[position] is None:
+                # After a restart, the GET was resent first or the key was lost. Check again later.
+                return
             if (stored := int(replies[position] or 0)) != shards:
                 raise ConfigMismatch(
                     f"cache {self.name!r} was set up with shards={stored}, but this process uses "
