@@ -3,6 +3,7 @@
 import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
+import psycopg
 import pymysql
 import pytest
 import sqlalchemy as sa
@@ -127,11 +128,56 @@ def test_wait_keeps_the_rows_of_a_streaming_cursor(other, wait):
             assert len(stream.fetchall()) == 2
 
 
-def test_lost_connection_raises_its_own_error(other, wait):
+def end_own_session(other):
+    ((pid,),) = query("SELECT pg_backend_pid()")
+    other.exec_driver_sql(f"SELECT pg_terminate_backend({pid}, 30000)")
+
+
+def test_next_query_reports_why_the_connection_was_lost(other, wait):
     def view():
-        ((pid,),) = query("SELECT pg_backend_pid()")
-        other.exec_driver_sql(f"SELECT pg_terminate_backend({pid}, 30000)")
-        wait()
+        end_own_session(other)
+        assert wait() == 2
+        query("SELECT 1")
 
     with pytest.raises(OperationalError, match="administrator command"):
         transaction.atomic(view)()
+
+
+def test_connection_lost_during_the_check_does_not_fail_the_call(other, wait, monkeypatch):
+    monkeypatch.setattr(blocking, "readable", lambda descriptors: [])
+    with transaction.atomic():
+        end_own_session(other)
+        assert wait() == 2
+        transaction.set_rollback(True)
+
+
+def test_wait_keeps_prepared_statements(other, wait):
+    query("PREPARE mine AS SELECT 7")
+    with transaction.atomic():
+        driver = connection.connection
+        driver.prepare_threshold = 0
+        psycopg.Cursor(driver).execute("SELECT id FROM shops")
+        query("SELECT id FROM shops")
+        assert wait() == 12
+        assert query("EXECUTE mine") == [(7,)]
+
+
+@pytest.mark.parametrize("case", ["current", "negative control"])
+def test_time_limit_during_the_check_keeps_the_transaction(other, wait, monkeypatch, case):
+    class TimeLimitError(Exception):
+        pass
+
+    def interrupted(driver):
+        driver.pgconn.send_query(b"SAVEPOINT fencepost_blocking")
+        raise TimeLimitError
+
+    monkeypatch.setattr(blocking, "_ask", interrupted)
+    outcome = contextlib.nullcontext()
+    if case == "negative control":
+        monkeypatch.setattr(blocking, "_discard_reply", lambda driver: None)
+        outcome = pytest.raises(OperationalError, match="already in progress")
+    with outcome, transaction.atomic():
+        query("SELECT id FROM shops")
+        with pytest.raises(TimeLimitError):
+            wait()
+        assert query("SELECT 1") == [(1,)]

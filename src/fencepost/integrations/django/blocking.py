@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from fencepost.wire.tcp import readable
+
 _BLOCKED: Final = (
     "SELECT 1 FROM pg_catalog.pg_locks "
     "WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)) LIMIT 1"
@@ -17,11 +19,7 @@ _IDLE_IN_TRANSACTION: Final = 2  # This is libpq's PQTRANS_INTRANS.
 
 
 def may_block_others(connection: Any, has_selected: bool) -> bool:
-    """Return whether a session waits for an open transaction, or true if it is not safe to ask.
-
-    Raises:
-        django.db.OperationalError: The connection was lost, and the transaction with it.
-    """
+    """Return whether a session waits for an open transaction, or true if it is not safe to ask."""
     if connection.vendor != "postgresql":
         # On MySQL, a query would silently discard the rows that the application has not fetched.
         return bool(connection.vendor == "mysql")
@@ -31,15 +29,33 @@ def may_block_others(connection: Any, has_selected: bool) -> bool:
     status = getattr(getattr(driver, "info", None), "transaction_status", None)
     if status != _IDLE_IN_TRANSACTION:  # It has failed, or it is still sending rows.
         return True
-    with connection.wrap_database_errors, driver.cursor() as cursor:
+    if readable([driver.fileno()]):  # The server ended it. The caller's next query reads why.
+        return True
+    try:
+        return _ask(driver)
+    except connection.Database.Error:
+        return True
+    except BaseException:
+        _discard_reply(driver)
+        raise
+
+
+def _ask(driver: Any) -> bool:
+    with driver.cursor() as cursor:
         cursor.execute("SAVEPOINT fencepost_blocking")  # An error must not abort the transaction.
         try:
             cursor.execute(_BLOCKED)
             is_blocking = bool(cursor.fetchall())
-        except connection.Database.Error:
-            if driver.closed:
-                raise
+        except driver.Error:
+            # Only an error rolls back, because psycopg then drops all prepared statements.
+            cursor.execute("ROLLBACK TO SAVEPOINT fencepost_blocking")
             is_blocking = True
-        cursor.execute("ROLLBACK TO SAVEPOINT fencepost_blocking")
         cursor.execute("RELEASE SAVEPOINT fencepost_blocking")
     return is_blocking
+
+
+def _discard_reply(driver: Any) -> None:
+    """Keep the connection usable after a signal handler has raised, such as a task's time limit."""
+    if hasattr(driver, "pgconn"):  # psycopg2 handles a signal only after it has read the reply.
+        while driver.pgconn.get_result() is not None:
+            pass
