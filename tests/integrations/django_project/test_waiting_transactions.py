@@ -92,6 +92,18 @@ def test_waiter_that_blocks_nobody_keeps_waiting(other, wait):
         assert wait() == 12
 
 
+@pytest.mark.parametrize(("outdated", "leases"), [(False, 2), (True, 1)])
+def test_waiter_asks_only_when_the_answer_can_end_its_wait(
+    other, wait, monkeypatch, outdated, leases
+):
+    asked = []
+    monkeypatch.setattr(blocking, "_ask", lambda _: asked.append(transactions.clock() - clock()))
+    with transaction.atomic():
+        query("SELECT id FROM shops")
+        wait(outdated)
+    assert round(asked[0] / LEASE) == leases
+
+
 @pytest.mark.parametrize("atomic", [True, False])
 def test_only_a_transaction_is_kept_from_idling(other, wait, atomic):
     with transaction.atomic() if atomic else contextlib.nullcontext():
@@ -143,12 +155,15 @@ def test_next_query_reports_why_the_connection_was_lost(other, wait):
         transaction.atomic(view)()
 
 
-def test_connection_lost_during_the_check_does_not_fail_the_call(other, wait, monkeypatch):
+def test_connection_lost_during_the_check_raises_its_own_error(other, wait, monkeypatch):
     monkeypatch.setattr(blocking, "readable", lambda descriptors: [])
-    with transaction.atomic():
+
+    def view():
         end_own_session(other)
-        assert wait() == 2
-        transaction.set_rollback(True)
+        wait()
+
+    with pytest.raises(OperationalError, match="administrator command"):
+        transaction.atomic(view)()
 
 
 def test_wait_keeps_prepared_statements(other, wait):

@@ -7,6 +7,7 @@ of the application's rows and must not count as one of a loader's queries.
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any, Final
 
 from fencepost.wire.tcp import readable
@@ -15,11 +16,16 @@ _BLOCKED: Final = (
     "SELECT 1 FROM pg_catalog.pg_locks "
     "WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)) LIMIT 1"
 )
+_ACTIVE: Final = 1  # This is libpq's PQTRANS_ACTIVE.
 _IDLE_IN_TRANSACTION: Final = 2  # This is libpq's PQTRANS_INTRANS.
 
 
 def may_block_others(connection: Any, has_selected: bool) -> bool:
-    """Return whether a session waits for an open transaction, or true if it is not safe to ask."""
+    """Return whether a session waits for an open transaction, or true if it is not safe to ask.
+
+    Raises:
+        django.db.OperationalError: The query lost the connection, and the transaction with it.
+    """
     if connection.vendor != "postgresql":
         # On MySQL, a query would silently discard the rows that the application has not fetched.
         return bool(connection.vendor == "mysql")
@@ -32,12 +38,10 @@ def may_block_others(connection: Any, has_selected: bool) -> bool:
     if readable([driver.fileno()]):  # The server ended it. The caller's next query reads why.
         return True
     try:
-        return _ask(driver)
-    except connection.Database.Error:
-        return True
-    except BaseException:
+        with connection.wrap_database_errors:
+            return _ask(driver)
+    finally:
         _discard_reply(driver)
-        raise
 
 
 def _ask(driver: Any) -> bool:
@@ -47,6 +51,8 @@ def _ask(driver: Any) -> bool:
             cursor.execute(_BLOCKED)
             is_blocking = bool(cursor.fetchall())
         except driver.Error:
+            if driver.closed:
+                raise
             # Only an error rolls back, because psycopg then drops all prepared statements.
             cursor.execute("ROLLBACK TO SAVEPOINT fencepost_blocking")
             is_blocking = True
@@ -55,7 +61,12 @@ def _ask(driver: Any) -> bool:
 
 
 def _discard_reply(driver: Any) -> None:
-    """Keep the connection usable after a signal handler has raised, such as a task's time limit."""
-    if hasattr(driver, "pgconn"):  # psycopg2 handles a signal only after it has read the reply.
-        while driver.pgconn.get_result() is not None:
-            pass
+    """Keep psycopg 3 usable after an exception from outside, such as a task's time limit."""
+    pgconn = getattr(driver, "pgconn", None)
+    with contextlib.suppress(driver.Error):
+        while pgconn is not None and pgconn.transaction_status == _ACTIVE:
+            if pgconn.is_busy():  # get_result() would block all other threads.
+                readable([pgconn.socket], 1.0)
+                pgconn.consume_input()
+            else:
+                pgconn.get_result()

@@ -92,7 +92,7 @@ class LoaderView(SourceView):
         self._blocks_loaders: bool = holds_locks or is_nested
         self._opened_at = [max(each.began, clock() - _LOOK_BACK) for each in opened]
         self._reads = requests.earlier_reads()
-        self._checked_at = clock()
+        self._checked_at = -math.inf
 
     def blocks_loaders(self) -> bool:
         """Return whether other loads of the key may be waiting for the caller.

@@ -330,7 +330,7 @@ async def _claim(
         owners.add(stored)
         if state == b"LOAD" or len(owners) > SHARED_LOADS:
             break
-        deadline = min(deadline, began + _wait_limit(lease, view, SHARED_LOADS))
+        deadline = min(deadline, began + _wait_limit(lease, view, SHARED_LOADS, io.now() - began))
         if io.now() >= deadline:
             break
         is_slow = io.now() >= began + lease
@@ -347,11 +347,15 @@ async def _claim(
     return _Claim(MISSING, state, stored, arrival)
 
 
-def _wait_limit(lease: float, view: SourceView | None, if_blocking: int) -> float:
-    """Return the seconds to wait. A caller that may block the loaders has ``if_blocking`` leases."""
+def _wait_limit(lease: float, view: SourceView | None, if_blocking: int, waited: float) -> float:
+    """Return the seconds to wait. A caller that may block the loaders has ``if_blocking`` leases.
+
+    The view may need a query to tell, so it is asked only once its answer can end the wait.
+    """
+    limit = if_blocking * lease
     blocks_loaders = getattr(view, "blocks_loaders", None)
-    if not lease or (blocks_loaders is not None and blocks_loaders()):
-        return if_blocking * lease
+    if not lease or (waited >= limit and blocks_loaders is not None and blocks_loaders()):
+        return limit
     return max(_MAX_LEASES * lease, _MAX_WAIT)
 
 
@@ -379,7 +383,10 @@ async def _load_outdated(
 ) -> Any:
     """Run or await one load for the waiters whose transactions are too old to fill the cache."""
     handoff = Handoff(io, changes.of_waiters(key), successor_lease=_SUCCESSOR_LEASES * lease)
-    received = await handoff.receive(arrival, lease, lambda: _wait_limit(lease, view, 1))
+    began = io.now()
+    received = await handoff.receive(
+        arrival, lease, lambda: _wait_limit(lease, view, 1, io.now() - began)
+    )
     if received is not None and (value := serializer.loads(key, received, MISSING)) is not MISSING:
         return value
     try:
