@@ -307,9 +307,10 @@ def test_site_serves_bursts_and_starts_during_an_outage(site):
         assert burst(site.status) == {(True, len(USERS))}
         assert site.like(1, liked=False) == 503
         site.redis.restart()
-        until_sync(lambda: site.like(1, liked=False) == site.success, timeout=90, interval=0.1)
-        # The other worker reads SQL until it has noticed that the server is back.
-        until_sync(lambda: site.status(1) == (False, len(USERS) - 1), interval=0.1)
+        # Each worker reads SQL until it has reached the server again. These likes change nothing.
+        until_sync(lambda: burst(site.like) == {site.success}, timeout=90, interval=0.1)
+        assert site.like(1, liked=False) == site.success
+        assert site.status(1) == (False, len(USERS) - 1)
         until_sync(lambda: site.saved_likes() == len(USERS) - 1, interval=0.1)
 
 
