@@ -152,6 +152,7 @@ class Serve:
     def kill(self) -> str:
         """Kill the process if it is running, and return its stderr."""
         if self._process.poll() is not None:
+            unregister_child(self._process)
             return ""
         self._process.kill()
         errors = self._process.communicate()[1]
