@@ -18,7 +18,12 @@ from sybil.parsers.markdown import CodeBlockParser
 
 from fencepost.server import start
 
-pytest_plugins = ["support.flushers", "support.garbage", "support.network.plugin"]
+pytest_plugins = [
+    "support.crashes",
+    "support.flushers",
+    "support.garbage",
+    "support.network.plugin",
+]
 
 
 def pytest_addoption(parser):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 import subprocess
 import sys
@@ -11,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from support import loops
+from support import garbage, loops
 from support.require import require, required
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until_sync
@@ -111,6 +112,31 @@ def test_killed_test_run_leaves_no_server() -> None:
     # The reaper keeps stderr open until it has finished, so run() has waited for it.
     until_sync(lambda: has_exited(int(pid)))  # SIGKILL takes effect asynchronously.
     assert not Path(home).exists()
+
+
+@pytest.mark.skipif(not garbage.COLLECTS_IN_ALLOCATIONS, reason="only Python 3.11 can crash")
+def test_no_collection_interrupts_a_test_that_allocates_little():
+    def collections_during(count):
+        before = sum(generation["collections"] for generation in gc.get_stats())
+        objects = [[] for _ in range(count)]
+        assert len(objects) == count
+        return sum(generation["collections"] for generation in gc.get_stats()) - before
+
+    gc.collect(0)
+    assert collections_during(20_000) == 0
+    assert collections_during(2 * garbage.MANY_OBJECTS) > 0
+
+
+@pytest.mark.parametrize(
+    ("ending", "report"),
+    [("os.abort()", "*line 3 in test_crash"), ("os._exit(1)", "It left no stacks*")],
+)
+def test_failure_of_a_crashed_worker_shows_its_stacks(pytester, monkeypatch, ending, report):
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent))
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    pytester.makepyfile(f"import os\ndef test_crash():\n    {ending}")
+    result = pytester.runpytest_subprocess("-p", "xdist.plugin", "-p", "support.crashes", "-n", "1")
+    result.stdout.fnmatch_lines(["*= FAILURES =*", "*crashed while running*", report])
 
 
 @loops.on_both_loops
