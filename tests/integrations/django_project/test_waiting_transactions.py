@@ -53,12 +53,12 @@ def wait(make_cache, monkeypatch):
     command("SET", f"{changes.of_waiters(name)}:lease", f"{2**52},{2**52};other", "EX", LEASE)
     skipped = []
 
-    def wait(outdated=False):
+    def wait(outdated_after=None, step=1):
         async def poll(seconds):
-            if outdated and command("EXISTS", name):
+            if sum(skipped) / LEASE == outdated_after and command("EXISTS", name):
                 cache.delete("k")
             else:
-                skipped.append(LEASE)
+                skipped.append(step * LEASE)
 
         began = clock()
         monkeypatch.setattr(transactions.LoaderView, "age", lambda self: clock() - began)
@@ -66,7 +66,7 @@ def wait(make_cache, monkeypatch):
         monkeypatch.setattr(cache._io, "now", lambda: clock() + sum(skipped))
         monkeypatch.setattr(cache._io, "sleep", poll)
         assert cache.get_or_set("k", lambda: "v") == "v"
-        return len(skipped)
+        return sum(skipped) / LEASE
 
     return wait
 
@@ -82,7 +82,7 @@ def test_waiter_gives_way_to_a_migration(other, wait, monkeypatch, case, leases)
         query("SELECT id FROM shops")
         migration = thread.submit(other.exec_driver_sql, "ALTER TABLE shops ADD name text")
         until_sync(lambda: query(WAITING[connection.vendor]))
-        assert wait(outdated=case == "outdated") == leases
+        assert wait(outdated_after=0 if case == "outdated" else None) == leases
     migration.result()
 
 
@@ -92,16 +92,26 @@ def test_waiter_that_blocks_nobody_keeps_waiting(other, wait):
         assert wait() == 12
 
 
-@pytest.mark.parametrize(("outdated", "leases"), [(False, 2), (True, 1)])
-def test_waiter_asks_only_when_the_answer_can_end_its_wait(
-    other, wait, monkeypatch, outdated, leases
-):
+@pytest.mark.parametrize(
+    "outdated_after", [None, 0, 0.75], ids=["current", "outdated at once", "outdated later"]
+)
+def test_waiter_first_asks_after_one_lease(other, wait, monkeypatch, outdated_after):
+    """An earlier query would disturb ordinary waits, and a later one lets the transaction idle out."""
     asked = []
     monkeypatch.setattr(blocking, "_ask", lambda _: asked.append(transactions.clock() - clock()))
     with transaction.atomic():
         query("SELECT id FROM shops")
-        wait(outdated)
-    assert round(asked[0] / LEASE) == leases
+        wait(outdated_after, step=0.25)
+    assert asked[0] / LEASE == pytest.approx(1, abs=0.1)
+
+
+def test_waiter_in_pipeline_mode_sends_no_query(other, wait):
+    with transaction.atomic():
+        query("SELECT id FROM shops")
+        with connection.connection.pipeline():
+            assert wait() == 2
+            query("INSERT INTO shops VALUES (1)")
+    assert query("SELECT id FROM shops") == [(1,)]
 
 
 @pytest.mark.parametrize("atomic", [True, False])

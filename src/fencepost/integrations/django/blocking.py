@@ -35,6 +35,8 @@ def may_block_others(connection: Any, has_selected: bool) -> bool:
     status = getattr(getattr(driver, "info", None), "transaction_status", None)
     if status != _IDLE_IN_TRANSACTION:  # It has failed, or it is still sending rows.
         return True
+    if getattr(getattr(driver, "pgconn", None), "pipeline_status", 0):  # It would only be queued.
+        return True
     if readable([driver.fileno()]):  # The server ended it. The caller's next query reads why.
         return True
     try:

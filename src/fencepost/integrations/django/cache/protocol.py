@@ -350,12 +350,12 @@ async def _claim(
 def _wait_limit(lease: float, view: SourceView | None, if_blocking: int, waited: float) -> float:
     """Return the seconds to wait. A caller that may block the loaders has ``if_blocking`` leases.
 
-    The view may need a query to tell, so it is asked only once its answer can end the wait.
+    The view may need a query to tell, so it is not asked during the call's first lease. It is asked
+    from then on, because the query also keeps the caller's transaction from idling out.
     """
-    limit = if_blocking * lease
     blocks_loaders = getattr(view, "blocks_loaders", None)
-    if not lease or (waited >= limit and blocks_loaders is not None and blocks_loaders()):
-        return limit
+    if not lease or (waited >= lease and blocks_loaders is not None and blocks_loaders()):
+        return if_blocking * lease
     return max(_MAX_LEASES * lease, _MAX_WAIT)
 
 
@@ -383,9 +383,8 @@ async def _load_outdated(
 ) -> Any:
     """Run or await one load for the waiters whose transactions are too old to fill the cache."""
     handoff = Handoff(io, changes.of_waiters(key), successor_lease=_SUCCESSOR_LEASES * lease)
-    began = io.now()
     received = await handoff.receive(
-        arrival, lease, lambda: _wait_limit(lease, view, 1, io.now() - began)
+        arrival, lease, lambda: _wait_limit(lease, view, 1, io.now() - arrival.at)
     )
     if received is not None and (value := serializer.loads(key, received, MISSING)) is not MISSING:
         return value
