@@ -61,7 +61,7 @@ class Callers:
 
     async def end_lease(self):
         self.skipped += 2 * LEASE
-        get_client().command("PEXPIRE", self.name, protocol._GRACE_MS)
+        get_client().command("PEXPIRE", self.name, protocol._GRACE_MS - 1000)
         return await self.count_loads()
 
     async def fail_first_load(self):
@@ -95,6 +95,7 @@ async def test_one_waiter_takes_over_with_twice_the_lease(callers):
 
 
 async def test_control_without_a_lease_for_the_successor(callers, monkeypatch):
+    monkeypatch.setattr(protocol, "_TAKEOVER_STEP", 0)
     monkeypatch.setattr(protocol, "_SUCCESSOR_LEASES", 0)
     await callers.start()
     assert await callers.end_lease() == CALLERS
@@ -192,21 +193,24 @@ def test_call_inside_a_load_of_its_key_blocks_that_load(make_cache, inner):
 
 
 @pytest.mark.parametrize(
-    ("age", "is_connected", "loads"),
-    [(0, False, 2), (LEASE, False, 2), (None, True, 2), (None, False, 1)],
+    ("age", "is_connected", "steps"),
+    [(0, False, 0), (LEASE, False, 0), (None, True, 1), (None, False, 2)],
     ids=["transaction", "outdated transaction", "connection", "none"],
 )
-async def test_waiter_with_a_connection_takes_over_first(
-    callers, monkeypatch, age, is_connected, loads
+async def test_waiters_that_hold_more_take_over_sooner(
+    callers, monkeypatch, age, is_connected, steps
 ):
     view = transactions.LoaderView()
     view.age = lambda: age
     view.is_connected = is_connected
     monkeypatch.setattr(transactions, "LoaderView", lambda key: view)
-    monkeypatch.setattr(protocol, "_HEAD_START", 300)
+    monkeypatch.setattr(protocol, "_TAKEOVER_STEP", 300)
     await callers.start()
-    get_client().command("PEXPIRE", callers.name, protocol._GRACE_MS + 300_000)
-    assert await callers.count_loads() == loads
+    turn = protocol._GRACE_MS - steps * 300_000
+    get_client().command("PEXPIRE", callers.name, turn + 150_000)
+    assert await callers.count_loads() == 1
+    get_client().command("PEXPIRE", callers.name, turn)
+    assert await callers.count_loads() == 2
     await callers.finish()
 
 

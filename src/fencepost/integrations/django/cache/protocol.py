@@ -62,7 +62,7 @@ _MAX_LEASES: Final = 12
 _MAX_WAIT: Final = 60.0  # A caller waits for this long or for _MAX_LEASES, whichever is longer.
 _FIRST_POLL: Final = 0.005
 _LONGEST_POLL: Final = 0.1
-_HEAD_START: Final = 2 * _LONGEST_POLL
+_TAKEOVER_STEP: Final = 2 * _LONGEST_POLL
 _TTL_STEP: Final = 0.001  # The server rounds a TTL to this many seconds.
 _SCAN_PAGE: Final = 500
 _MAX_UNSTORED: Final = 1024
@@ -315,7 +315,7 @@ async def _claim(
     pause = _FIRST_POLL
     ttl_ms = int(lease * 1000) + _GRACE_MS
     successor_ttl_ms = int(_SUCCESSOR_LEASES * lease * 1000) + _GRACE_MS
-    grace_ms = _GRACE_MS
+    grace_ms = _GRACE_MS - int(_takeover_delay(lease, view) * 1000)
     owners: set[bytes] = set()
     arrival = None
     while True:
@@ -339,12 +339,24 @@ async def _claim(
             deadline = began + SHARED_LOADS * lease
         if view is not None and pause == _FIRST_POLL and not writing:
             arrival = await _check_age(io, key, view)
-            if _has_read(view) or getattr(view, "is_connected", False):
-                # The waiters could hold the whole pool, so one with a connection takes over first.
-                grace_ms += int(min(_HEAD_START, lease / 10) * 1000)
         await io.sleep(pause)
         pause = min(pause * 2, _LONGEST_POLL)
     return _Claim(MISSING, state, stored, arrival)
+
+
+def _takeover_delay(lease: float, view: SourceView | None) -> float:
+    """Return the seconds for which a waiter leaves an ended lease to those that hold more than it.
+
+    The waiters could hold the whole pool, and a successor without a connection would then be stuck.
+    Behind PgBouncer, only a transaction holds one. A writer is last, because its result is not stored.
+    """
+    step = min(_TAKEOVER_STEP, lease / 10)
+    if view is None or getattr(view, "writing", False):
+        return 2 * step
+    if view.age() is not None:
+        return 0
+    is_connected = _has_read(view) or getattr(view, "is_connected", False)
+    return step if is_connected else 2 * step
 
 
 def _wait_limit(lease: float, view: SourceView | None, if_blocking: int, waited: float) -> float:
