@@ -114,6 +114,15 @@ def test_waiter_in_pipeline_mode_sends_no_query(other, wait):
     assert query("SELECT id FROM shops") == [(1,)]
 
 
+def test_waiter_in_a_copy_block_sends_no_query(other, wait):
+    other.exec_driver_sql("INSERT INTO shops VALUES (1)")
+    with transaction.atomic(), connection.cursor() as cursor:
+        query("SELECT id FROM shops")
+        with cursor.copy("COPY shops TO STDOUT") as copy:
+            assert list(copy.rows()) == [("1",)]
+            assert wait() == 2
+
+
 @pytest.mark.parametrize("atomic", [True, False])
 def test_only_a_transaction_is_kept_from_idling(other, wait, atomic):
     with transaction.atomic() if atomic else contextlib.nullcontext():
@@ -121,6 +130,33 @@ def test_only_a_transaction_is_kept_from_idling(other, wait, atomic):
         wait()
         last = other.exec_driver_sql(f"SELECT query FROM pg_stat_activity WHERE pid = {pid}")
         assert (last.scalar() != "SELECT pg_backend_pid()") == atomic
+
+
+@pytest.mark.parametrize(
+    ("statement", "keepalive"),
+    [
+        ("INSERT INTO shops VALUES (1)", "RELEASE SAVEPOINT fencepost_blocking"),
+        ("SELECT id FROM shops FOR UPDATE", "RELEASE SAVEPOINT fencepost_blocking"),
+        ("SET LOCAL search_path = public", "SHOW transaction_isolation"),
+    ],
+)
+def test_transaction_is_kept_from_idling_during_a_shorter_wait(other, wait, statement, keepalive):
+    ((pid,),) = query("SELECT pg_backend_pid()")
+    with transaction.atomic():
+        query(statement)
+        assert wait() == 2
+        last = other.exec_driver_sql(f"SELECT query FROM pg_stat_activity WHERE pid = {pid}")
+        assert last.scalar() == keepalive
+
+
+def test_every_database_is_asked_although_the_first_blocks(monkeypatch):
+    asked = []
+    view = transactions.LoaderView()
+    monkeypatch.setattr(transactions.connections, "all", lambda **_: ["default", "reports"])
+    monkeypatch.setattr(transactions, "_may_block_others", lambda each: not asked.append(each))
+    assert view.blocks_loaders()
+    monkeypatch.undo()
+    assert asked == ["default", "reports"]
 
 
 def test_failed_check_ends_the_wait_and_keeps_the_transaction(other, wait):

@@ -20,7 +20,7 @@ _ACTIVE: Final = 1  # This is libpq's PQTRANS_ACTIVE.
 _IDLE_IN_TRANSACTION: Final = 2  # This is libpq's PQTRANS_INTRANS.
 
 
-def may_block_others(connection: Any, has_selected: bool) -> bool:
+def may_block_others(connection: Any, has_snapshot: bool) -> bool:
     """Return whether a session waits for an open transaction, or true if it is not safe to ask.
 
     Raises:
@@ -29,21 +29,35 @@ def may_block_others(connection: Any, has_selected: bool) -> bool:
     if connection.vendor != "postgresql":
         # On MySQL, a query would silently discard the rows that the application has not fetched.
         return bool(connection.vendor == "mysql")
-    if not has_selected:  # The query would take the transaction's snapshot too early.
-        return True
     driver = connection.connection
-    status = getattr(getattr(driver, "info", None), "transaction_status", None)
-    if status != _IDLE_IN_TRANSACTION:  # It has failed, or it is still sending rows.
-        return True
-    if getattr(getattr(driver, "pgconn", None), "pipeline_status", 0):  # It would only be queued.
-        return True
-    if readable([driver.fileno()]):  # The server ended it. The caller's next query reads why.
+    if not _is_ready(driver):
         return True
     try:
         with connection.wrap_database_errors:
-            return _ask(driver)
+            if has_snapshot:
+                return _ask(driver)
+            _keep_alive(driver)  # The question would take the transaction's snapshot too early.
+            return True
     finally:
         _discard_reply(driver)
+
+
+def _is_ready(driver: Any) -> bool:
+    """Return whether a connection would answer a query, and lose nothing by it."""
+    status = getattr(getattr(driver, "info", None), "transaction_status", None)
+    if status != _IDLE_IN_TRANSACTION:  # It has failed, or it is still sending rows.
+        return False
+    if getattr(getattr(driver, "pgconn", None), "pipeline_status", 0):  # It would only be queued.
+        return False
+    lock = getattr(driver, "lock", None)
+    if lock is not None and lock.locked():  # psycopg 3 holds it for a whole copy() block.
+        return False
+    return not readable([driver.fileno()])  # If the server ended it, the next query reads why.
+
+
+def _keep_alive(driver: Any) -> None:
+    with driver.cursor() as cursor:
+        cursor.execute("SHOW transaction_isolation")
 
 
 def _ask(driver: Any) -> bool:

@@ -25,7 +25,7 @@ from django.db.backends.signals import connection_created
 
 from fencepost._core.aio import clock
 from fencepost.cache import requests
-from fencepost.cache.statements import may_lock, may_write, session_locks_taken
+from fencepost.cache.statements import changes_rows, may_lock, may_write, session_locks_taken
 from fencepost.cache.view import SourceView, add_view_provider
 from fencepost.integrations.django import blocking, driver_calls, undocumented
 
@@ -49,7 +49,7 @@ class Transaction:
 
     Attributes:
         began: The ``clock()`` time of its first statement.
-        selected: Whether it has run a SELECT, and thus has its snapshot.
+        has_snapshot: Whether it has read or changed rows, which takes its snapshot.
         locked: Whether one of its queries has taken a lock.
         inserted: The tables that it has inserted into, quoted as in the statements.
     """
@@ -57,7 +57,7 @@ class Transaction:
     began: float
     written: bool = False
     committed: bool = False
-    selected: bool = False
+    has_snapshot: bool = False
     locked: bool = False
     inserted: set[str] = field(default_factory=set)
 
@@ -98,11 +98,11 @@ class LoaderView(SourceView):
         """Return whether other loads of the key may be waiting for the caller.
 
         They may if it holds locks, runs inside such a load, or holds up a migration. Only the database
-        knows the last case. Asking it also keeps an idle timeout from ending the transaction.
+        knows the last case. Each database is asked in all cases, so that no transaction idles out.
         """
-        if not self._blocks_loaders and clock() - self._checked_at >= _CHECK_INTERVAL:
-            found = connections.all(initialized_only=True)
-            self._blocks_loaders = any(map(_may_block_others, found))
+        if clock() - self._checked_at >= _CHECK_INTERVAL:
+            answers = [_may_block_others(each) for each in connections.all(initialized_only=True)]
+            self._blocks_loaders |= any(answers)
             self._checked_at = clock()
         return self._blocks_loaders
 
@@ -144,7 +144,8 @@ class _Tracker:
         if _in_transaction(context["connection"]):
             current = self.current = self.current or Transaction(clock())
             current.written = current.written or may_write(str(sql))
-            current.selected = current.selected or bool(_SELECT.match(str(sql)))
+            if not current.has_snapshot:
+                current.has_snapshot = bool(_SELECT.match(str(sql))) or changes_rows(str(sql))
             if not (current.written or current.locked):
                 current.locked = may_lock(str(sql))
             if insert := _INSERT.match(str(sql)):
@@ -169,7 +170,9 @@ def open_transaction(connection: Any) -> Transaction | None:
 
 def _may_block_others(connection: Any) -> bool:
     transaction = open_transaction(connection)
-    return transaction is not None and blocking.may_block_others(connection, transaction.selected)
+    return transaction is not None and blocking.may_block_others(
+        connection, transaction.has_snapshot
+    )
 
 
 def atomic_connections() -> list[Any]:
