@@ -12,6 +12,7 @@ from django.db import OperationalError, connection, transaction
 from fencepost._core.aio import clock
 from fencepost.integrations.django import blocking, get_client, transactions
 from fencepost.integrations.django.cache import changes, protocol
+from support.forks import in_child
 from support.until import until_sync
 
 LEASE = 3600
@@ -138,6 +139,7 @@ def test_only_a_transaction_is_kept_from_idling(other, wait, atomic):
         ("INSERT INTO shops VALUES (1)", "RELEASE SAVEPOINT fencepost_blocking"),
         ("SELECT id FROM shops FOR UPDATE", "RELEASE SAVEPOINT fencepost_blocking"),
         ("SET LOCAL search_path = public", "SHOW transaction_isolation"),
+        ("LOCK TABLE shops IN SHARE UPDATE EXCLUSIVE MODE", "SHOW transaction_isolation"),
     ],
 )
 def test_transaction_is_kept_from_idling_during_a_shorter_wait(other, wait, statement, keepalive):
@@ -157,6 +159,16 @@ def test_every_database_is_asked_although_the_first_blocks(monkeypatch):
     assert view.blocks_loaders()
     monkeypatch.undo()
     assert asked == ["default", "reports"]
+
+
+def test_forked_child_leaves_its_parents_transaction_alone(other):
+    ((pid,),) = query("SELECT pg_backend_pid()")
+    with transaction.atomic():
+        query("SELECT id FROM shops")
+        assert in_child(lambda: b"%d" % transactions.LoaderView().blocks_loaders()) == b"1"
+        last = other.exec_driver_sql(f"SELECT query FROM pg_stat_activity WHERE pid = {pid}")
+        assert last.scalar() == "SELECT id FROM shops"
+        assert not transactions.LoaderView().blocks_loaders()
 
 
 def test_failed_check_ends_the_wait_and_keeps_the_transaction(other, wait):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import re
 import threading
 import weakref
@@ -25,12 +26,12 @@ from django.db.backends.signals import connection_created
 
 from fencepost._core.aio import clock
 from fencepost.cache import requests
-from fencepost.cache.statements import changes_rows, may_lock, may_write, session_locks_taken
+from fencepost.cache.statements import may_lock, may_write, session_locks_taken
 from fencepost.cache.view import SourceView, add_view_provider
 from fencepost.integrations.django import blocking, driver_calls, undocumented
 
 _INSERT: Final = re.compile(r"\s*INSERT(?: OR)?(?: IGNORE)? INTO ([^\s(]+)", re.IGNORECASE)
-_SELECT: Final = re.compile(r"[\s(]*(?:SELECT|WITH)\b", re.IGNORECASE)
+_QUERY: Final = re.compile(r"[\s(]*(?:SELECT|WITH|INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
 _TRACKER: Final = "_fencepost_tracker"
 _CHECK_INTERVAL: Final = 1.0
 _LOOK_BACK: Final = 30.0
@@ -52,6 +53,7 @@ class Transaction:
         has_snapshot: Whether it has read or changed rows, which takes its snapshot.
         locked: Whether one of its queries has taken a lock.
         inserted: The tables that it has inserted into, quoted as in the statements.
+        pid: The process that began it.
     """
 
     began: float
@@ -60,6 +62,7 @@ class Transaction:
     has_snapshot: bool = False
     locked: bool = False
     inserted: set[str] = field(default_factory=set)
+    pid: int = field(default_factory=os.getpid)
 
 
 class LoaderView(SourceView):
@@ -144,8 +147,7 @@ class _Tracker:
         if _in_transaction(context["connection"]):
             current = self.current = self.current or Transaction(clock())
             current.written = current.written or may_write(str(sql))
-            if not current.has_snapshot:
-                current.has_snapshot = bool(_SELECT.match(str(sql))) or changes_rows(str(sql))
+            current.has_snapshot = current.has_snapshot or bool(_QUERY.match(str(sql)))
             if not (current.written or current.locked):
                 current.locked = may_lock(str(sql))
             if insert := _INSERT.match(str(sql)):
@@ -170,9 +172,11 @@ def open_transaction(connection: Any) -> Transaction | None:
 
 def _may_block_others(connection: Any) -> bool:
     transaction = open_transaction(connection)
-    return transaction is not None and blocking.may_block_others(
-        connection, transaction.has_snapshot
-    )
+    if transaction is None:
+        return False
+    if transaction.pid != os.getpid():  # A forked child must not use its parent's socket.
+        return True
+    return blocking.may_block_others(connection, transaction.has_snapshot)
 
 
 def atomic_connections() -> list[Any]:
