@@ -194,7 +194,7 @@ def test_call_inside_a_load_of_its_key_blocks_that_load(make_cache, inner):
 
 @pytest.mark.parametrize(
     ("age", "is_connected", "steps"),
-    [(0, False, 0), (LEASE, False, 0), (None, True, 1), (None, False, 2)],
+    [(0, False, 0), (LEASE, False, 1), (None, True, 1), (None, False, 2)],
     ids=["transaction", "outdated transaction", "connection", "none"],
 )
 async def test_waiters_that_hold_more_take_over_sooner(
@@ -212,6 +212,16 @@ async def test_waiters_that_hold_more_take_over_sooner(
     get_client().command("PEXPIRE", callers.name, turn)
     assert await callers.count_loads() == 2
     await callers.finish()
+
+
+@pytest.mark.parametrize("claims", [1, 2], ids=["loader", "successor"])
+async def test_load_without_a_lease_delays_nobody(callers, claims):
+    io = callers.cache._aio
+    for _ in range(claims):
+        await protocol._claim(io, callers.name, b"Lwriter", 0, None)
+    claim = await protocol._claim(io, callers.name, b"Lreader", LEASE, None)
+    assert (claim.state, claim.stored) == (b"LOAD", b"Lwriter")
+    assert not callers.polls
 
 
 def test_view_sees_a_connection_outside_a_request(connect_database, sqlite_url):

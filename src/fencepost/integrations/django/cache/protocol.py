@@ -313,8 +313,8 @@ async def _claim(
     deadline = math.inf
     invalid = b""
     pause = _FIRST_POLL
-    ttl_ms = int(lease * 1000) + _GRACE_MS
-    successor_ttl_ms = int(_SUCCESSOR_LEASES * lease * 1000) + _GRACE_MS
+    ttl_ms = _marker_ttl_ms(lease)
+    successor_ttl_ms = _marker_ttl_ms(_SUCCESSOR_LEASES * lease)
     grace_ms = _GRACE_MS - int(_takeover_delay(lease, view) * 1000)
     owners: set[bytes] = set()
     arrival = None
@@ -339,22 +339,28 @@ async def _claim(
             deadline = began + SHARED_LOADS * lease
         if view is not None and pause == _FIRST_POLL and not writing:
             arrival = await _check_age(io, key, view)
+            if arrival is not None and view.age() is not None:
+                # It holds a connection even behind PgBouncer, and its result can be stored.
+                grace_ms = _GRACE_MS
         await io.sleep(pause)
         pause = min(pause * 2, _LONGEST_POLL)
     return _Claim(MISSING, state, stored, arrival)
 
 
+def _marker_ttl_ms(lease: float) -> int:
+    """Return the TTL of a loader's marker. Without a lease, every takeover delay is already over."""
+    return _GRACE_MS + int(1000 * (lease or -2 * _TAKEOVER_STEP))
+
+
 def _takeover_delay(lease: float, view: SourceView | None) -> float:
-    """Return the seconds for which a waiter leaves an ended lease to those that hold more than it.
+    """Return the seconds for which a waiter leaves an ended lease to better successors.
 
     The waiters could hold the whole pool, and a successor without a connection would then be stuck.
-    Behind PgBouncer, only a transaction holds one. A writer is last, because its result is not stored.
+    A writer has a connection, but its result is not stored.
     """
     step = min(_TAKEOVER_STEP, lease / 10)
     if view is None or getattr(view, "writing", False):
         return 2 * step
-    if view.age() is not None:
-        return 0
     is_connected = _has_read(view) or getattr(view, "is_connected", False)
     return step if is_connected else 2 * step
 
