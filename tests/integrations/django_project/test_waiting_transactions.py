@@ -87,6 +87,13 @@ def test_waiter_gives_way_to_a_migration(other, wait, monkeypatch, case, leases)
     migration.result()
 
 
+@pytest.mark.parametrize(("mode", "leases"), [("immediate", 2), ("EXCLUSIVE", 2), ("DEFERRED", 12)])
+def test_waiter_gives_up_the_write_lock_of_sqlite(connect_database, sqlite_url, wait, mode, leases):
+    connect_database(sqlite_url, transaction_mode=mode)
+    with transaction.atomic():
+        assert wait() == leases
+
+
 def test_waiter_that_blocks_nobody_keeps_waiting(other, wait):
     with transaction.atomic():
         query("SELECT id FROM shops")

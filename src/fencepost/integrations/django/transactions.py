@@ -171,6 +171,9 @@ def open_transaction(connection: Any) -> Transaction | None:
 
 
 def _may_block_others(connection: Any) -> bool:
+    if connection.vendor == "sqlite" and _in_transaction(connection):
+        # These modes take the write lock before the first statement.
+        return getattr(connection, "transaction_mode", None) in ("IMMEDIATE", "EXCLUSIVE")
     transaction = open_transaction(connection)
     if transaction is None:
         return False
