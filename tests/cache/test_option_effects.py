@@ -6,6 +6,7 @@ import time
 import msgspec
 import pytest
 
+from fencepost._core.port import run_sync
 from fencepost.cache import CacheOptions, HotOptions, Loaded, NotModified
 from fencepost.cache.format import decode_metadata
 from fencepost.cache.options import negative_ttl_for
@@ -164,3 +165,11 @@ async def test_long_soft_limit_serves_the_old_value_only_after_an_error(make):
     for key, load, expected in (("a", lambda: "new", "new"), ("b", lambda: 1 / 0, "old")):
         await put(api, key, "old", age=5)
         assert await api.get(key, load) == expected
+
+
+@pytest.mark.parametrize("kind", ["threads"])
+async def test_refresh_that_ends_before_its_caller_waits_is_served(make, monkeypatch):
+    api = make(stale=600, soft_limit=30)
+    monkeypatch.setattr(api.cache._flights, "_spawn", run_sync)
+    await put(api, "k", "old", age=5)
+    assert await api.get("k", lambda: "new") == "new"

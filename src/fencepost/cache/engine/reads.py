@@ -419,6 +419,7 @@ class Reads(CacheBase[T]):
             background = refreshes_in_background(found, read)
             work = self._optional_refresh({key: found}, load, read, background)
             max_wait = 0.0
+            spawned = background and work is not None
             if background:
                 if found.state is not EARLY:
                     cancelled = self._flights.background_cancelled
@@ -427,7 +428,7 @@ class Reads(CacheBase[T]):
                     self._flights.start_background(key, work)
                     work = None
             if work is not None or max_wait:
-                result = await self._await_refresh(key, work, max_wait, read, began)
+                result = await self._await_refresh(key, work, max_wait, read, began, spawned)
                 result = result or await still_usable(self._io, self._context, key, found, read)
         if result is not None:
             self._count_served(found, result)
@@ -443,16 +444,26 @@ class Reads(CacheBase[T]):
         return partial(self._refresh, due, load, read, None, 0.0) if due else None
 
     async def _await_refresh(
-        self, key: str, work: Work | None, max_wait: float, read: ReadOptions, began: float
+        self,
+        key: str,
+        work: Work | None,
+        max_wait: float,
+        read: ReadOptions,
+        began: float,
+        spawned: bool,
     ) -> Result | None:
-        """Return the result of an optional refresh, or None if it fails or takes too long."""
+        """Return the result of an optional refresh, or None if it fails or takes too long.
+
+        A refresh that the caller has ``spawned`` in the background can end before the wait begins.
+        """
         try:
             results, started = await self._share(key, work, max_wait, read)
         except Exception:
             return None  # The refresh has logged it.
-        if not results:
+        has_missed_it = results is None and spawned and self._flights.find(key) is None
+        if not (results or has_missed_it):
             return None
-        if result := self._accept((results, started), key, read, began):
+        if results and (result := self._accept((results, started), key, read, began)):
             return result
         found, _ = await self._lookup(key, read)
         return fresh_result(found, read, "waited")
