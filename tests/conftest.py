@@ -19,6 +19,8 @@ pytest.register_assert_rewrite(
     "support.adapters.cache",
     "support.worlds.behind",
     "likes.races.schedules",
+    "journal.events.processes",
+    "journal.events.site",
 )
 
 from fencepost import Client

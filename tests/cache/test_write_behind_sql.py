@@ -186,28 +186,6 @@ async def test_first_writers_open_a_shard_together(
     assert gate.calls < 10
 
 
-def test_writes_continue_after_the_server_loses_its_data(
-    engine: Engine, client: Client, namespace: str, caplog
-) -> None:
-    """The server's counters restart, but the new epoch keeps versions increasing."""
-    gate = SqlGate(engine)
-    products = client.cache("rows", **OPTIONS)
-    writes = products.behind(lambda batch: save_rows(engine, gate, batch), gate=gate)
-    for number in range(3):
-        writes.set("k", f"v{number}")
-        writes.drain()
-    writes.set("k", "lost")
-    for key in client.command("KEYS", f"{{{namespace}:*"):
-        client.command("DEL", key)
-    assert products.get("k", lambda: rows_of(engine)["k"]) == "v2"
-    writes.set("k", "after")
-    assert writes.drain() == 0
-    assert rows_of(engine) == {"k": "after"}
-    assert [record.levelname for record in caplog.records if record.name == "fencepost.writes"] == [
-        "WARNING"
-    ]
-
-
 def test_restored_dead_letter_does_not_override_a_newer_write(engine, client):
     """A failover brings back a dead letter whose key has been written and saved since."""
     gate, cache = SqlGate(engine), client.cache("rows", **OPTIONS)
@@ -294,18 +272,6 @@ def test_failure_at_each_sql_step_loses_no_acknowledged_write(engine, client, fa
         if not injected:
             break
     assert step > 5
-
-
-def test_check_constraint_dead_letters_only_its_row(engine, client):
-    gate = SqlGate(engine)
-    writes = client.cache("rows", **OPTIONS).behind(
-        lambda batch: save_rows(engine, gate, batch), gate=gate, tries=1
-    )
-    for key, value in {"a": "v", "b": "forbidden", "c": "v"}.items():
-        writes.set(key, value)
-    assert writes.drain(30) == 0
-    assert rows_of(engine) == {"a": "v", "c": "v"}
-    assert [(letter.key, letter.value) for letter in writes.aside()] == [("b", "forbidden")]
 
 
 @pytest.mark.parametrize("fault", ["busy", "disconnect", "pool timeout"])

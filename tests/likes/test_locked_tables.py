@@ -1,5 +1,6 @@
-"""While a migration locks the like table, a flush gives way and a click keeps its time limit.
+"""How the SQL store ends its waits while a migration locks the like table.
 
+``tests/journal/events/test_migration.py`` has what every kind of journal promises then.
 No test measures time. The lock is held until the call has returned.
 """
 
@@ -79,31 +80,6 @@ def likers(engine):
 async def unconfirmed(click):
     with pytest.raises(OutcomeUnknown):
         await asyncio.wait_for(click, TIMEOUT)
-
-
-@pytest.mark.parametrize("caller", ["flusher", "page", "drain"])
-async def test_flush_gives_way(open_likes, engine, caller, caplog):
-    likes = open_likes(SqlLikes(engine, **TABLES), flush_delay=0)
-    await likes.like(1, 7)
-    async with contextlib.AsyncExitStack() as stack:
-        with building_an_index(engine) as migration:
-            if caller == "page":
-                await likes.invalidate(1)
-                assert (await asyncio.wait_for(likes.status(1, 7), TIMEOUT)).liked
-            elif caller == "drain":
-                assert await asyncio.wait_for(likes.drain(0.5), TIMEOUT) == 1
-            else:
-                flusher = likes.api.flusher()
-                if hasattr(flusher, "__aenter__"):
-                    await stack.enter_async_context(flusher)
-                else:
-                    stack.enter_context(flusher)
-                await until(lambda: "they stay in the journal" in caplog.text)
-            # The test server detects deadlocks much sooner than a flush's longest wait.
-            migration.exec_driver_sql("SET LOCAL deadlock_timeout = '20s'")
-            migration.exec_driver_sql("ALTER TABLE posts ADD title text")
-    assert await likes.drain(60) == 0
-    assert likers(engine) == {7}
 
 
 async def test_control_flush_without_a_transaction_aborts_the_migration(
@@ -242,20 +218,6 @@ def test_work_that_a_click_has_started_does_not_remain_a_click():
         inherited = contextvars.copy_context()
         assert inherited.run(sql_limits.commit_deadline) is not None
     assert inherited.run(sql_limits.commit_deadline) is None
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("database", ["mariadb", "mysql"])
-async def test_click_and_page_keep_their_limits_on_mysql(open_likes, engine):
-    likes = open_likes(SqlLikes(engine, **TABLES), **CLICKS)
-    await likes.check()
-    await likes.like(1, 6, durability="behind")
-    with building_an_index(engine):
-        await unconfirmed(likes.like(1, 7))
-        await likes.invalidate(1)
-        assert (await asyncio.wait_for(likes.status(1, 6), TIMEOUT)).liked
-    assert await likes.drain(60) == 0
-    assert 6 in likers(engine)
 
 
 @pytest.mark.extended

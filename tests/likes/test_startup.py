@@ -23,29 +23,12 @@ def closed_port():
         yield reserved.getsockname()[1]
 
 
-async def test_process_starts_and_reads_while_redis_is_down(open_likes, closed_port, caplog):
-    url = f"redis://127.0.0.1:{closed_port}"
-    likes = open_likes(url=url, client={"timeout": 0.2}, on_down="load")
-    await likes.check(on_down="log")
-    assert "not checked because of an outage" in caplog.text
-    assert (await likes.status(1)).count == 0
-    with pytest.raises(Unavailable):
-        await likes.check()
-
-
 async def test_refused_likes_are_logged_once(open_likes, closed_port, caplog):
     likes = open_likes(url=f"redis://127.0.0.1:{closed_port}", client={"timeout": 0.05})
     for _ in range(2):
         with pytest.raises(Unavailable):
             await likes.like(1, "ann")
     assert caplog.text.count("likes and unlikes are refused") == 1
-
-
-@pytest.mark.parametrize("driver", ["postgresql+psycopg", "mysql+pymysql"])
-async def test_process_starts_while_the_database_is_down(open_likes, closed_port, driver, caplog):
-    engine = sa.create_engine(f"{driver}://site@127.0.0.1:{closed_port}/site")
-    await open_likes(SqlLikes(engine, **TABLES)).check(on_down="log")
-    assert "not checked because of an outage" in caplog.text
 
 
 async def test_wrong_configuration_still_raises(open_likes, server_url):
