@@ -28,15 +28,18 @@ KINDS = [
 ]
 
 
-def every_kind(*drivers, that=None):
+def every_kind(*drivers, once=(), that=None):
     """Run a test on each kind, with each of these ``DRIVERS`` that the kind supports.
 
-    ``that`` names a flag of ``Process`` without which the test does not apply.
+    Args:
+        drivers: The drivers for all kinds.
+        once: Further drivers for the first kind only, because the kinds share their code for them.
+        that: A flag of ``Process`` without which the test does not apply.
     """
     cases = [
         pytest.param(kind, driver, id=f"{kind.name}-{driver}")
         for kind in KINDS
-        for driver in drivers
+        for driver in ((*drivers, *once) if kind is KINDS[0] else drivers)
         if kind.process.supports(driver) and (that is None or getattr(kind.process, that))
     ]
     return pytest.mark.parametrize(("kind", "driver"), cases)

@@ -53,43 +53,48 @@ def test_control_missing_record_looks_like_one_of_likes(site, monkeypatch):
 
 
 @every_kind(*EVERY_DATABASE)
-@pytest.mark.parametrize("survivor", ["running", "new"])
-def test_empty_server_loses_only_pending_changes(site, survivor, caplog):
+def test_empty_server_loses_only_pending_changes(site, caplog):
     process = site.deploy()
-    for undo in (False, True, False):
-        process.commit(1, 7, undo=undo)
-    process.preload()
-    process.click(1, 8)
-    flush_all(site)
-    if survivor == "new":
-        process = site.start()
-    assert process.page() == {(1, 7)}
-    # The server's counters have restarted, but this change must count as the newest.
-    process.click(1, 7, undo=True)
-    process.click(2, 9)
-    site.assert_settles(process, {(2, 9)})
-    levels = [
-        record.levelname
-        for record in caplog.records
-        if record.name in ("fencepost.likes", "fencepost.writes")
-        and "1 acknowledged changes" not in record.getMessage()  # A like's process counts its own.
-    ]
-    assert levels == ["WARNING"]
+    marks = set()
+    for is_new, post in [(False, 1), (True, 2)]:
+        for undo in (False, True, False):
+            process.commit(post, 7, undo=undo)
+        process.preload()
+        process.click(post, 8)
+        caplog.clear()
+        flush_all(site)
+        if is_new:
+            process = site.start()
+        assert process.page() == marks | {(post, 7)}
+        # The server's counters have restarted, but this change must count as the newest.
+        process.click(post, 7, undo=True)
+        process.click(post, 9)
+        marks.add((post, 9))
+        site.assert_settles(process, marks)
+        levels = [
+            record.levelname
+            for record in caplog.records
+            if record.name in ("fencepost.likes", "fencepost.writes")
+            and "1 acknowledged changes" not in record.getMessage()  # Likes also count their own.
+        ]
+        assert levels == ["WARNING"]
 
 
 @every_kind(*EVERY_DATABASE)
-@pytest.mark.parametrize("survivor", ["running", "new"])
-def test_older_data_undoes_no_saved_change(site, survivor):
+def test_older_data_undoes_no_saved_change(site):
     process = site.deploy()
-    process.preload()
-    process.click(1, 7)
-    process.click(3, 6)
-    take_snapshot(site)
-    process.commit(1, 7, undo=True)
-    process.commit(2, 8)
-    site.server.restart()
-    if survivor == "new":
-        process = site.start()
-    process.click(1, 9)
-    process.after_restore()
-    site.assert_settles(process, {(1, 9), (2, 8), (3, 6)})
+    marks = set()
+    for is_new, post in [(False, 1), (True, 2)]:
+        process.preload()
+        process.click(post, 6)
+        process.click(post, 7)
+        take_snapshot(site)
+        process.commit(post, 7, undo=True)
+        process.commit(post, 8)
+        site.server.restart()
+        if is_new:
+            process = site.start()
+        process.click(post, 9)
+        process.after_restore()
+        marks |= {(post, 6), (post, 8), (post, 9)}
+        site.assert_settles(process, marks)

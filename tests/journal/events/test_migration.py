@@ -12,8 +12,8 @@ from fencepost import OutcomeUnknown
 from journal.events.kinds import every_kind
 from support.until import TIMEOUT, until_sync
 
-POSTGRES = ("psycopg", "psycopg-threads")
-SERVERS = (*POSTGRES, "mariadb", "mariadb-threads", "mysql", "mysql-threads")
+SERVERS = ("psycopg", "mariadb")
+VARIANTS = ("psycopg-threads", "mariadb-threads", "mysql", "mysql-threads")
 
 
 class StatementOutlivesClick(Exception):
@@ -48,7 +48,7 @@ def is_blocking(connection):
     return connection.exec_driver_sql(f"SELECT count(*) FROM pg_locks WHERE {blocked}").scalar()
 
 
-@every_kind(*POSTGRES)
+@every_kind("psycopg", once=["psycopg-threads"])
 @pytest.mark.parametrize("caller", ["flusher", "drain"])
 def test_flush_gives_way(site, caller, caplog):
     process = site.deploy(flush_delay=0)
@@ -68,7 +68,7 @@ def test_flush_gives_way(site, caller, caplog):
     site.assert_settles(process, {(1, 7)})
 
 
-@every_kind(*SERVERS)
+@every_kind(*SERVERS, once=VARIANTS)
 def test_page_and_click_keep_their_limits(site):
     process = site.deploy(flush_delay=0, commit_wait=0.2)
     process.preload()
@@ -81,7 +81,7 @@ def test_page_and_click_keep_their_limits(site):
     site.assert_settles(process, {(1, 6), (2, 6), (3, 8)})
 
 
-@every_kind(*SERVERS, that="owns_transactions")
+@every_kind(*SERVERS, once=VARIANTS, that="owns_transactions")
 def test_committed_click_keeps_its_limit(site):
     """It may abort the migration until the server has ended its statement."""
     process = site.deploy(commit_wait=0.2)

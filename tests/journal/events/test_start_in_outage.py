@@ -1,11 +1,9 @@
 """A process starts while Redis or the database is down, and works once it is back."""
 
-import socket
-from pathlib import Path
-
 import pytest
 
 from fencepost import Unavailable
+from journal.events.database_port import DatabasePort
 from journal.events.kinds import every_kind
 from support.until import until_sync
 
@@ -13,7 +11,6 @@ NOT_CHECKED = "not checked because of an outage"
 
 
 def start(site, caplog, url=None):
-    caplog.clear()
     process = site.start(url)
     process.check(on_down="log")
     if process.has_check:
@@ -35,7 +32,7 @@ def assert_recovers(site, process):
     site.assert_settles(process, {(1, 7), (2, 8)})
 
 
-@every_kind("sqlite", "sqlite-threads", "aiosqlite")
+@every_kind("sqlite", once=["sqlite-threads", "aiosqlite"])
 def test_process_starts_while_redis_is_down(site, caplog):
     with site.deploy() as earlier:
         earlier.commit(1, 7)
@@ -49,21 +46,11 @@ def test_process_starts_while_redis_is_down(site, caplog):
     assert_recovers(site, process)
 
 
-@every_kind("psycopg", "psycopg-threads", "asyncpg", "mariadb", "mariadb-threads")
+@every_kind("psycopg", "mariadb", once=["psycopg-threads", "asyncpg", "mariadb-threads"])
 def test_process_starts_while_the_database_is_down(site, caplog):
-    # The processes reach the shared server's socket through a link, which an outage removes.
-    ((option, target),) = site.url.query.items()
-    link = Path(site.server.home, "sql")
-    url = site.url.set(query={option: str(link)})
-    link.symlink_to(target)
-    with site.deploy(url) as earlier:
+    with site.deploy() as earlier:
         earlier.commit(1, 7)
-    link.unlink()
-
-    with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))
-        refusing = url.set(host="127.0.0.1", port=closed.getsockname()[1], query={})
-        start(site, caplog, refusing).close()
-    process = start(site, caplog, url)
-    link.symlink_to(target)
+    port = site.enter_context(DatabasePort(site.url))
+    process = start(site, caplog, port.url)
+    port.open()
     assert_recovers(site, process)
