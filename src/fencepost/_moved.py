@@ -51,12 +51,21 @@ MOVED_MODULES: Final = {
     "fencepost.journal.standby": "fencepost.journal.flushing.standby",
     "fencepost.journal.throttle": "fencepost.journal.flushing.throttle",
     "fencepost.likes.audit": "fencepost.likes.protocol.audit",
+    "fencepost.likes.budget": "fencepost.likes.loading.budget",
+    "fencepost.likes.capacity": "fencepost.likes.loading.capacity",
     "fencepost.likes.fallback": "fencepost.likes.engine.fallback",
     "fencepost.likes.flush": "fencepost.likes.protocol.flush",
     "fencepost.likes.lists": "fencepost.likes.protocol.lists",
+    "fencepost.likes.loader": "fencepost.likes.loading.loader",
     "fencepost.likes.protocol.compare": "fencepost.likes.protocol.audit",
     "fencepost.likes.protocol.likers": "fencepost.likes.protocol.load_buckets",
     "fencepost.likes.protocol.requests": "fencepost.likes.protocol.remote_replay",
+    "fencepost.likes.sweep": "fencepost.likes.loading",
+    "fencepost.likes.sweep.newest": "fencepost.likes.loading.newest",
+    "fencepost.likes.sweep.record": "fencepost.likes.loading.progress",
+    "fencepost.likes.sweep.sweeper": "fencepost.likes.loading.sweeper",
+    "fencepost.likes.sweep.walk": "fencepost.likes.loading.walk",
+    "fencepost.likes.tombstones": "fencepost.likes.loading.tombstones",
     "fencepost.likes.transactions": "fencepost.likes.engine.transactions",
     "fencepost.lock.api": "fencepost.lock.mutex",
     "fencepost.lock.gates": "fencepost.lock.fenced",
@@ -103,5 +112,8 @@ class _MovedModuleImporter:
 
 
 def install() -> None:
-    """Add the import hook. It runs only for modules that no other finder has found."""
-    sys.meta_path.append(_MovedModuleImporter())
+    """Add the import hook.
+
+    It comes first, or the modules of a moved package would be loaded again under their old names.
+    """
+    sys.meta_path.insert(0, _MovedModuleImporter())

@@ -20,7 +20,7 @@ from sqlalchemy import select, text
 from fencepost import Client
 from fencepost.cli import main
 from fencepost.likes import Likes, SqlLikes
-from fencepost.likes.sweep.record import CacheUsage
+from fencepost.likes.loading.progress import CacheUsage
 from support.until import until_sync
 from support.worlds.likes import TABLES, activities, open_database
 

@@ -12,7 +12,7 @@ from sqlalchemy.orm import DeclarativeBase, Session, backref, mapped_column, reg
 from fencepost import AsyncClient, Client, Refused
 from fencepost.integrations.sqlalchemy import _deletions, track_changes, track_deletions
 from fencepost.likes import AsyncSqlLikes, LikeStatus, SqlLikes
-from fencepost.likes.sweep import sweeper
+from fencepost.likes.loading import sweeper
 from integrations.own_view import OPTIONS, POSTS, USERS, Site, shown
 from support.servers.databases import async_url
 from support.servers.valkey import ServerProcess

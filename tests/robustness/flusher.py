@@ -15,7 +15,7 @@ from pathlib import Path
 from fencepost.campus.connections import open_client, open_likes, open_store
 from fencepost.campus.domain.tables import open_engine
 from fencepost.campus.settings import Settings
-from fencepost.likes.sweep import sweeper, walk
+from fencepost.likes.loading import sweeper, walk
 from support.worlds.likes import without
 
 # Collecting the tests imports this, so a change of the script cannot leave the mutant behind.

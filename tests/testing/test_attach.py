@@ -108,7 +108,7 @@ def test_application_that_runs_for_many_tests(pytester, kind, client, server_url
 
 SLOW_LOAD = """
 import threading
-from fencepost.likes import loader
+from fencepost.likes.loading import loader
 
 loader.BATCH_DELAY = 0.3
 loader._SMALL_BATCH = -1

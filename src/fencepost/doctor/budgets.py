@@ -11,8 +11,8 @@ from fencepost._core.port import Port
 from fencepost.doctor.findings import Finding
 from fencepost.doctor.node import Node, decode
 from fencepost.errors import Denied, ServerError
-from fencepost.likes.capacity import risk_of_defaults
-from fencepost.likes.sweep.record import read_progress
+from fencepost.likes.loading.capacity import risk_of_defaults
+from fencepost.likes.loading.progress import read_progress
 
 _MAX_SCANS: Final = 1_000  # Of 1,000 keys each. The defaults endanger only small servers.
 

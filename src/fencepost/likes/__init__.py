@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from fencepost.likes.aio import AsyncLikes
 from fencepost.likes.base import DURABILITIES, AuditReport, Backlog, Durability
+from fencepost.likes.loading.progress import CacheUsage
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol.audit import Difference
 from fencepost.likes.protocol.lists import Page
@@ -14,7 +15,6 @@ from fencepost.likes.reactions.aio import AsyncReactions
 from fencepost.likes.reactions.results import ReactionDeadLetter, ReactionResult, ReactionStatus
 from fencepost.likes.reactions.sync import Reactions
 from fencepost.likes.store import DeadLetter, LikeStore
-from fencepost.likes.sweep.record import CacheUsage
 from fencepost.likes.sync import Likes
 
 if TYPE_CHECKING:

@@ -174,7 +174,7 @@ def test_child_of_a_writer_is_a_reader(process):
 def test_miss_of_a_reader_includes_pending_likes_without_saving_them(
     process, engine, monkeypatch, defaults, writes
 ):
-    monkeypatch.setattr("fencepost.likes.loader._FLUSH_WAIT", 0)
+    monkeypatch.setattr("fencepost.likes.loading.loader._FLUSH_WAIT", 0)
     add_item(engine, 2)
     site = process(auto_flush=False, flush_delay=NEVER)
     site.like(1, "ann")
@@ -328,7 +328,7 @@ def test_reader_with_a_loop_per_request_rescues_only_abandoned_likes(
 def test_miss_of_a_reader_flushes_an_abandoned_item(
     process, stack, engine, client, monkeypatch, attended
 ):
-    monkeypatch.setattr("fencepost.likes.loader._FLUSH_WAIT", 0)
+    monkeypatch.setattr("fencepost.likes.loading.loader._FLUSH_WAIT", 0)
     site = leave_overdue(process, client)
     site.invalidate(1)
     if attended:
@@ -364,7 +364,7 @@ def test_preload_does_not_wait_after_its_last_attempt(process, monkeypatch):
     async def sleep(_port, seconds):
         waits.append(seconds)
 
-    monkeypatch.setattr("fencepost.likes.loader._FLUSH_WAIT", NEVER)
+    monkeypatch.setattr("fencepost.likes.loading.loader._FLUSH_WAIT", NEVER)
     monkeypatch.setattr(type(likes._client.port), "sleep", sleep)
     assert likes.preload([1]) == 0
     assert waits.count(NEVER) == 2

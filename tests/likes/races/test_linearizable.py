@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from fencepost import AsyncClient
-from fencepost.likes import LikeOptions, SqlLikes, loader
+from fencepost.likes import LikeOptions, SqlLikes
+from fencepost.likes.loading import loader
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.testing.linearizability import UNKNOWN, History, Model, check
 from support.worlds.likes import TABLES, add_item, altered, open_database

@@ -15,7 +15,7 @@ import sqlalchemy as sa
 
 from fencepost._core import sql_limits, undocumented
 from fencepost.errors import Unavailable, WaitTimeout
-from fencepost.likes.sweep import sweeper
+from fencepost.likes.loading import sweeper
 from fencepost.sql.connections import connecting, sockets, watchdog
 from fencepost.sql.transactions import transact, transact_async
 from support.servers.freezable import ASYNC_DRIVER, FreezableDatabase, drop_packets, drops_packets

@@ -18,7 +18,7 @@ from fencepost._core.keys import (
 from fencepost.dashboard.queries.dead_letters import read_likes, write_shards
 from fencepost.dashboard.queries.discovery import Discovery
 from fencepost.journal.stalls import read_failure, score_of
-from fencepost.likes.sweep.record import CacheUsage, read_usage
+from fencepost.likes.loading.progress import CacheUsage, read_usage
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,12 +22,12 @@ from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.transactions import CallerTransaction, InTransaction
 from fencepost.likes.engine.waits import AsyncWaits, ThreadWaits, Waits
 from fencepost.likes.engine.writer import LikeWriter, Writer
+from fencepost.likes.loading.sweeper import Sweeper
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol.cached import CacheReader
 from fencepost.likes.protocol.shard import unknown_item
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.store import LikeStore
-from fencepost.likes.sweep.sweeper import Sweeper
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.retry import with_fallback
 
@@ -72,7 +72,9 @@ class LikeEngine:
             send_split=PageBatcher(shards).put if waits.is_async else None,
         )
         self.source = source = SqlReads(shards, self.cache, waits, client.services)
-        self.sweeper = Sweeper(client, shards, source.loader.budget, waits)
+        self.sweeper = Sweeper(
+            client, shards, source.loader.budget, waits.request_io, waits.background
+        )
         self.flushing = Flushing(client, shards, waits, self.sweeper.polls())
         source.loader.after_load = partial(self.sweeper.poll_after_miss, self.flushing.flushers)
         self.fallback = fallback = ReadFallback(shards, source)

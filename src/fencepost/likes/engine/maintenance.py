@@ -19,10 +19,10 @@ from fencepost.likes.backlog import Backlog, read_backlog
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import Waits
+from fencepost.likes.loading.progress import CacheUsage, read_usage
 from fencepost.likes.protocol import layout, lifecycle, marks, replay, users
 from fencepost.likes.protocol.audit import AuditReport, audit_all
 from fencepost.likes.store import DeadLetter, Id
-from fencepost.likes.sweep.record import CacheUsage, read_usage
 from fencepost.wire.health import Health
 from fencepost.wire.owed import Owed
 

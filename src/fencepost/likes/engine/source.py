@@ -18,7 +18,7 @@ from fencepost.errors import FencepostError, UnknownItem
 from fencepost.likes import pending
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.waits import CallerLocks, Waits, WouldBlock
-from fencepost.likes.loader import Loader
+from fencepost.likes.loading.loader import Loader
 from fencepost.likes.protocol import misses
 from fencepost.likes.protocol.cached import CacheReader, Item
 from fencepost.likes.protocol.load import load_for_callers, load_many

@@ -11,11 +11,11 @@ from fencepost import AsyncClient, Client
 from fencepost._core.backoff import Backoff
 from fencepost.doctor.deployment import check_servers
 from fencepost.integrations.django.outages import Guard
-from fencepost.likes import LikeOptions, Likes, SqlLikes, capacity, loader
-from fencepost.likes.budget import MemoryBudget
-from fencepost.likes.sweep import newest, walk
+from fencepost.likes import LikeOptions, Likes, SqlLikes
+from fencepost.likes.loading import capacity, loader, newest, walk
+from fencepost.likes.loading.budget import MemoryBudget
+from likes.loading.test_sweep import HALF, ITEMS, _small_steps, age, cached, own_server, step
 from likes.test_batching import add_items, record_statements
-from likes.test_sweep import HALF, ITEMS, _small_steps, age, cached, own_server, step
 from support.require import require
 from support.servers.valkey import MATRIX, ServerProcess, find_binary
 from support.worlds.likes import TABLES, add_item
@@ -90,7 +90,7 @@ async def test_memory_peak_evicts_no_item(
     open_likes, own_server, admin, engine, monkeypatch, control
 ):
     if control:
-        monkeypatch.setattr("fencepost.likes.budget._YIELDED_SHARE", 10**6)
+        monkeypatch.setattr("fencepost.likes.loading.budget._YIELDED_SHARE", 10**6)
     likes = open_likes(url=own_server.url, keep_warm=True, memory=2 * HALF)
     await step(likes)
     fill(admin, 0.9)

@@ -33,15 +33,15 @@ from fencepost._core.port import Port
 from fencepost.errors import ClientClosed, UnknownItem
 from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
-from fencepost.likes.budget import MemoryBudget
+from fencepost.likes.loading.budget import MemoryBudget
+from fencepost.likes.loading.newest import displace, read_newest
+from fencepost.likes.loading.progress import ask_for_room, read_progress
+from fencepost.likes.loading.tombstones import Tombstones
 from fencepost.likes.protocol.layout import read_buckets, read_heads
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemUnsaved, load_many
 from fencepost.likes.protocol.load_buckets import load_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows
 from fencepost.likes.protocol.shard import OLD_FORMAT, Shards
-from fencepost.likes.sweep.newest import displace, read_newest
-from fencepost.likes.sweep.record import ask_for_room, read_progress
-from fencepost.likes.tombstones import Tombstones
 
 # CPU time in microseconds, of the client and the servers together. Only the ratios matter.
 _STATEMENT: Final = 1200.0

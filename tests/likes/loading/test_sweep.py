@@ -12,7 +12,8 @@ from fencepost import AsyncClient, Client, Refused, Unavailable
 from fencepost._core.port import run_sync
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.base import engine_of
-from fencepost.likes.sweep import record, sweeper, walk
+from fencepost.likes.loading import progress as record
+from fencepost.likes.loading import sweeper, walk
 from likes.test_batching import BasicStore, add_items, record_statements
 from support.servers.valkey import ServerProcess
 from support.until import until

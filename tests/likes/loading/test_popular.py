@@ -11,7 +11,8 @@ import sqlalchemy
 
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused, Unavailable
-from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, budget, loader
+from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
+from fencepost.likes.loading import budget, loader
 from fencepost.likes.protocol import load_buckets as loads
 from fencepost.likes.protocol.load import load_many
 from fencepost.likes.protocol.load_buckets import Sizes

@@ -129,6 +129,8 @@ class CacheUsage:
         server_full: Whether a running sweep is waiting for the server to have room.
     """
 
+    __module__ = "fencepost.likes"  # Every release finds the class of a pickle there.
+
     items: int
     memory: int
     memory_limit: int

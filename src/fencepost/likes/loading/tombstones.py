@@ -13,9 +13,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from fencepost._core.port import Port
+from fencepost.likes.loading.progress import read_progress
 from fencepost.likes.protocol.load_buckets import load_tombstones
 from fencepost.likes.protocol.shard import Shards
-from fencepost.likes.sweep.record import read_progress
 
 LIFETIME = 10.0
 MIN_AGE = 1.0

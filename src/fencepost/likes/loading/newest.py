@@ -12,7 +12,7 @@ from typing import Final
 
 from fencepost._core.port import Port
 from fencepost.errors import Refused, UnknownItem
-from fencepost.likes.budget import MemoryBudget
+from fencepost.likes.loading.budget import MemoryBudget
 from fencepost.likes.protocol.shard import Shards
 from fencepost.likes.store import Id, LikeStore
 

@@ -7,8 +7,9 @@ import pytest
 import sqlalchemy as sa
 
 from fencepost import AsyncClient, Client, Overloaded, Refused
-from fencepost.likes import LikeOptions, LikeStatus, SqlLikes, budget, loader
+from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.base import engine_of
+from fencepost.likes.loading import budget, loader
 from likes.test_batching import BasicStore, add_items, record_statements
 from support.servers.valkey import ServerProcess
 from support.until import until

@@ -18,19 +18,19 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from fencepost._context import ClientContext
-from fencepost._core.background import FailureLog
+from fencepost._core.background import BackgroundTask, BackgroundThread, FailureLog
+from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost._core.sql_limits import Limit
 from fencepost.errors import ClientClosed, FencepostError
 from fencepost.journal.flushing.background import Flushers
 from fencepost.journal.flushing.flusher import Periodic
 from fencepost.journal.protocol import retries_exhausted
-from fencepost.likes.budget import MemoryBudget
-from fencepost.likes.capacity import read_memory, risk_of_defaults
-from fencepost.likes.engine.waits import Waits
+from fencepost.likes.loading.budget import MemoryBudget
+from fencepost.likes.loading.capacity import read_memory, risk_of_defaults
+from fencepost.likes.loading.progress import Progress, Turn, TurnLost, ask_for_room, read_progress
+from fencepost.likes.loading.walk import PERIOD, EpochEnded, Walk
 from fencepost.likes.protocol.shard import Shards
-from fencepost.likes.sweep.record import Progress, Turn, TurnLost, ask_for_room, read_progress
-from fencepost.likes.sweep.walk import PERIOD, EpochEnded, Walk
 from fencepost.wire.retry import with_fallback
 
 log = logging.getLogger("fencepost.likes")
@@ -48,13 +48,18 @@ class Sweeper:
     """One process's part in the sweeps of a like cache. Between sweeps, it asks only Redis."""
 
     def __init__(
-        self, client: ClientContext, shards: Shards, budget: MemoryBudget, waits: Waits
+        self,
+        client: ClientContext,
+        shards: Shards,
+        budget: MemoryBudget,
+        io: Port,
+        background: Callable[..., BackgroundThread | BackgroundTask],
     ) -> None:
         self._shards = shards
         self._keys = shards.home.keys
         self._options = shards.options
         self._budget = budget
-        self._io = waits.request_io
+        self._io = io
         self._is_enabled = self._options.keep_warm and self._options.memory_budget > 0
         self._interval = min(POLL_INTERVAL, self._options.lifetime / _POLLS_PER_LIFETIME)
         self._next_poll = math.inf
@@ -67,7 +72,7 @@ class Sweeper:
         if budget.is_default and self._options.keep_warm:
             self._default_budgets.add(name)
         failures = FailureLog(f"likes {name!r}: sweep", log)
-        self._background = waits.background(f"fencepost-sweep-{name}", self.step, failures)
+        self._background = background(f"fencepost-sweep-{name}", self.step, failures)
 
     def polls(self) -> list[Periodic]:
         """Return the flushers' task, if the options ask for sweeps."""

@@ -19,12 +19,12 @@ from fencepost._core.iterables import grouped
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.likes import pending
-from fencepost.likes.capacity import DEFAULT_SHARE, read_evictions, read_memory
+from fencepost.likes.loading.capacity import DEFAULT_SHARE, read_evictions, read_memory
+from fencepost.likes.loading.progress import read_progress
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.layout import drop, read_heads
 from fencepost.likes.protocol.shard import Shard, Shards
 from fencepost.likes.scripts import HEADROOM
-from fencepost.likes.sweep.record import read_progress
 from fencepost.wire.retry import with_fallback
 
 _SERVER_SHARE: Final = 0.8  # Loads leave the rest of maxmemory to likes and other writes.

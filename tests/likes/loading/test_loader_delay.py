@@ -2,9 +2,8 @@
 
 import pytest
 
-from fencepost.likes import loader
-from fencepost.likes.sweep import sweeper
-from fencepost.likes.sweep.record import Progress
+from fencepost.likes.loading import loader, sweeper
+from fencepost.likes.loading.progress import Progress
 from support.worlds.likes import add_item
 
 

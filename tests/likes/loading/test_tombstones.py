@@ -2,8 +2,7 @@
 
 import pytest
 
-from fencepost.likes import loader, tombstones
-from fencepost.likes.sweep import sweeper
+from fencepost.likes.loading import loader, sweeper, tombstones
 from support.worlds.likes import add_item
 
 

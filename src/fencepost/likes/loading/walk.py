@@ -27,8 +27,16 @@ from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import ClientClosed, FencepostError, Overloaded, ServerError
 from fencepost.journal.scripts import Closed
-from fencepost.likes.budget import MemoryBudget, Refusals
-from fencepost.likes.loader import first_batch
+from fencepost.likes.loading.budget import MemoryBudget, Refusals
+from fencepost.likes.loading.loader import first_batch
+from fencepost.likes.loading.newest import (
+    MIN_ITEM_BYTES,
+    displace,
+    evict_at_random,
+    item_keys,
+    read_newest,
+)
+from fencepost.likes.loading.progress import Progress
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.load import load_many
@@ -37,14 +45,6 @@ from fencepost.likes.protocol.rows import RowQuery, read_rows
 from fencepost.likes.protocol.shard import OLD_FORMAT, Shards
 from fencepost.likes.scripts import EXPIRING, Filled, Watching
 from fencepost.likes.store import Id
-from fencepost.likes.sweep.newest import (
-    MIN_ITEM_BYTES,
-    displace,
-    evict_at_random,
-    item_keys,
-    read_newest,
-)
-from fencepost.likes.sweep.record import Progress
 from fencepost.wire.resp import is_out_of_memory
 
 PAGE = 1_000  # Ids per query.

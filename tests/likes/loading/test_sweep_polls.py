@@ -8,8 +8,8 @@ import pytest
 
 from fencepost import AsyncClient
 from fencepost.likes import SqlLikes
-from fencepost.likes.sweep import sweeper
-from likes.test_sweep import ITEMS, _small_steps, head
+from fencepost.likes.loading import sweeper
+from likes.loading.test_sweep import ITEMS, _small_steps, head
 from support.until import until
 from support.worlds.likes import TABLES
 
