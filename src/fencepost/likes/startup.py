@@ -10,7 +10,7 @@ from fencepost._core.outage import is_temporary, with_fallback
 from fencepost._core.port import Port
 from fencepost._core.text import brief, printable
 from fencepost.errors import FencepostError, Refused
-from fencepost.likes import collisions
+from fencepost.likes.engine import collisions
 from fencepost.likes.engine.assembly import LikeEngine
 
 OnDown = Literal["raise", "log"]

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from fencepost.likes.protocol import lists
 from fencepost.likes.protocol.shard import Shards
-from likes.test_protocol import every_order
+from likes.protocol.test_protocol import every_order
 from support.worlds.likes import Lab, must_fail
 
 if TYPE_CHECKING:
     from fencepost.likes import Page
-    from likes.test_protocol import Choose
+    from likes.protocol.test_protocol import Choose
 
 
 async def overlay(io: Any, lab: Lab, item: int) -> dict[Any, bool]:

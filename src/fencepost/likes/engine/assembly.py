@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any
 
 from fencepost._context import AsyncContext, ClientContext, SyncContext
-from fencepost.likes.batching import PageBatcher
 from fencepost.likes.engine.accesses import Accesses
+from fencepost.likes.engine.batching import PageBatcher
 from fencepost.likes.engine.deletions import DeletionCleanup
 from fencepost.likes.engine.fallback import ReadFallback
 from fencepost.likes.engine.flushing import Flushing

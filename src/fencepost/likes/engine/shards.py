@@ -17,12 +17,12 @@ from fencepost.journal.flushing.rescue import Role
 from fencepost.journal.flushing.standby import Writers
 from fencepost.journal.loss import LossLog
 from fencepost.journal.protocol import NewEpoch, ShardEpoch, ShardId, open_together, read_record
+from fencepost.likes.engine.ledger import Ledger, report_lost
+from fencepost.likes.engine.stats import LikeCounters
 from fencepost.likes.engine.waits import Waits
-from fencepost.likes.ledger import Ledger, report_lost
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import lifecycle, marks, upgrade
 from fencepost.likes.protocol.shard import NEW_FORMAT, OLD_FORMAT, Masks, Shard, Shards
-from fencepost.likes.stats import LikeCounters
 from fencepost.likes.store import LikeStore
 from fencepost.observe import Hook, OnceAMinute
 from fencepost.sql.owner import owner_of

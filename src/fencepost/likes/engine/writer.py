@@ -15,8 +15,8 @@ from fencepost._core.text import printable
 from fencepost.errors import ClientClosed, FencepostError, Overloaded, Refused, Unavailable
 from fencepost.journal.flushing.backpressure import Level
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes.batching import LikeBatcher
 from fencepost.likes.engine.accesses import Accesses
+from fencepost.likes.engine.batching import LikeBatcher
 from fencepost.likes.engine.flushing import Flushing
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads

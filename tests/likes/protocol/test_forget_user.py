@@ -13,7 +13,7 @@ from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import users
 from fencepost.likes.protocol.shard import Shards
 from fencepost.likes.sql import dead_letters
-from likes.test_protocol import dirty_item, play_every_order
+from likes.protocol.test_protocol import dirty_item, play_every_order
 from support.worlds.likes import (
     NEVER,
     TABLES,
