@@ -9,7 +9,7 @@ from sqlalchemy.orm.exc import UnmappedColumnError
 
 from fencepost.integrations.sqlalchemy import _changes, _deletions, track_changes
 from fencepost.likes import SqlLikes
-from fencepost.likes.sql.mapped import mapped_column
+from fencepost.likes.sql.mapping.mapped import mapped_column
 from integrations.own_view import OPTIONS
 
 on_one_table = pytest.mark.parametrize("site", ["single"], indirect=True)

@@ -8,7 +8,7 @@ from fencepost.errors import ConfigMismatch
 from fencepost.journal.pairing.owner import Owner
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.protocol import marks
-from fencepost.likes.sql.epochs import scope_of
+from fencepost.likes.sql.schema.epochs import scope_of
 from fencepost.sql.fence import fences
 from support.worlds.likes import TABLES, add_item
 

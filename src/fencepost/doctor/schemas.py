@@ -20,7 +20,7 @@ SCHEMA_MODULES: Final = {
     "bookings": "fencepost.campus.domain.booking_tables",
     "details": "fencepost.campus.domain.detail_tables",
 }
-OPTIONAL_SCHEMAS: Final = {"reactions": "fencepost.likes.sql.kinds.schema"}
+OPTIONAL_SCHEMAS: Final = {"reactions": "fencepost.likes.sql.schema.reactions"}
 """A database is complete without these, and a role needs no privileges on them until they are used."""
 ALL_SCHEMAS: Final = SCHEMA_MODULES | OPTIONAL_SCHEMAS
 CAMPUS_SCHEMAS: Final = frozenset({"campus", "bookings", "details"})

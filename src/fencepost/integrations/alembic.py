@@ -45,7 +45,7 @@ def create_tables(connection: Connection) -> None:
     # uses the filters must not come to need those tables.
     from fencepost.jobs import outbox
     from fencepost.likes.sql import schema as likes
-    from fencepost.likes.sql.kinds import schema as reactions
+    from fencepost.likes.sql.schema import reactions
     from fencepost.sql import fence, gate, guards
     from fencepost.sql.migrations import optional
     from fencepost.sql.migrations.runner import upgrade_in

@@ -1,4 +1,16 @@
-"""Likes, reactions and their counts, which are updated atomically in Redis and saved to SQL in batches."""
+"""Likes, reactions and their counts, which are updated atomically in Redis and saved to SQL in batches.
+
+``sync`` and ``aio`` are the APIs for likes, and ``reactions`` has those for votes and emoji. They share
+``base``, ``attach`` and ``startup``. ``api`` is their import path in earlier releases.
+
+Each folder imports only those after it. ``engine`` composes the objects of one cache, ``loading`` decides
+what is cached, and ``protocol`` orders the steps of each operation. ``sql`` is the store for SQLAlchemy,
+and imports none of the three. ``backlog`` measures the changes that it has yet to receive.
+
+All folders share the remaining modules. ``store`` is the interface of a database, and ``records`` extends
+its records to reactions. ``pending`` defines a state and a change, ``kinds`` validates kinds, and
+``owned_rows`` describes the rows of a store. ``options`` and ``scripts`` load the settings and ``lua/``.
+"""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ def _check_attribute(instance: object, name: str) -> None:
 def _id_of(instance: Any, column: Any) -> Any:
     """Return an object's value of a column. Without a column, return its ``id``."""
     if column is not None and "sqlalchemy.orm" in sys.modules:
-        from fencepost.likes.sql import mapped  # SQLAlchemy is optional.
+        from fencepost.likes.sql.mapping import mapped  # SQLAlchemy is optional.
 
         if mapped.is_mapped(instance):
             return mapped.value_of(instance, column)

@@ -33,7 +33,7 @@ class LikeJournal:
 
     async def switch(self, io: Port, span: range, count: int, epoch: int) -> None:
         """Store the new count and drop the cached items, while the shards in ``span`` are sealed."""
-        from fencepost.likes.sql.epochs import scope_of
+        from fencepost.likes.sql.schema.epochs import scope_of
         from fencepost.resharding import sql
 
         shard_id = self.first.shard_id

@@ -49,6 +49,15 @@ def brief_lock_waits(seconds: float = 0.25) -> Iterator[None]:
         _brief_wait.reset(token)
 
 
+def can_skip_locked(connection: Connection) -> bool:
+    """Return whether the database locks single rows and supports SKIP LOCKED and NOWAIT."""
+    dialect = connection.dialect
+    if not is_mysql(dialect):
+        return dialect.name == "postgresql"
+    needed = (10, 6) if getattr(dialect, "is_mariadb", False) else (8, 0, 1)
+    return (dialect.server_version_info or ()) >= needed
+
+
 def limit_lock_waits(connection: Connection, seconds: float, *, mysql_tables: bool) -> None:
     """Set the lock timeout for the rest of a write transaction from ``begin``.
 

@@ -36,7 +36,7 @@ from fencepost.journal.flushing.backpressure import Backpressure, Level
 from fencepost.likes import LikeOptions, LikeResult, SqlLikes
 from fencepost.likes.protocol.audit import audit_items
 from fencepost.likes.scripts import SCRIPTS
-from fencepost.likes.sql import dead_letters
+from fencepost.likes.sql.schema import dead_letters
 from fencepost.likes.store import Change, Committed, ItemBatch, ShardId
 from fencepost.observe import Event, SetAside
 from support.explore import mutate_script
@@ -154,7 +154,9 @@ def test_rejected_row_does_not_block_its_batch(strict: Engine) -> None:
 def test_control_batch_fails_without_row_isolation(
     strict: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fencepost.likes.sql.commits._may_concern_a_change", lambda error: False)
+    monkeypatch.setattr(
+        "fencepost.likes.sql.writing.commits._may_concern_a_change", lambda error: False
+    )
     store = opened(strict)
     with pytest.raises(IntegrityError, match=r"(?i)foreign key"):
         store.commit(SHARD, 1, 1, batches(*MIXED))

@@ -12,7 +12,7 @@ from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import users
 from fencepost.likes.protocol.shard import Shards
-from fencepost.likes.sql import dead_letters
+from fencepost.likes.sql.schema import dead_letters
 from likes.protocol.test_protocol import dirty_item, play_every_order
 from support.worlds.likes import (
     NEVER,

@@ -7,7 +7,7 @@ import sqlalchemy as sa
 
 from fencepost import Unavailable
 from fencepost.likes import SqlLikes
-from fencepost.likes.sql import row_locks
+from fencepost.likes.sql.writing import row_locks
 from fencepost.likes.store import Change, ItemBatch, ShardId
 from fencepost.sql.user_code import conflicts
 from support.worlds.likes import TABLES, activities, add_item, count_of, metadata, rows_of

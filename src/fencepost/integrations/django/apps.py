@@ -90,7 +90,7 @@ def _schemas(using: str) -> list[Any]:
 
         schemas += fence.journal_schemas
     if any(map(has_kinds, names)):
-        from fencepost.likes.sql.kinds import schema as reactions
+        from fencepost.likes.sql.schema import reactions
 
         schemas.append(reactions.SCHEMA)
     return schemas

@@ -28,8 +28,8 @@ from sqlalchemy.orm.attributes import get_history, instance_state
 
 from fencepost.integrations.sqlalchemy._deletions import _Tracker, register, trackers_of
 from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
-from fencepost.likes.sql.mapped import attribute_of, mapped_column
-from fencepost.likes.sql.tables import ColumnRef
+from fencepost.likes.sql.mapping.mapped import attribute_of, mapped_column
+from fencepost.likes.sql.mapping.tables import ColumnRef
 from fencepost.likes.store import Id
 
 _INFO_KEY: Final = "fencepost.written_likes"

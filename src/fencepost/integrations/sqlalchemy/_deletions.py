@@ -26,10 +26,10 @@ from fencepost.errors import Refused
 from fencepost.integrations.sqlalchemy._session import after_commit, run_to_end
 from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
 from fencepost.likes.base import LikesBase, engine_of
-from fencepost.likes.sql.cascades import Cascades
-from fencepost.likes.sql.mapped import attribute_of, mapped_column, value_of
-from fencepost.likes.sql.removals import Removal
-from fencepost.likes.sql.tables import ColumnRef, LikeTables
+from fencepost.likes.sql.mapping.cascades import Cascades
+from fencepost.likes.sql.mapping.mapped import attribute_of, mapped_column, value_of
+from fencepost.likes.sql.mapping.tables import ColumnRef, LikeTables
+from fencepost.likes.sql.writing.removals import Removal
 from fencepost.likes.store import Id
 from fencepost.sql.connections.engines import database_of
 

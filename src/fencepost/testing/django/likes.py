@@ -23,7 +23,7 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes import Durability, LikeResult
 from fencepost.likes.base import engine_of, set_engine
 from fencepost.likes.engine.assembly import LikeEngine
-from fencepost.likes.sql.times import unix_time
+from fencepost.likes.sql.mapping.times import unix_time
 from fencepost.likes.store import (
     Change,
     Committed,

@@ -18,7 +18,7 @@ from sqlalchemy.exc import DBAPIError
 
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.database import check_destination, wrapper_of
-from fencepost.likes.sql.rows import AFTER_COMMIT
+from fencepost.likes.sql.writing.rows import AFTER_COMMIT
 from fencepost.sql import transactions
 from fencepost.sql.user_code import conflicts
 

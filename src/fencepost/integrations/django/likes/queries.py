@@ -15,7 +15,7 @@ from django.db.models import Exists, F, OuterRef, Q
 
 from fencepost._core.iterables import batches
 from fencepost.integrations.django.like_models import LikeModels
-from fencepost.likes.sql.times import MICROSECONDS, UNIX_EPOCH, unix_time
+from fencepost.likes.sql.mapping.times import MICROSECONDS, UNIX_EPOCH, unix_time
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like, Listed
 
 

@@ -21,7 +21,7 @@ from fencepost.integrations.django.like_models import LikeModels, Pairs
 from fencepost.integrations.django.likes import orm, queries, tables, values
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import SqlLikes
-from fencepost.likes.sql.values import PerLike
+from fencepost.likes.sql.mapping.values import PerLike
 from fencepost.likes.store import Cursor, Id, LikersRequest, Listed
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ from django.db import models
 
 from fencepost._core.iterables import batches
 from fencepost.integrations.django.like_models import LikeModels, Pairs
-from fencepost.likes.sql.values import takes_pair
+from fencepost.likes.sql.mapping.values import takes_pair
 
 Compute = Callable[[Pairs], list[Any]]
 

@@ -1,0 +1,260 @@
+"""Set-based statements for PostgreSQL, which take all rows of a batch as array parameters."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+from sqlalchemy import (
+    BigInteger,
+    Column,
+    ColumnElement,
+    Connection,
+    Select,
+    Text,
+    and_,
+    bindparam,
+    cast,
+    column,
+    func,
+    select,
+    update,
+)
+from sqlalchemy.dialects.postgresql import ARRAY, insert
+from sqlalchemy.sql.compiler import SQLCompiler
+from sqlalchemy.types import TypeDecorator, TypeEngine
+
+from fencepost.likes.sql.mapping.counts import Counts, Numbers
+from fencepost.likes.sql.mapping.effects import NoEffect
+from fencepost.likes.sql.mapping.ids import array_element_type
+from fencepost.likes.sql.mapping.tables import LikeTables
+from fencepost.likes.sql.schema import versions
+from fencepost.likes.store import Id
+from fencepost.sql.dialects import lock_wait_parameters
+
+
+class PostgresBatches:
+    """The statements that find, lock and count the rows of a batch, for any table."""
+
+    def __init__(self, tables: LikeTables) -> None:
+        self._tables = tables
+        self._lock_query = _lock_query(tables.item)
+
+    def find(
+        self,
+        connection: Connection,
+        pairs: Sequence[tuple[Id, Id]],
+        condition: ColumnElement[bool],
+        lock: bool,
+    ) -> set[tuple[Id, Id]]:
+        """Return the pairs that have a row which meets the condition. Optionally lock those rows."""
+        items, users = zip(*pairs, strict=True)
+        positions = connection.execute(
+            find_query(self._tables, condition, lock),
+            {"given_item": array_literal(items), "given_member": array_literal(users)},
+        )
+        return {pairs[position - 1] for position in positions.scalars().all()}
+
+    def rows_of(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], query: Select[Any]
+    ) -> list[Any]:
+        """Run a query of the like table for each pair. Each row ends with its pair's index."""
+        items, users = zip(*pairs, strict=True)
+        arrays = {"given_p_item": array_literal(items), "given_p_user": array_literal(users)}
+        return [*connection.execute(for_pairs(self._tables, query), arrays).all()]
+
+    def lock(
+        self, connection: Connection, scope: str, items: Sequence[Id], keys: Sequence[str]
+    ) -> dict[Id, tuple[int, int]]:
+        """Lock the items' rows in id order, and return the committed version of each that exists.
+
+        The caller must hold the fence row. Only its holder writes versions, so they cannot change
+        while this statement waits for an item.
+        """
+        rows = connection.execute(
+            self._lock_query,
+            {"of_scope": scope, "given_id": array_literal(items), "given_key": array_literal(keys)},
+        )
+        return {item: (epoch or 0, seq or 0) for item, epoch, seq in rows.all()}
+
+    def add_to_counts(self, connection: Connection, counts: Counts, deltas: Numbers) -> None:
+        """Add to the counts of each item."""
+        columns = enumerate(zip(*deltas.values(), strict=True))
+        arrays = {f"given_by{n}": array_literal(numbers) for n, numbers in columns}
+        result = connection.execute(
+            _count_update(counts), {"given_id": array_literal([*deltas]), **arrays}
+        )
+        if result.rowcount < len(deltas):
+            raise NoEffect(counts.item.table)
+
+    def write_versions(self, connection: Connection, rows: Sequence[Mapping[str, Any]]) -> None:
+        """Store rows of the version table."""
+        connection.execute(upsert_versions(), version_arrays(rows))
+
+
+class Precompiled:
+    """A statement that is compiled once. A lookup in SQLAlchemy's cache costs as much as a query.
+
+    If it ``writes``, the application's types and callable parameters run for each execution. They may
+    encrypt or generate a value.
+    """
+
+    def __init__(self, statement: Any, *, writes: bool = False) -> None:
+        self._writes = writes
+        self._computed: Mapping[Any, str] = {}
+        self._statement = statement
+        self._compiled: SQLCompiler | None = None  # Compiled once the server's version is known.
+        self._constants: Mapping[str, Any] = {}
+
+    def one(self, connection: Connection, parameters: Mapping[str, Any]) -> Any:
+        """Run the statement and return its only row."""
+        compiled = self._compiled
+        if compiled is None:
+            schemas = connection.get_execution_options().get("schema_translate_map")
+            compiled = self._statement.compile(
+                dialect=connection.dialect,
+                schema_translate_map=schemas,
+                render_schema_translate=schemas is not None,
+            )
+            self._computed = {
+                bound: name
+                for bound, name in compiled.bind_names.items()
+                if self._writes and (bound.callable or isinstance(bound.type, TypeDecorator))
+            }
+            self._constants = _bound_values(compiled, compiled.bind_names)
+            self._compiled = compiled  # Set last, for threads that find it compiled.
+        values: Any = {**self._constants, **lock_wait_parameters(), **parameters}
+        if self._computed:
+            values |= _bound_values(compiled, self._computed)
+        if (names := compiled.positiontup) is not None:  # The driver takes positional parameters.
+            values = tuple([values[name] for name in names])
+        return connection.exec_driver_sql(compiled.string, values).one()
+
+
+def _bound_values(compiled: SQLCompiler, names: Mapping[Any, str]) -> dict[str, Any]:
+    """Return a statement's own values, such as those of ``where=``, as the driver takes them."""
+    values = {}
+    dialect = compiled.dialect
+    for bound, name in names.items():
+        if bound.required:
+            continue
+        convert = bound.type.dialect_impl(dialect).bind_processor(dialect)
+        value = bound.effective_value
+        values[name] = value if convert is None else convert(value)
+        values[compiled.escaped_bind_names.get(name, name)] = values[name]
+    return values
+
+
+@functools.lru_cache(maxsize=256)
+def find_query(tables: LikeTables, condition: ColumnElement[bool], lock: bool = False) -> Any:
+    """Build the query that returns the position of each given pair whose row meets the condition.
+
+    The join makes one index lookup per pair. With an IN list, the planner reads all of an item's
+    likes whenever its statistics predate them, which is the case for every item that goes viral.
+    """
+    item_type, user_type = array_element_type(tables.item), array_element_type(tables.like_user)
+    given = unnested("given", {"item": item_type, "member": user_type}, numbered=True)
+    pair = tables.like_item == given.c.item, tables.like_user == given.c.member
+    query = select(given.c.n).where(*pair, condition)
+    return query.with_for_update(of=tables.likes) if lock else query
+
+
+@functools.lru_cache(maxsize=256)
+def for_pairs(tables: LikeTables, query: Select[Any]) -> Any:
+    """Restrict a query to the given pairs, as ``find_query`` does, and add each pair's index."""
+    types = {
+        "p_item": array_element_type(tables.item),
+        "p_user": array_element_type(tables.like_user),
+    }
+    given = unnested("given", types, numbered=True)
+    pair = tables.like_item == given.c.p_item, tables.like_user == given.c.p_user
+    return query.add_columns(given.c.n - 1).where(*pair)
+
+
+@functools.lru_cache(maxsize=256)
+def _count_update(counts: Counts) -> Any:
+    deltas = {f"by{n}": BigInteger() for n in range(len(counts.columns))}
+    given = unnested("given", {"id": array_element_type(counts.item), **deltas})
+    statement = update(counts.item.table).where(counts.item == given.c.id)
+    return statement.values(counts.plus(counts.item.table, [given.c[name] for name in deltas]))
+
+
+def _lock_query(item: Column[Any]) -> Any:
+    """Build the query that locks the given items and reads their versions."""
+    given = unnested("given", {"id": array_element_type(item), "key": Text()})
+    version = and_(versions.c.scope == bindparam("of_scope"), versions.c.item == given.c.key)
+    return (
+        select(item, versions.c.epoch, versions.c.seq)
+        .select_from(given.join(item.table, item == given.c.id).outerjoin(versions, version))
+        .order_by(item)
+        # FOR NO KEY UPDATE lets other transactions insert rows that reference the item.
+        .with_for_update(of=item.table, key_share=True)
+    )
+
+
+def version_arrays(rows: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    """Return the parameters of ``upsert_versions``."""
+    return {f"newer_{name}": array_literal([row[name] for row in rows]) for name in rows[0]}
+
+
+@functools.cache
+def upsert_versions() -> Any:
+    """Build the statement that upserts item versions."""
+    types: dict[str, TypeEngine[Any]] = {
+        "scope": Text(),
+        "item": Text(),
+        "epoch": BigInteger(),
+        "seq": BigInteger(),
+    }
+    rows = unnested("newer", types)
+    new = insert(versions).from_select(list(types), select(*(rows.c[name] for name in types)))
+    return new.on_conflict_do_update(
+        index_elements=["scope", "item"],
+        set_={"epoch": new.excluded.epoch, "seq": new.excluded.seq},
+    )
+
+
+def unnested(
+    name: str,
+    types: Mapping[str, TypeEngine[Any]],
+    *,
+    numbered: bool = False,
+    one_plan: bool = True,
+) -> Any:
+    """Return a table of the array parameters ``<name>_<column>``, optionally numbered as ``n``.
+
+    With ``one_plan``, a subquery hides the arrays' length, so that PostgreSQL does not plan every
+    execution again. A statement that joins a large batch with itself needs the real length.
+    """
+    columns = [column(part, type_) for part, type_ in types.items()]
+    arrays = [array(f"{name}_{part}", type_) for part, type_ in types.items()]
+    if one_plan:
+        arrays = [select(each).scalar_subquery() for each in arrays]
+    return (
+        func.unnest(*arrays)
+        .table_valued(*columns, with_ordinality="n" if numbered else None)
+        .render_derived(name=name)
+    )
+
+
+def array(name: str, type_: TypeEngine[Any]) -> Any:
+    """Return an array parameter that takes an ``array_literal``, which drivers send faster than a
+    list.
+    """
+    return cast(bindparam(name, type_=Text()), ARRAY(type_))
+
+
+def array_literal(values: Sequence[Id]) -> str:
+    """Format values of one type as a PostgreSQL array literal."""
+    if not values or type(values[0]) is int:  # This is several times faster than str() and join().
+        return "{" + msgspec.json.encode(values).decode()[1:-1] + "}"
+    if not isinstance(values[0], str):
+        return "{" + ",".join(map(str, values)) + "}"
+    text = '","'.join(values)  # type: ignore[arg-type]  # all values are strings
+    if "\\" in text or text.count('"') != 2 * (len(values) - 1):  # Some value needs escaping.
+        text = '","'.join(
+            [str(value).replace("\\", "\\\\").replace('"', '\\"') for value in values]
+        )
+    return f'{{"{text}"}}'

@@ -1,1 +1,0 @@
-"""What a like store needs for a table with a kind column."""

@@ -1,0 +1,575 @@
+"""Resolve and validate the application's item and like columns, and the like table's unique keys."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from inspect import iscoroutinefunction
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NotRequired, TypeAlias, TypedDict
+
+from sqlalchemy import (
+    BigInteger,
+    Column,
+    ColumnElement,
+    Connection,
+    DateTime,
+    DefaultClause,
+    Dialect,
+    FromClause,
+    Integer,
+    PrimaryKeyConstraint,
+    Table,
+    TextClause,
+    UniqueConstraint,
+    and_,
+    case,
+    cast,
+    exists,
+    false,
+    func,
+    inspect,
+    literal_column,
+    null,
+    or_,
+    select,
+    true,
+    type_coerce,
+)
+from sqlalchemy.exc import NoReferenceError, NoSuchTableError
+
+from fencepost.errors import Refused
+from fencepost.likes.sql.mapping.counts import Counts, is_python_default
+from fencepost.likes.sql.mapping.ids import (
+    IdColumn,
+    ImpossibleItem,
+    as_text,
+    needs_text,
+    on_postgresql,
+    with_text_ids,
+)
+from fencepost.likes.sql.mapping.kinds import KindColumn, Totals
+from fencepost.likes.sql.mapping.lookup import holds
+from fencepost.likes.sql.mapping.times import MICROSECONDS, Unit
+from fencepost.likes.sql.mapping.values import Pairs as Pairs
+from fencepost.likes.sql.mapping.values import PerLike, bound_nones, resolve, takes_pair
+from fencepost.sql import dialects
+
+if TYPE_CHECKING:
+    from sqlalchemy.orm import QueryableAttribute
+
+
+ColumnRef: TypeAlias = "ColumnElement[Any] | QueryableAttribute[Any]"
+OnFlush: TypeAlias = Callable[[Connection, list[Any], list[Any]], object]
+_Key: TypeAlias = tuple[set[Any], str | None]
+log = logging.getLogger("fencepost.likes")
+_NO_CONVERSION: Final = (
+    ". A like cannot convert a row such as a downvote either, so the user keeps both; add the key, or "
+    "delete that row first"
+)
+
+
+class TableOptions(TypedDict):
+    """The keyword arguments of ``SqlLikes`` and ``AsyncSqlLikes``."""
+
+    item: ColumnRef
+    count: ColumnRef | None
+    likes: FromClause | type[Any]
+    like_item: NotRequired[str | ColumnRef]
+    like_user: NotRequired[str | ColumnRef]
+    liked_at: NotRequired[str | ColumnRef | None]
+    liked_at_unit: NotRequired[Unit | None]
+    where: NotRequired[Mapping[Any, Any] | None]
+    values: NotRequired[Mapping[Any, Any] | None]
+    on_unlike: NotRequired[Mapping[Any, Any] | None]
+    on_flush: NotRequired[OnFlush | None]
+    preserve_onupdate: NotRequired[bool | None]
+    kind: NotRequired[str | ColumnRef | None]
+    kinds: NotRequired[Collection[Any] | None]
+    multiple: NotRequired[bool]
+    counts: NotRequired[Mapping[Any, ColumnRef] | None]
+    score: NotRequired[ColumnRef | None]
+
+
+class LikeTables:
+    """The columns that a store uses. ``SqlLikes`` documents the arguments.
+
+    Attributes:
+        is_like: The condition that a row of ``likes`` is a like. Every query of that table needs it.
+        of_item: The condition that a row of ``likes`` belongs to a row of ``items``.
+        count_or_zero: An item's count, for a query of ``items``. It may have to count rows.
+        number_of_likes: The aggregate that counts like rows. A user's duplicate rows count once.
+        values: The values of a new like, apart from its ids and its time. They include ``where``.
+        identity: The columns that identify a like for the hook: its item, its user and any kind.
+        written: Those columns, and that of the time.
+        count: The column that reads use. A store with kinds has none, because it counts rows.
+        counts: Writes the item's count columns, if there are any.
+        kinds: The kind column, or None for plain likes.
+        totals: What each kind adds to the count columns, or None for plain likes.
+
+    Raises:
+        Refused: A column is missing or has the wrong type, or a required column has no value.
+    """
+
+    def __init__(
+        self,
+        dialect: Dialect,
+        *,
+        item: Any,
+        count: Any,
+        likes: Any,
+        like_item: Any = None,
+        like_user: Any = "user_id",
+        liked_at: Any = "liked_at",
+        liked_at_unit: Unit | None = None,
+        where: Any = None,
+        values: Any = None,
+        on_unlike: Any = None,
+        on_flush: OnFlush | None = None,
+        preserve_onupdate: bool | None = None,
+        kind: Any = None,
+        kinds: Any = (),
+        multiple: bool = False,
+        counts: Any = None,
+        score: Any = None,
+    ) -> None:
+        dialects.require_supported(dialect)
+        if preserve_onupdate is not None and not isinstance(preserve_onupdate, bool):
+            raise Refused(f"preserve_onupdate must be True or False, got {preserve_onupdate!r}")
+        if on_flush is not None and (not callable(on_flush) or iscoroutinefunction(on_flush)):
+            raise Refused(
+                f"on_flush must be a plain function, even with an async engine, got {on_flush!r}"
+            )
+        self.dialect = dialect
+        self.on_flush = on_flush
+        self._resolve_items(item, count)
+        self._resolve_likes(likes, like_item, like_user, liked_at)
+        self.liked_at_unit = liked_at_unit
+        self._check_liked_at()
+        kind_column = None if kind is None else self._like_column("kind", kind)
+        self._resolve_values(where, values, on_unlike, kind_column)
+        self.is_like = and_(
+            true(), *(holds(dialect, column, value) for column, value in self.where.items())
+        )
+        self.identity = [self.like_item, self.like_user]
+        self.kinds: KindColumn | None = None
+        self.totals: Totals | None = None
+        self.counts: Counts | None = None
+        if kind_column is not None:
+            self.kinds = self._resolve_kinds(kind_column, kinds, multiple)
+            self._resolve_totals(self.kinds, counts, score, preserve_onupdate)
+        elif kinds or multiple or counts or score is not None:
+            raise Refused("kinds=, multiple=, counts= and score= need the kind column; set kind=")
+        elif self.count is not None:
+            self.counts = Counts(self.item, [self.count], preserve_onupdate)
+        self.keys = UniqueKeys(
+            self.like_item,
+            self.like_user,
+            self.where,
+            self.values,
+            kind_column,
+            self._reusable_rows(),
+        )
+        self.number_of_likes: ColumnElement[int] = func.count()
+        if not self.keys.is_declared:  # Rows without a user count too, as after SET NULL.
+            user = self.like_user
+            self.number_of_likes += func.count(user.distinct()) - func.count(user)
+        rows = select(self.number_of_likes).where(self.of_item, self.is_like).correlate(self.items)
+        # Without the cast, MySQL and MariaDB return a decimal for an unsigned column.
+        self.count_or_zero: ColumnElement[int] = (
+            rows.scalar_subquery()
+            if self.count is None
+            else cast(func.coalesce(self.count, 0), BigInteger)
+        )
+        self.has_python_defaults = self._check_defaults()
+        self._bind_nones()
+
+    @property
+    def user(self) -> Column[Any] | None:
+        """The id column of the users' table, if a foreign key leads to it."""
+        try:
+            return next((key.column for key in self.declared_user.foreign_keys), None)
+        except NoReferenceError:
+            return None
+
+    def comparable_where(self) -> dict[str, Any]:
+        """Return ``where`` by column name, with each SQL expression as its text and parameters."""
+        values = {column.name: value for column, value in self.where.items()}
+        for name, value in values.items():
+            if isinstance(value, ColumnElement):
+                compiled = value.compile(dialect=self.dialect)
+                values[name] = str(compiled), compiled.params
+        return values
+
+    def likers(self) -> Any:
+        """Return a query for the users of likes. The caller adds the condition on the item."""
+        query = select(self.like_user).where(self.is_like)
+        return query if self.keys.is_declared else query.distinct()
+
+    def deltas(self, added: Iterable[Any], removed: Iterable[Any]) -> dict[Any, list[int]]:
+        """Return how likes, given by their ``identity``, change the count columns of their items."""
+        if self.kinds is None or self.totals is None:
+            net = Counter(item for item, _ in added)
+            net.subtract(item for item, _ in removed)
+            return {item: [delta] for item, delta in net.items() if delta}
+        numbers: dict[Any, dict[str, int]] = defaultdict(lambda: defaultdict(int))
+        for step, reactions in ((1, added), (-1, removed)):
+            for item, _, kind in reactions:
+                numbers[item][self.kinds.key(kind)] += step
+        sums = {item: self.totals.of(of_item) for item, of_item in numbers.items()}
+        return {item: row for item, row in sums.items() if any(row)}
+
+    def _resolve_items(self, item: Any, count: Any) -> None:
+        item, count = (getattr(column, "expression", column) for column in (item, count))
+        owner = getattr(item, "table", None)
+        if not isinstance(owner, Table):
+            raise Refused(f"item must be a column of a table, got {item}")
+        if count is not None and getattr(count, "table", None) is not owner:
+            raise Refused(
+                f"item and count must be columns of one table, got {item} and {count}; for a count "
+                "in another table, pass count=None and update it in on_flush="
+            )
+        self.items: Table = owner
+        self.item: Column[Any] = owner.c[item.key]
+        self.count: Column[Any] | None = None if count is None else owner.c[count.key]
+        self.item_ids = IdColumn(self.item, self.dialect, "item id", ImpossibleItem)
+
+    def _resolve_likes(self, likes: Any, like_item: Any, like_user: Any, liked_at: Any) -> None:
+        self.likes: Table = getattr(likes, "__table__", likes)
+        if like_item is None:
+            like_item = self._default_like_item(like_user)
+        self.like_item = self._like_column("like_item", like_item)
+        # The copy of the table below cannot follow its foreign keys.
+        self.declared_user = self._like_column("like_user", like_user)
+        self.of_item = self.like_item == self.item
+        if needs_text(self.item, self.like_item):
+            self.like_item = with_text_ids(self.like_item, self.item_ids.kind)
+            self.likes = self.like_item.table
+            self.of_item = self.like_item == as_text(self.item, self.dialect)
+        self.like_user = self._like_column("like_user", like_user)
+        if self.like_user.key == self.like_item.key:
+            raise Refused(
+                f"like_item and like_user must differ, but both are {self.like_user.key!r}"
+            )
+        self.user_ids = IdColumn(self.like_user, self.dialect, "user id")
+        self.liked_at = None if liked_at is None else self._like_column("liked_at", liked_at)
+        self.written = [c for c in (self.like_item, self.like_user, self.liked_at) if c is not None]
+
+    def _check_liked_at(self) -> None:
+        column = self.liked_at
+        unit = self.liked_at_unit
+        stored = None if column is None else on_postgresql(column)
+        if unit is None:
+            if column is not None and not isinstance(stored, DateTime):
+                raise Refused(
+                    f"liked_at must be a DateTime column or None, but {column} is {column.type!r}; "
+                    'for an integer with Unix time, set liked_at_unit= to "s", "ms" or "us"'
+                )
+        elif unit not in tuple(MICROSECONDS):
+            raise Refused(f'liked_at_unit must be "s", "ms" or "us", got {unit!r}')
+        elif not isinstance(stored, Integer):
+            raise Refused(f"liked_at_unit needs an integer column, but liked_at is {stored!r}")
+        elif unit != "s" and not isinstance(stored, BigInteger) and self.dialect.name != "sqlite":
+            raise Refused(f"Unix time in {unit} needs a BigInteger, but {column} is {stored!r}")
+
+    def _resolve_values(
+        self, where: Any, values: Any, on_unlike: Any, kind: Column[Any] | None
+    ) -> None:
+        self.where = self._by_column("where", where)
+        for column, value in self.where.items():
+            if callable(value) or isinstance(value, list | tuple | set | frozenset | dict):
+                raise Refused(f"where= needs one fixed value for {column.key!r}, got {value!r}")
+        others = {
+            column: resolve(value, self.item, self.declared_user)
+            for column, value in self._by_column("values", values).items()
+        }
+        if both := sorted(column.key for column in others.keys() & self.where.keys()):
+            raise Refused(f"where= already sets {both[0]!r}; remove it from values=")
+        self.values = self.where | others
+        self.on_unlike = self._by_column("on_unlike", on_unlike)
+        if any(map(takes_pair, self.on_unlike.values())):
+            raise Refused("the functions of on_unlike= take no arguments")
+        if on_unlike is None or kind in self.on_unlike:
+            return
+        if not any(
+            _differs(value, self.where[column])
+            for column, value in self.on_unlike.items()
+            if column in self.where
+        ):
+            raise Refused("on_unlike= must change a column of where=, or the row would stay a like")
+
+    def _bind_nones(self) -> None:
+        """Let every writer pass None through its column's type. ``keys`` keeps the plain values."""
+        bound = bound_nones(self.values, self.dialect)
+        for column in bound.keys() & self.where.keys():
+            if holds(self.dialect, column, None).compare(column.is_(null())):
+                bound[column] = null()  # With any other value, the new row would not be a like.
+        self.values = self.values | bound
+        marks = bound_nones(self.on_unlike, self.dialect)
+        if self.kinds is not None and self.kinds.column in marks:
+            marks[self.kinds.column] = null()  # Any other value would be read as a kind.
+        self.on_unlike = self.on_unlike | marks
+
+    def _resolve_kinds(self, column: Column[Any], listed: Any, multiple: bool) -> KindColumn:
+        if column in {*self.written, *self.values}:
+            raise Refused(f"{column.key!r} holds the kind, so remove it from the other options")
+        kinds = KindColumn(column, self.dialect, listed, multiple, self.on_unlike.get(column))
+        self.is_like &= kinds.is_set
+        self.written.insert(len(self.identity), column)
+        self.identity.append(column)
+        return kinds
+
+    def _reusable_rows(self) -> ColumnElement[bool] | None:
+        """Return the condition for this store's rows, if a removal only clears a row's kind.
+
+        Such a site expects one row per item and user, even if no unique key enforces that.
+        """
+        kinds = self.kinds
+        if kinds is None or kinds.multiple or kinds.column not in self.on_unlike:
+            return None
+        if self.on_unlike.keys() & self.where.keys():
+            return None
+        return and_(true(), *(holds(self.dialect, *pair) for pair in self.where.items()))
+
+    def _resolve_totals(
+        self, kinds: KindColumn, counts: Any, score: Any, preserve: bool | None
+    ) -> None:
+        if not isinstance(counts, Mapping | None):
+            raise Refused(f"counts= must be a dict of kinds and columns, got {counts!r}")
+        by_kind = {kind: self._item_column("counts", each) for kind, each in (counts or {}).items()}
+        score = None if score is None else self._item_column("score", score)
+        self.totals = Totals(kinds, self.count, score, by_kind)
+        self.count = None
+        if self.totals.columns:
+            self.counts = Counts(self.item, self.totals.columns, preserve, score)
+
+    def _item_column(self, option: str, reference: Any) -> Column[Any]:
+        column = getattr(reference, "expression", reference)
+        if getattr(column, "table", None) is not self.items or column.key == self.item.key:
+            raise Refused(
+                f"{option}= takes count columns of the table {self.items.name!r}, got {column!r}; "
+                "update other tables in on_flush="
+            )
+        own: Column[Any] = self.items.c[column.key]
+        return own
+
+    def _by_column(self, option: str, values: Any) -> dict[Column[Any], Any]:
+        if not isinstance(values, Mapping | None):
+            raise Refused(f"{option}= must be a dict of columns and values, got {values!r}")
+        found = {self._like_column(option, key): value for key, value in (values or {}).items()}
+        for column in found.keys() & self.written:
+            raise Refused(f"the store sets {column.key!r} itself; remove it from {option}=")
+        return found
+
+    def _default_like_item(self, like_user: Any) -> str:
+        if "activity_id" in self.likes.c:
+            return "activity_id"
+        user = self._like_column("like_user", like_user)
+        # Comparing names also works while the targets of other foreign keys are not yet imported.
+        targets = {f"{table}.{self.item.key}" for table in (self.items.fullname, self.items.name)}
+        names = {
+            key.parent.key
+            for key in self.likes.foreign_keys
+            if key.target_fullname in targets and key.parent is not user
+        }
+        if len(names) != 1:
+            raise Refused(
+                f"the table {self.likes.name!r} has {len(names)} foreign keys to {self.item}; "
+                f"set like_item= to one of {', '.join(self.likes.c.keys())}"
+            )
+        return names.pop()
+
+    def _like_column(self, option: str, reference: Any) -> Column[Any]:
+        name = getattr(getattr(reference, "expression", reference), "key", reference)
+        names = self.likes.c.keys()
+        if name not in names:
+            hint = ", or to None if likes have no timestamp" if option == "liked_at" else ""
+            raise Refused(
+                f"the table {self.likes.name!r} has no column {name!r}; set {option}= to one of "
+                f"{', '.join(names)}{hint}"
+            )
+        return self.likes.c[str(name)]
+
+    def _check_defaults(self) -> bool:
+        """Require a value for every column, and return whether Python computes one for each row."""
+        others = [column for column in self.likes.c if column not in {*self.written, *self.values}]
+        for column in others:
+            has_default = column.default is not None or column.server_default is not None
+            if not (has_default or column.nullable or column is self.likes.autoincrement_column):
+                raise Refused(
+                    f"the column {column} is NOT NULL and has no default; name it in where= or "
+                    "values=, or set server_default=FetchedValue() if the database fills it"
+                )
+        computed = [
+            *(callable(value) or isinstance(value, PerLike) for value in self.values.values()),
+            *(is_python_default(c.default) for c in others),
+        ]
+        return any(computed) or (self.counts is not None and self.counts.has_python_onupdate)
+
+
+def _differs(first: Any, second: Any) -> bool:
+    """Compare two values. An SQL expression is taken to differ from everything."""
+    return (first == second) is not True
+
+
+class Keys(NamedTuple):
+    """What the unique keys of a like table mean for a store.
+
+    Attributes:
+        unique: Whether a key allows only one like per item and user.
+        on_pair: Whether a key has only those two columns and covers all rows.
+        conflict: The condition that a row of the same item and user holds the key of a new like,
+            or None if no row can.
+        conflict_in_kind: The same for the keys that include the kind, if the row has the new kind.
+        one_kind: Whether a key allows only one kind per item and user.
+    """
+
+    unique: bool = True
+    on_pair: bool = True
+    conflict: ColumnElement[bool] | None = None
+    conflict_in_kind: ColumnElement[bool] | None = None
+    one_kind: bool = False
+
+
+class UniqueKeys:
+    """The unique keys of a like table. ``where`` and ``values`` are those of ``LikeTables``.
+
+    A downvote or a soft-deleted like may hold the unique key that a new like needs. The keys are
+    read from the database, because an application's ``Table`` may omit them. In a table of
+    reactions without a key, the rows that meet ``reusable`` are treated as if they held one.
+
+    Attributes:
+        is_declared: Whether the table's definition alone shows that likes are unique.
+        known: The columns and the predicate of each key that covers a like. Until ``read`` has
+            asked the database, these are the declared keys.
+        is_deferrable: Whether it declares a deferrable key, which ON CONFLICT cannot use.
+    """
+
+    def __init__(
+        self,
+        item: Column[Any],
+        user: Column[Any],
+        where: Mapping[Column[Any], Any],
+        values: Mapping[Column[Any], Any],
+        kind: Column[Any] | None = None,
+        reusable: ColumnElement[bool] | None = None,
+    ) -> None:
+        self._reusable = reusable
+        self._table = item.table
+        self._pair = {item.name, user.name}
+        self._kind = set() if kind is None else {kind.name}
+        self._where = where
+        self._values = values
+        kinds = PrimaryKeyConstraint | UniqueConstraint
+        declared: list[Any] = [key for key in item.table.constraints if isinstance(key, kinds)]
+        self.is_deferrable = any(key.deferrable for key in declared)
+        declared += [
+            index
+            for index in item.table.indexes
+            if index.unique and _predicate(index.dialect_kwargs) is None
+        ]
+        fixed = self._pair | {column.name for column, value in where.items() if value is not None}
+        self.is_declared = any(
+            self._pair <= {column.name for column in key.columns} <= fixed | self._kind
+            for key in declared
+        )
+        self.known = self._of_likes([({c.name for c in key.columns}, None) for key in declared])
+        self._keys = Keys() if self.is_declared and not where and kind is None else None
+
+    def read(self, connection: Connection) -> Keys:
+        """Return what the keys mean. The first call may query the database's catalogue."""
+        if self._keys is not None:
+            return self._keys
+        inspector = inspect(connection)
+        table = self._table
+        location = table.name, connection.schema_for_object(table)
+        try:
+            primary = inspector.get_pk_constraint(*location)["constrained_columns"]
+            indexes = inspector.get_indexes(*location, include_auto_indexes=True)
+        except NoSuchTableError:
+            return Keys()  # The caller's next statement reports it.
+        found: list[_Key] = [(set(primary), None)]
+        found += [
+            (set(index["column_names"]), _predicate(index.get("dialect_options", {})))
+            for index in indexes
+            if index["unique"]
+        ]
+        found = self.known = self._of_likes(found)
+        if not found and self._keys is None:
+            log.warning(
+                "the table %s has no unique key on its item and user, so other code can store a "
+                "like twice; such rows count once, and an unlike removes them all%s",
+                table.name,
+                _NO_CONVERSION if self._where and not self._kind else "",
+            )
+        if self._kind:
+            self._keys = self._for_kinds(found)
+        else:
+            self._keys = Keys(bool(found), (self._pair, None) in found, self._conflict(found))
+        return self._keys
+
+    def _for_kinds(self, keys: list[_Key]) -> Keys:
+        # None stands for an expression, such as lower(kind).
+        with_kind = [key for key in keys if key[0] & {*self._kind, None}]
+        without = [key for key in keys if key not in with_kind]
+        for_all = [
+            key for key in without if self._kind.isdisjoint(re.findall(r"\w+", key[1] or ""))
+        ]
+        return Keys(
+            unique=False,
+            on_pair=False,
+            conflict=self._conflict(without) if keys else self._reusable,
+            conflict_in_kind=self._conflict(with_kind),
+            one_kind=self._conflict(for_all) is not None,
+        )
+
+    def _conflict(self, keys: list[_Key]) -> ColumnElement[bool] | None:
+        conditions = [c for key in keys if (c := self._holds_key(*key)) is not None]
+        return or_(*conditions) if conditions else None
+
+    def _of_likes(self, keys: list[_Key]) -> list[_Key]:
+        nulls = {column.name for column, value in self._where.items() if value is None}
+        return [key for key in keys if self._pair <= key[0] and not key[0] & nulls]
+
+    def _holds_key(self, names: set[str], predicate: str | None) -> ColumnElement[bool] | None:
+        """Return the condition that a row holds this key of a new like without being a like."""
+        if self._kind <= names and all(column.name in names for column in self._where):
+            return None
+        conditions: list[Any] = []
+        for column in self._table.c:
+            if isinstance(self._values.get(column), PerLike):
+                continue  # The rows of one item and user have the same value.
+            if column.name in names - self._pair - self._kind:
+                if (value := self._new_value(column)) is None:
+                    return None
+                conditions.append(column == value)
+        if predicate is not None:
+            # A partial index must cover the row both before and after it becomes a like. The CASE
+            # gives each value its column's type, and the subquery hides the row's own columns.
+            covered: ColumnElement[bool] = literal_column(f"({predicate})")
+            after = [
+                case((false(), column), else_=type_coerce(value, column.type)).label(column.name)
+                for column, value in self._where.items()
+            ]
+            conditions.append(covered)
+            if after:
+                as_like = select(*after).correlate(self._table).subquery()
+                conditions.append(exists().select_from(as_like).where(covered))
+        return and_(true(), *conditions)
+
+    def _new_value(self, column: Column[Any]) -> Any:
+        """Return the value that every new like has in a column, or None if there is no such value."""
+        value = self._values.get(column, getattr(column.default, "arg", None))
+        if value is None and isinstance(column.server_default, DefaultClause):
+            default = column.server_default.arg
+            if isinstance(default, str):
+                return literal_column("'" + default.replace("'", "''") + "'")
+            return literal_column(default.text) if isinstance(default, TextClause) else default
+        return None if callable(value) else value
+
+
+def _predicate(options: Mapping[str, Any]) -> str | None:
+    """Return the WHERE clause of a partial index."""
+    clauses = (options.get(f"{name}_where") for name in ("postgresql", "sqlite"))
+    return next((getattr(c, "text", str(c)) for c in clauses if c is not None), None)

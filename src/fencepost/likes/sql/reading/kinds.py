@@ -1,0 +1,171 @@
+"""The reads that return kinds. They count rows, and never use the item's columns."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+from sqlalchemy import URL, Connection, Text, cast, func, select
+
+from fencepost._core.iterables import grouped
+from fencepost.likes.pending import KindsBy, Tally
+from fencepost.likes.sql.batches.postgres import Precompiled, array_literal, for_pairs, unnested
+from fencepost.likes.sql.mapping.ids import array_element_type
+from fencepost.likes.sql.mapping.kinds import KindColumn
+from fencepost.likes.sql.mapping.lookup import equals, rows_in
+from fencepost.likes.sql.mapping.tables import LikeTables
+from fencepost.likes.sql.reading.reads import Reads
+from fencepost.likes.sql.schema.epochs import scope_of
+from fencepost.likes.store import Id, Ids, Snapshot, SnapshotRequest, Statuses, StatusRequest
+from fencepost.sql.fence import fences
+
+
+class KindReads(Reads):
+    """The queries of a store with kinds."""
+
+    def __init__(self, tables: LikeTables, kinds: KindColumn, ids: Ids, url: URL) -> None:
+        super().__init__(tables, ids, url)
+        self.single_statement = None
+        self._kinds = kinds
+        self._kind_query = select(kinds.column).where(tables.is_like)
+
+    def states(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]]
+    ) -> KindsBy[tuple[Id, Id]]:
+        rows = self.rows_of(connection, pairs, self._kind_query)
+        return self._kinds.by_owner((pair, kind) for pair, (kind,) in rows)
+
+    def tallies(self, connection: Connection, items: Sequence[Id]) -> dict[Id, Tally]:
+        """Return the counts of each item that exists."""
+        return count_kinds(connection, self._tables, self._kinds, self.existing(connection, items))
+
+    def snapshot_many(
+        self, connection: Connection, requests: Sequence[SnapshotRequest]
+    ) -> list[Snapshot]:
+        tables = self._tables
+        epochs = self.epochs(connection, [request.place for request in requests])
+        tallies = self.tallies(connection, [*{request.item for request in requests}])
+        small = {r for r in requests if r.item in tallies and tallies[r.item] <= r.full_max}
+        query = select(*tables.identity).where(tables.is_like)
+        rows = rows_in(connection, query, tables.like_item, [*{request.item for request in small}])
+        # The foreign key column may return another Python type than the id column.
+        of_item = grouped((str(item), (user, kind)) for item, user, kind in rows)
+        states = self.states(connection, [(r.item, r.user) for r in requests if r.user is not None])
+        snapshots = []
+        for request in requests:
+            shard, item, user, _ = request
+            users = self._kinds.by_owner(of_item.get(str(item), ())) if request in small else None
+            state = user is not None and states.get((item, user), False)
+            snapshots.append(
+                Snapshot(epochs.get(scope_of(shard), 0), tallies.get(item), users, state)
+            )
+        return snapshots
+
+    def scan_likers(
+        self, connection: Connection, item: Id, limit: int, after: Id | None
+    ) -> KindsBy[Id]:
+        """Return a page of users, so that no page ends between the kinds of one."""
+        tables = self._tables
+        user = tables.like_user
+        later = (
+            select(user)
+            .order_by(user)
+            .where(
+                equals(connection, tables.like_item, item),
+                tables.is_like,
+                user.is_not(None) if after is None else user > after,
+            )
+        )
+        last = connection.scalar(later.distinct().offset(limit - 1).limit(1))
+        page = later if last is None else later.where(user <= last)
+        rows = connection.execute(page.add_columns(self._kinds.column)).all()
+        return self._kinds.by_owner((owner, kind) for owner, kind in rows)
+
+
+class KindStatusReads:
+    """Implements ``statuses`` of a store with kinds. PostgreSQL needs one statement for it."""
+
+    def __init__(self, tables: LikeTables, kinds: KindColumn, reads: KindReads) -> None:
+        self._kinds = kinds
+        self._reads = reads
+        self._statement = Precompiled(_status_query(tables, kinds)) if reads.postgres else None
+
+    def read(self, connection: Connection, request: StatusRequest) -> Statuses:
+        """Return the epochs, counts and states of one snapshot."""
+        if self._statement is not None:
+            return self._read_at_once(connection, self._statement, request)
+        places, items, pairs, _ = request
+        epochs = self._reads.epochs(connection, places)
+        tallies = self._reads.tallies(connection, items)
+        states = self._reads.states(connection, pairs)
+        return Statuses(
+            [epochs.get(scope_of(place), 0) for place in places],
+            [*map(tallies.get, items)],
+            KindsBy({index: states[pair] for index, pair in enumerate(pairs) if pair in states}),
+        )
+
+    def _read_at_once(
+        self, connection: Connection, statement: Precompiled, request: StatusRequest
+    ) -> Statuses:
+        kinds = self._kinds
+        parameters = {
+            "shards_scope": array_literal([*map(scope_of, request.places)]),
+            "wanted_id": array_literal(request.items),
+            "given_p_item": array_literal([item for item, _ in request.pairs]),
+            "given_p_user": array_literal([user for _, user in request.pairs]),
+        }
+        (document,) = statement.one(connection, parameters)
+        epochs, counts, rows = msgspec.json.decode(document)
+        dialect = connection.dialect
+        convert = kinds.column.type.dialect_impl(dialect).result_processor(dialect, None)
+        kind_of = convert or (lambda stored: stored)  # JSON has bypassed the column's type.
+
+        def tally(numbers: list[Any]) -> Tally:
+            return Tally({kinds.key(kind_of(stored)): number for stored, number in numbers})
+
+        return Statuses(
+            [epoch or 0 for epoch in epochs],
+            [None if numbers is None else tally(numbers) for numbers in counts],
+            kinds.by_owner((index, kind_of(stored)) for stored, index in rows),
+        )
+
+
+def count_kinds(
+    connection: Connection, tables: LikeTables, kinds: KindColumn, items: Sequence[Id]
+) -> dict[Id, Tally]:
+    """Return the number of each item's reactions of each kind."""
+    query = (
+        select(tables.like_item, kinds.column, tables.number_of_likes)
+        .where(tables.is_like)
+        .group_by(tables.like_item, *kinds.groups)
+    )
+    rows = rows_in(connection, query, tables.like_item, items)
+    found = grouped((str(item), (kinds.key(kind), number)) for item, kind, number in rows)
+    return {item: Tally(dict(found.get(str(item), ()))) for item in items}
+
+
+def _status_query(tables: LikeTables, kinds: KindColumn) -> Any:
+    """Build the query. It returns JSON text, because drivers differ in how they parse arrays."""
+    shards = unnested("shards", {"scope": Text()}, numbered=True)
+    wanted = unnested("wanted", {"id": array_element_type(tables.item)}, numbered=True)
+    epoch = select(fences.c.epoch).where(fences.c.scope == shards.c.scope)
+    numbers = (
+        select(func.json_build_array(kinds.column, tables.number_of_likes))
+        .where(tables.of_item, tables.is_like)
+        .group_by(*kinds.groups)
+        .correlate(tables.items)
+    )
+    tally = (
+        select(func.to_json(func.array(numbers.scalar_subquery())))
+        .where(tables.item == wanted.c.id)
+        .correlate(wanted)
+    )
+    rows = for_pairs(tables, select(kinds.column).where(tables.is_like))
+    lists = (
+        select(epoch.scalar_subquery()).select_from(shards).order_by(shards.c.n),
+        select(tally.scalar_subquery()).select_from(wanted).order_by(wanted.c.n),
+        rows.with_only_columns(func.json_build_array(*rows.selected_columns)),
+    )
+    arrays = [func.array(values.scalar_subquery()) for values in lists]
+    return select(cast(func.json_build_array(*arrays), Text()))

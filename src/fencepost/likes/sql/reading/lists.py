@@ -1,0 +1,183 @@
+"""Keyset pagination of likes, newest first."""
+
+from __future__ import annotations
+
+import datetime
+import functools
+from collections.abc import Sequence
+from typing import Any, Final
+
+from sqlalchemy import (
+    BigInteger,
+    Column,
+    ColumnElement,
+    Connection,
+    Integer,
+    String,
+    and_,
+    bindparam,
+    func,
+    literal,
+    literal_column,
+    or_,
+    select,
+    true,
+    union_all,
+)
+from sqlalchemy.types import TypeDecorator
+
+from fencepost._core.iterables import batches
+from fencepost.likes.sql.mapping.lookup import equals_parameter
+from fencepost.likes.sql.mapping.tables import LikeTables
+from fencepost.likes.sql.mapping.times import MICROSECONDS, UNIX_EPOCH, unix_time
+from fencepost.likes.store import NO_TIME, Cursor, Id, Like
+
+_ITEMS_PER_QUERY: Final = 100  # An item can take two parts of a UNION, and SQLite allows 500.
+
+
+def page(
+    connection: Connection,
+    tables: LikeTables,
+    id_column: Any,
+    where: ColumnElement[bool],
+    limit: int,
+    after: Cursor | None,
+) -> list[Like]:
+    """Return one page of a list. Rows without a timestamp come last.
+
+    Args:
+        connection: The connection to query.
+        tables: The store's tables.
+        id_column: The column whose values are listed.
+        where: Selects the item or user whose list this is.
+        limit: The maximum number of rows.
+        after: The last row of the previous page.
+    """
+    rows: list[Like] = []
+    unique = tables.keys.read(connection).unique
+    id_column, at, where = _entries(tables, id_column, where, unique=unique)
+    nullable = tables.liked_at is not None and tables.liked_at.nullable
+    unit = tables.liked_at_unit
+    if at is not None and not (nullable and after is not None and after.at_us == NO_TIME):
+        timed = _timed(id_column, at, where)
+        if after is not None:
+            timed = timed.where(
+                _after_cursor(id_column, at, after, unit, texts=connection.dialect.name == "sqlite")
+            )
+        rows = [
+            Like(id_, _micros(time, unit)) for id_, time in connection.execute(timed.limit(limit))
+        ]
+        if len(rows) == limit or not nullable:
+            return rows
+        after = None
+    untimed = _untimed(id_column, at, where).limit(limit - len(rows))
+    if after is not None:
+        untimed = untimed.where(id_column < after.id)
+    return rows + [Like(id_, NO_TIME) for id_ in connection.scalars(untimed)]
+
+
+def first_likers(
+    connection: Connection, tables: LikeTables, limits: Sequence[tuple[Id, int]]
+) -> list[list[Like]]:
+    """Return the first ``page`` of each (item, limit), with one statement per 100 items.
+
+    Each item has a subquery with its own LIMIT. A window function would read all likes of an item.
+    """
+    unique = tables.keys.read(connection).unique
+    pages: list[list[Like]] = []
+    for batch in batches(limits, _ITEMS_PER_QUERY):
+        found: list[list[Like]] = [[] for _ in batch]
+        parameters = {f"fencepost_item_{n}": item for n, (item, _) in enumerate(batch)}
+        parameters |= {f"fencepost_limit_{n}": limit for n, (_, limit) in enumerate(batch)}
+        query = _first_likers_query(tables, len(batch), unique=unique)
+        for number, user, *times in connection.execute(query, parameters).all():
+            time = times[0] if times else None
+            at_us = NO_TIME if time is None else _micros(time, tables.liked_at_unit)
+            found[number].append(Like(user, at_us))
+        pages += found
+    return [likes[:limit] for likes, (_, limit) in zip(pages, limits, strict=True)]
+
+
+@functools.lru_cache(
+    maxsize=64
+)  # Building the statement costs several times as much as running it.
+def _first_likers_query(tables: LikeTables, items: int, *, unique: bool) -> Any:
+    parts = []
+    for number in range(items):
+        limit = bindparam(f"fencepost_limit_{number}", type_=Integer())
+        for query in _likers_queries(tables, f"fencepost_item_{number}", unique=unique):
+            first = query.limit(limit).subquery()
+            parts.append(select(literal_column(str(number)).label("fencepost_page"), first))
+    rows = union_all(*parts).subquery()
+    _, user, *times = rows.c
+    order = [key for at in times for key in (at.is_(None), at.desc())]
+    return select(rows).order_by(*order, user.desc())
+
+
+def _likers_queries(tables: LikeTables, parameter: str, *, unique: bool) -> list[Any]:
+    """Return ordered queries for an item's likers, with their times if the table has any."""
+    of_item = equals_parameter(tables.dialect, tables.like_item, parameter, tables.item_ids.kind)
+    user, at, where = _entries(tables, tables.like_user, of_item, unique=unique)
+    if tables.liked_at is None:
+        return [_untimed(user, at, where)]
+    if tables.liked_at.nullable:
+        return [_timed(user, at, where), _untimed(user, at, where).add_columns(at)]
+    return [_timed(user, at, where)]
+
+
+def _entries(
+    tables: LikeTables, id_column: Any, where: ColumnElement[bool], *, unique: bool
+) -> tuple[Any, Any, ColumnElement[bool]]:
+    """Return the id column, the time column or None, and the condition of a list's entries."""
+    at = tables.liked_at
+    where = and_(where, tables.is_like)
+    if id_column.nullable:
+        where = and_(where, id_column.is_not(None))
+    if unique:
+        return id_column, at, where
+    # List duplicate rows once, at their latest time.
+    latest = [] if at is None else [func.max(at).label(at.name)]
+    merged = select(id_column, *latest).where(where).group_by(id_column).subquery()
+    return merged.c[0], merged.c[1] if latest else None, true()
+
+
+def _timed(id_column: Any, at: Any, where: ColumnElement[bool]) -> Any:
+    return select(id_column, at).where(where, at.is_not(None)).order_by(at.desc(), id_column.desc())
+
+
+def _untimed(id_column: Any, at: Any, where: ColumnElement[bool]) -> Any:
+    """Select the rows without a time separately, because an ordinary index cannot serve NULLS LAST."""
+    query = select(id_column).where(where).order_by(id_column.desc())
+    return query if at is None else query.where(at.is_(None))
+
+
+def _after_cursor(
+    id_column: Column[Any], at: Column[Any], cursor: Cursor, unit: str | None, *, texts: bool
+) -> ColumnElement[bool]:
+    """Select the rows after a cursor. ``texts`` is True if times are stored as strings."""
+    lower = id_column < cursor.id
+    if unit is not None:
+        number = literal(cursor.at_us // MICROSECONDS[unit], BigInteger())
+        return and_(at <= number, or_(at < number, lower))
+    moment = _time(cursor.at_us, at)
+    earlier, same = at < moment, at == moment
+    if texts and not moment.microsecond:
+        # CURRENT_TIMESTAMP omits the fraction, so the same instant can be a smaller string.
+        short = literal(moment.replace(tzinfo=None).isoformat(" "), String())
+        earlier, same = at < short, or_(at == short, same)
+    below = or_(earlier, and_(same, lower))
+    return and_(at <= moment, below)  # The redundant bound lets an index seek to the cursor.
+
+
+def _micros(time: Any, unit: str | None) -> int:
+    """Return a column's value as Unix microseconds. A naive time is taken as UTC."""
+    if unit is not None:
+        return int(time) * MICROSECONDS[unit]
+    return unix_time(time if time.tzinfo else time.replace(tzinfo=datetime.UTC), "us")
+
+
+def _time(micros: int, column: Column[Any]) -> datetime.datetime:
+    """Convert Unix microseconds to the column's kind of datetime. TypeDecorators get an aware one."""
+    moment = UNIX_EPOCH + datetime.timedelta(microseconds=micros)
+    aware = isinstance(column.type, TypeDecorator) or getattr(column.type, "timezone", False)
+    return moment if aware else moment.replace(tzinfo=None)

@@ -1,0 +1,296 @@
+"""The read-only transactions of a like store."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from sqlalchemy import (
+    URL,
+    ColumnElement,
+    Connection,
+    Select,
+    func,
+    select,
+    tuple_,
+)
+
+from fencepost._core.iterables import grouped
+from fencepost.journal.protocol import ShardId
+from fencepost.likes.pending import State, states_of
+from fencepost.likes.sql.batches.postgres import PostgresBatches
+from fencepost.likes.sql.batches.sqlite import NotEncodable, SqliteBatches, is_supported
+from fencepost.likes.sql.mapping.ids import fits_array
+from fencepost.likes.sql.mapping.lookup import equals, ids_in, rows_in
+from fencepost.likes.sql.mapping.tables import LikeTables
+from fencepost.likes.sql.reading.lists import first_likers, page
+from fencepost.likes.sql.reading.postgres_snapshots import PostgresSnapshots
+from fencepost.likes.sql.schema import versions
+from fencepost.likes.sql.schema.epochs import scope_of
+from fencepost.likes.store import (
+    Cursor,
+    Id,
+    Ids,
+    LikersRequest,
+    Listed,
+    Snapshot,
+    SnapshotRequest,
+)
+from fencepost.sql import fence as fencing
+
+_FEW_USERS: Final = 20
+
+
+class Reads:
+    """Queries on a plain connection, shared by the sync and async stores.
+
+    Most methods implement the ``LikeStore`` method of the same name.
+    """
+
+    def __init__(self, tables: LikeTables, ids: Ids, url: URL) -> None:
+        self._ids = ids
+        self._tables = tables
+        self.sqlite = SqliteBatches(tables) if is_supported(tables.dialect, url) else None
+        id_columns = tables.item, tables.like_item, tables.like_user
+        uses_arrays = tables.dialect.name == "postgresql" and all(map(fits_array, id_columns))
+        self.postgres = PostgresBatches(tables) if uses_arrays else None
+        self.single_statement = PostgresSnapshots(tables) if uses_arrays else None
+
+    def snapshot_many(
+        self, connection: Connection, requests: Sequence[SnapshotRequest]
+    ) -> list[Snapshot]:
+        """Read epochs, counts, likers and single rows for all requests, one statement for each."""
+        tables = self._tables
+        epochs = self.epochs(connection, [request.place for request in requests])
+        items = list({request.item for request in requests})
+        counts = dict(
+            rows_in(connection, select(tables.item, tables.count_or_zero), tables.item, items)
+        )
+        limits = {
+            item: full_max
+            for _, item, _, full_max in sorted(requests, key=lambda request: request.full_max)
+            if item in counts and counts[item] <= full_max
+        }
+        likers = self._all_likers(connection, limits)
+        pairs = {(item, user) for _, item, user, _ in requests if user is not None}
+        liked = self.find_likes(connection, [pair for pair in pairs if pair[0] not in likers])
+        liked.update(pair for pair in pairs if pair[1] in likers.get(pair[0], ()))
+        snapshots = []
+        for shard, item, user, full_max in requests:
+            complete = item in likers and max(counts[item], len(likers[item])) <= full_max
+            snapshots.append(
+                Snapshot(
+                    epochs.get(scope_of(shard), 0),
+                    counts.get(item),
+                    likers[item] if complete else None,
+                    item in counts and (item, user) in liked,
+                )
+            )
+        return snapshots
+
+    def epochs(self, connection: Connection, shards: Iterable[ShardId]) -> dict[str, int]:
+        """Return the epoch of each shard that has been opened, by its scope."""
+        fences = fencing.fences.c
+        scopes = [*{*map(scope_of, shards)}]
+        return dict(rows_in(connection, select(fences.scope, fences.epoch), fences.scope, scopes))
+
+    def _all_likers(
+        self, connection: Connection, limits: Mapping[Id, int]
+    ) -> dict[Id, tuple[Id, ...]]:
+        """Return complete lists of likers. An item with more rows than its limit may be omitted."""
+        tables = self._tables
+        if not limits:
+            return {}
+        total = sum(limits.values())
+        query = tables.likers().add_columns(tables.like_item).limit(total + 1)
+        # Inexact matches count towards the LIMIT, so they are dropped only after that check.
+        rows = rows_in(connection, query, tables.like_item, list(limits), exact=False)
+        if len(rows) <= total:
+            likers: dict[Id, list[Id]] = {item: [] for item in limits}
+            # The foreign key column may return another Python type than the id column.
+            by_text = {str(item): users for item, users in likers.items()}
+            for user, item in rows:
+                by_text.get(str(item), []).append(user)
+            return {item: tuple(users) for item, users in likers.items()}
+        # A count column is far too low, and the result is truncated. Read each item separately.
+        complete: dict[Id, tuple[Id, ...]] = {}
+        if len(limits) > 1:
+            for item, limit in limits.items():
+                complete |= self._all_likers(connection, {item: limit})
+        return complete
+
+    def scan_likers(
+        self, connection: Connection, item: Id, limit: int, after: Id | None
+    ) -> list[Id] | Any:
+        user = self._tables.like_user
+        query = self._tables.likers().where(
+            equals(connection, self._tables.like_item, item),
+            user.is_not(None) if after is None else user > after,
+        )
+        return list(connection.scalars(query.order_by(user).limit(limit)).all())
+
+    def states(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]]
+    ) -> Mapping[tuple[Id, Id], State]:
+        """Return the state of each (item, user) pair that has a like row."""
+        return states_of(self.find_likes(connection, pairs))
+
+    def find_likes(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], *, lock: bool = False
+    ) -> set[tuple[Id, Id]]:
+        """Return the (item, user) pairs that have a like row."""
+        return self.find(connection, pairs, self._tables.is_like, lock=lock)
+
+    def find(
+        self,
+        connection: Connection,
+        pairs: Sequence[tuple[Id, Id]],
+        condition: ColumnElement[bool],
+        *,
+        lock: bool,
+    ) -> set[tuple[Id, Id]]:
+        """Return the pairs that have a row which meets the condition, by an index lookup each."""
+        tables = self._tables
+        if pairs and self.postgres is not None:
+            return self.postgres.find(connection, pairs, condition, lock)
+        if pairs and self.sqlite is not None:
+            with contextlib.suppress(NotEncodable):
+                return self.sqlite.find(connection, pairs, condition)
+        query = select(tables.like_user, tables.like_item).where(condition)
+        if lock:
+            query = query.with_for_update()
+        return {pair for pair, _ in self._by_lists(connection, pairs, query)}
+
+    def rows_of(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], query: Select[Any]
+    ) -> list[tuple[tuple[Id, Id], Any]]:
+        """Run a query of the like table for each pair. Return each row after its pair."""
+        batches = self.postgres or self.sqlite
+        if pairs and batches is not None:
+            with contextlib.suppress(NotEncodable):
+                return [
+                    (pairs[row[-1]], row[:-1]) for row in batches.rows_of(connection, pairs, query)
+                ]
+        ids = self._tables.like_user, self._tables.like_item
+        return self._by_lists(
+            connection, pairs, query.with_only_columns(*ids, *query.selected_columns)
+        )
+
+    def _by_lists(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], query: Any
+    ) -> list[tuple[tuple[Id, Id], Any]]:
+        """Do what ``rows_of`` does with IN lists. The query starts with the user and the item."""
+        tables = self._tables
+        users_of = grouped(pairs)
+        rows, scattered = [], []
+        for item, users in users_of.items():
+            # For `(item, user) IN (...)`, SQLite scans the table.
+            if connection.dialect.name == "sqlite" or len(users) > _FEW_USERS:
+                rows += rows_in(
+                    connection,
+                    query.where(equals(connection, tables.like_item, item)),
+                    tables.like_user,
+                    users,
+                )
+            else:
+                scattered += [(item, user) for user in users]
+        rows += rows_in(connection, query, tuple_(tables.like_item, tables.like_user), scattered)
+        wanted = {(user, str(item)): (item, user) for item, user in pairs}
+        return [(pair, row[2:]) for row in rows if (pair := wanted.get((row[0], str(row[1]))))]
+
+    def likers(
+        self,
+        connection: Connection,
+        item: Id,
+        limit: int,
+        after: Cursor | None,
+        among: Sequence[Id],
+    ) -> Listed:
+        tables = self._tables
+        if after is not None:  # The cursor is caller input, so validate and convert its id.
+            after = Cursor(self._ids.user_id(self._ids.user_key(after.id)), after.at_us)
+        column, of_item = tables.like_user, equals(connection, tables.like_item, item)
+        rows = page(connection, tables, column, of_item, limit, after)
+        liked = self.find_likes(connection, [(item, user) for user in among])
+        return Listed(rows, [user for user in among if (item, user) in liked])
+
+    def liked_by(
+        self,
+        connection: Connection,
+        user: Id,
+        limit: int,
+        after: Cursor | None,
+        among: Sequence[Id],
+    ) -> Listed:
+        tables = self._tables
+        if after is not None:
+            after = Cursor(self._ids.item_id(self._ids.item_key(after.id)), after.at_us)
+        column, of_user = tables.like_item, equals(connection, tables.like_user, user)
+        rows = page(connection, tables, column, of_user, limit, after)
+        liked = self.find_likes(connection, [(item, user) for item in among])
+        return Listed(rows, [item for item in among if (item, user) in liked])
+
+    def likers_many(
+        self, connection: Connection, requests: Sequence[LikersRequest]
+    ) -> list[Listed]:
+        pages = first_likers(connection, self._tables, [request[:2] for request in requests])
+        pairs = [(item, user) for item, _, among in requests for user in among]
+        liked = self.find_likes(connection, pairs)
+        return [
+            Listed(rows, [user for user in among if (item, user) in liked])
+            for rows, (item, _, among) in zip(pages, requests, strict=True)
+        ]
+
+    def count_liked_by(self, connection: Connection, user: Id, without: Sequence[Id]) -> int:
+        tables = self._tables
+        query = (
+            select(func.count(tables.like_item.distinct()))
+            .join_from(tables.likes, tables.items, tables.of_item)
+            .where(equals(connection, tables.like_user, user), tables.is_like)
+        )
+        if without:
+            query = query.where(tables.item.not_in(without))
+        return connection.scalar(query) or 0
+
+    def existing(self, connection: Connection, items: Sequence[Id]) -> list[Id]:
+        tables = self._tables
+        return ids_in(connection, select(tables.item), tables.item, items)
+
+    def page_of_items(self, connection: Connection, limit: int, after: Id | None) -> list[Id]:
+        tables = self._tables
+        query = select(tables.item).order_by(tables.item).limit(limit)
+        if after is not None:
+            query = query.where(tables.item > after)
+        return list(connection.execute(query).scalars())
+
+    def items_before(
+        self, connection: Connection, limit: int, before: Id | None, after: Id | None
+    ) -> list[Id]:
+        item = self._tables.item
+        query = select(item).where(item.is_not(None) if before is None else item < before)
+        if after is not None:
+            query = query.where(item > after)
+        return list(connection.scalars(query.order_by(item.desc()).limit(limit)))
+
+    def count_items(self, connection: Connection, limit: int) -> int:
+        first = select(self._tables.item).limit(limit).subquery()
+        return connection.scalar(select(func.count()).select_from(first)) or 0
+
+    def sample(self, connection: Connection, count: int) -> list[Id]:
+        tables = self._tables
+        return list(
+            connection.execute(select(tables.item).order_by(func.random()).limit(count)).scalars()
+        )
+
+    def committed_versions(
+        self, connection: Connection, scope: str, items: Iterable[Id]
+    ) -> dict[Id, tuple[int, int]]:
+        """Return the committed version of each item that has one."""
+        keys = [self._ids.item_key(item) for item in items]
+        rows = connection.execute(
+            select(versions.c.item, versions.c.epoch, versions.c.seq).where(
+                versions.c.scope == scope, versions.c.item.in_(keys)
+            )
+        )
+        return {self._ids.item_id(item): (epoch, seq) for item, epoch, seq in rows}

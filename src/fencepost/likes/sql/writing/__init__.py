@@ -1,0 +1,12 @@
+"""The transactions that change the application's rows.
+
+``commits`` chooses the transactions of a flush, and splits a batch that fails. ``row_locks`` commits
+around locked rows. ``flush`` is one such transaction, and picks a writer for its rows:
+
+* ``postgres_single`` saves a click in one statement, whose wait ``overdue`` limits.
+* ``postgres_plain`` saves a batch in one statement, if the table holds nothing but likes.
+* ``rows`` works for any table, and ``kinds`` extends it to reactions. On PostgreSQL, both send their
+  rows through ``postgres_rows``.
+
+``removals`` removes the likes of items and users that are deleted.
+"""

@@ -1,0 +1,486 @@
+"""Chooses the transactions of a flush or a replay, for both the sync and the async store.
+
+A flush first writes its whole batch. After any error it starts again and isolates the changes that
+fail. If that transaction fails as well, the database accepts nothing and all changes wait.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from sqlalchemy import Connection, and_, column, exists, inspect, or_, select, table
+from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.exc import TimeoutError as PoolTimeout
+
+from fencepost._core import sql_limits
+from fencepost._core.port import run_sync
+from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
+from fencepost.journal.policy import (
+    Control,
+    Decision,
+    Failure,
+    FailurePolicy,
+    Isolated,
+    isolate,
+    one_line,
+)
+from fencepost.journal.protocol import ShardId
+from fencepost.likes.pending import adds, only_adds, write_change
+from fencepost.likes.sql.mapping.tables import LikeTables
+from fencepost.likes.sql.schema import dead_letters
+from fencepost.likes.sql.schema.epochs import scope_of
+from fencepost.likes.sql.writing import overdue
+from fencepost.likes.sql.writing.flush import BatchWriter, GroupWriter
+from fencepost.likes.sql.writing.postgres_single import was_rejected
+from fencepost.likes.sql.writing.row_locks import (
+    BRIEF_WAIT,
+    LockedItems,
+    is_fence_conflict,
+    lock_conflict,
+)
+from fencepost.likes.sql.writing.rows import AFTER_COMMIT, Changes, HookFailed
+from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, Id, Ids, ItemBatch
+from fencepost.sql import dialects, failures
+from fencepost.sql import fence as fencing
+from fencepost.sql.controls import TransactionLost, attempt, fails_without_values
+from fencepost.sql.transactions import Work, in_bare_transaction, not_applied
+from fencepost.sql.user_code.allowance import Allowance, IdleTimeout
+
+T = TypeVar("T")
+Run = Callable[[Work[Any]], Awaitable[Any]]
+_MAX_RESTARTS: Final = 256
+ItemChange = tuple[Id, Change]
+FatalSteps = dict[Hashable, Exception]
+"""The errors of steps that ended a transaction. The next transaction does not repeat those steps."""
+Apply = Callable[[Connection, Changes], int]
+
+
+class Commits:
+    """The flushes and replays of one store. ``transact`` and ``autocommit`` run on its engine."""
+
+    def __init__(
+        self, tables: LikeTables, writer: BatchWriter, ids: Ids, transact: Run, autocommit: Run
+    ) -> None:
+        self._tables, self._writer, self._ids = tables, writer, ids
+        self._transact, self._autocommit = transact, autocommit
+        self._policy = FailurePolicy()
+        self._groups = GroupWriter(tables, writer, ids)
+        self._locked = LockedItems(tables.items.name)
+        # An abandoned statement that could not be cancelled keeps its connection on the server.
+        # No other may queue behind it, until a changed row shows that the tables are free.
+        self._has_abandoned = False
+
+    async def commit(
+        self,
+        shard: ShardId,
+        epoch: int,
+        fence: int,
+        batches: Sequence[ItemBatch],
+        lock_wait: float | None = None,
+    ) -> Committed:
+        """Implement ``LikeStore.commit``. ``lock_wait`` limits each wait for the application."""
+        claim = CommitRequest(shard, epoch, fence, batches)
+        write = partial(self._writer.commit, lock_wait=lock_wait)
+        try:
+            done = await self._try_single_statement(claim, lock_wait)
+            result = done if done else await self.transact(shard, lambda db: write(db, *claim))
+        except overdue.Abandoned:
+            raise
+        except Exception as error:
+            # A repeat settles a lost COMMIT, but the application's code waits for the next flush.
+            can_settle = isinstance(error, OutcomeUnknown) and self._writer.runs_only_sql
+            if not (can_settle or _may_concern_a_change(error)):
+                raise
+            isolate = partial(self._isolate, shard, batches, {})
+            try:
+                return await self._restarting(shard, lambda db: write(db, *claim, isolate))
+            except FencepostError:
+                if isinstance(error, OutcomeUnknown):  # The first attempt may have committed.
+                    raise error from error.__cause__
+                raise
+        self.record_success(batches, result.changed)
+        return result
+
+    async def transact(self, shard: ShardId, work: Work[T]) -> T:
+        """Run a transaction that may call the application's code, however slow that is."""
+        return await Allowance(shard.scope, self._transact).transact(work)
+
+    async def _try_single_statement(
+        self, request: CommitRequest, lock_wait: float | None
+    ) -> Committed | None:
+        """Save a short journal quickly. After None, nothing was applied and the hook has not run."""
+        statement = self._writer.single_statement
+        if statement is None or not statement.accepts(request):
+            return None
+        if lock_wait not in (None, BRIEF_WAIT):  # The item is known to be blocked.
+            return None
+        # A statement takes its table locks before it can set its own lock timeout, so only a
+        # transaction gives way to a migration.
+        deadline = sql_limits.commit_deadline()
+        needs_transaction = self._tables.on_flush is not None or self._has_abandoned
+
+        def save(connection: Connection) -> Committed | None:
+            if done := self._writer.save_single(request, connection):
+                return done
+            # Unless the keys have ruled the statement out, the wait for other flushers is over.
+            return self._writer.commit(connection, *request) if statement.accepts(request) else None
+
+        try:
+            with nullcontext() if lock_wait is None else dialects.brief_lock_waits(lock_wait):
+                if deadline is None or needs_transaction:
+                    return await self.transact(request.place, save)
+                return await self._save_alone(request, deadline)
+        except (Unavailable, DBAPIError) as error:
+            # After a brief wait, the transaction can wait longer for another flusher.
+            has_waited = lock_wait is None and lock_conflict(error)
+            if has_waited or not (was_rejected(error) or is_fence_conflict(error)):
+                raise
+            return None
+
+    async def _save_alone(self, request: CommitRequest, deadline: float) -> Committed | None:
+        """Send only the single statement, and abandon it after the deadline."""
+        save = overdue.limited(partial(self._writer.save_single, request, alone=True), deadline)
+
+        def save_and_commit(connection: Connection) -> Committed | None:
+            if not self._writer.must_serve_listeners(connection, "before_cursor_execute"):
+                return save(connection)
+            return in_bare_transaction(connection, save)  # A listener may use SET LOCAL.
+
+        try:
+            done: Committed | None = await self._autocommit(save_and_commit)
+        except overdue.Abandoned:
+            self._has_abandoned = True
+            await overdue.cancel(self._autocommit)
+            raise
+        except Unavailable as error:
+            self._has_abandoned |= overdue.was_cancelled(error)
+            raise
+        return done
+
+    async def commit_unlocked(
+        self, shard: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+    ) -> Committed:
+        """Implement ``LikeStoreExtensions.commit_unlocked``."""
+        commit = partial(self.commit, shard, epoch, fence)
+        if self._tables.dialect.name == "sqlite":  # It has one lock for all rows.
+            return await commit(batches)
+        return await self._locked.commit(batches, commit)
+
+    async def commit_many(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
+        """Implement ``LikeStoreExtensions.commit_many``."""
+        free = {n: r for n, r in enumerate(requests) if not self._locked.recent(r.batches)}
+        if not free:
+            return [None] * len(requests)
+        try:
+            applied = await self._commit_free([*free.values()])
+        except Unavailable as error:
+            if self._tables.dialect.name == "sqlite" or not lock_conflict(error):
+                raise
+            return [None] * len(requests)
+        batches = [batch for request in free.values() for batch in request.batches]
+        self.record_success(batches, sum(done.changed for done in applied if done))
+        results: dict[int, Committed | None] = dict(zip(free, applied, strict=True))
+        return [*map(results.get, range(len(requests)))]
+
+    async def _commit_free(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
+        first, *others = requests
+        may_be_short = not others and self._writer.runs_only_sql
+        if may_be_short and (done := await self._try_single_statement(first, BRIEF_WAIT)):
+            return [None if done.orphans else done]
+        with dialects.brief_lock_waits():
+            return await self.transact(first.place, partial(self._groups.commit, requests))
+
+    def record_success(self, batches: Sequence[ItemBatch], changed: int) -> None:
+        """Count a commit as evidence that the database works, if it has inserted a row."""
+        if changed:
+            self._has_abandoned = False
+        if changed > sum(
+            not only_adds(change.liked) for batch in batches for change in batch.changes
+        ):
+            self._policy.record_success()
+
+    async def replay(
+        self, shard: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+    ) -> Committed:
+        """Implement ``LikeStoreExtensions.replay_dead_letters``."""
+        work = partial(self._replay, shard, epoch, fence, batches, {})
+        return await self._restarting(shard, work)
+
+    async def _restarting(self, shard: ShardId, work: Work[Committed]) -> Committed:
+        """Run an isolating transaction, and start it again whenever a change ends it."""
+        restarts = 0
+        while True:
+            try:
+                done = await self.transact(shard, work)
+            except TransactionLost as lost:
+                restarts += 1
+                if restarts > _MAX_RESTARTS:
+                    raise not_applied(lost.error) from lost.error
+            except DBAPIError as error:
+                raise not_applied(error) from error
+            else:
+                return done
+
+    def _isolate(
+        self,
+        shard: ShardId,
+        batches: Sequence[ItemBatch],
+        fatal: FatalSteps,
+        connection: Connection,
+        changes: Changes,
+    ) -> Committed:
+        isolation = Isolation(connection, self._tables, self._writer.apply, fatal)
+        decisions = isolation.run(self._policy, changes, {b.item: b.grace for b in batches})
+        result = isolation.result
+        dead_letters.supersede(connection, self._ids, shard.scope, by_item(result.saved))
+        dead: list[DeadLetter] = []
+        retried: list[DeadLetter] = []
+        for failure, decision in zip(result.failed, decisions, strict=True):
+            (dead if decision is Decision.DEAD_LETTER else retried).append(_rejection(*failure))
+        retried += [_rejection(change, result.failed[-1][1]) for change in result.untried]
+        recorded = dead_letters.record(connection, self._ids, shard.scope, dead)
+        done = Committed(changed=isolation.changed, poison=(*recorded, *retried))
+        if retried and all(letter.kept for letter in recorded):
+            return replace(done, retry="outage" if Decision.WAIT in decisions else "grace")
+        return done
+
+    def _replay(
+        self,
+        shard: ShardId,
+        epoch: int,
+        fence: int,
+        batches: Sequence[ItemBatch],
+        fatal: FatalSteps,
+        connection: Connection,
+    ) -> Committed:
+        ids, requested = self._ids, {batch.item: batch.changes for batch in batches}
+        if outdated := fencing.advance(connection, scope_of(shard), epoch, fence):
+            return Committed(refused=outdated)
+        existing = self._writer.lock_items(connection, scope_of(shard), sorted(requested))
+        orphans = {item: requested.pop(item) for item in list(requested) if item not in existing}
+        # Read them again under the fence, because a flush may have superseded some.
+        found = dead_letters.of_changes(connection, ids, shard.scope, requested)
+        current = [(old.item, change) for old, change in found if old.version == change.version]
+        isolation = Isolation(connection, self._tables, self._writer.apply, fatal)
+        isolation.try_all(current)
+        saved = by_item(isolation.result.saved)
+        dead_letters.supersede(connection, ids, shard.scope, {**saved, **orphans})
+        rejected = tuple(_rejection(*failure) for failure in isolation.result.failed)
+        dead_letters.record(connection, ids, shard.scope, rejected)  # Store the current reason.
+        skipped = sum(map(len, requested.values())) - len(current)
+        return Committed("", isolation.changed, skipped, tuple(orphans), rejected)
+
+
+def _may_concern_a_change(error: Exception) -> bool:
+    """Return False if the flush waited in vain for a lock or a connection, or for its COMMIT."""
+    cause = error.__cause__ if isinstance(error, FencepostError) else error
+    if not isinstance(cause, DBAPIError):
+        return cause is not None and not isinstance(cause, PoolTimeout)
+    lost_commit = isinstance(error, OutcomeUnknown) and cause.statement in (None, "COMMIT")
+    return not lost_commit and not failures.is_lock_conflict(cause)
+
+
+def _rejection(rejected: ItemChange, error: Exception) -> DeadLetter:
+    item, change = rejected
+    return DeadLetter(item, *change, one_line(failures.message(error), 300), kept=False)
+
+
+def by_item(changes: Sequence[ItemChange]) -> Changes:
+    """Group changes by their item."""
+    grouped: Changes = {}
+    for item, change in changes:
+        grouped.setdefault(item, []).append(change)
+    return grouped
+
+
+class Isolation:
+    """One transaction's search for the changes that the database rejects.
+
+    A control shows whether the database or the change is at fault. It deletes an existing like and
+    inserts it again, under a savepoint that is rolled back. The database accepted that row before.
+    If it rejects the row now, the whole table is at fault. The ``on_flush`` hook takes part, so the
+    same holds for a hook that fails for every like.
+
+    Attributes:
+        result: The changes that were saved, that failed alone, and that were not tried.
+        changed: The number of like rows inserted or deleted.
+    """
+
+    def __init__(
+        self, connection: Connection, tables: LikeTables, apply: Apply, fatal: FatalSteps
+    ) -> None:
+        self.result = Isolated[ItemChange]()
+        self.changed = 0
+        self._connection, self._tables, self._fatal = connection, tables, fatal
+        self._apply = _checking_foreign_keys(connection, tables, apply)
+        self._inserted = False
+        self._controls: dict[bool, Control] = {}
+        dialects.check_deferred_constraints(connection)
+
+    def try_all(self, changes: Sequence[ItemChange]) -> None:
+        """Apply what can be applied, however many changes fail."""
+        run_sync(isolate([changes], self._save, self.result, lambda: True))
+
+    def run(
+        self, policy: FailurePolicy, fresh: Changes, grace: Mapping[Id, float]
+    ) -> list[Decision]:
+        """Apply what can be applied, and return a decision for each change in ``result.failed``.
+
+        Raises:
+            TransactionLost: A step ended the transaction. Start another with the same ``fatal``.
+        """
+        changes = [(item, change) for item, batch in fresh.items() for change in batch]
+
+        def works() -> bool:
+            if not self.result.failed:
+                return True
+            (_, change), error = self.result.failed[0]
+            return self._control(adds(change.liked), error) is Control.PASSED
+
+        run_sync(isolate(policy.groups(changes, tuple), self._save, self.result, works))
+        failed = [
+            Failure(
+                (item, change),
+                change.user,
+                self._control(adds(change.liked), error),
+                tries=2 if grace[item] else 1,
+                grace=grace[item],
+            )
+            for (item, change), error in self.result.failed
+        ]
+        if self._inserted:
+            policy.record_success()
+        return policy.decide(failed, time.monotonic())
+
+    async def _save(self, changes: Sequence[ItemChange]) -> Exception | None:
+        def save() -> None:
+            changed = self._apply(self._connection, by_item(changes))
+            self.changed += changed
+            self._inserted |= changed > sum(not only_adds(change.liked) for _, change in changes)
+
+        error = self._attempt(frozenset(changes), save)
+        if error is not None and failures.is_lock_conflict(error):
+            raise error  # The database has not rejected anything.
+        return error
+
+    def _attempt(
+        self, step: Hashable, work: Callable[[], object], keep: bool = True
+    ) -> Exception | None:
+        callbacks = self._connection.info.get(AFTER_COMMIT, [])
+        earlier = len(callbacks)
+        try:
+            error = self._fatal.get(step) or attempt(self._connection, work, keep=keep)
+        except TransactionLost as lost:
+            # MySQL rolls back after a deadlock. Neither that nor a slow hook is the step's fault.
+            if failures.is_lock_conflict(lost.error) or isinstance(lost.error, IdleTimeout):
+                raise lost.error from None
+            self._fatal[step] = lost.error
+            raise
+        if error is not None or not keep:
+            del callbacks[earlier:]
+        return error
+
+    def _control(self, liked: bool, error: Exception) -> Control:
+        """Return whether the database accepts other likes, or other unlikes."""
+        # A deletion does not show that inserts work. They also need sequences and partitions.
+        if self._inserted or (self.changed and not liked):
+            return Control.PASSED
+        if liked not in self._controls:
+            self._controls[liked] = self._run_control(liked, error)
+        return self._controls[liked]
+
+    def _run_control(self, liked: bool, error: Exception) -> Control:
+        if fails_without_values(self._connection, error):
+            return Control.FAILED
+        items = {item for (item, _), _ in self.result.failed}
+        # Without evidence, a bug in the hook is more likely than a bad change.
+        control = Control.FAILED if isinstance(error, HookFailed) else Control.INCONCLUSIVE
+        for item, user in self._control_rows(items):
+            rewrite = partial(self._rewrite, item, user, liked)
+            other = self._attempt((item, user, liked), rewrite, keep=False)
+            if other is None:
+                return Control.PASSED
+            # The item itself may be the cause, as when a trigger protects an archived post.
+            if item not in items and failures.kind(other) == failures.kind(error):
+                control = Control.FAILED
+        return control
+
+    def _control_rows(self, failing_items: set[Id]) -> list[Any]:
+        """Return up to two existing likes by other users, preferably of other items."""
+        item, user = self._tables.like_item, self._tables.like_user
+        failing_users = {change.user for (_, change), _ in self.result.failed}
+        some = (
+            select(item, user)
+            .where(item.is_not(None), user.is_not(None), self._tables.is_like)
+            .limit(20)
+        )
+        others = some.where(item.not_in(failing_items))
+
+        def first(query: Any) -> list[Any]:
+            rows = self._connection.execute(query).all()
+            return [tuple(row) for row in rows if row[1] not in failing_users][:1]
+
+        rows = first(others.order_by(item.desc())) + first(others.order_by(item))
+        return list(dict.fromkeys(rows)) or first(some)
+
+    def _rewrite(self, item: Id, user: Id, liked: bool) -> None:
+        # This item is locked out of order, so waiting for it could cause a deadlock.
+        lock = select(self._tables.item).where(self._tables.item == item)
+        self._connection.execute(lock.with_for_update(nowait=True, key_share=True)).all()
+        restore = self._change_to_current(item, user)
+        self._apply(self._connection, {item: [Change(user, False, (0, 0))]})
+        if liked:
+            self._apply(self._connection, {item: [Change(user, restore, (0, 0))]})
+
+    def _change_to_current(self, item: Id, user: Id) -> bool | str:
+        """Return the change that gives a liker the current state."""
+        tables = self._tables
+        if (kinds := tables.kinds) is None:
+            return True
+        pair = tables.like_item == item, tables.like_user == user
+        found = self._connection.scalars(select(kinds.column).where(*pair, tables.is_like))
+        return write_change(frozenset(map(kinds.key, found)))
+
+
+def _checking_foreign_keys(connection: Connection, tables: LikeTables, apply: Apply) -> Apply:
+    """Wrap ``apply`` so that it raises ``IntegrityError`` if a like refers to a missing row.
+
+    SQLite cannot make a deferred key immediate, so one bad row would fail the whole commit. Its own
+    ``PRAGMA foreign_key_check`` reads the entire table, so only the batch's rows are checked here.
+    """
+    if connection.dialect.name != "sqlite":
+        return apply
+    if not connection.exec_driver_sql("PRAGMA foreign_keys").scalar():
+        return apply
+    # The application's Table may omit keys and columns, so they are read from the database.
+    schema = connection.schema_for_object(tables.likes)
+    inspector, name = inspect(connection), tables.likes.name
+    keys = inspector.get_foreign_keys(name, schema) if inspector.has_table(name, schema) else []
+    if not keys:
+        return apply
+    item, user = (column(c.name, c.type) for c in (tables.like_item, tables.like_user))
+    others = {name for key in keys for name in key["constrained_columns"]} - {item.name, user.name}
+    likes = table(tables.likes.name, item, user, *map(column, others), schema=schema)
+    violations = []
+    for key in keys:
+        parent = table(key["referred_table"], *map(column, key["referred_columns"]), schema=schema)
+        sources = [likes.c[name] for name in key["constrained_columns"]]
+        pairs = zip(parent.alias().c, sources, strict=True)
+        has_parent = exists().where(*(target == source for target, source in pairs))
+        violations.append(and_(~has_parent, *(source.is_not(None) for source in sources)))
+    invalid = select(user).where(or_(*violations)).limit(1)
+
+    def checked(connection: Connection, by_item: Changes) -> int:
+        changed = apply(connection, by_item)
+        for item_id, changes in by_item.items():
+            users = [change.user for change in changes]
+            if connection.execute(invalid.where(item == item_id, user.in_(users))).first():
+                raise IntegrityError(None, None, ValueError("FOREIGN KEY constraint failed"))
+        return changed
+
+    return checked

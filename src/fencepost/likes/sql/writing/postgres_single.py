@@ -1,0 +1,269 @@
+"""Saves an item's few pending changes to PostgreSQL in one statement, as most clicks need.
+
+The statement's snapshot is stale if it has waited for a lock, so the snapshot only decides whether to
+try. Each step is a lock or a write, which acts on the latest row, and needs the step before it:
+
+1. Store the fencing token, unless it is outdated.
+2. Lock the item, if the snapshot shows that each like row must be added or removed.
+3. Raise the item's version, unless a change was saved before.
+4. Write the like rows and the count, and delete the dead letters of their users.
+
+If one of the first three steps finds no row, at most the token is stored. A resent statement ends there,
+so it fires no row trigger. If the fourth skips a row, the statement fails. In both cases the usual
+transaction follows, and finds the reason.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from sqlalchemy import (
+    BigInteger,
+    Column,
+    ColumnElement,
+    Connection,
+    Integer,
+    Text,
+    and_,
+    bindparam,
+    case,
+    cast,
+    delete,
+    exists,
+    func,
+    literal_column,
+    select,
+    true,
+    tuple_,
+    type_coerce,
+    update,
+)
+from sqlalchemy.dialects.postgresql import insert
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.types import TypeEngine
+
+from fencepost.likes.sql.batches.postgres import Precompiled
+from fencepost.likes.sql.mapping.charsets import encode_key
+from fencepost.likes.sql.mapping.counts import is_python_default
+from fencepost.likes.sql.mapping.effects import NO_EFFECT
+from fencepost.likes.sql.mapping.ids import array_element_type
+from fencepost.likes.sql.mapping.tables import LikeTables
+from fencepost.likes.sql.schema import poisoned, versions
+from fencepost.likes.sql.schema.epochs import scope_of
+from fencepost.likes.store import CommitRequest, Ids
+from fencepost.sql import failures
+from fencepost.sql.dialects import wait_timeout
+from fencepost.sql.fence import fences
+
+_MAX_CHANGES: Final = 4  # Each mix of likes and unlikes has a statement of its own.
+# SQLSTATE classes: a rule, a BEFORE trigger that updates the item, and SQL that is invalid here.
+_LASTING_ERRORS: Final = ("0A", "27", "42")
+_ZERO: Final = literal_column("0", Integer())
+_SCOPE: Final = bindparam("of_scope", type_=Text())
+_ITEM_KEY: Final = bindparam("given_key", type_=Text())
+
+
+class SingleStatement:
+    """The statements of one store. ``has_dependents`` means that Python code precedes a deletion."""
+
+    def __init__(self, tables: LikeTables, ids: Ids, *, has_dependents: bool) -> None:
+        self._tables = tables
+        self._ids = ids
+        self._can_like = not tables.has_python_defaults
+        self._can_unlike = not (has_dependents or _unlike_runs_python(tables))
+        self._is_unique = True  # Until the database's keys have been read.
+        self._is_supported = True
+        self._statements: dict[tuple[tuple[bool, ...], bool], Precompiled] = {}
+
+    @property
+    def writes_any_row(self) -> bool:
+        """Whether neither a like nor an unlike needs Python code."""
+        return self._can_like and self._can_unlike
+
+    def accepts(self, request: CommitRequest) -> bool:
+        """Return whether a request is one short journal, for whose rows no Python code has to run."""
+        if len(request.batches) != 1 or not (self._is_unique and self._is_supported):
+            return False
+        batch = request.batches[0]
+        if not 0 < len(batch.changes) <= _MAX_CHANGES or not batch.whole:
+            return False
+        return all(self._can_like if each.liked else self._can_unlike for each in batch.changes)
+
+    def save(
+        self,
+        connection: Connection,
+        request: CommitRequest,
+        times: Mapping[Any, Any],
+        *,
+        alone: bool,
+    ) -> bool:
+        """Return whether an accepted request has changed its likes.
+
+        ``times`` are keyed by version. A statement that is sent ``alone`` limits its own waits.
+        """
+        tables = self._tables
+        keys = tables.keys.read(connection)
+        # Only a unique key stops the insert of a row that is newer than the snapshot.
+        self._is_unique = keys.on_pair or (keys.unique and tables.keys.is_declared)
+        if not self._is_unique:
+            return False
+        (batch,) = request.batches
+        changes = sorted(batch.changes, key=lambda change: change.liked)
+        states = tuple(change.liked for change in changes)
+        if (states, alone) not in self._statements:
+            statement = _statement(tables, keys.conflict, states, alone)
+            self._statements[states, alone] = Precompiled(statement, writes=True)
+        parameters = {
+            "of_journal": request.place.scope,
+            "of_scope": scope_of(request.place),
+            "of_epoch": request.epoch,
+            "of_fence": request.fence,
+            "given_item": str(batch.item),
+            "given_key": self._ids.item_key(batch.item),
+        }
+        ordered = sorted(change.version for change in batch.changes)
+        parameters["oldest_epoch"], parameters["oldest_seq"] = ordered[0]
+        parameters["newest_epoch"], parameters["newest_seq"] = ordered[-1]
+        for n, change in enumerate(changes):
+            parameters[f"given_member{n}"] = str(change.user)
+            key = self._ids.user_key(change.user)
+            parameters[f"given_member_key{n}"] = key
+            if tables.user_ids.kind is str:
+                parameters[f"encoded{n}"] = encode_key(key)
+            parameters[f"change{n}_epoch"], parameters[f"change{n}_seq"] = change.version
+            if times:
+                parameters[f"given_at{n}"] = str(times[change.version])
+        try:
+            return bool(self._statements[states, alone].one(connection, parameters)[0])
+        except DBAPIError as error:
+            if failures.sqlstate(error).startswith(_LASTING_ERRORS) and not failures.is_denied(
+                error
+            ):
+                self._is_supported = False
+            raise
+
+
+def was_rejected(error: BaseException) -> bool:
+    """Return whether the database has answered the statement itself with this error."""
+    cause = error if isinstance(error, DBAPIError) else error.__cause__
+    if not isinstance(cause, DBAPIError) or cause.connection_invalidated:
+        return False
+    return NO_EFFECT in (cause.statement or "")
+
+
+def _unlike_runs_python(tables: LikeTables) -> bool:
+    if tables.counts is not None and tables.counts.has_python_onupdate:
+        return True
+    if not tables.on_unlike:
+        return False
+    has_onupdate = any(is_python_default(column.onupdate) for column in tables.likes.c)
+    return has_onupdate or any(map(callable, tables.on_unlike.values()))
+
+
+def _statement(
+    tables: LikeTables, conflict: ColumnElement[bool] | None, states: Sequence[bool], alone: bool
+) -> Any:
+    """Build the statement. psycopg parses one of over 4,096 bytes again for each execution."""
+    item_id = _given("item", array_element_type(tables.item))
+    users = [_given(f"member{n}", array_element_type(tables.like_user)) for n in range(len(states))]
+    pairs = [(tables.like_item == item_id) & (tables.like_user == user) for user in users]
+    # The transaction converts a row that holds a new like's key.
+    in_the_way = tables.is_like if conflict is None else tables.is_like | conflict
+    differ = [
+        ~exists().where(pair, in_the_way) if liked else exists().where(pair, tables.is_like)
+        for pair, liked in zip(pairs, states, strict=True)
+    ]
+
+    held = _wrote(_store_token(alone), "held")
+    lock = select(_SCOPE, _ITEM_KEY, *_version("newest")).with_for_update(key_share=True)
+    lock = lock.where(held, tables.item == item_id, *differ)
+    remembered = _wrote(_raise_version(lock), "remembered")
+    written = []
+    superseded = []
+    for n, liked in enumerate(states):
+        if liked:
+            row = _new_row(tables, item_id, users[n], n)
+            source = select(*row.values()).where(remembered)
+            write = insert(tables.likes).from_select([*row], source)
+        else:
+            write = _removal(tables).where(remembered, pairs[n], tables.is_like)
+        written.append(_wrote(write, f"changed{n}"))
+        superseded.append(_delete_dead_letter(tables, n).where(remembered).cte(f"superseded{n}"))
+    complete = and_(*written)
+    delta = states.count(True) - states.count(False)
+    if (counts := tables.counts) is not None and delta:
+        after = func.greatest(
+            func.coalesce(counts.count, _ZERO) + literal_column(f"{delta}"), _ZERO
+        )
+        move = update(counts.item.table).where(complete, counts.item == item_id)
+        complete = _wrote(move.values({counts.count: after}), "moved")
+    # SQL has no RAISE, so a failed cast ends the statement.
+    outcome = case(
+        (~remembered, literal_column("'0'")),
+        (complete, literal_column("'1'")),
+        else_=literal_column(f"'{NO_EFFECT}'"),
+    )
+    return select(cast(outcome, Integer())).add_cte(*superseded)
+
+
+def _store_token(alone: bool) -> Any:
+    current = update(fences).where(
+        fences.c.scope == _SCOPE,
+        fences.c.epoch == bindparam("of_epoch"),
+        fences.c.fence <= bindparam("of_fence"),
+    )
+    if alone:  # A transaction has its own limits.
+        current = current.where(wait_timeout().is_not(None))  # This precedes the first row lock.
+    return current.values(fence=bindparam("of_fence"))
+
+
+def _raise_version(row: Any) -> Any:
+    new = insert(versions).from_select(["scope", "item", "epoch", "seq"], row)
+    return new.on_conflict_do_update(
+        index_elements=["scope", "item"],
+        set_={"epoch": new.excluded.epoch, "seq": new.excluded.seq},
+        where=tuple_(versions.c.epoch, versions.c.seq) < tuple_(*_version("oldest")),
+    )
+
+
+def _new_row(tables: LikeTables, item_id: Any, user_id: Any, n: int) -> dict[Column[Any], Any]:
+    row = {tables.like_item: item_id, tables.like_user: user_id}
+    if tables.liked_at is not None:
+        row[tables.liked_at] = _given(f"at{n}", tables.liked_at.type)
+    return row | _expressions(tables.values)
+
+
+def _removal(tables: LikeTables) -> Any:
+    if not tables.on_unlike:
+        return delete(tables.likes)
+    return update(tables.likes).values(_expressions(tables.on_unlike))
+
+
+def _delete_dead_letter(tables: LikeTables, n: int) -> Any:
+    of_user = poisoned.c.member == bindparam(f"given_member_key{n}")
+    if tables.user_ids.kind is str:  # Another connection may have lacked one of its characters.
+        of_user |= poisoned.c.member == bindparam(f"encoded{n}")
+    return delete(poisoned).where(
+        poisoned.c.scope == bindparam("of_journal"),
+        poisoned.c.item == _ITEM_KEY,
+        of_user,
+        tuple_(poisoned.c.epoch, poisoned.c.seq) <= tuple_(*_version(f"change{n}")),
+    )
+
+
+def _expressions(values: Mapping[Column[Any], Any]) -> dict[Column[Any], Any]:
+    return {column: type_coerce(value, column.type) for column, value in values.items()}
+
+
+def _version(name: str) -> list[Any]:
+    return [bindparam(f"{name}_{part}", type_=BigInteger()) for part in ("epoch", "seq")]
+
+
+def _given(name: str, type_: TypeEngine[Any]) -> Any:
+    return cast(bindparam(f"given_{name}", type_=Text()), type_)
+
+
+def _wrote(statement: Any, name: str) -> ColumnElement[bool]:
+    """Return the condition that a statement has written a row. Evaluating it runs the statement."""
+    return exists().select_from(statement.returning(true()).cte(name))

@@ -1,0 +1,221 @@
+"""Applies changes to the like rows and counts of any table, and calls the application's hook.
+
+The caller has locked the items. The writer reads and locks the existing rows, and writes only what
+differs, so it knows exactly which likes have changed. If other code inserts a missing row first, the
+insert here violates the unique key. The caller then repeats the batch, which reads again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+from sqlalchemy import Column, ColumnElement, Connection, and_, bindparam, delete, insert, update
+from sqlalchemy.exc import DBAPIError
+
+from fencepost._core.sql_limits import Watched
+from fencepost.errors import Refused
+from fencepost.journal.policy import describe
+from fencepost.likes.sql.batches.sqlite import NotEncodable
+from fencepost.likes.sql.mapping.tables import LikeTables
+from fencepost.likes.sql.mapping.values import PerLike
+from fencepost.likes.sql.reading.reads import Reads
+from fencepost.likes.store import Change, Id
+from fencepost.sql import failures
+from fencepost.sql.user_code import conflicts
+
+Changes = dict[Id, list[Change]]
+Times = Mapping[tuple[int, int], datetime.datetime | int]
+NewLike = tuple[Any, ...]
+"""The values of ``LikeTables.identity``, and the time or None."""
+BeforeDelete = Callable[[Connection, list[Any]], None]
+"""Receives the ``LikeTables.identity`` of the likes that are about to be deleted."""
+AFTER_COMMIT: Final = "fencepost_after_commit"
+"""The key in ``Connection.info`` of a list of callbacks, which a rolled-back step must not keep."""
+
+
+class HookFailed(Refused):
+    """The ``on_flush`` hook or a function of ``values`` raised an error, so its changes were rolled back."""
+
+
+class RowWriter:
+    """The statements of one store. ``before_delete`` deletes the rows that refer to likes."""
+
+    def __init__(
+        self, tables: LikeTables, reads: Reads, before_delete: BeforeDelete | None
+    ) -> None:
+        self._tables, self._reads, self._before_delete = tables, reads, before_delete
+        self._keys = [column.key for column in tables.written]
+        self._pair = and_(
+            tables.like_item == bindparam("p_item"), tables.like_user == bindparam("p_user")
+        )
+        ids = {tables.like_item, tables.like_user, *tables.likes.primary_key}
+        self._kept = {column.key for column in ids.difference(tables.where, tables.identity[2:])}
+        self._insert = insert(tables.likes).values(_fixed(tables.values))
+        marks = _fixed(tables.on_unlike)
+        removal = update(tables.likes).values(marks) if tables.on_unlike else delete(tables.likes)
+        self._removal = removal.where(tables.is_like)
+
+    def apply(self, connection: Connection, fresh: Changes, times: Times) -> tuple[int, bool]:
+        """Return the number of likes changed, and whether the driver confirmed each write."""
+        tables = self._tables
+        changes = {(item, change.user): change for item, batch in fresh.items() for change in batch}
+        existing = self._reads.find_likes(connection, [*changes], lock=True)
+        added = [pair for pair, change in changes.items() if change.liked and pair not in existing]
+        removed = [
+            pair for pair, change in changes.items() if not change.liked and pair in existing
+        ]
+        # Remove first, in case the collation treats an added id as equal.
+        written = self._remove(connection, removed) if removed else 0
+        new = [(*pair, times.get(changes[pair].version)) for pair in added]
+        converted, new = self._convert(connection, new)
+        written += converted + (self._add(connection, new) if new else 0)
+        self._add_to_counts(connection, added, removed)
+        call_hook(connection, tables, added, removed)
+        return len(added) + len(removed), written == len(added) + len(removed)
+
+    def trial_rows(
+        self, connection: Connection, item: Id, change: Change, times: Times
+    ) -> list[dict[str, Any]]:
+        """Return all values of the rows that a removal must not leave behind."""
+        time = times.get(change.version)
+        likes = [(*like, time) for like in self._removed_by(item, change)]
+        return [row | _fixed(self._tables.values) for row in self._rows(connection, likes)]
+
+    def _removed_by(self, item: Id, change: Change) -> list[Any]:
+        return [(item, change.user)]
+
+    def _rows(self, connection: Connection, likes: list[NewLike]) -> list[dict[str, Any]]:
+        """Return the values of new likes that differ between rows."""
+        values = self._tables.values
+        rows = [dict(zip(self._keys, like, strict=False)) | _computed(values) for like in likes]
+        for column, value in values.items():
+            if isinstance(value, PerLike):
+                with _application_code(connection, f"the value for {column.key}"):
+                    results = value.compute(connection, [like[:2] for like in likes])
+                for row, result in zip(rows, results, strict=True):
+                    row[column.key] = result
+        return rows
+
+    def _remove(self, connection: Connection, likes: list[Any]) -> int:
+        if self._before_delete is not None and not self._tables.on_unlike:
+            with conflicts.raising(connection):
+                self._before_delete(connection, likes)
+        return self._remove_rows(connection, likes)
+
+    def _remove_rows(self, connection: Connection, likes: list[Any]) -> int:
+        marks = self._tables.on_unlike
+        if self._reads.sqlite is not None and not marks:
+            with contextlib.suppress(NotEncodable):
+                return self._reads.sqlite.delete(connection, likes)
+        return self._remove_each(connection, likes, self._pair)
+
+    def _remove_each(
+        self, connection: Connection, likes: list[Any], match: ColumnElement[bool]
+    ) -> int:
+        marks = self._tables.on_unlike
+        rows = [_parameters(like) | _computed(marks) for like in likes]
+        return connection.execute(self._removal.where(match), rows).rowcount
+
+    def _convert(self, connection: Connection, new: list[NewLike]) -> tuple[int, list[NewLike]]:
+        """Turn the rows that hold the new likes' keys into likes. Return their number and the rest."""
+        tables = self._tables
+        if not tables.where or (conflict := tables.keys.read(connection).conflict) is None:
+            return 0, new
+        found = self._reads.find(connection, [like[:2] for like in new], conflict, lock=True)
+        if not found:
+            return 0, new
+        converted = {like[:2]: like for like in new if like[:2] in found}
+        written = self._update_each(connection, converted, and_(self._pair, conflict))
+        return written, [like for like in new if like[:2] not in found]
+
+    def _update_each(
+        self, connection: Connection, likes: Mapping[Any, NewLike], match: ColumnElement[bool]
+    ) -> int:
+        """Turn rows, which are given by their identity, into new likes."""
+        statement = (
+            update(self._tables.likes)
+            .where(match)
+            .values(self._assigned(_fixed(self._tables.values)))
+        )
+        new_rows = self._rows(connection, [*likes.values()])
+        rows = [
+            _parameters(old) | self._assigned(row) for old, row in zip(likes, new_rows, strict=True)
+        ]
+        return connection.execute(statement, rows).rowcount
+
+    def _assigned(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the values of a new like that a converted row takes."""
+        return {key: value for key, value in values.items() if key not in self._kept}
+
+    def _add(self, connection: Connection, new: list[NewLike]) -> int:
+        if self._reads.sqlite is not None and not self._tables.has_python_defaults:
+            with contextlib.suppress(NotEncodable):
+                return self._reads.sqlite.insert(connection, new)
+        return connection.execute(self._insert, self._rows(connection, new)).rowcount
+
+    def _add_to_counts(self, connection: Connection, added: list[Any], removed: list[Any]) -> None:
+        counts = self._tables.counts
+        if counts is None or not (deltas := self._tables.deltas(added, removed)):
+            return
+        # One statement for all items cannot compute an on-update value for each.
+        batches = self._reads.sqlite or self._reads.postgres
+        if batches is not None and not counts.has_python_onupdate:
+            with contextlib.suppress(NotEncodable):
+                batches.add_to_counts(connection, counts, deltas)
+                return
+        counts.add(connection, deltas)
+
+
+def call_hook(
+    connection: Connection, tables: LikeTables, added: list[Any], removed: list[Any]
+) -> None:
+    """Call ``on_flush``, if there is one and a like has changed.
+
+    Raises:
+        HookFailed: The hook raised an error.
+        DBAPIError: Its SQL met a lock, a deadlock or a lost connection, which is not its fault.
+    """
+    if tables.on_flush is None or not (added or removed):
+        return
+    with _application_code(connection, "on_flush"):
+        tables.on_flush(connection, [*added], [*removed])
+
+
+@contextlib.contextmanager
+def _application_code(connection: Connection, name: str) -> Iterator[None]:
+    """Run the application's code in a flush, with the errors of ``call_hook``."""
+    vars(connection).update(commit=_refuse_to_end, rollback=_refuse_to_end)
+    try:
+        with Watched(by_application=True), conflicts.raising(connection):
+            yield
+    except Exception as error:
+        if not isinstance(error, DBAPIError):
+            raise HookFailed(f"{name} raised {describe(error)}") from error
+        if error.connection_invalidated or failures.is_lock_conflict(error):
+            raise
+        raise HookFailed(f"{name} failed: {failures.message(error)}") from error
+    finally:
+        del vars(connection)["commit"], vars(connection)["rollback"]
+
+
+def _refuse_to_end() -> None:
+    raise Refused("the hook must not end the transaction; the flush commits it")
+
+
+def _parameters(identity: tuple[Any, ...]) -> dict[str, Any]:
+    return dict(zip(("p_item", "p_user", "p_kind"), identity, strict=False))
+
+
+def _fixed(values: Mapping[Column[Any], Any]) -> dict[str, Any]:
+    return {
+        column.key: value
+        for column, value in values.items()
+        if not (callable(value) or isinstance(value, PerLike))
+    }
+
+
+def _computed(values: Mapping[Column[Any], Any]) -> dict[str, Any]:
+    return {column.key: value() for column, value in values.items() if callable(value)}
