@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 from fencepost._core.keys import escape, unescape
 from fencepost._core.text import brief
 from fencepost.errors import Refused
-from fencepost.likes.pending import Change, State, Tally, kinds_in
+from fencepost.likes.pending import State, StateChange, Tally, kinds_in
 
 Kind: TypeAlias = int | str | Enum
 """A value of the kind column. It can also be a boolean."""
@@ -50,14 +50,14 @@ class Kinds:
         self.listed = {key: self._parse(key) for key in map(self.checked_key, listed or ())}
         self._zeros = dict.fromkeys(self.listed.values(), 0)
 
-    def adding(self, kind: object) -> Change:
+    def adding(self, kind: object) -> StateChange:
         """Return the change of a call of ``react``, or raise ``Refused``."""
         key = self.checked_key(kind)
         if self.listed and key not in self.listed:
             raise Refused(f"kind must be one of {[*self._zeros]!r:.200}, got {brief(kind)}")
         return f"~{key}" if self.multiple else f"0~{key}"
 
-    def removing(self, kind: object) -> Change:
+    def removing(self, kind: object) -> StateChange:
         """Return the change of a call of ``unreact``, or raise ``Refused``."""
         return False if kind is None else f"#{self.checked_key(kind)}"
 

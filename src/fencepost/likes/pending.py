@@ -31,9 +31,9 @@ K = TypeVar("K")
 T = TypeVar("T")
 State: TypeAlias = bool | frozenset[str]
 """Whether a user likes an item, or the user's kinds. As an argument, None stands for no row."""
-Change: TypeAlias = bool | str
+StateChange: TypeAlias = bool | str
 """A like, an unlike, or a change of kinds. A removal can be truthy, so test it with ``adds``."""
-Entry: TypeAlias = tuple[Change, tuple[int, int]]
+Entry: TypeAlias = tuple[StateChange, tuple[int, int]]
 """A change and its version."""
 Journals: TypeAlias = dict[str, dict[str, Entry]]
 """Entries by the keys of their item and their user."""
@@ -101,14 +101,14 @@ def read_count(text: str) -> int:
     return Tally(dict(zip(words[::2], map(int, words[1::2]), strict=True)))
 
 
-def write_change(change: Change | State) -> str:
+def write_change(change: StateChange | State) -> str:
     """Return a change as the scripts take it. A state is written as the change that sets it."""
     if isinstance(change, int):
         return "1" if change else "0"
     return change if isinstance(change, str) else "~".join(["0", *sorted(change)])
 
 
-def read_change(text: str) -> Change:
+def read_change(text: str) -> StateChange:
     """Parse the result of ``write_change``."""
     return text if len(text) > 1 else text == "1"
 
@@ -131,7 +131,7 @@ def by_user(flat: list[bytes], parse: Callable[[str], T]) -> dict[str, T]:
     return {user_of(field.decode()): parse(value.decode()) for field, value in pairs}
 
 
-def changes_of(journal: Mapping[str, Entry], convert: Callable[[str], K]) -> dict[K, Change]:
+def changes_of(journal: Mapping[str, Entry], convert: Callable[[str], K]) -> dict[K, StateChange]:
     """Return a journal's changes, newest first. ``convert`` receives the key of each user."""
     newest = sorted(journal, key=lambda user: journal[user][1], reverse=True)
     return {convert(user): journal[user][0] for user in newest}
@@ -147,33 +147,33 @@ def kinds_in(state: State | None) -> frozenset[str]:
     return state if isinstance(state, frozenset) else frozenset()
 
 
-def steps(change: Change) -> dict[str, bool]:
+def steps(change: StateChange) -> dict[str, bool]:
     """Return the kinds that a change names, and whether it adds each."""
     found = _STEP.findall(change) if isinstance(change, str) else ()
     return {kind: sign == "~" for sign, kind in found}
 
 
-def adds(change: Change) -> bool:
+def adds(change: StateChange) -> bool:
     """Return whether a change may need a new row."""
     return "~" in change if isinstance(change, str) else change
 
 
-def only_adds(change: Change) -> bool:
+def only_adds(change: StateChange) -> bool:
     """Return whether a change cannot remove or replace anything."""
     return not is_total(change) and "#" not in change if isinstance(change, str) else change
 
 
-def is_total(change: Change) -> bool:
+def is_total(change: StateChange) -> bool:
     """Return whether a change determines the state, whatever that was before."""
     return not isinstance(change, str) or change.startswith("0")
 
 
-def overrides(newer: Change, older: Change) -> bool:
+def overrides(newer: StateChange, older: StateChange) -> bool:
     """Return whether a change decides everything that an older one does."""
     return is_total(newer) or (not is_total(older) and steps(older).keys() <= steps(newer).keys())
 
 
-def merged(older: Change | None, newer: Change) -> Change:
+def merged(older: StateChange | None, newer: StateChange) -> StateChange:
     """Return one change that has the effect of both."""
     if older is None or is_total(newer):
         return newer
@@ -183,7 +183,7 @@ def merged(older: Change | None, newer: Change) -> Change:
     return "".join(("~" if is_added else "#") + kind for kind, is_added in both.items())
 
 
-def after(change: Change | None, state: State | None) -> State:
+def after(change: StateChange | None, state: State | None) -> State:
     """Return a user's state after a change, if there is one."""
     if not isinstance(change, str):
         return (state or False) if change is None else change
@@ -192,12 +192,12 @@ def after(change: Change | None, state: State | None) -> State:
     return frozenset(filter(wanted.get, wanted)) or False
 
 
-def holds(change: Change, state: State | None) -> bool:
+def holds(change: StateChange, state: State | None) -> bool:
     """Return whether a state already includes a change."""
     return after(change, state) == after(None, state)
 
 
-def counted(count: int, change: Change, state: State | None) -> int:
+def counted(count: int, change: StateChange, state: State | None) -> int:
     """Return an item's count after a change by a user who had ``state``.
 
     A count column that has drifted can make it negative. ``status_of`` bounds what a reader sees.
@@ -212,7 +212,7 @@ def counted(count: int, change: Change, state: State | None) -> int:
     return Tally(numbers)
 
 
-def count_after(count: int, changes: Mapping[K, Change], states: Mapping[K, State]) -> int:
+def count_after(count: int, changes: Mapping[K, StateChange], states: Mapping[K, State]) -> int:
     """Return an item's count after its users' changes. ``count`` includes their ``states``."""
     for user, change in changes.items():
         count = counted(count, change, states.get(user))
@@ -264,7 +264,7 @@ async def read_journals(io: Port, key_of: KeyOf, items: Iterable[str]) -> Journa
 
 async def read_changes(
     io: Port, key_of: KeyOf, pairs: Iterable[tuple[str, str]]
-) -> dict[tuple[str, str], Change]:
+) -> dict[tuple[str, str], StateChange]:
     """Return the pending change of each (item, user) that has one."""
     users = grouped(pairs)
     calls = {item: commands.hmget(key_of(item), *map(field_of, users[item])) for item in users}

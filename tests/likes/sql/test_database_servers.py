@@ -421,7 +421,7 @@ def test_snapshot_is_consistent(engine: Engine, portable: bool) -> None:
     add_item(engine, 1, "u")
     store = opened(engine)
     if portable:
-        store._reads.single_statement = None
+        store._reads.postgres_snapshots = None
     assert during_the_snapshot(engine, store) == (1, 1)
 
 
@@ -430,7 +430,7 @@ def test_snapshot_is_consistent(engine: Engine, portable: bool) -> None:
 def test_control_separate_reads_disagree(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     add_item(engine, 1, "u")
     store = opened(engine)
-    store._reads.single_statement = None
+    store._reads.postgres_snapshots = None
     begin = dialects.begin
     monkeypatch.setattr(dialects, "begin", lambda connection, write: begin(connection, write=True))
     assert during_the_snapshot(engine, store) == (1, 2)

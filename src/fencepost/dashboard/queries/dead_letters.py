@@ -39,7 +39,7 @@ async def read_likes(client: ClientContext, name: str, numbers: Sequence[int]) -
     return sorted(marks, key=lambda mark: (-mark.at, mark))
 
 
-def describe_change(change: pending.Change) -> str:
+def describe_change(change: pending.StateChange) -> str:
     """Return the words that precede a dead letter's item. Removing all reactions is an unlike."""
     if not isinstance(change, str):
         return "Like of" if change else "Unlike of"

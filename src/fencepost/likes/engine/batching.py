@@ -14,12 +14,12 @@ from fencepost._core.tick_batch import TickBatcher
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.protocol.cached import PageKeys, Route, Values, read_merged, read_split
 from fencepost.likes.protocol.shard import Shard, Shards
-from fencepost.likes.protocol.state import Changes, send_changes
+from fencepost.likes.protocol.state import WantedStates, send_changes
 from fencepost.likes.scripts import SetReply
 
 _Key = tuple[str, str, str]
 _MAX_MERGED_PAGE: Final = 100  # Bounds the duration of a merged call.
-_Arguments = tuple[Port, Shard, ShardEpoch, str, Changes]
+_Arguments = tuple[Port, Shard, ShardEpoch, str, WantedStates]
 _Replies = Sequence[SetReply]
 
 
@@ -27,7 +27,7 @@ class LikeBatcher(TickBatcher[_Key, _Arguments, _Replies]):
     """Batches the changes that have the same item, epoch and server."""
 
     def put(
-        self, io: Port, shard: Shard, known: ShardEpoch, item: str, changes: Changes
+        self, io: Port, shard: Shard, known: ShardEpoch, item: str, changes: WantedStates
     ) -> Awaitable[_Replies]:
         """Do what ``send_changes`` does, but in a batch if possible."""
         return self.submit((item, known.epoch, known.server), (io, shard, known, item, changes))

@@ -15,7 +15,7 @@ from fencepost.likes.engine.reader import StatusReader
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.transactions import InTransaction
 from fencepost.likes.engine.waits import Waits
-from fencepost.likes.pending import Change, read_changes
+from fencepost.likes.pending import StateChange, read_changes
 from fencepost.likes.protocol import lists
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.store import Id, Listed
@@ -24,7 +24,7 @@ from fencepost.likes.store import Id, Listed
 class _Search(NamedTuple):
     """A user's pending states by item, and whether the search has covered every journal."""
 
-    changes: dict[Id, Change]
+    changes: dict[Id, StateChange]
     complete: bool
 
 
@@ -70,10 +70,10 @@ class Lists:
         previews = await self._previews(await self._overlays(distinct), limit) if keys else {}
         return {item: previews[keys[item]][:limit] if item in keys else [] for item in given}
 
-    async def _overlays(self, items: Sequence[str]) -> dict[str, dict[Id, Change]]:
+    async def _overlays(self, items: Sequence[str]) -> dict[str, dict[Id, StateChange]]:
         """Return each item's pending changes. They must be read before its rows."""
 
-        async def read() -> dict[str, dict[Id, Change]]:
+        async def read() -> dict[str, dict[Id, StateChange]]:
             await self._shards.check_format(self._io, items)
             self._flushers.ensure()
             return await lists.overlays(self._io, self._shards, items)
@@ -82,7 +82,7 @@ class Lists:
         return {item: found.get(item, {}) for item in items}
 
     async def _previews(
-        self, pending: Mapping[str, Mapping[Id, Change]], limit: int
+        self, pending: Mapping[str, Mapping[Id, StateChange]], limit: int
     ) -> dict[str, list[Id]]:
         """Apply each item's pending changes to enough of its rows to leave ``limit`` likers."""
         store = self._store
@@ -186,7 +186,7 @@ class Lists:
         recent, complete = await lists.recently_dirty(self._io, self._shards)
         return _Search(await self._changes(recent, user), complete)
 
-    async def _changes(self, items: Sequence[str], user: str) -> dict[Id, Change]:
+    async def _changes(self, items: Sequence[str], user: str) -> dict[Id, StateChange]:
         await self._shards.check_format(self._io, items)
         found = await read_changes(self._io, self._shards.journal, [(item, user) for item in items])
         return {self._store.item_id(item): change for (item, _), change in found.items()}

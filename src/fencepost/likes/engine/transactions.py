@@ -26,7 +26,7 @@ from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.waits import CallerLocks, WouldBlock
 from fencepost.likes.engine.writer import LikeWriter, validate_change
 from fencepost.likes.options import Durability
-from fencepost.likes.pending import Change, after, changes_of, counted, holds, merged
+from fencepost.likes.pending import StateChange, after, changes_of, counted, holds, merged
 from fencepost.likes.protocol.shard import unknown_item
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.protocol.users import pending_items
@@ -45,7 +45,7 @@ class CallerTransaction(CallerLocks, Protocol):
         """Return whether a user does not exist."""
 
     def statuses(
-        self, pending: Mapping[Id, Mapping[Id, Change]], user: Id | None
+        self, pending: Mapping[Id, Mapping[Id, StateChange]], user: Id | None
     ) -> dict[Id, LikeStatus]:
         """Read the items that exist on its connection, with their users' pending states applied."""
 
@@ -63,7 +63,7 @@ class DeferredChange:
     likes: InTransaction
     item: Id
     user: Id
-    liked: Change
+    liked: StateChange
     durability: Durability
 
     def __call__(self) -> None:
@@ -109,11 +109,13 @@ class InTransaction:
         statuses = run_sync(self._read_uncached([*items], user))
         return sum(bool(status.liked) for status in statuses.values())
 
-    def deferred_by(self, user: Id) -> dict[Id, Change]:
+    def deferred_by(self, user: Id) -> dict[Id, StateChange]:
         """Return the user's changes that wait for the commit, by item."""
         return {item: users[user] for item, users in self._deferred().items() if user in users}
 
-    async def set(self, item: Any, user: Any, liked: Change, durability: Durability) -> LikeResult:
+    async def set(
+        self, item: Any, user: Any, liked: StateChange, durability: Durability
+    ) -> LikeResult:
         """Apply a change now, or after the commit if it could wait for the transaction."""
         store = self._store
         if not self.caller.is_open():
@@ -180,9 +182,9 @@ class InTransaction:
             with contextlib.suppress(FencepostError):
                 run_sync(self.status_many(items, user))
 
-    def _deferred(self) -> dict[Id, dict[Id, Change]]:
+    def _deferred(self) -> dict[Id, dict[Id, StateChange]]:
         """Return the changes that wait for the caller's commit, by item and user."""
-        changes: dict[Id, dict[Id, Change]] = {}
+        changes: dict[Id, dict[Id, StateChange]] = {}
         for change in self.caller.callbacks():
             if isinstance(change, DeferredChange) and change.likes is self:
                 of_item = changes.setdefault(change.item, {})

@@ -22,7 +22,7 @@ from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import Waits, WouldBlock
 from fencepost.likes.options import DURABILITIES, MAX_CHANGES_PER_CALL, Durability
-from fencepost.likes.pending import Change
+from fencepost.likes.pending import StateChange
 from fencepost.likes.protocol import committer, durable, lists, state
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
 from fencepost.likes.protocol.shard import Shard
@@ -43,7 +43,9 @@ _CONTENDED_FOR = 10.0  # The seconds for which processes take turns on an item w
 class LikeWriter(Protocol):
     """A ``Writer``, or an object that wraps one."""
 
-    async def set(self, item: Any, user: Any, liked: Change, durability: Durability) -> LikeResult:
+    async def set(
+        self, item: Any, user: Any, liked: StateChange, durability: Durability
+    ) -> LikeResult:
         """Set whether a user likes an item."""
 
 
@@ -75,7 +77,7 @@ class Writer:
         self._health = health
         self._waits = waits
         self._io = waits.request_io
-        self._commits = Commits(source, flushing, waits)
+        self._commits = SharedCommits(source, flushing, waits)
         self._batcher = LikeBatcher(MAX_CHANGES_PER_CALL)
         self._send: state.SendChanges = self._batcher.put if waits.is_async else state.send_changes
         self._refusal_log = OnceAMinute()
@@ -93,7 +95,9 @@ class Writer:
             "groups": self._commits.groups,
         }
 
-    async def set(self, item: Any, user: Any, liked: Change, durability: Durability) -> LikeResult:
+    async def set(
+        self, item: Any, user: Any, liked: StateChange, durability: Durability
+    ) -> LikeResult:
         """Set whether a user likes an item."""
         if durability != "behind" or type(liked) is not bool:
             validate_change(self._shards, liked, durability)
@@ -108,7 +112,9 @@ class Writer:
                 self._shards.warn(message, printable(error))
             raise
 
-    async def _set(self, item: Any, user: Any, liked: Change, durability: Durability) -> LikeResult:
+    async def _set(
+        self, item: Any, user: Any, liked: StateChange, durability: Durability
+    ) -> LikeResult:
         key, number = self._shards.find(item)
         user_key = self._shards.store.user_key(user)
         self._accesses.count_write(key)
@@ -159,7 +165,7 @@ class Writer:
         return result
 
     def _apply(
-        self, shard: Shard, item: str, user: str, liked: Change, durability: Durability
+        self, shard: Shard, item: str, user: str, liked: StateChange, durability: Durability
     ) -> Awaitable[LikeResult]:
         if durability == "committed":
             return self._commits.set_committed(shard, ChangeRequest(item, user, liked), self._send)
@@ -171,7 +177,7 @@ class Writer:
         return state.set_like(self._io, shard, item, user, liked, self._send, self._load)
 
     async def _set_replicated(
-        self, shard: Shard, item: str, user: str, liked: Change
+        self, shard: Shard, item: str, user: str, liked: StateChange
     ) -> LikeResult:
         server = ""
 
@@ -186,7 +192,7 @@ class Writer:
         return result
 
     async def _set_under_pressure(
-        self, shard: Shard, item: str, user: str, liked: Change
+        self, shard: Shard, item: str, user: str, liked: StateChange
     ) -> LikeResult:
         """Apply a change, and wait for its commit unless commits are failing."""
         caller = self._waits.caller
@@ -203,7 +209,7 @@ class Writer:
         return await state.set_like(self._io, shard, item, user, liked, self._send, self._load)
 
 
-class Commits:
+class SharedCommits:
     """Lets the callers that wait for SQL share transactions. ``groups`` counts those."""
 
     def __init__(self, source: SqlReads, flushing: Flushing, waits: Waits) -> None:

@@ -24,7 +24,7 @@ from fencepost.errors import FencepostError
 from fencepost.journal.protocol import ShardEpoch, max_changes, max_items
 from fencepost.journal.scripts import Claimed
 from fencepost.likes import scripts as s
-from fencepost.likes.pending import Change, holds
+from fencepost.likes.pending import StateChange, holds
 from fencepost.likes.protocol import durable
 from fencepost.likes.protocol.durable import Outcome
 from fencepost.likes.protocol.flush import (
@@ -62,7 +62,7 @@ class AppliedChange(NamedTuple):
 
     item: str
     user: str
-    liked: Change
+    liked: StateChange
     version: str
 
 

@@ -34,7 +34,7 @@ from fencepost.journal.scripts import Claimed, Closed
 from fencepost.journal.stalls import LOCK_ADVICE
 from fencepost.likes import scripts as s
 from fencepost.likes.options import MAX_CHANGES_PER_CALL
-from fencepost.likes.pending import Change, holds, overrides, read_entry
+from fencepost.likes.pending import StateChange, holds, overrides, read_entry
 from fencepost.likes.protocol.flush import FlushedBatch, FlushReport, claim_call, flush_batch
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.load import SharedLoad, load
@@ -76,7 +76,7 @@ class ChangeRequest:
 
     item: str
     user: str
-    liked: Change
+    liked: StateChange
     must_commit: bool = True
     cache_result: LikeResult | None = None
     applied: LikeResult | None = None

@@ -31,7 +31,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.errors import Refused
 from fencepost.likes import pending
-from fencepost.likes.pending import Change
+from fencepost.likes.pending import StateChange
 from fencepost.likes.protocol.shard import Shards
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like, LikeStore, Listed
 
@@ -132,7 +132,7 @@ async def likers(
     item: str,
     limit: int,
     after: Position | Cursor | None,
-    changes: Mapping[Id, Change],
+    changes: Mapping[Id, StateChange],
 ) -> Page[Id]:
     """List an item's likers. Pending likes precede the rows, and pending unlikes are hidden.
 
@@ -175,7 +175,9 @@ def _top_id(ids: Sequence[Any]) -> Id:
     return max(map(str, ids))
 
 
-async def overlays(io: Port, shards: Shards, items: Sequence[str]) -> dict[str, dict[Id, Change]]:
+async def overlays(
+    io: Port, shards: Shards, items: Sequence[str]
+) -> dict[str, dict[Id, StateChange]]:
     """Return the pending changes by item and user, newest first, unless an item has too many."""
     sizes = await pending.sizes(io, shards.journal, items)
     wanted = [item for item, size in sizes.items() if 0 < size <= _MAX_PENDING]

@@ -103,7 +103,7 @@ class Load:
     def log(self) -> str:
         return self.request.shard.keys.log(self.request.item)
 
-    def apply(self, user_key: str, change: pending.Change) -> None:
+    def apply(self, user_key: str, change: pending.StateChange) -> None:
         """Put a user into the right bucket or remove it, and adjust the count."""
         user = viewer_of(user_key, self.request.shard.has_kinds)
         bucket = self.buckets[user.hash & (len(self.buckets) - 1)]

@@ -18,7 +18,7 @@ from fencepost._core.keys import LikeShard, field_of, shard_number, user_of
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.journal.protocol import ShardEpoch, ensure_open
-from fencepost.likes.pending import Change, read_change, write_change
+from fencepost.likes.pending import StateChange, read_change, write_change
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.scripts import MARK
@@ -35,7 +35,7 @@ class Mark(NamedTuple):
 
     item: str
     user: str
-    liked: Change
+    liked: StateChange
     at: int
     reason: str
 

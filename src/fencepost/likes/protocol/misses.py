@@ -26,7 +26,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import Refused, ServerError, Unavailable
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes.pending import Change, is_total, read_entry
+from fencepost.likes.pending import StateChange, is_total, read_entry
 from fencepost.likes.protocol.rows import Pair, RowQuery, Rows, read_rows
 from fencepost.likes.protocol.shard import Shard
 
@@ -54,7 +54,7 @@ class Found:
 
     rows: Rows = field(default_factory=Rows)
     dirty: set[str] = field(default_factory=set)
-    pending: dict[Pair, Change] = field(default_factory=dict)
+    pending: dict[Pair, StateChange] = field(default_factory=dict)
     closed: set[str] = field(default_factory=set)
     errors: dict[str, Exception] = field(default_factory=dict)
 

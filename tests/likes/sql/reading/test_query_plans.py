@@ -217,7 +217,7 @@ def test_batched_snapshots_equal_single_snapshots(store, count_is_wrong):
     ]
     batched = store.snapshot_many(requests)
     assert batched == [store.snapshot(*request) for request in requests]
-    store._reads.single_statement = (
+    store._reads.postgres_snapshots = (
         None  # PostgreSQL's statement must agree with the portable ones.
     )
     assert batched == [store.snapshot(*request) for request in requests]

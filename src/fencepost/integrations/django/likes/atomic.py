@@ -14,7 +14,7 @@ from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.like_kinds import ModelKinds
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.likes.base import require_kinds
-from fencepost.likes.pending import Change, Tally, after, count_after
+from fencepost.likes.pending import StateChange, Tally, after, count_after
 from fencepost.likes.protocol.layout import LikeStatus, status_of
 from fencepost.likes.store import Id
 
@@ -46,7 +46,7 @@ class AtomicBlock:
         return True
 
     def statuses(
-        self, pending: Mapping[Id, Mapping[Id, Change]], user: Id | None
+        self, pending: Mapping[Id, Mapping[Id, StateChange]], user: Id | None
     ) -> dict[Id, LikeStatus]:
         """Read each item's count and rows in one statement, so that no flush is counted twice.
 
@@ -75,7 +75,7 @@ class AtomicBlock:
         return found
 
     def _reactions(
-        self, kinds: ModelKinds, pending: Mapping[Id, Mapping[Id, Change]], user: Id | None
+        self, kinds: ModelKinds, pending: Mapping[Id, Mapping[Id, StateChange]], user: Id | None
     ) -> dict[Id, LikeStatus]:
         schema = self._schema
         found = {}

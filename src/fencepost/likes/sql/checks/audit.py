@@ -19,7 +19,7 @@ from fencepost.likes.store import Id, Inspected
 from fencepost.sql import fence as fencing
 
 
-class Maintenance:
+class Auditor:
     """Implements ``inspect_many`` of a like store on a plain connection."""
 
     def __init__(self, tables: LikeTables, reads: Reads) -> None:

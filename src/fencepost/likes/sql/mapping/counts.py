@@ -35,7 +35,7 @@ _MYSQL_ON_UPDATE: Final = text(
 )
 
 
-def count_after(count: ColumnElement[Any], delta: ColumnElement[Any]) -> ColumnElement[Any]:
+def floored_sum(count: ColumnElement[Any], delta: ColumnElement[Any]) -> ColumnElement[Any]:
     """Return the expression for a count plus ``delta``, which stops at zero.
 
     A count that has drifted below its rows would otherwise violate a CHECK or UNSIGNED column. The
@@ -88,7 +88,7 @@ class Counts:
         return {
             column: func.coalesce(column, 0) + delta
             if column.key == self._score
-            else count_after(column, delta)
+            else floored_sum(column, delta)
             for column, delta in zip(columns, deltas, strict=True)
         }
 

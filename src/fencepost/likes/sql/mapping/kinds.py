@@ -15,7 +15,7 @@ from fencepost.errors import Refused
 from fencepost.likes.kinds import Kinds
 from fencepost.likes.pending import KindsBy
 from fencepost.likes.sql.mapping.ids import Decorated, declared_kind, holds_uuids
-from fencepost.likes.sql.mapping.lookup import as_bytes, holds
+from fencepost.likes.sql.mapping.lookup import as_bytes, has_value
 from fencepost.sql.types import integer_range
 
 K = TypeVar("K")
@@ -64,7 +64,7 @@ class KindColumn(Kinds):
             if callable(removed) or isinstance(removed, ColumnElement):
                 raise Refused(f"on_unlike= needs one fixed value for {column.key!r}")
             self.removed = self._to_stored(removed)
-            self.is_set &= ~holds(dialect, column, removed)
+            self.is_set &= ~has_value(dialect, column, removed)
         super().__init__(stored_type, listed, multiple)
 
     def equals(self, given: ColumnElement[Any]) -> ColumnElement[bool]:

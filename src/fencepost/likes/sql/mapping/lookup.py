@@ -52,7 +52,7 @@ def equals_parameter(
     return and_(column == given, _utf8_bytes(column) == _utf8_bytes(given))
 
 
-def holds(dialect: Dialect, column: Column[Any], value: Any) -> ColumnElement[bool]:
+def has_value(dialect: Dialect, column: Column[Any], value: Any) -> ColumnElement[bool]:
     """Return the condition that a column of any type holds exactly a value of ``where``."""
     equal: ColumnElement[bool] = column == value
     stored = on_postgresql(column)

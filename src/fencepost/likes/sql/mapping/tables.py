@@ -50,7 +50,7 @@ from fencepost.likes.sql.mapping.ids import (
     with_text_ids,
 )
 from fencepost.likes.sql.mapping.kinds import KindColumn, Totals
-from fencepost.likes.sql.mapping.lookup import holds
+from fencepost.likes.sql.mapping.lookup import has_value
 from fencepost.likes.sql.mapping.times import MICROSECONDS, Unit
 from fencepost.likes.sql.mapping.values import Pairs as Pairs
 from fencepost.likes.sql.mapping.values import PerLike, bound_nones, resolve, takes_pair
@@ -150,7 +150,7 @@ class LikeTables:
         kind_column = None if kind is None else self._like_column("kind", kind)
         self._resolve_values(where, values, on_unlike, kind_column)
         self.is_like = and_(
-            true(), *(holds(dialect, column, value) for column, value in self.where.items())
+            true(), *(has_value(dialect, column, value) for column, value in self.where.items())
         )
         self.identity = [self.like_item, self.like_user]
         self.kinds: KindColumn | None = None
@@ -303,7 +303,7 @@ class LikeTables:
         """Let every writer pass None through its column's type. ``keys`` keeps the plain values."""
         bound = bound_nones(self.values, self.dialect)
         for column in bound.keys() & self.where.keys():
-            if holds(self.dialect, column, None).compare(column.is_(null())):
+            if has_value(self.dialect, column, None).compare(column.is_(null())):
                 bound[column] = null()  # With any other value, the new row would not be a like.
         self.values = self.values | bound
         marks = bound_nones(self.on_unlike, self.dialect)
@@ -330,7 +330,7 @@ class LikeTables:
             return None
         if self.on_unlike.keys() & self.where.keys():
             return None
-        return and_(true(), *(holds(self.dialect, *pair) for pair in self.where.items()))
+        return and_(true(), *(has_value(self.dialect, *pair) for pair in self.where.items()))
 
     def _resolve_totals(
         self, kinds: KindColumn, counts: Any, score: Any, preserve: bool | None

@@ -26,7 +26,7 @@ class KindReads(Reads):
 
     def __init__(self, tables: LikeTables, kinds: KindColumn, ids: Ids, url: URL) -> None:
         super().__init__(tables, ids, url)
-        self.single_statement = None
+        self.postgres_snapshots = None
         self._kinds = kinds
         self._kind_query = select(kinds.column).where(tables.is_like)
 

@@ -55,7 +55,7 @@ class Reads:
         id_columns = tables.item, tables.like_item, tables.like_user
         uses_arrays = tables.dialect.name == "postgresql" and all(map(fits_array, id_columns))
         self.postgres = PostgresBatches(tables) if uses_arrays else None
-        self.single_statement = PostgresSnapshots(tables) if uses_arrays else None
+        self.postgres_snapshots = PostgresSnapshots(tables) if uses_arrays else None
 
     def snapshot_many(
         self, connection: Connection, requests: Sequence[SnapshotRequest]

@@ -32,7 +32,7 @@ class StatusReads:
 
     def __init__(self, tables: LikeTables, reads: Reads) -> None:
         self._tables, self._reads = tables, reads
-        kinds = (False, True) if reads.single_statement else ()
+        kinds = (False, True) if reads.postgres_snapshots else ()
         self._statements = {exact: Precompiled(_query(tables, exact=exact)) for exact in kinds}
 
     def read(self, connection: Connection, request: StatusRequest) -> Statuses:

@@ -72,7 +72,7 @@ class _Plan:
         self,
         kinds: KindColumn,
         pair: tuple[Id, Id],
-        change: pending.Change,
+        change: pending.StateChange,
         rows: Sequence[_Row],
         time: Any,
     ) -> None:

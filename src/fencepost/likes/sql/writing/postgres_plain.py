@@ -30,7 +30,7 @@ from fencepost.likes.sql.batches.postgres import (
     upsert_versions,
     version_arrays,
 )
-from fencepost.likes.sql.mapping.counts import Counts, count_after
+from fencepost.likes.sql.mapping.counts import Counts, floored_sum
 from fencepost.likes.sql.mapping.effects import NoEffect
 from fencepost.likes.sql.mapping.ids import array_element_type
 from fencepost.likes.sql.mapping.tables import LikeTables
@@ -131,7 +131,7 @@ def _write_ctes(changes: CTE, tables: LikeTables, counts: Counts) -> tuple[Any, 
     update_counts = (
         update(item.table)
         .where(item == deltas.c.item, deltas.c.by != 0)
-        .values({count: count_after(count, deltas.c.by)})
+        .values({count: floored_sum(count, deltas.c.by)})
         .returning(item)
         .cte("moved")
     )

@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy import Column, Connection, delete, false, or_, select
 
 from fencepost._core.iterables import batches
-from fencepost.likes.sql.mapping.lookup import equals, holds, ids_in, rows_in
+from fencepost.likes.sql.mapping.lookup import equals, has_value, ids_in, rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.writing.rows import call_hook
 from fencepost.likes.store import Id
@@ -123,7 +123,7 @@ class Removal:
         """Delete likes, and the rows that ``on_unlike`` has marked."""
         tables = self._tables
         conditions = [
-            holds(tables.dialect, each, value)
+            has_value(tables.dialect, each, value)
             for each, value in tables.where.items()
             if each not in tables.on_unlike
         ]
