@@ -5,22 +5,20 @@ in threads. The sync API needs plain functions. A method raises ``Unavailable`` 
 applied, and ``OutcomeUnknown`` if the reply to COMMIT was lost.
 
 Only the SQL stores have kinds. They return a ``Tally`` for a count, and a ``KindsBy`` for a collection
-of likers. ``pending.py`` defines both.
+of likers. ``pending.py`` defines both, and ``records.py`` adds kinds to the classes that have ``liked``.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, Protocol
 from uuid import UUID
 
 from fencepost.journal.protocol import NewEpoch, ShardId, ShardState
 
 Id = int | str | UUID
-Liked: TypeAlias = bool | Any
-"""A boolean for every like store. A store with kinds has a change or a state of ``pending.py``."""
 NO_TIME: Final = -62_135_596_800_000_000
 """The start of year 1 in Unix microseconds. Rows without a timestamp use it, so they sort last."""
 MAX_DEAD_LETTERS: Final = 10_000
@@ -40,8 +38,8 @@ class Snapshot:
 
     epoch: int
     count: int | None
-    likers: tuple[Id, ...] | Any | None
-    liked: Liked
+    likers: Collection[Id] | None
+    liked: bool
 
 
 class SnapshotRequest(NamedTuple):
@@ -81,14 +79,14 @@ class Statuses(NamedTuple):
 
     epochs: Sequence[int]
     counts: Sequence[int | None]
-    liked: Sequence[int] | Any
+    liked: Collection[int]
 
 
 class Change(NamedTuple):  # Created per like, and much cheaper than a frozen dataclass.
     """A user's latest state for one item. ``version`` is (epoch, sequence number)."""
 
     user: Id
-    liked: Liked
+    liked: bool
     version: tuple[int, int]
 
 
@@ -122,7 +120,7 @@ class DeadLetter:
 
     item: Id
     user: Id
-    liked: Liked
+    liked: bool
     version: tuple[int, int]
     reason: str
     kept: bool = True
@@ -182,7 +180,7 @@ class Inspected:
     refused: str = ""
     count: int | None = None
     rows: int = 0
-    liked: tuple[Id, ...] | Any = ()
+    liked: Collection[Id] = ()
     version: tuple[int, int] = (0, 0)
     wrong_columns: tuple[tuple[str, int, int], ...] = field(default=(), repr=False)
 

@@ -12,8 +12,9 @@ from fencepost.likes.kinds import Kinds
 from fencepost.likes.pending import KindsBy, Tally
 from fencepost.likes.protocol.load_buckets import Sizes
 from fencepost.likes.protocol.state import ShardEpoch
+from fencepost.likes.records import change_in, new_snapshot
 from fencepost.likes.scripts import Done, Same
-from fencepost.likes.store import Committed, Snapshot
+from fencepost.likes.store import Committed
 from fencepost.testing import Cell
 from fencepost.testing.models.likes import ItemRow, ModelLikes
 from likes.explored import cached
@@ -70,7 +71,7 @@ class ModelReactions(ModelLikes):
     def snapshot(self, place, item, user, full_max):
         likers = by_user(self.rows) if len(self.rows) <= full_max else None
         state = kinds_of(self.rows, user) or False
-        return Snapshot(self.epoch(place), tally(self.rows), likers, state)
+        return new_snapshot(self.epoch(place), tally(self.rows), likers, state)
 
     def scan_likers(self, item, limit, after):
         users = by_user(self.rows)
@@ -84,7 +85,7 @@ class ModelReactions(ModelLikes):
         fresh = [change for change in batch.changes if self.is_fresh(row, change)]
         rows = row.likers
         for change in fresh:
-            rows = applied(rows, change.user, change.liked)
+            rows = applied(rows, change.user, change_in(change))
         self.put_item(1, ItemRow(len(rows), rows, self.remembers(row, batch)))
         return Committed("", len(by_user(rows ^ row.likers)), len(batch.changes) - len(fresh))
 

@@ -28,6 +28,7 @@ from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.rows import RowQuery
 from fencepost.likes.protocol.shard import LoadRequest, Masks, Shards
 from fencepost.likes.protocol.state import Shard, ShardEpoch
+from fencepost.likes.records import state_in
 from fencepost.likes.scripts import SCRIPTS, Done, Same, Scripts
 from fencepost.likes.store import Committed, ItemBatch, ShardId, Statuses, StatusRequest
 from fencepost.testing import Cell, Faults, Move, Scenario, SimPort, View
@@ -358,7 +359,7 @@ class LikesWorld:
         found, _ = await reader.read(
             io, cache.locate(self.items), None if user is None else str(user)
         )
-        return [status and (status.liked, status.count) for status in found]
+        return [status and (state_in(status), status.count) for status in found]
 
     def page(self, user: int | None = 1, *others: misses.Lookup, tries: int = 1) -> Protocol:
         """One reader of all items, which answers misses from SQL. A scenario can have only one."""

@@ -44,6 +44,7 @@ from fencepost._core import sql_limits
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from fencepost.likes.protocol.flush import flush_items
+from fencepost.likes.sql.writing.removals import remove_item
 from fencepost.likes.store import Change, Committed, ItemBatch, ShardId, Snapshot
 from fencepost.sql import dialects, transactions
 from fencepost.sql.transactions import transact
@@ -382,7 +383,7 @@ def test_a_flush_that_waited_for_a_deletion_writes_nothing(engine: Engine) -> No
     add_item(engine, 2)
     with ThreadPoolExecutor(1) as pool:
         with engine.begin() as other:
-            assert store._maintenance.remove_item(other, 1) == 1
+            assert remove_item(other, store._tables, 1) == 1
             changes = [batch(1, ("u", True, 1)), batch(2, ("u", True, 2))]
             running = pool.submit(store.commit, SHARD, 1, 1, changes)
             wait_for_lock(engine, running)

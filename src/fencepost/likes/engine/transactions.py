@@ -28,8 +28,9 @@ from fencepost.likes.engine.writer import LikeWriter, validate_change
 from fencepost.likes.options import Durability
 from fencepost.likes.pending import StateChange, after, changes_of, counted, holds, merged
 from fencepost.likes.protocol.shard import unknown_item
-from fencepost.likes.protocol.state import LikeResult, LikeStatus
+from fencepost.likes.protocol.state import LikeResult, LikeStatus, new_result
 from fencepost.likes.protocol.users import pending_items
+from fencepost.likes.records import state_in
 from fencepost.likes.store import Id
 
 
@@ -63,7 +64,7 @@ class DeferredChange:
     likes: InTransaction
     item: Id
     user: Id
-    liked: StateChange
+    change: StateChange
     durability: Durability
 
     def __call__(self) -> None:
@@ -71,7 +72,7 @@ class DeferredChange:
         if self.likes.caller.user_is_missing(self.user):
             return
         with contextlib.suppress(UnknownItem):
-            run_sync(self.likes.set(self.item, self.user, self.liked, self.durability))
+            run_sync(self.likes.set(self.item, self.user, self.change, self.durability))
 
 
 class InTransaction:
@@ -107,20 +108,20 @@ class InTransaction:
         if not self._deferred() and not self.caller.may_hold_locks([*items]):
             return None
         statuses = run_sync(self._read_uncached([*items], user))
-        return sum(bool(status.liked) for status in statuses.values())
+        return sum(status.liked for status in statuses.values())
 
     def deferred_by(self, user: Id) -> dict[Id, StateChange]:
         """Return the user's changes that wait for the commit, by item."""
         return {item: users[user] for item, users in self._deferred().items() if user in users}
 
     async def set(
-        self, item: Any, user: Any, liked: StateChange, durability: Durability
+        self, item: Any, user: Any, change: StateChange, durability: Durability
     ) -> LikeResult:
         """Apply a change now, or after the commit if it could wait for the transaction."""
         store = self._store
         if not self.caller.is_open():
-            return await self._writer.set(item, user, liked, durability)
-        validate_change(self._shards, liked, durability)
+            return await self._writer.set(item, user, change, durability)
+        validate_change(self._shards, change, durability)
         item = self._item_id(item)
         user = store.user_id(store.user_key(user))
         if not (
@@ -129,14 +130,14 @@ class InTransaction:
             or (durability == "committed" and self.caller.may_hold_locks([item]))
         ):
             with contextlib.suppress(WouldBlock, UnknownItem):
-                return await self._writer.set(item, user, liked, durability)
+                return await self._writer.set(item, user, change, durability)
         before = (await self._read_uncached([item], user)).get(item)
         if before is None:
             raise unknown_item(store.item_key(item))
-        self.caller.on_commit(DeferredChange(self, item, user, liked, durability))
-        count = counted(before.count, liked, before.liked)
-        state: Any = after(liked, before.liked)
-        return LikeResult(state, count, not holds(liked, before.liked))
+        self.caller.on_commit(DeferredChange(self, item, user, change, durability))
+        state = state_in(before)
+        count = counted(before.count, change, state)
+        return new_result(after(change, state), count, not holds(change, state))
 
     async def status_many(
         self, items: Iterable[ItemT], user: Any, *, charge: bool = True
@@ -185,10 +186,10 @@ class InTransaction:
     def _deferred(self) -> dict[Id, dict[Id, StateChange]]:
         """Return the changes that wait for the caller's commit, by item and user."""
         changes: dict[Id, dict[Id, StateChange]] = {}
-        for change in self.caller.callbacks():
-            if isinstance(change, DeferredChange) and change.likes is self:
-                of_item = changes.setdefault(change.item, {})
-                of_item[change.user] = merged(of_item.get(change.user), change.liked)
+        for call in self.caller.callbacks():
+            if isinstance(call, DeferredChange) and call.likes is self:
+                of_item = changes.setdefault(call.item, {})
+                of_item[call.user] = merged(of_item.get(call.user), call.change)
         return changes
 
     def _item_id(self, item: Any) -> Id:

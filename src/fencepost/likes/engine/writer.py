@@ -44,15 +44,15 @@ class LikeWriter(Protocol):
     """A ``Writer``, or an object that wraps one."""
 
     async def set(
-        self, item: Any, user: Any, liked: StateChange, durability: Durability
+        self, item: Any, user: Any, change: StateChange, durability: Durability
     ) -> LikeResult:
-        """Set whether a user likes an item."""
+        """Apply a change to a user's state."""
 
 
-def validate_change(shards: ShardSet, liked: object, durability: Durability) -> None:
+def validate_change(shards: ShardSet, change: object, durability: Durability) -> None:
     """Raise ``Refused`` for an invalid argument of ``set``."""
-    if not isinstance(liked, bool) and not shards.has_kinds:  # ``Kinds`` checks reactions.
-        raise Refused(f"liked must be True or False, got {liked!r}")
+    if not isinstance(change, bool) and not shards.has_kinds:  # ``Kinds`` checks reactions.
+        raise Refused(f"liked must be True or False, got {change!r}")
     if durability != "behind":
         validate.choice("durability", durability, DURABILITIES)
 
@@ -96,15 +96,15 @@ class Writer:
         }
 
     async def set(
-        self, item: Any, user: Any, liked: StateChange, durability: Durability
+        self, item: Any, user: Any, change: StateChange, durability: Durability
     ) -> LikeResult:
-        """Set whether a user likes an item."""
-        if durability != "behind" or type(liked) is not bool:
-            validate_change(self._shards, liked, durability)
+        """Apply a change to a user's state."""
+        if durability != "behind" or type(change) is not bool:
+            validate_change(self._shards, change, durability)
         if durability != "committed":
             self._shards.ledger.all_committed = False
         try:
-            return await self._set(item, user, liked, durability)
+            return await self._set(item, user, change, durability)
         except Unavailable as error:
             is_outage = from_server(error) and not isinstance(error, ClientClosed)
             if is_outage and self._refusal_log.due(self._io.now()):
@@ -113,7 +113,7 @@ class Writer:
             raise
 
     async def _set(
-        self, item: Any, user: Any, liked: StateChange, durability: Durability
+        self, item: Any, user: Any, change: StateChange, durability: Durability
     ) -> LikeResult:
         key, number = self._shards.find(item)
         user_key = self._shards.store.user_key(user)
@@ -139,7 +139,7 @@ class Writer:
         sheds = 0
         while True:
             try:
-                result = await self._apply(shard, key, user_key, liked, durability)
+                result = await self._apply(shard, key, user_key, change, durability)
                 break
             except Overloaded as error:
                 # A full server costs hits before it costs likes.
@@ -154,7 +154,7 @@ class Writer:
         if result.changed:
             self._changes += 1
             self._shards.ledger.record(number, key, user_key, result.version)
-            if liked is True and shard.options.hints:
+            if change is True and shard.options.hints:
                 with contextlib.suppress(FencepostError):  # The like itself has been applied.
                     await io.all(lists.hint(self._shards.hint_key(user_key), key, time.time()))
         if self._health.failing and durability != "committed" and shard.options.on_down == "load":
@@ -165,19 +165,19 @@ class Writer:
         return result
 
     def _apply(
-        self, shard: Shard, item: str, user: str, liked: StateChange, durability: Durability
+        self, shard: Shard, item: str, user: str, change: StateChange, durability: Durability
     ) -> Awaitable[LikeResult]:
         if durability == "committed":
-            return self._commits.set_committed(shard, ChangeRequest(item, user, liked), self._send)
+            return self._commits.set_committed(shard, ChangeRequest(item, user, change), self._send)
         if durability == "replicated":
-            return self._set_replicated(shard, item, user, liked)
+            return self._set_replicated(shard, item, user, change)
         level = self._flushing.pressure.level
         if level and level >= Level.JOIN:
-            return self._set_under_pressure(shard, item, user, liked)
-        return state.set_like(self._io, shard, item, user, liked, self._send, self._load)
+            return self._set_under_pressure(shard, item, user, change)
+        return state.set_like(self._io, shard, item, user, change, self._send, self._load)
 
     async def _set_replicated(
-        self, shard: Shard, item: str, user: str, liked: StateChange
+        self, shard: Shard, item: str, user: str, change: StateChange
     ) -> LikeResult:
         server = ""
 
@@ -187,12 +187,14 @@ class Writer:
             return self._send(io, shard, known, *rest)
 
         await self._waits.check_replication(shard.keys.barrier)
-        result = await state.set_like(self._io, shard, item, user, liked, send_and_note, self._load)
+        result = await state.set_like(
+            self._io, shard, item, user, change, send_and_note, self._load
+        )
         await self._waits.wait_for_replication(shard.keys.barrier, server)
         return result
 
     async def _set_under_pressure(
-        self, shard: Shard, item: str, user: str, liked: StateChange
+        self, shard: Shard, item: str, user: str, change: StateChange
     ) -> LikeResult:
         """Apply a change, and wait for its commit unless commits are failing."""
         caller = self._waits.caller
@@ -200,13 +202,13 @@ class Writer:
             raise WouldBlock
         pressure = self._flushing.pressure
         if self._io.now() >= pressure.no_join_before:
-            request = ChangeRequest(item, user, liked, must_commit=False)
-            change = await self._commits.try_commit(shard, request)
-            if change.outcome is Outcome.UNKNOWN:
+            request = ChangeRequest(item, user, change, must_commit=False)
+            attempt = await self._commits.try_commit(shard, request)
+            if attempt.outcome is Outcome.UNKNOWN:
                 pressure.no_join_before = self._io.now() + 1.0
-            if change.result is not None:
-                return change.result
-        return await state.set_like(self._io, shard, item, user, liked, self._send, self._load)
+            if attempt.result is not None:
+                return attempt.result
+        return await state.set_like(self._io, shard, item, user, change, self._send, self._load)
 
 
 class SharedCommits:

@@ -1,9 +1,16 @@
 """Like cache protocols, which do all their I/O through a port.
 
-``layout`` describes the keys. ``state`` changes a like, after ``load`` has cached the user's state.
-``flush`` saves changes, ``durable`` lets a caller wait for that, and ``committer`` shares a commit
-between processes. ``pages`` reads through ``cached`` and ``misses``, and ``load_buckets`` caches an
-item's likers. ``upgrade`` shares a journal with earlier releases.
+``shard`` is their context, ``layout`` describes the keys, and ``rows`` reads the store.
+
+``state`` changes a like, after ``load`` has cached the user's state. ``flush`` saves changes, ``durable``
+lets a caller wait for that, and ``committer`` shares a commit between processes. ``marks`` mirrors the
+dead letters in Redis, and ``replay`` tries them again, also for the requests of ``remote_replay``.
+
+``pages`` reads through ``cached`` and ``misses``, and ``load_buckets`` caches an item's likers. ``lists``
+pages through likers and liked items.
+
+``lifecycle`` invalidates and deletes items, and ``users`` removes a user's likes. ``audit`` compares the
+cache with SQL, and ``upgrade`` shares a journal with earlier releases.
 """
 
 from fencepost.likes.protocol.state import LikeResult, LikeStatus

@@ -35,6 +35,7 @@ from fencepost.likes.protocol.flush import shard_batches
 from fencepost.likes.protocol.load_buckets import join_ids, scan_likers
 from fencepost.likes.protocol.rows import RowQuery, read_rows_and_likers
 from fencepost.likes.protocol.shard import Shard, Shards
+from fencepost.likes.records import change_in
 from fencepost.likes.store import MAX_DEAD_LETTERS, Id, Inspected
 
 _PAGE_SIZE: Final = 1_000
@@ -243,7 +244,7 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
     letters = await io.call(store.poison, shard.shard_id, MAX_DEAD_LETTERS) if superseded else ()
     for letter in letters:
         user = store.user_key(letter.user)
-        entry = letter.liked, letter.version
+        entry = change_in(letter), letter.version
         if store.item_key(letter.item) == item and superseded.get(user) == entry:
             del superseded[user]
     if superseded:
@@ -260,11 +261,11 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
     if pending.distance(cached.count, true_count) > cached.size - len(cached.journal):
         report("count", true_count, cached.count, cause)
     for user, shown in sorted(cached.states.items()):
-        liked = pending.after(changes.get(user), saved.get(user))
-        if shown != liked:
+        state = pending.after(changes.get(user), saved.get(user))
+        if shown != state:
             report(
                 "heart",
-                f"{store.user_id(user)}: {_shown(shard, liked)}",
+                f"{store.user_id(user)}: {_shown(shard, state)}",
                 _shown(shard, shown),
                 cause,
             )

@@ -62,7 +62,7 @@ class AppliedChange(NamedTuple):
 
     item: str
     user: str
-    liked: StateChange
+    change: StateChange
     version: str
 
 
@@ -163,7 +163,7 @@ async def set_shared(
     shared_load: SharedLoad | None = None,
 ) -> LikeResult:
     """Do what ``durable.set_committed`` does, but try ``share`` first. It runs ``Committer.commit``."""
-    pair = request.item, request.user, request.liked
+    pair = request.item, request.user, request.change
     result = await set_like(io, shard, *pair, send, shared_load, reads_row=True)
     for _ in range(_MAX_TURNS):
         try:
@@ -261,11 +261,11 @@ async def _rows_match(
     io: Port, rows: Sequence[tuple[Shard, ShardEpoch, AppliedChange]]
 ) -> list[bool]:
     """Return whether SQL has the requested state, for changes that are not in the journal."""
-    shards = {change.item: shard for shard, _, change in rows}
-    found = await read_pairs(io, shards, {change[:2] for _, _, change in rows})
+    shards = {applied.item: shard for shard, _, applied in rows}
+    found = await read_pairs(io, shards, {applied[:2] for _, _, applied in rows})
     return [
-        found.counts.get(change.item, 0) is not None
-        and holds(change.liked, found.states.get(change[:2]))
+        found.counts.get(applied.item, 0) is not None
+        and holds(applied.change, found.states.get(applied[:2]))
         and found.epochs[shard.shard_id.shard] == int(known.epoch)
-        for shard, known, change in rows
+        for shard, known, applied in rows
     ]

@@ -76,7 +76,7 @@ class ChangeRequest:
 
     item: str
     user: str
-    liked: StateChange
+    change: StateChange
     must_commit: bool = True
     cache_result: LikeResult | None = None
     applied: LikeResult | None = None
@@ -239,7 +239,7 @@ async def set_all(
     results = [
         ChangeResult(_APPLIED if r.applied else Outcome.COLD, "", r.applied) for r in requests
     ]
-    wanted = [(r.user, wanted_state(r.liked, reads_row=r.must_commit)) for r in requests]
+    wanted = [(r.user, wanted_state(r.change, reads_row=r.must_commit)) for r in requests]
     claimed: SentClaim | None = None
     open_error: FencepostError | None = None
     masks: dict[str, int] = {}
@@ -272,7 +272,7 @@ async def set_all(
                 _fail(results, indexes, first)
             else:
                 for n, answer in zip(indexes, cycle(reply)):  # One reply may cover all changes.
-                    if result := result_of(shard, item, requests[n].liked, answer):
+                    if result := result_of(shard, item, requests[n].change, answer):
                         results[n].outcome = _APPLIED
                         results[n].result = requests[n].cache_result = result
                     elif isinstance(answer, s.OverLimit):
@@ -405,7 +405,7 @@ async def read_row(io: Port, shard: Shard, request: ChangeRequest, version: str)
         rows = await read_pairs(io, {request.item: shard}, {(request.item, request.user)})
         if rows.counts.get(request.item, 0) is None:
             return Outcome.GONE, ""
-        if holds(request.liked, rows.states.get((request.item, request.user))):
+        if holds(request.change, rows.states.get((request.item, request.user))):
             return _DONE, ""
         # Another flusher may have dead-lettered the change.
         dead_letters = await io.call(store.poison, shard.shard_id, 1, pair) if version else ()

@@ -25,7 +25,8 @@ from fencepost.likes.pending import read_entry
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.marks import add_marks
 from fencepost.likes.protocol.shard import Shard, Shards
-from fencepost.likes.store import Change, Committed, ItemBatch, LikeStore
+from fencepost.likes.records import new_change
+from fencepost.likes.store import Committed, ItemBatch, LikeStore
 from fencepost.observe import Flushed, FlushRefused, SetAside
 
 T = TypeVar("T")
@@ -237,7 +238,9 @@ def claim_call(
 def read_batch(store: LikeStore, item: str, journal: Journal, grace: float = 0.0) -> ItemBatch:
     """Convert claimed entries to the form that the store takes."""
     user_id, parse = store.user_id, read_entry
-    changes = [Change(user_id(user_of(field)), *parse(entry)) for field, entry in journal.entries]
+    changes = [
+        new_change(user_id(user_of(field)), *parse(entry)) for field, entry in journal.entries
+    ]
     return ItemBatch(store.item_id(item), journal.whole, tuple(changes), grace)
 
 

@@ -13,8 +13,8 @@ counts only if it has the generation of the head, so replacing or removing the h
 Any key may expire or be evicted at any time. What it held is then in the journal or in SQL.
 
 In a reaction cache, the count is that of each kind, as in ``~1:7~-1:2``. A user's kinds follow the id, as
-in ``42~heart~eyes``, but only the id is hashed. The engine passes a ``Tally`` and a set of kinds in a
-``LikeStatus``, which ``reactions/results.py`` converts.
+in ``42~heart~eyes``, but only the id is hashed. The engine's count is then a ``Tally``, and its
+status a ``KindStatus``, which ``reactions/results.py`` converts.
 
 With ``keep_warm`` and in bulk loads, an item's only bucket is stored *inline*, which saves a key. The
 mask is then written as ``00``, and ``,id,id,`` replaces the generation. Ids with commas or control
@@ -36,7 +36,7 @@ import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final, cast
+from typing import Final
 
 from msgspec import Struct
 
@@ -46,6 +46,7 @@ from fencepost._core.port import Port
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.pending import State, Tally, read_count, write_change
 from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.records import HasKinds
 from fencepost.likes.scripts import Moved
 
 KEYS_PER_CALL: Final = 500
@@ -61,6 +62,13 @@ class LikeStatus:
 
     liked: bool
     count: int
+
+
+@dataclass(frozen=True, slots=True)
+class KindStatus(LikeStatus, HasKinds):
+    """The status of an item to which the user has reactions."""
+
+    kinds: frozenset[str]
 
 
 Cached = LikeStatus | int | Moved | None
@@ -127,10 +135,10 @@ def fits_inline(buckets: Sequence[bytearray]) -> bool:
 
 def status_of(state: State, count: int) -> LikeStatus:
     """Return the status of an item for a user in this state."""
-    if type(state) is frozenset or type(count) is Tally:
-        # Raising the count of the viewer's kind to 1 would count a user who has just switched twice.
-        return LikeStatus(cast("bool", state), count)
-    return _like_status(state, count)
+    # Raising the count of the viewer's kind to 1 would count a user who has just switched twice.
+    if isinstance(state, frozenset):
+        return KindStatus(bool(state), count, state)
+    return LikeStatus(state, count) if type(count) is Tally else _like_status(state, count)
 
 
 @lru_cache(maxsize=4096)  # Most items have one of a few small counts.

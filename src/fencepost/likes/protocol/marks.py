@@ -21,6 +21,7 @@ from fencepost.journal.protocol import ShardEpoch, ensure_open
 from fencepost.likes.pending import StateChange, read_change, write_change
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.records import change_in
 from fencepost.likes.scripts import MARK
 from fencepost.likes.store import MAX_DEAD_LETTERS, DeadLetter, LikeStore
 
@@ -35,7 +36,7 @@ class Mark(NamedTuple):
 
     item: str
     user: str
-    liked: StateChange
+    change: StateChange
     at: int
     reason: str
 
@@ -58,8 +59,8 @@ async def read_marks(io: Port, keys: LikeShard) -> list[Mark]:
     marks = []
     for field, value in (await _read(io, keys)).items():
         _, item, user = field.split(":")
-        liked, _, at, reason = value.split(" ", 3)
-        marks.append(Mark(item, user_of(user), read_change(liked), int(at), reason))
+        change, _, at, reason = value.split(" ", 3)
+        marks.append(Mark(item, user_of(user), read_change(change), int(at), reason))
     return marks
 
 
@@ -122,7 +123,7 @@ def _encode(store: LikeStore, letters: Sequence[DeadLetter]) -> dict[str, str]:
         field = f"{_PREFIX}{store.item_key(letter.item)}:{field_of(store.user_key(letter.user))}"
         epoch, seq = letter.version
         marks[field] = (
-            f"{write_change(letter.liked)} {epoch}.{seq} {int(letter.at)} {letter.reason}"
+            f"{write_change(change_in(letter))} {epoch}.{seq} {int(letter.at)} {letter.reason}"
         )
     return marks
 

@@ -22,7 +22,8 @@ from fencepost.likes.protocol import marks
 from fencepost.likes.protocol.flush import shard_batches
 from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.shard import Shard, Shards
-from fencepost.likes.store import Change, Committed, DeadLetter, Id, ItemBatch
+from fencepost.likes.records import change_in, new_change
+from fencepost.likes.store import Committed, DeadLetter, Id, ItemBatch
 
 
 async def replay(io: Port, shards: Shards, item: Id | None, user: Id | None) -> int:
@@ -69,7 +70,9 @@ async def _replay_batch(io: Port, shard: Shard, letters: Sequence[DeadLetter]) -
     pairs = [(store.item_key(each.item), store.user_key(each.user)) for each in letters]
     pending = await read_changes(io, shard.keys.journal, pairs)
     due = [letter for letter, pair in zip(letters, pairs, strict=True) if pair not in pending]
-    changes = grouped((each.item, Change(each.user, each.liked, each.version)) for each in due)
+    changes = grouped(
+        (each.item, new_change(each.user, change_in(each), each.version)) for each in due
+    )
     if not changes:
         return 0
     batches = [ItemBatch(item, False, tuple(batch)) for item, batch in changes.items()]

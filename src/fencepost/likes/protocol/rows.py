@@ -11,6 +11,7 @@ from msgspec import Struct
 from fencepost._core.port import Port
 from fencepost.likes.pending import State, kinds_in, states_of
 from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.records import state_in
 from fencepost.likes.store import (
     Id,
     Snapshot,
@@ -123,7 +124,7 @@ async def _read_snapshots(io: Port, query: RowQuery, full_max: int) -> Rows:
             if rows.epochs.setdefault(number, snapshot.epoch) != snapshot.epoch:
                 rows.epochs[number] = MIXED_EPOCHS
         states: Mapping[Any, State] = {
-            r.user: kinds_in(s.liked) or True
+            r.user: kinds_in(state_in(s)) or True
             for r, s in zip(requests[item], snapshots, strict=False)
             if s.liked
         }

@@ -21,6 +21,7 @@ from fencepost.likes.protocol.layout import drop
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
 from fencepost.likes.protocol.shard import OLD_FORMAT, Shard, Shards, UrgentLoad
 from fencepost.likes.protocol.state import LikeResult
+from fencepost.likes.records import change_in
 from fencepost.likes.store import MAX_DEAD_LETTERS
 
 _PAGE_SIZE: Final = 5_000
@@ -154,7 +155,7 @@ class UserRemoval:
             reply = self.unliked.get(item)
             if reply is None or not reply.version or store.user_key(change.user) != self.user:
                 continue
-            if not change.liked and change.version >= read_entry(reply.version)[1]:
+            if not change_in(change) and change.version >= read_entry(reply.version)[1]:
                 self.rejected[item] = change.reason
         changed = {item for item, reply in self.unliked.items() if reply.changed}
         removed = len(changed - self.rejected.keys())

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 from fencepost.likes import pending
 from fencepost.likes.kinds import Kinds
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
+from fencepost.likes.records import change_in, state_in
 from fencepost.likes.store import DeadLetter, Id
 
 K = TypeVar("K")
@@ -81,7 +82,7 @@ class ReactionDeadLetter:
 
 def to_status(kinds: Kinds, status: LikeStatus) -> ReactionStatus:
     """Convert the engine's status of one item."""
-    return ReactionStatus(kinds.counts(status.count), kinds.values(status.liked))
+    return ReactionStatus(kinds.counts(status.count), kinds.values(state_in(status)))
 
 
 def to_page(kinds: Kinds, page: Mapping[K, LikeStatus]) -> dict[K, ReactionStatus]:
@@ -89,7 +90,7 @@ def to_page(kinds: Kinds, page: Mapping[K, LikeStatus]) -> dict[K, ReactionStatu
     counts = kinds.counts
     return {
         item: ReactionStatus(
-            counts(each.count), kinds.values(each.liked) if each.liked else _NO_KINDS
+            counts(each.count), kinds.values(state_in(each)) if each.liked else _NO_KINDS
         )
         for item, each in page.items()
     }
@@ -97,18 +98,20 @@ def to_page(kinds: Kinds, page: Mapping[K, LikeStatus]) -> dict[K, ReactionStatu
 
 def to_result(kinds: Kinds, result: LikeResult) -> ReactionResult:
     """Convert the engine's result of a change."""
-    return ReactionResult(kinds.counts(result.count), kinds.values(result.liked), result.changed)
+    return ReactionResult(
+        kinds.counts(result.count), kinds.values(state_in(result)), result.changed
+    )
 
 
 def to_dead_letter(kinds: Kinds, letter: DeadLetter) -> ReactionDeadLetter:
     """Convert a store's dead letter."""
-    steps = pending.steps(letter.liked).items()
+    steps = pending.steps(change_in(letter)).items()
     return ReactionDeadLetter(
         item=letter.item,
         user=letter.user,
         added=frozenset(kinds.value(key) for key, is_added in steps if is_added),
         removed=frozenset(kinds.value(key) for key, is_added in steps if not is_added),
-        replaces=pending.is_total(letter.liked),
+        replaces=pending.is_total(change_in(letter)),
         reason=letter.reason,
         at=letter.at,
     )

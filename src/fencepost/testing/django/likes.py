@@ -23,6 +23,7 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes import Durability, LikeResult
 from fencepost.likes.base import engine_of, set_engine
 from fencepost.likes.engine.assembly import LikeEngine
+from fencepost.likes.pending import StateChange
 from fencepost.likes.sql.mapping.times import unix_time
 from fencepost.likes.store import (
     Change,
@@ -85,11 +86,11 @@ class _SavingWriter:
         self._writer = engine.writer
 
     async def set(
-        self, item: Any, user: Any, liked: bool | str, durability: Durability
+        self, item: Any, user: Any, change: StateChange, durability: Durability
     ) -> LikeResult:
         if durability == "replicated":  # The temporary server has no replicas.
             durability = "behind"
-        result = await self._writer.set(item, user, liked, durability)
+        result = await self._writer.set(item, user, change, durability)
         if keep_pending:
             return result
         key, number = self._engine.shards.find(item)
@@ -234,7 +235,7 @@ class _KindStore(_OrmStore):
         users: Sequence[Id],
         repair: bool,
     ) -> Inspected:
-        inspect = self._real._maintenance.inspect_many
+        inspect = self._real._auditor.inspect_many
         with borrow(self.schema.using) as connection:
             (found,) = inspect(connection, place, epoch, None, {item: users}, repair)
         return replace(found, version=(0, 0))

@@ -10,6 +10,7 @@ from sqlalchemy import URL, Connection, Text, cast, func, select
 
 from fencepost._core.iterables import grouped
 from fencepost.likes.pending import KindsBy, Tally
+from fencepost.likes.records import new_snapshot
 from fencepost.likes.sql.batches.postgres import Precompiled, array_literal, for_pairs, unnested
 from fencepost.likes.sql.mapping.ids import array_element_type
 from fencepost.likes.sql.mapping.kinds import KindColumn
@@ -58,7 +59,7 @@ class KindReads(Reads):
             users = self._kinds.by_owner(of_item.get(str(item), ())) if request in small else None
             state = user is not None and states.get((item, user), False)
             snapshots.append(
-                Snapshot(epochs.get(scope_of(shard), 0), tallies.get(item), users, state)
+                new_snapshot(epochs.get(scope_of(shard), 0), tallies.get(item), users, state)
             )
         return snapshots
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from sqlalchemy import (
@@ -122,7 +122,7 @@ class Reads:
 
     def scan_likers(
         self, connection: Connection, item: Id, limit: int, after: Id | None
-    ) -> list[Id] | Any:
+    ) -> Collection[Id]:
         user = self._tables.like_user
         query = self._tables.likers().where(
             equals(connection, self._tables.like_item, item),

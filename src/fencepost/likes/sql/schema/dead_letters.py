@@ -19,6 +19,7 @@ from sqlalchemy import ColumnElement, Connection, Select, Table, bindparam, dele
 
 from fencepost.likes.kinds import kinds_of
 from fencepost.likes.pending import read_change, write_change
+from fencepost.likes.records import change_in, new_change, new_dead_letter
 from fencepost.likes.sql.mapping import charsets
 from fencepost.likes.sql.mapping.lookup import rows_in
 from fencepost.likes.sql.schema import poisoned
@@ -59,7 +60,7 @@ def record(
             "member": ids.user_key(change.user),
             _change_column(table).name: change.liked
             if table is poisoned
-            else write_change(change.liked),
+            else write_change(change_in(change)),
             "epoch": change.version[0],
             "seq": change.version[1],
             "reason": change.reason,
@@ -270,14 +271,10 @@ def _of_items(
 
 
 def _parse(ids: Ids, rows: Iterable[Any]) -> list[DeadLetter]:
-    return [
-        DeadLetter(
-            ids.item_id(charsets.decode_key(item)),
-            ids.user_id(charsets.decode_key(user)),
-            read_change(charsets.decode(liked)) if isinstance(liked, str) else liked,
-            (epoch, seq),
-            reason,
-            at=at_us / 1e6,
-        )
-        for item, user, liked, epoch, seq, reason, at_us in rows
-    ]
+    letters = []
+    for item, user, stored, epoch, seq, reason, at_us in rows:
+        rejected = read_change(charsets.decode(stored)) if isinstance(stored, str) else stored
+        change = new_change(ids.user_id(charsets.decode_key(user)), rejected, (epoch, seq))
+        item_id = ids.item_id(charsets.decode_key(item))
+        letters.append(new_dead_letter(item_id, change, reason, at=at_us / 1e6))
+    return letters

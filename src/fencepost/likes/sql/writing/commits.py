@@ -30,7 +30,8 @@ from fencepost.journal.policy import (
     one_line,
 )
 from fencepost.journal.protocol import ShardId
-from fencepost.likes.pending import adds, only_adds, write_change
+from fencepost.likes.pending import StateChange, only_adds, write_change
+from fencepost.likes.records import change_in, new_change, new_dead_letter
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.schema import dead_letters
 from fencepost.likes.sql.schema.epochs import scope_of
@@ -200,7 +201,7 @@ class Commits:
         if changed:
             self._has_abandoned = False
         if changed > sum(
-            not only_adds(change.liked) for batch in batches for change in batch.changes
+            not only_adds(change_in(change)) for batch in batches for change in batch.changes
         ):
             self._policy.record_success()
 
@@ -287,7 +288,7 @@ def _may_concern_a_change(error: Exception) -> bool:
 
 def _rejection(rejected: ItemChange, error: Exception) -> DeadLetter:
     item, change = rejected
-    return DeadLetter(item, *change, one_line(failures.message(error), 300), kept=False)
+    return new_dead_letter(item, change, one_line(failures.message(error), 300), kept=False)
 
 
 def by_item(changes: Sequence[ItemChange]) -> Changes:
@@ -340,14 +341,14 @@ class Isolation:
             if not self.result.failed:
                 return True
             (_, change), error = self.result.failed[0]
-            return self._control(adds(change.liked), error) is Control.PASSED
+            return self._control(change.liked, error) is Control.PASSED
 
         run_sync(isolate(policy.groups(changes, tuple), self._save, self.result, works))
         failed = [
             Failure(
                 (item, change),
                 change.user,
-                self._control(adds(change.liked), error),
+                self._control(change.liked, error),
                 tries=2 if grace[item] else 1,
                 grace=grace[item],
             )
@@ -361,7 +362,9 @@ class Isolation:
         def save() -> None:
             changed = self._apply(self._connection, by_item(changes))
             self.changed += changed
-            self._inserted |= changed > sum(not only_adds(change.liked) for _, change in changes)
+            self._inserted |= changed > sum(
+                not only_adds(change_in(change)) for _, change in changes
+            )
 
         error = self._attempt(frozenset(changes), save)
         if error is not None and failures.is_lock_conflict(error):
@@ -435,9 +438,9 @@ class Isolation:
         restore = self._change_to_current(item, user)
         self._apply(self._connection, {item: [Change(user, False, (0, 0))]})
         if liked:
-            self._apply(self._connection, {item: [Change(user, restore, (0, 0))]})
+            self._apply(self._connection, {item: [new_change(user, restore, (0, 0))]})
 
-    def _change_to_current(self, item: Id, user: Id) -> bool | str:
+    def _change_to_current(self, item: Id, user: Id) -> StateChange:
         """Return the change that gives a liker the current state."""
         tables = self._tables
         if (kinds := tables.kinds) is None:

@@ -31,6 +31,7 @@ from fencepost._core import undocumented
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.pending import adds, holds, only_adds
+from fencepost.likes.records import change_in
 from fencepost.likes.sql.batches.postgres import array_literal, unnested
 from fencepost.likes.sql.batches.sqlite import NotEncodable
 from fencepost.likes.sql.checks import access
@@ -253,7 +254,7 @@ class BatchWriter:
             self._write_versions(connection, new_versions)
         # A policy or a trigger may have skipped rows. MySQL cannot do that silently.
         if (may_miss or not confirmed) and not dialects.is_mysql(connection.dialect):
-            wanted = {(item, c.user): c.liked for item, batch in fresh.items() for c in batch}
+            wanted = {(item, c.user): change_in(c) for item, batch in fresh.items() for c in batch}
             states = self.reads.states(connection, [*wanted])
             if not all(holds(change, states.get(pair)) for pair, change in wanted.items()):
                 raise NoEffect(tables.likes)
@@ -267,14 +268,16 @@ class BatchWriter:
         tables = self._tables
         # If a switch misses its row, a key that allows only one kind rejects the insert.
         is_safe = adds if tables.kinds and tables.keys.read(connection).one_kind else only_adds
-        removes = not all(is_safe(change.liked) for batch in fresh.values() for change in batch)
+        removes = not all(
+            is_safe(change_in(change)) for batch in fresh.values() for change in batch
+        )
         return removes and may_hide_rows(connection, tables.likes)
 
     def _unlikes_of_unseen_rows(
         self, connection: Connection, fresh: Changes
     ) -> list[tuple[Id, Change]]:
         """Return the unlikes whose rows row-level security may be hiding."""
-        unlikes = [(item, c) for item, batch in fresh.items() for c in batch if not adds(c.liked)]
+        unlikes = [(item, c) for item, batch in fresh.items() for c in batch if not c.liked]
         pairs = [(item, change.user) for item, change in unlikes]
         seen = self.reads.find(connection, pairs, true(), lock=False)
         return [(item, change) for item, change in unlikes if (item, change.user) not in seen]

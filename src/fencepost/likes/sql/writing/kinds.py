@@ -28,6 +28,7 @@ from sqlalchemy import (
 
 from fencepost._core.iterables import grouped
 from fencepost.likes import pending
+from fencepost.likes.records import change_in
 from fencepost.likes.sql.batches.postgres import array_literal, unnested
 from fencepost.likes.sql.mapping.counts import is_python_default
 from fencepost.likes.sql.mapping.ids import array_element_type, fits_array
@@ -137,7 +138,7 @@ class KindWriter(RowWriter):
         plan = _Plan()
         for pair, change in changes.items():
             plan.include(
-                self._kinds, pair, change.liked, rows.get(pair, ()), times.get(change.version)
+                self._kinds, pair, change_in(change), rows.get(pair, ()), times.get(change.version)
             )
         # Remove first, in case the collation treats an added kind as equal.
         written = [
@@ -151,7 +152,7 @@ class KindWriter(RowWriter):
         return plan.changed_users, written == planned
 
     def _removed_by(self, item: Id, change: Change) -> list[Any]:
-        named = [*map(self._kinds.value, pending.steps(change.liked))]
+        named = [*map(self._kinds.value, pending.steps(change_in(change)))]
         return [(item, change.user, kind) for kind in named or self._kinds.samples()]
 
     def _remove_rows(self, connection: Connection, likes: list[Any]) -> int:
