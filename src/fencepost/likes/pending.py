@@ -206,7 +206,7 @@ def counted(count: int, change: StateChange, state: State | None) -> int:
     if not isinstance(result, frozenset) and not isinstance(state, frozenset):
         step = result - bool(state)
         return count + step if step else count
-    numbers = _by_kind(count)
+    numbers = by_kind(count)
     numbers.update(kinds_in(result))
     numbers.subtract(kinds_in(state))
     return Tally(numbers)
@@ -223,12 +223,13 @@ def distance(first: int, second: int) -> int:
     """Return the fewest users whose changes can explain the difference between two counts."""
     if not isinstance(first, Tally) and not isinstance(second, Tally):
         return abs(first - second)
-    numbers = _by_kind(first)
-    numbers.subtract(_by_kind(second))
+    numbers = by_kind(first)
+    numbers.subtract(by_kind(second))
     return max(map(abs, numbers.values()), default=0)
 
 
-def _by_kind(count: int) -> Counter[str]:
+def by_kind(count: int) -> Counter[str]:
+    """Return the count of each kind."""
     return Counter(count.kinds if isinstance(count, Tally) else ())
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 
 from sqlalchemy import Connection, null, select
 
 from fencepost._core.iterables import grouped
 from fencepost.journal.protocol import ShardId
-from fencepost.likes.pending import KindsBy, Tally, kinds_in
-from fencepost.likes.sql.mapping.kinds import KindColumn
+from fencepost.likes.pending import KindsBy, State, Tally, by_kind, kinds_in
 from fencepost.likes.sql.mapping.lookup import rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.reading.kinds import count_kinds
@@ -35,72 +35,72 @@ class Auditor:
         users: Mapping[Id, Sequence[Id]],
         repair: bool,
     ) -> list[Inspected]:
-        tables = self._tables
         scope = scope_of(shard)
         if fence is not None and (refused := fencing.advance(connection, scope, epoch, fence)):
             return [Inspected(refused)] * len(users)
-        stored = null() if tables.count is None else tables.count_or_zero
-        locked = select(tables.item, stored).order_by(tables.item).with_for_update()
-        counts = dict(rows_in(connection, locked, tables.item, sorted(users)))
-        if tables.kinds is not None:
-            found = self._inspect_kinds(
-                connection, tables.kinds, scope, {item: users[item] for item in counts}, repair
+        counted = self._count(connection, self._lock(connection, users))
+        if repair:
+            self._repair(connection, counted)
+        pairs = [(item, user) for item in counted for user in users[item]]
+        states = self._reads.states(connection, pairs)
+        versions = self._reads.committed_versions(connection, scope, counted)
+        found = {
+            item: replace(
+                counts,
+                liked=self._having_rows(item, users[item], states),
+                version=versions.get(item, (0, 0)),
             )
-            return [found.get(item, Inspected()) for item in users]
-        row_counts = count_rows(connection, tables, [*counts])
-        if tables.count is None:
-            counts = row_counts
-        liked = self._reads.find_likes(
-            connection, [(item, user) for item in counts for user in users[item]]
-        )
-        committed = self._reads.committed_versions(connection, scope, counts)
-        results = {
-            item: Inspected(
-                count=count,
-                rows=row_counts[item],
-                liked=tuple(user for user in users[item] if (item, user) in liked),
-                version=committed.get(item, (0, 0)),
-            )
-            for item, count in counts.items()
+            for item, counts in counted.items()
         }
-        corrections = {
-            item: [result.rows] for item, result in results.items() if result.rows != result.count
-        }
-        if repair and corrections and tables.counts is not None:
-            tables.counts.correct(connection, corrections)
-        return [results.get(item, Inspected()) for item in users]
+        return [found.get(item, Inspected()) for item in users]
 
-    def _inspect_kinds(
-        self,
-        connection: Connection,
-        kinds: KindColumn,
-        scope: str,
-        users: Mapping[Id, Sequence[Id]],
-        repair: bool,
-    ) -> dict[Id, Inspected]:
-        """Read locked items of a store with kinds."""
+    def _lock(self, connection: Connection, items: Iterable[Id]) -> dict[Id, int | None]:
+        """Lock the items that exist, and return the count column that reads use, if there is one."""
         tables = self._tables
-        tallies = count_kinds(connection, tables, kinds, [*users])
-        wrong = wrong_columns(connection, tables, tallies)
-        if repair and wrong and tables.counts and tables.totals:
-            tables.counts.correct(
-                connection, {item: tables.totals.of(tallies[item].kinds) for item in wrong}
-            )
-        states = self._reads.states(
-            connection, [(item, user) for item in users for user in users[item]]
-        )
-        of_item = grouped((item, (user, kinds_in(state))) for (item, user), state in states.items())
-        committed = self._reads.committed_versions(connection, scope, users)
+        stored = null() if tables.count is None else tables.count_or_zero
+        query = select(tables.item, stored).order_by(tables.item).with_for_update()
+        return dict(rows_in(connection, query, tables.item, sorted(items)))
+
+    def _count(
+        self, connection: Connection, stored: Mapping[Id, int | None]
+    ) -> dict[Id, Inspected]:
+        """Count the rows of each item, and compare them with its columns."""
+        tables = self._tables
+        rows: Mapping[Id, int]
+        wrong = {}
+        if tables.kinds is None:
+            rows = count_rows(connection, tables, [*stored])
+        else:
+            rows = count_kinds(connection, tables, tables.kinds, [*stored])
+            wrong = wrong_columns(connection, tables, rows)
         return {
             item: Inspected(
-                count=tally,
-                rows=tally,
-                liked=KindsBy(of_item.get(item, ())),
-                version=committed.get(item, (0, 0)),
+                count=rows[item] if count is None else count,
+                rows=rows[item],
                 wrong_columns=tuple(wrong.get(item, ())),
             )
-            for item, tally in tallies.items()
+            for item, count in stored.items()
         }
+
+    def _repair(self, connection: Connection, counted: Mapping[Id, Inspected]) -> None:
+        """Set the columns that differ from the rows."""
+        totals = self._tables.totals
+        corrections = {
+            item: [found.rows] if totals is None else totals.of(by_kind(found.rows))
+            for item, found in counted.items()
+            if found.count != found.rows or found.wrong_columns
+        }
+        if corrections and self._tables.counts is not None:
+            self._tables.counts.correct(connection, corrections)
+
+    def _having_rows(
+        self, item: Id, users: Sequence[Id], states: Mapping[tuple[Id, Id], State]
+    ) -> Collection[Id]:
+        """Return ``Inspected.liked``."""
+        found = tuple(user for user in users if (item, user) in states)
+        if self._tables.kinds is None:
+            return found
+        return KindsBy({user: kinds_in(states[item, user]) for user in found})
 
 
 def wrong_columns(
