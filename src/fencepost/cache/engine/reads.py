@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from abc import abstractmethod
 from collections.abc import Awaitable, Hashable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from time import monotonic
 from typing import Any, Final, TypeVar
@@ -54,6 +55,25 @@ from fencepost.errors import RefreshRejected, ServerError, Unavailable, WaitTime
 T = TypeVar("T")
 _CONNECTION_POLL: Final = 0.01
 _FLIGHTS_PER_READ: Final = 3
+
+
+@dataclass(slots=True)
+class _Miss:
+    """One call's miss, which may have to wait for several flights.
+
+    Attributes:
+        deadline: When its current wait ends.
+        failure: The error for which the server could not be read.
+        arrival: The proof that its caller's view was current before it first waited.
+    """
+
+    key: str
+    load: Loader
+    read: ReadOptions
+    began: float
+    deadline: float
+    failure: Exception | None
+    arrival: Arrival | None = None
 
 
 class Reads(CacheBase[T]):
@@ -179,49 +199,60 @@ class Reads(CacheBase[T]):
         """Serve the cached entry, or join or start a refresh. ``found`` is an earlier lookup."""
         if read.bypass:
             return (await self._bypass([key], load, read))[key]
-        io, options = self._io, self.options
-        deadline = began + options.max_wait
-        arrival = None
-        for _ in range(max(options.rounds, _FLIGHTS_PER_READ)):
+        miss = _Miss(key, load, read, began, began + self.options.max_wait, failure)
+        for _ in range(max(self.options.rounds, _FLIGHTS_PER_READ)):
             if found is None:
-                found, failure = await self._lookup(key, read)
+                found, miss.failure = await self._lookup(key, read)
             if found.state is not GONE and (
                 result := await self._serve(key, load, read, found, began)
             ):
                 return result
             self._counts["misses"] += 1
-            self._failures.raise_recent(key, io.now())
-            if failure is not None:
-                # Without the server, nothing proves that a load from before this call is current.
-                # The caller may need the next load too, so each load gets the full wait.
-                deadline = io.now() + options.max_wait
-            name = object() if options.coalesce == "none" else self._flight_name(key, read)
-            if failure is None and arrival is None and self._flights.find(name) is not None:
-                arrival, failure = await self._arrive(key, read)
-            if read.view is not None and await self._starves_flight(name, read, deadline):
-                load = self._prepare(load, read, RefreshState())
-                own = await load_uncached(
-                    io, self._context, {key: found}, load, read, "unpublished"
-                )
-                return own[key]
-            work = partial(
-                self._refresh, {key: found}, load, read, failure, deadline, arrival=arrival
-            )
-            found, max_wait = None, None if options.wait is None else max(deadline - io.now(), 0)
-            try:
-                results, started = await self._share(name, work, max_wait, read)
-            except (RefreshRejected, WaitTimeout) as error:
-                if error.as_of >= began:
-                    raise
-                continue  # The error concerns only earlier callers.
-            if results is None:
-                return await self._after_wait_timeout(key, load, read, began)
-            if result := self._accept((results, started), key, read, began):
+            self._failures.raise_recent(key, self._io.now())
+            if result := await self._join_flight(miss, found):
                 return result
-            if key in results and not results[key].published:
-                deadline = io.now() + options.max_wait
-        work = partial(self._refresh, {key: NOT_FOUND}, load, read, failure, deadline)
+            found = None
+        work = partial(self._refresh, {key: NOT_FOUND}, load, read, miss.failure, miss.deadline)
         return (await self._run_unshared(work, read))[key]
+
+    async def _join_flight(self, miss: _Miss, found: Lookup) -> Result | None:
+        """Join or start a refresh. Return None if its outcome is not valid for this caller."""
+        key, load, read = miss.key, miss.load, miss.read
+        io, options = self._io, self.options
+        name = object() if options.coalesce == "none" else self._flight_name(key, read)
+        if miss.failure is not None:
+            # Without the server, nothing proves that a load from before this call is current.
+            # The caller may need the next load too, so each load gets the full wait.
+            miss.deadline = io.now() + options.max_wait
+        elif miss.arrival is None and self._flights.find(name) is not None:
+            miss.arrival, miss.failure = await self._arrive(key, read)
+        if read.view is not None and await self._starves_flight(name, read, miss.deadline):
+            load = self._prepare(load, read, RefreshState())
+            own = await load_uncached(io, self._context, {key: found}, load, read, "unpublished")
+            return own[key]
+
+        work = partial(
+            self._refresh,
+            {key: found},
+            load,
+            read,
+            miss.failure,
+            miss.deadline,
+            arrival=miss.arrival,
+        )
+        max_wait = None if options.wait is None else max(miss.deadline - io.now(), 0)
+        try:
+            results, started = await self._share(name, work, max_wait, read)
+        except (RefreshRejected, WaitTimeout) as error:
+            if error.as_of >= miss.began:
+                raise
+            return None  # The error concerns only earlier callers.
+        if results is None:
+            return await self._after_wait_timeout(key, load, read, miss.began)
+        result = self._accept((results, started), key, read, miss.began)
+        if result is None and key in results and not results[key].published:
+            miss.deadline = io.now() + options.max_wait
+        return result
 
     async def _arrive(self, key: str, read: ReadOptions) -> tuple[Arrival | None, Exception | None]:
         """Check a caller's view before it waits for a flight, and return the proof or the failure."""
