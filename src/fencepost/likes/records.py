@@ -43,7 +43,7 @@ class KindChange(Change):
     __slots__ = ()
 
     @property
-    def liked(self) -> bool:  # type: ignore[override]
+    def liked(self) -> bool:
         """Whether the change adds a kind."""
         return adds(change_in(self))
 

@@ -365,7 +365,7 @@ class LikeStoreExtensions(Protocol):
 
     def scan_likers(
         self, item: Id, limit: int, after: Id | None
-    ) -> Sequence[Id] | Awaitable[Sequence[Id]]:
+    ) -> Collection[Id] | Awaitable[Collection[Id]]:
         """Return up to ``limit`` of an item's likers that follow ``after``, in a fixed order.
 
         Read from the primary. This method lets the cache keep popular items complete.

@@ -261,11 +261,11 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
     if pending.distance(cached.count, true_count) > cached.size - len(cached.journal):
         report("count", true_count, cached.count, cause)
     for user, shown in sorted(cached.states.items()):
-        state = pending.after(changes.get(user), saved.get(user))
-        if shown != state:
+        right = pending.after(changes.get(user), saved.get(user))
+        if shown != right:
             report(
                 "heart",
-                f"{store.user_id(user)}: {_shown(shard, state)}",
+                f"{store.user_id(user)}: {_shown(shard, right)}",
                 _shown(shard, shown),
                 cause,
             )

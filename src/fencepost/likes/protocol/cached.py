@@ -230,7 +230,7 @@ class CacheReader:
             elif isinstance(cached, Exception):
                 raise copy_error(cached)
             answers[n] = cached
-            if type(cached) is not LikeStatus:
+            if not isinstance(cached, LikeStatus):
                 left.append(n)
         return answers, left
 
