@@ -6,35 +6,29 @@ The kind is a parameter, so the number of statements does not depend on the numb
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from sqlalchemy import (
-    Boolean,
     ColumnElement,
     Connection,
     and_,
     bindparam,
     case,
     false,
-    insert,
     or_,
     select,
     true,
-    type_coerce,
-    update,
 )
 
 from fencepost._core.iterables import grouped
 from fencepost.likes import pending
 from fencepost.likes.records import change_in
-from fencepost.likes.sql.batches.postgres import array_literal, unnested
-from fencepost.likes.sql.mapping.counts import is_python_default
-from fencepost.likes.sql.mapping.ids import array_element_type, fits_array
 from fencepost.likes.sql.mapping.kinds import KindColumn
 from fencepost.likes.sql.mapping.tables import Keys, LikeTables
 from fencepost.likes.sql.reading.reads import Reads
+from fencepost.likes.sql.writing.postgres_rows import RowArrays
 from fencepost.likes.sql.writing.rows import (
     BeforeDelete,
     Changes,
@@ -122,11 +116,6 @@ class KindWriter(RowWriter):
         super().__init__(tables, reads, before_delete)
         self._kinds = kinds
         self._given_kind = bindparam("p_kind", type_=kinds.column.type)
-        self._arrays = (
-            _Arrays(tables, kinds, self._removal, self._kept)
-            if reads.postgres and _fit_arrays(tables)
-            else None
-        )
 
     def apply(self, connection: Connection, fresh: Changes, times: Times) -> tuple[int, bool]:
         """Return the number of changes with an effect, and whether the driver confirmed each write."""
@@ -151,13 +140,14 @@ class KindWriter(RowWriter):
         planned = [len(plan.removals), len(plan.conversions), len(plan.inserts)]
         return plan.changed_users, written == planned
 
+    def _arrays_for(self, connection: Connection, rows: Sized) -> RowArrays | None:
+        return self._arrays
+
     def _removed_by(self, item: Id, change: Change) -> list[Any]:
         named = [*map(self._kinds.value, pending.steps(change_in(change)))]
         return [(item, change.user, kind) for kind in named or self._kinds.samples()]
 
     def _remove_rows(self, connection: Connection, likes: list[Any]) -> int:
-        if self._arrays is not None:
-            return self._arrays.remove(connection, likes)
         return self._remove_each(
             connection, likes, self._pair & self._kinds.equals(self._given_kind)
         )
@@ -166,7 +156,7 @@ class KindWriter(RowWriter):
         # If several of a user's rows can hold a key, only its former kind identifies the right one.
         is_only_holder = keys.conflict is None or (keys.one_kind and keys.conflict_in_kind is None)
         if self._arrays is not None and is_only_holder:
-            return self._arrays.convert(connection, [*likes.values()], keys)
+            return self._arrays.convert(connection, [*likes.values()], *_blocks(keys))
         column = self._kinds.column
         written = 0
         # The column's type may convert a None parameter, which would then not match NULL.
@@ -175,63 +165,6 @@ class KindWriter(RowWriter):
             match = and_(self._pair, had_kind, or_(*_blocks(keys)))
             written += self._update_each(connection, {old: likes[old] for old in group}, match)
         return written
-
-    def _add(self, connection: Connection, new: list[NewLike]) -> int:
-        if self._arrays is not None:
-            return self._arrays.insert(connection, new)
-        return super()._add(connection, new)
-
-
-class _Arrays:
-    """The same three writes for PostgreSQL, with one statement each for a whole batch."""
-
-    def __init__(self, tables: LikeTables, kinds: KindColumn, removal: Any, kept: set[str]) -> None:
-        types = [*map(array_element_type, (tables.item, tables.like_user))]
-        types.append(Boolean() if kinds.stored_type is bool else array_element_type(kinds.column))
-        if tables.liked_at is not None:
-            types.append(tables.liked_at.type)
-        given = unnested("given", {f"p_{n}": type_ for n, type_ in enumerate(types)})
-        self._names = [f"given_{column.name}" for column in given.c]
-        row = dict(zip(tables.written, given.c, strict=True))
-        row |= {column: type_coerce(value, column.type) for column, value in tables.values.items()}
-        pair = [column == row[column] for column in (tables.like_item, tables.like_user)]
-        self._has_kind = kinds.equals(row[kinds.column])
-        self._removal = removal.where(*pair, self._has_kind)
-        assigned = {column: value for column, value in row.items() if column.key not in kept}
-        self._update = update(tables.likes).where(*pair).values(assigned)
-        self._conversion: Any = None
-        self._insert = (
-            insert(tables.likes)
-            .from_select([*row], select(*row.values()))
-            .execution_options(preserve_rowcount=True)
-        )
-
-    def remove(self, connection: Connection, reactions: list[Reaction]) -> int:
-        return self._run(connection, self._removal, reactions)
-
-    def convert(self, connection: Connection, likes: list[NewLike], keys: Keys) -> int:
-        if self._conversion is None:
-            blocks_any, blocks_own = _blocks(keys)
-            self._conversion = self._update.where(blocks_any | (blocks_own & self._has_kind))
-        return self._run(connection, self._conversion, likes)
-
-    def insert(self, connection: Connection, likes: list[NewLike]) -> int:
-        return self._run(connection, self._insert, likes)
-
-    def _run(self, connection: Connection, statement: Any, rows: Sequence[tuple[Any, ...]]) -> int:
-        arrays = dict.fromkeys(self._names, "{}")  # A removal has no times.
-        arrays.update(zip(self._names, map(array_literal, zip(*rows, strict=True)), strict=False))
-        return connection.execute(statement, arrays).rowcount
-
-
-def _fit_arrays(tables: LikeTables) -> bool:
-    """Return whether rows can be written without Python code for each of them."""
-    computed = [
-        tables.has_python_defaults,
-        *map(callable, tables.on_unlike.values()),
-        *(is_python_default(column.onupdate) for column in tables.likes.c),
-    ]
-    return not any(computed) and all(map(fits_array, tables.written))
 
 
 def _blocks(keys: Keys) -> list[ColumnElement[bool]]:

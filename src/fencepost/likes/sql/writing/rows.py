@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sized
 from typing import Any, Final
 
 from sqlalchemy import Column, ColumnElement, Connection, and_, bindparam, delete, insert, update
@@ -22,6 +22,7 @@ from fencepost.likes.sql.batches.sqlite import NotEncodable
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.mapping.values import PerLike
 from fencepost.likes.sql.reading.reads import Reads
+from fencepost.likes.sql.writing.postgres_rows import RowArrays
 from fencepost.likes.store import Change, Id
 from fencepost.sql import failures
 from fencepost.sql.user_code import conflicts
@@ -57,6 +58,8 @@ class RowWriter:
         marks = _fixed(tables.on_unlike)
         removal = update(tables.likes).values(marks) if tables.on_unlike else delete(tables.likes)
         self._removal = removal.where(tables.is_like)
+        has_arrays = reads.postgres is not None and RowArrays.fit(tables)
+        self._arrays = RowArrays(tables, self._removal, self._kept) if has_arrays else None
 
     def apply(self, connection: Connection, fresh: Changes, times: Times) -> tuple[int, bool]:
         """Return the number of likes changed, and whether the driver confirmed each write."""
@@ -84,6 +87,12 @@ class RowWriter:
         likes = [(*like, time) for like in self._removed_by(item, change)]
         return [row | _fixed(self._tables.values) for row in self._rows(connection, likes)]
 
+    def _arrays_for(self, connection: Connection, rows: Sized) -> RowArrays | None:
+        """Return the array writer, if it saves statements and has the same effect."""
+        if self._arrays is None or len(rows) == 1 or self._arrays.is_noticeable(connection):
+            return None
+        return self._arrays
+
     def _removed_by(self, item: Id, change: Change) -> list[Any]:
         return [(item, change.user)]
 
@@ -103,6 +112,8 @@ class RowWriter:
         if self._before_delete is not None and not self._tables.on_unlike:
             with conflicts.raising(connection):
                 self._before_delete(connection, likes)
+        if arrays := self._arrays_for(connection, likes):
+            return arrays.remove(connection, likes)
         return self._remove_rows(connection, likes)
 
     def _remove_rows(self, connection: Connection, likes: list[Any]) -> int:
@@ -128,7 +139,10 @@ class RowWriter:
         if not found:
             return 0, new
         converted = {like[:2]: like for like in new if like[:2] in found}
-        written = self._update_each(connection, converted, and_(self._pair, conflict))
+        if arrays := self._arrays_for(connection, converted):
+            written = arrays.convert(connection, [*converted.values()], conflict)
+        else:
+            written = self._update_each(connection, converted, and_(self._pair, conflict))
         return written, [like for like in new if like[:2] not in found]
 
     def _update_each(
@@ -151,6 +165,8 @@ class RowWriter:
         return {key: value for key, value in values.items() if key not in self._kept}
 
     def _add(self, connection: Connection, new: list[NewLike]) -> int:
+        if arrays := self._arrays_for(connection, new):
+            return arrays.insert(connection, new)
         if self._reads.sqlite is not None and not self._tables.has_python_defaults:
             with contextlib.suppress(NotEncodable):
                 return self._reads.sqlite.insert(connection, new)
