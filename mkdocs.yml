@@ -84,4 +84,4 @@ nav:
       - reference/events.md
       - reference/integrations.md
       - reference/testing.md
-  - changelog.md
+  - Releases: [changelog.md, early-releases.md]
