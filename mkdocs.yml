@@ -75,6 +75,7 @@ nav:
       - guarantees/partitions.md
   - Reference:
       - reference/tables.md
+      - reference/rules.md
       - reference/cli.md
       - reference/client.md
       - reference/likes.md
