@@ -20,12 +20,13 @@ SETUP := @sh tools/bootstrap.sh
 PYTEST := $(BIN)/python -m pytest
 PARALLEL := -n $(WORKERS) --maxprocesses 8 --dist worksteal
 DEEP := slow or explore or robustness or soak
+NOT_IN_CI := variant or $(DEEP)
 LONG :=
 marked = $(shell grep -rlsE --include='*.py' 'mark\.$(1)\b' tests)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help serve test test-quick test-extended test-all test-previous long-tests rehearse release-check coverage docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
+.PHONY: help serve test test-quick test-extended test-all test-variants test-previous durations rehearse release-check coverage docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
 
 help: ## show this
 	@echo "Everything below does its own set-up; nothing but Python 3.11 or newer is needed."
@@ -45,20 +46,22 @@ serve: setup-serve ## run campus on http://127.0.0.1:8000 (HOST= PORT= DATA=)
 # A first run compiles the tests while mypy leaves a core idle. Otherwise every worker would do that.
 test: BESIDE_MYPY = $(if $(wildcard .mypy_cache),,$(PYTEST) --collect-only >/dev/null 2>&1 | )
 test: lint ## lint, then test every feature (ARGS="-k likes" selects tests)
-	$(PYTEST) -m "not ($(if $(LONG),,extended or )$(DEEP))" $(PARALLEL) $(ARGS)
+	$(PYTEST) -m "not ($(if $(LONG),,extended or )$(NOT_IN_CI))" $(PARALLEL) $(ARGS)
 
 test-quick: setup-test ## test one folder without lint (ARGS=tests/lock)
-	$(PYTEST) -q --with-long -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
+	$(PYTEST) -q -m "not ($(NOT_IN_CI))" $(PARALLEL) $(ARGS)
 
 test-extended: setup-test
-	$(PYTEST) -m "extended and not ($(DEEP))" $(PARALLEL) $(ARGS)
+	$(PYTEST) -m "extended and not ($(NOT_IN_CI))" $(PARALLEL) $(ARGS)
 
 test-all: ## lint, then run the tests of make test and the long ones
 	@$(MAKE) test LONG=1
 
-long-tests: setup-test ## time the tests, and list those that make test leaves out
-	$(PYTEST) -q --with-long -m "not (extended or $(DEEP))" $(PARALLEL) --junitxml=build/durations.xml
-	PYTHONPATH=tests $(BIN)/python -m support.long_tests build/durations.xml
+test-variants: setup-test ## run the variants that test-all leaves out
+	$(PYTEST) -m "variant and not ($(DEEP))" $(PARALLEL) $(ARGS)
+
+durations: setup-test ## time the tests, which decides what make test runs
+	$(PYTEST) -q --record-durations -m "not ($(NOT_IN_CI))" $(PARALLEL) $(ARGS)
 
 test-previous: setup-test ## run the last release's own tests against this source
 	PYTHONPATH=tests $(BIN)/python -m compat.previous -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
@@ -71,7 +74,7 @@ release-check: setup-test ## run every check of a release, or resume them (ARGS=
 
 coverage: setup-test ## report the code that the tests do not run, in build/coverage/html
 	rm -rf build/coverage
-	-$(BIN)/coverage run -m pytest --with-long -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
+	-$(BIN)/coverage run -m pytest -m "not ($(NOT_IN_CI))" $(PARALLEL) $(ARGS)
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage report
 	$(BIN)/coverage html --directory build/coverage/html

@@ -20,18 +20,11 @@ from fencepost.server import start
 
 pytest_plugins = [
     "support.crashes",
+    "support.durations",
     "support.flushers",
     "support.garbage",
     "support.network.plugin",
 ]
-
-
-def pytest_addoption(parser):
-    parser.addoption(
-        "--with-long",
-        action="store_true",
-        help="do not mark the tests in tests/support/long_tests.txt as extended",
-    )
 
 
 def pytest_xdist_auto_num_workers():

@@ -26,8 +26,8 @@ from fencepost.cache import requests
 from fencepost.lock import sweep
 from fencepost.testing import ScratchServer
 from support.defaults import NEWEST
+from support.durations import mark_extended
 from support.engines import keep_connections_of_disposed_engines
-from support.long_tests import mark_long_tests
 from support.loops import ASYNCIO, UVLOOP, Backend, has_uvloop
 from support.require import require, required
 from support.servers.cluster import ClusterProcess
@@ -36,7 +36,7 @@ from support.servers.mariadb import MYSQL_8, MariaDbProcess, has_mariadb
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess, find_binary
 from support.shared_folders import run_folder
-from support.variants import keep_one_variant
+from support.variants import mark_variants
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -57,6 +57,8 @@ settings.register_profile(
 )
 settings.load_profile("suite")
 
+NOT_IN_CI = ("variant", "slow", "explore", "robustness", "soak")
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
@@ -76,10 +78,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # The marks must be there before -m selects by them.
 def pytest_collection_modifyitems(config, items):
+    for item in items:
+        if item.path.suffix == ".md":
+            item.add_marker(pytest.mark.example)
     if not config.option.keyword:
-        keep_one_variant(items)
-        if not config.option.with_long:
-            mark_long_tests(items)
+        mark_variants(items)
+        mark_extended([item for item in items if not any(map(item.get_closest_marker, NOT_IN_CI))])
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -157,7 +161,7 @@ def mariadb_url(mariadb):
 
 @pytest.fixture(scope="session")
 def mysql():
-    """A MySQL 8 server shared by all tests. It starts slowly, so mark its tests ``extended``."""
+    """A MySQL 8 server shared by all tests. Do not kill it."""
     require("mysql", MYSQL_8.exists())
     with MariaDbProcess(MYSQL_8) as mysql:
         yield mysql

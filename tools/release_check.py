@@ -23,6 +23,7 @@ CHECKS = {
         git clone --quiet . "$clone"
         bash "$clone/.ci/run"
     """,
+    "variants": "bash .ci/run variants",
     "test-previous": "make test-previous",
     "rehearse": "make rehearse",
     "explore": "make explore",
@@ -30,7 +31,7 @@ CHECKS = {
     "bench": "make bench ARGS=--json=build/benchmarks.json",
 }
 #: These variables could narrow a check, which would then count as passed.
-IGNORED_VARIABLES = {"ARGS", "EXPLORE_STATES", "MAKEFLAGS", "ONLY", "PYTEST_ADDOPTS"}
+IGNORED_VARIABLES = {"ARGS", "EXPLORE_STATES", "LONG", "MAKEFLAGS", "ONLY", "PYTEST_ADDOPTS"}
 
 
 def git(*arguments: str) -> str:

@@ -4,6 +4,11 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
+    inputs:
+      parts:
+        type: string
+        required: true
 
 permissions:
   contents: read
@@ -13,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [tests, long, versions]
+        part: ${{ fromJSON(inputs.parts || '["tests", "long", "versions"]') }}
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:

@@ -1,36 +1,60 @@
-"""Leaves all but one database, server, API and defaults variant of a test to ``make test-all``."""
+"""Marks a case as a ``variant`` if it repeats another over something that its subject does not branch on.
 
-import zlib
+CI leaves these to ``make test-variants``. A database is never such a thing.
+"""
+
 from collections import defaultdict
 
 import pytest
 
-from fencepost import AsyncClient, Client
 from support.loops import ASYNCIO, UVLOOP
 
-VARIANTS = (
-    *("sqlite", "sqlite-async", "postgres", "postgres-async", "mariadb", "mariadb-async"),
-    *("valkey", "redis", "redis-6.2"),
-    *("sync", "async", "threads", "mixed", Client, AsyncClient, ASYNCIO, UVLOOP),
+BRANCH_ON_THE_LOOP = ("tests/wire/", "tests/lock/test_cancel.py", "tests/test_support.py")
+"""The transports and cancellation are the only code that meets the event loop's implementation."""
+SHARED_BY_BOTH_APIS = (
+    "tests/cache/test_explain.py",
+    "tests/cache/test_freshness.py",
+    "tests/cache/test_invalidation.py",
+    "tests/cache/test_option_effects.py",
+    "tests/cache/test_rejection.py",
+    "tests/cache/test_unreadable.py",
+    "tests/cache/test_updates.py",
+    "tests/journal/pairing/",
+    "tests/likes/loading/",
+    "tests/likes/protocol/test_dead_letters.py",
+    "tests/likes/protocol/test_inline.py",
+    "tests/likes/protocol/test_pages.py",
+    "tests/likes/sql/writing/test_flush_batches.py",
+    "tests/likes/test_batching.py",
+    "tests/likes/test_recovery.py",
 )
+"""The tests of protocols that threads and asyncio run through the same code."""
+_APIS = ("sync", "threads", "async")
 
 
-def _is_variant(value):
-    return isinstance(value, str | tuple | type) and value in VARIANTS
-
-
-def keep_one_variant(items):
-    """Mark as ``extended`` the cases that differ from a kept one only in their variants.
-
-    The choice follows the test's name, so each variant still runs in its share of the tests.
-    """
+def mark_variants(items):
+    """Keep the plain loop and the sync API, or else the only case that a test has."""
     groups = defaultdict(list)
     for item in items:
-        if hasattr(item, "callspec") and not item.get_closest_marker("extended"):
-            params = item.callspec.params.items()
-            others = [(k, repr(v)) for k, v in params if k != "defaults" and not _is_variant(v)]
-            groups[item.nodeid.partition("[")[0], *others].append(item)
+        if not hasattr(item, "callspec"):
+            continue
+        ignored = [] if item.nodeid.startswith(BRANCH_ON_THE_LOOP) else [ASYNCIO, UVLOOP]
+        if item.nodeid.startswith(SHARED_BY_BOTH_APIS):
+            ignored += _APIS
+        params = item.callspec.params
+        others = [(name, repr(value)) for name, value in params.items() if not _in(value, ignored)]
+        groups[item.nodeid.partition("[")[0], *others].append(item)
     for cases in groups.values():
-        del cases[zlib.crc32(cases[0].nodeid.encode()) % len(cases)]
+        kept = min(map(_distance, cases))
         for item in cases:
-            item.add_marker(pytest.mark.extended)
+            if _distance(item) > kept:
+                item.add_marker(pytest.mark.variant)
+
+
+def _in(value, values):
+    return isinstance(value, str | tuple) and value in values
+
+
+def _distance(item):
+    """Return in how many ways a case differs from the sync API on the plain loop."""
+    return sum(_in(value, ("async", UVLOOP)) for value in item.callspec.params.values())

@@ -1,0 +1,15 @@
+name: Variants
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  variants:
+    uses: ./.github/workflows/ci.yml
+    with:
+      parts: '["variants"]'

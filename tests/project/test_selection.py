@@ -1,0 +1,105 @@
+"""Which cases run in ``make test``, in CI and before a release."""
+
+import json
+
+import pytest
+
+from support import durations, variants
+
+PLUGINS = ["-pno:asyncio", "-pno:django", "-pno:valkey", "-pno:fencepost", "-pno:anyio"]
+THREE_CASES = """
+import pytest
+
+@pytest.mark.parametrize("text", ["a", "b::c", "d"])
+def test_it(text): ...
+"""
+MATRIX = """
+import pytest
+
+@pytest.mark.parametrize("database", ["sqlite", "postgres"])
+@pytest.mark.parametrize("api", ["async", "sync"])
+def test_both(api, database): ...
+
+@pytest.mark.parametrize("api", ["async"])
+def test_only_async(api): ...
+
+@pytest.mark.parametrize("loop", [("asyncio", {}), ("asyncio", {"use_uvloop": True})], ids="pu")
+def test_loops(loop): ...
+"""
+
+
+@pytest.fixture
+def file(pytester, monkeypatch):
+    pytester.makeini("[pytest]\nmarkers =\n extended\n essential\n variant")
+    monkeypatch.setattr(durations, "FILE", pytester.maketxtfile("{}"))
+    return durations.FILE
+
+
+def unmarked(pytester, mark, name):
+    items, _ = pytester.inline_genitems(*PLUGINS)
+    mark(items)
+    return [item.name for item in items if not item.get_closest_marker(name)]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "kept"),
+    [
+        ({}, ["a", "b::c", "d"]),
+        ({"a": 0.9, "b::c": durations.QUICK}, ["d"]),
+        ({"a": 0.9, "b::c": 0.8, "d": 5}, ["b::c"]),
+        ({"a": 1, "b::c": 2, "d": 3}, []),
+    ],
+    ids=["new", "quick", "quickest of its file", "all long"],
+)
+def test_durations_choose_the_cases(pytester, file, seconds, kept):
+    pytester.makepyfile(test_one=THREE_CASES)
+    file.write_text(json.dumps({"test_one.py": {f"test_it[{k}]": v for k, v in seconds.items()}}))
+    assert unmarked(pytester, durations.mark_extended, "extended") == [
+        f"test_it[{case}]" for case in kept
+    ]
+
+
+def test_essential_case_runs_however_long_it_takes(pytester, file):
+    pytester.makepyfile(test_one="import pytest\n@pytest.mark.essential\ndef test_it(): ...")
+    file.write_text(json.dumps({"test_one.py": {"test_it": 9}}))
+    assert unmarked(pytester, durations.mark_extended, "extended") == ["test_it"]
+
+
+def test_recording_keeps_only_what_it_could_not_measure(pytester, file):
+    pytester.makepyfile(test_idle=THREE_CASES)
+    pytester.makepyfile(
+        test_one=f"""
+        import time
+        def test_long(): time.sleep({durations.QUICK})  # Its duration is the subject.
+        def test_without_its_server(missing): ...
+        """
+    )
+    kept = {"test_idle.py": {"test_it[a]": 7}, "test_one.py": {"test_without_its_server": 8}}
+    outdated = {"test_gone.py": {"test_it": 9}, "test_one.py": {**kept["test_one.py"], "old": 9}}
+    file.write_text(json.dumps(kept | outdated))
+    pytester.inline_run("test_one.py", "--record-durations", *PLUGINS, plugins=[durations])
+    recorded = json.loads(file.read_text())
+    assert recorded["test_one.py"].pop("test_long") >= durations.QUICK
+    assert recorded == kept
+
+
+@pytest.mark.parametrize(
+    ("path", "dropped"),
+    [
+        ("tests/wire/test_it", set()),
+        ("tests/lock/test_it", {"test_loops[u]"}),
+        (
+            "tests/likes/loading/test_it",
+            {"test_loops[u]", "test_both[async-sqlite]", "test_both[async-postgres]"},
+        ),
+    ],
+)
+def test_case_multiplies_only_over_what_its_subject_branches_on(pytester, file, path, dropped):
+    pytester.makepyfile(**{path: MATRIX})
+    every = unmarked(pytester, len, "variant")
+    assert {*every} - {*unmarked(pytester, variants.mark_variants, "variant")} == dropped
+
+
+def test_lists_of_variants_name_existing_tests(pytestconfig):
+    for path in (*variants.BRANCH_ON_THE_LOOP, *variants.SHARED_BY_BOTH_APIS):
+        assert (pytestconfig.rootpath / path).exists(), path
