@@ -24,6 +24,7 @@ pytest_plugins = [
     "support.flushers",
     "support.garbage",
     "support.network.plugin",
+    "support.timeouts",
 ]
 
 
