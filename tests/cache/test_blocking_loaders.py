@@ -3,8 +3,6 @@
 import asyncio
 import time
 
-import pytest
-
 from fencepost import AsyncClient
 from fencepost.cache.protocol import refresh
 from fencepost.wire.aio.bridge import BridgedConnection
@@ -13,7 +11,6 @@ from support.until import until_sync
 LEASE = 3
 
 
-@pytest.mark.extended
 async def test_loader_that_blocks_its_loop_is_cached(server_url, namespace, defaults):
     async with AsyncClient.from_url(server_url, namespace=namespace, defaults=defaults) as client:
         cache = client.cache("reports", lease=LEASE, beta=0)
@@ -31,7 +28,6 @@ async def test_loader_that_blocks_its_loop_is_cached(server_url, namespace, defa
         assert cache.stats()["loads"] == 3
 
 
-@pytest.mark.extended
 async def test_lease_survives_loaders_that_block_the_loop_during_its_claim(
     server_url, namespace, defaults, monkeypatch
 ):
@@ -50,7 +46,6 @@ async def test_lease_survives_loaders_that_block_the_loop_during_its_claim(
         assert cache.stats()["loads"] == 1
 
 
-@pytest.mark.extended
 async def test_renewal_leaves_a_connection_whose_loop_blocks_after_the_check(
     server_url, namespace, defaults, monkeypatch
 ):

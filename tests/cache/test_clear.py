@@ -79,7 +79,6 @@ async def test_load_that_publishes_during_the_scan_is_cleared(make, monkeypatch,
     assert await api.get("k", lambda: "new") == ("old" if control else "new")
 
 
-@pytest.mark.extended
 def test_clear_reaches_every_cluster_node_and_near_cache(cluster, open_client):
     local, remote = (
         open_client(cluster.url).cache("products", ttl=3600, near=NearOptions(ttl=3600))

@@ -30,7 +30,6 @@ plain = st.recursive(
 )
 
 
-@pytest.mark.extended
 @given(plain)
 def test_value_round_trips(value: Any) -> None:
     codec: Codec[Any] = Codec()

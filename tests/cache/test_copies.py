@@ -102,7 +102,6 @@ def test_copies_have_different_slots(server_url: str) -> None:
         assert len({client.command("CLUSTER", "KEYSLOT", name) for name in names}) == len(names)
 
 
-@pytest.mark.extended
 def test_on_a_cluster_a_hot_key_is_read_from_several_nodes(
     cluster: ClusterProcess, namespace: str
 ) -> None:
@@ -180,7 +179,6 @@ def test_newly_hot_key_does_not_read_older_copies(
     assert cache.get("hot", lambda: 3) == 2
 
 
-@pytest.mark.extended
 def test_remote_change_is_visible_after_the_copies_expire(
     open_client: Callable[..., Client],
 ) -> None:

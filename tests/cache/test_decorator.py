@@ -79,13 +79,11 @@ def typed(value: Any) -> Any:
     return (type(value), value)
 
 
-@pytest.mark.extended
 @given(values, values)
 def test_equal_parts_mean_equal_values(first: Any, other: Any) -> None:
     assert (encode_argument(first) == encode_argument(other)) == (typed(first) == typed(other))
 
 
-@pytest.mark.extended
 @given(st.tuples(values, values), st.tuples(values, values))
 def test_equal_keys_of_two_fields_mean_equal_arguments(first: Any, other: Any) -> None:
     make = key_maker(lambda a, b: None, "x:{a}:{b}")

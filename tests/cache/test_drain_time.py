@@ -13,7 +13,6 @@ from support.servers.cluster import ClusterProcess
 TIMEOUT = 30
 
 
-@pytest.mark.extended
 def test_only_one_wait_for_the_node_of_the_journal_counts(monkeypatch):
     monkeypatch.setattr(background, "clock", itertools.count(step=600).__next__)  # A slow stop.
     with (

@@ -14,7 +14,7 @@ from support.adapters.cache import CacheAdapter
 from support.servers.cluster import ClusterProcess
 from support.until import until
 
-pytestmark = [pytest.mark.extended, pytest.mark.parametrize("kind", ["async", "threads"])]
+pytestmark = pytest.mark.parametrize("kind", ["async", "threads"])
 NAMES = [*map(str, range(100))]
 
 

@@ -137,7 +137,6 @@ def test_permit_is_released_when_no_thread_can_start(
         assert cache.get("b", lambda: "w") == "w"
 
 
-@pytest.mark.extended
 def test_failure_to_request_a_permit_releases_the_lease(
     server_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -199,7 +198,6 @@ async def test_thread_that_takes_too_long_keeps_its_permit(
 
 
 @both_apis
-@pytest.mark.extended
 async def test_without_the_server_a_process_bounds_its_own_loads(
     server: ServerProcess, namespace: str, kind: str
 ) -> None:
@@ -326,7 +324,6 @@ def resume(process: subprocess.Popen[str]) -> None:
 
 
 @pytest.mark.parametrize("total", [1, 0], ids=["limited", "control"])
-@pytest.mark.extended
 def test_processes_never_load_more_at_once_than_their_total(spawn: Any, total: int) -> None:
     """Each loader counts concurrent loads. The control without a limit sees more than one."""
     peaks: list[int] = []
@@ -340,7 +337,6 @@ def test_processes_never_load_more_at_once_than_their_total(spawn: Any, total: i
     assert max(peaks) == 1 if total else max(peaks) >= 2
 
 
-@pytest.mark.extended
 def test_permit_of_a_killed_process_expires(spawn: Any, server_url: str, namespace: str) -> None:
     dead = spawn(1, 0, "hangs")
     assert read_line(dead) == "ready"

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import django
-import pytest
 from django.conf import settings
 from django.db import connection
 from django.db.backends.signals import connection_created
@@ -66,14 +65,12 @@ def test_background_threads_close_their_django_connections(
     assert in_child(work).decode() == "closed"
 
 
-@pytest.mark.extended
 def test_greenlets_share_a_load(server_url: str, namespace: str) -> None:
     worker = SteppedProcess("green_worker", server_url, namespace, "first")
     assert worker.read_line() == "read"
     worker.close()
 
 
-@pytest.mark.extended
 def test_late_gevent_patching_is_rejected(server_url: str, namespace: str) -> None:
     """Greenlets would share thread-local state and receive each other's cancellation."""
     worker = SteppedProcess("green_worker", server_url, namespace, "late")

@@ -117,7 +117,6 @@ def test_near_hit_skips_the_server_and_sees_remote_changes(
 
 
 @pytest.mark.parametrize("control", [False, True], ids=["real", "control"])
-@pytest.mark.extended
 def test_invalidations_arrive_from_every_cluster_node(
     cluster: ClusterProcess, open_client: Callable[..., Client], control: bool
 ) -> None:
@@ -745,7 +744,6 @@ def stale_reads(
         return reads, outdated, near.stats()
 
 
-@pytest.mark.extended
 def test_no_read_is_staler_than_its_bound(
     server: ServerProcess, open_client: Callable[..., Client]
 ) -> None:

@@ -147,7 +147,6 @@ async def test_save_that_raises_in_an_outage_may_have_committed(kind, hosted):
         assert await value_after_recovery(api, hosted) is None
 
 
-@pytest.mark.extended
 async def test_failed_node_with_the_bookkeeping_holds_back_no_removal(kind):
     with ClusterProcess(2, timeout=3_600_000) as cluster:  # The other node keeps serving.
 

@@ -196,7 +196,6 @@ def end(pair: Pair) -> None:
 
 @pytest.mark.parametrize("fault", [stop, end])
 @both_apis
-@pytest.mark.extended
 async def test_primary_serves_reads_when_the_replica_fails(
     pair: Pair, opened: Open, fault: Callable[[Pair], None]
 ) -> None:
@@ -279,7 +278,6 @@ async def test_primary_without_replicas_serves_reads(server_url: str, opened: Op
 
 
 @both_apis
-@pytest.mark.extended
 async def test_replicas_of_the_keys_own_node_are_found(replicated_url: str, opened: Open) -> None:
     api = opened(replicated_url)
     await api.heat()

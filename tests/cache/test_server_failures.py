@@ -51,7 +51,6 @@ async def proxied(
             await api.close()
 
 
-@pytest.mark.extended
 @both_apis
 async def test_frozen_server_falls_back_to_the_loader(
     proxied: tuple[Proxy, Make], kind: str
@@ -83,7 +82,6 @@ async def test_permanent_bypass_is_logged_once(
 
 
 @both_apis
-@pytest.mark.extended
 async def test_on_down_raise_never_calls_the_loader(proxied: tuple[Proxy, Make], kind: str) -> None:
     proxy, make = proxied
     api, loader = make(on_down="raise"), Loader(kind)
@@ -114,7 +112,6 @@ async def test_closed_client_loads_nothing(kind: str, server_url: str, namespace
 
 @both_apis
 @pytest.mark.parametrize("step", ["claim", "publish"])
-@pytest.mark.extended
 async def test_frozen_in_the_middle_of_a_refresh(
     proxied: tuple[Proxy, Make], kind: str, step: str
 ) -> None:
@@ -135,7 +132,6 @@ async def test_frozen_in_the_middle_of_a_refresh(
 
 
 @both_apis
-@pytest.mark.extended
 async def test_frozen_before_the_tags_of_a_load_are_known(
     proxied: tuple[Proxy, Make], kind: str
 ) -> None:
@@ -151,7 +147,6 @@ async def test_frozen_before_the_tags_of_a_load_are_known(
 
 
 @both_apis
-@pytest.mark.extended
 async def test_bypass_lasts_until_the_probe_succeeds(
     proxied: tuple[Proxy, Make], kind: str
 ) -> None:
@@ -173,7 +168,6 @@ async def test_bypass_lasts_until_the_probe_succeeds(
 
 
 @both_apis
-@pytest.mark.extended
 async def test_loads_stay_shared_and_limited_while_the_server_is_down(
     proxied: tuple[Proxy, Make], kind: str
 ) -> None:
@@ -195,7 +189,6 @@ async def test_loads_stay_shared_and_limited_while_the_server_is_down(
 
 
 @pytest.mark.parametrize(("anyio_backend", "kind"), [(ASYNCIO, "async"), (ASYNCIO, "threads")])
-@pytest.mark.extended
 async def test_server_that_dies_and_comes_back_empty(kind: str, namespace: str) -> None:
     with ServerProcess("valkey") as server:
         apis = [CacheAdapter(kind, server.url, namespace) for _ in range(2)]

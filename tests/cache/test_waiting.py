@@ -41,7 +41,6 @@ async def test_coalesce_decides_whether_processes_share_a_load(
 
 
 @pytest.mark.parametrize(("coalesce", "loads"), [("fleet", 1), ("process", 2)])
-@pytest.mark.extended
 def test_ten_thousand_callers_in_two_processes(
     server_url: str, namespace: str, coalesce: str, loads: int
 ) -> None:
@@ -79,7 +78,6 @@ async def test_miss_reads_its_entry_once(make: Make, kind: str, server_url: str)
 
 
 @both_apis
-@pytest.mark.extended
 async def test_waiter_does_not_poll_busily(make: Make, kind: str) -> None:
     owner, loader = make(), Loader(kind, held=True)
     owning = asyncio.ensure_future(owner.get("k", loader.load))

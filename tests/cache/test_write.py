@@ -160,7 +160,6 @@ async def test_load_that_a_write_stopped_is_not_published(make: Make, kind: str)
 
 
 @both_apis
-@pytest.mark.extended
 async def test_save_is_not_called_if_the_intent_cannot_be_registered(
     kind: str, server: ServerProcess, namespace: str
 ) -> None:
@@ -176,7 +175,6 @@ async def test_save_is_not_called_if_the_intent_cannot_be_registered(
 
 
 @both_apis
-@pytest.mark.extended
 async def test_lost_write_end_is_reported_and_expires(
     make: Make, kind: str, server: ServerProcess, namespace: str
 ) -> None:
@@ -238,7 +236,6 @@ async def test_full_server_removes_the_entry_after_a_save(kind: str, namespace: 
 
 
 @both_apis
-@pytest.mark.extended
 async def test_unresponsive_server_after_the_save_does_not_raise(
     kind: str, server: ServerProcess, namespace: str
 ) -> None:

@@ -528,7 +528,6 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2], budget=30) as client:
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("release", ["a28170f", "dcda952"])
 def test_released_flusher_saves_its_replayed_dead_letter(client, server, namespace, release):
     def released_flush(mode):

@@ -34,7 +34,7 @@ def matrix(*cases):
         for database in databases.split():
             for index, driver in enumerate(DRIVERS[database]):
                 for gate in ("gate", "plain"):
-                    marks = [] if database == "sqlite" else [pytest.mark.extended]
+                    marks = []
                     # CI alternates the gate by driver, and the PostgreSQL drivers by case.
                     left_out = database == "postgres" and index // 2 != number % 2
                     if left_out or (gate == "gate") == bool(index % 2):

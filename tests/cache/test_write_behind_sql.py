@@ -27,8 +27,8 @@ from support.worlds.behind_sql import OPTIONS, metadata, rows_of, save_in, save_
 @pytest.fixture(
     params=[
         "sqlite",
-        pytest.param("postgres", marks=pytest.mark.extended),
-        pytest.param("mariadb", marks=pytest.mark.extended),
+        "postgres",
+        "mariadb",
     ]
 )
 def database(request):
@@ -259,7 +259,6 @@ FAULTS = {
 }
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", FAULTS)
 def test_failure_at_each_sql_step_loses_no_acknowledged_write(engine, client, fault, monkeypatch):
     """Fails each statement and commit in turn, from opening the shard to saving the batch."""
@@ -340,7 +339,6 @@ def flusher(
         yield make
 
 
-@pytest.mark.extended
 def test_flusher_that_is_killed_loses_nothing(
     flusher: Callable[[], SteppedProcess], engine: Engine, client: Client
 ) -> None:
@@ -358,7 +356,6 @@ def test_flusher_that_is_killed_loses_nothing(
     assert rows_of(engine) == {"k": "new"}
 
 
-@pytest.mark.extended
 def test_paused_flusher_is_rejected_when_it_resumes(
     flusher: Callable[[], SteppedProcess], engine: Engine, client: Client
 ) -> None:

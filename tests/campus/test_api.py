@@ -110,7 +110,6 @@ async def test_created_activity_is_at_its_location(api: httpx.AsyncClient) -> No
         ("colour", "red"),
     ],
 )
-@pytest.mark.extended
 async def test_invalid_field_is_named_and_nothing_is_created(
     api: httpx.AsyncClient, field: str, value: object
 ) -> None:
@@ -211,7 +210,6 @@ async def test_pagination_lists_each_activity_once_newest_first(
         ("/api/users/ada/likes?limit=many", "limit"),
     ],
 )
-@pytest.mark.extended
 async def test_invalid_url_parameter_is_422(api: httpx.AsyncClient, url: str, field: str) -> None:
     problem = check_problem(await api.get(url), 422, "invalid-input")
     assert [error["field"] for error in problem["errors"]] == [field]
@@ -268,7 +266,6 @@ async def test_delete_drops_unflushed_likes(settings: Settings) -> None:
     assert in_sql(settings.data) == {6: (1, 1)}
 
 
-@pytest.mark.extended
 async def test_likes_racing_a_delete_stay_404_afterwards(
     each_database: Settings,
 ) -> None:
@@ -414,7 +411,6 @@ async def test_create_clears_negative_entries_under_concurrent_likes(
     assert (await api.get(f"/api/activities/{next_id}")).json()["like_count"] == 3
 
 
-@pytest.mark.extended
 async def test_create_works_while_redis_is_down(tmp_path: Path) -> None:
     with ServerProcess("valkey", aof="always") as server:
         settings = Settings(data=tmp_path / "data", url=server.url, drain=5.0)
@@ -577,7 +573,6 @@ def forged(*parts: object) -> str:
     return base64.urlsafe_b64encode(json.dumps(parts).encode()).rstrip(b"=").decode()
 
 
-@pytest.mark.extended
 async def test_forged_cursor_is_422(each_database: Settings) -> None:
     async with open_app(each_database) as api:
         for cursor in (
@@ -626,7 +621,6 @@ async def test_two_services_share_state(api: httpx.AsyncClient, settings: Settin
         assert len((await api.get("/api/activities?limit=100")).json()["items"]) == 13
 
 
-@pytest.mark.extended
 async def test_several_services_start_concurrently(settings: Settings, database_url: str) -> None:
     settings = replace(settings, database=database_url)
     async with AsyncExitStack() as stack:
@@ -654,7 +648,6 @@ async def test_several_services_start_concurrently(settings: Settings, database_
 # -- outages
 
 
-@pytest.mark.extended
 async def test_redis_outage_is_503_until_redis_returns(tmp_path: Path) -> None:
     with ServerProcess("valkey", aof="always") as server:
         settings = Settings(data=tmp_path / "data", url=server.url, drain=5.0)

@@ -32,7 +32,6 @@ async def test_board_shows_free_seats_and_works_without_them(api):
     assert "<span>2 seats</span>" in (await api.get("/")).text
 
 
-@pytest.mark.extended
 async def test_seat_holders_are_told_of_a_deletion_until_they_dismiss_it(each_database):
     async with open_app(each_database) as api:
         item = await make(api, title="<i>Go")

@@ -149,7 +149,6 @@ def in_api(service: Serve, item: int, user: str) -> tuple[bool, int]:
     [(True, ROUNDS), (False, ROUNDS_WITHOUT_SCRIPT)],
     ids=["script", "no-script"],
 )
-@pytest.mark.extended
 def test_last_unlike_survives_reloads(
     visit: Callable[..., Any], item: int, service: Serve, script: bool, rounds: int
 ) -> None:
@@ -169,7 +168,6 @@ def test_last_unlike_survives_reloads(
         assert in_api(service, item, f"ada {script}") == (False, 0)
 
 
-@pytest.mark.extended
 def test_like_from_elsewhere_appears_without_a_reload(
     visit: Callable[..., Any], item: int, service: Serve
 ) -> None:
@@ -187,7 +185,6 @@ def test_like_from_elsewhere_appears_without_a_reload(
         visitor.wait_for_like(item, False, "1")
 
 
-@pytest.mark.extended
 def test_sign_out_reaches_every_tab(visit: Callable[..., Any], item: int) -> None:
     with visit(clock=True) as visitor:
         visitor.sign_in("ada")
@@ -202,7 +199,6 @@ def test_sign_out_reaches_every_tab(visit: Callable[..., Any], item: int) -> Non
         visitor.wait_for_like(item, False, "1")
 
 
-@pytest.mark.extended
 def test_rapid_clicks_converge_on_the_server_state(visit: Callable[..., Any], item: int) -> None:
     with visit() as visitor:
         visitor.sign_in("ada")
@@ -216,7 +212,6 @@ def test_rapid_clicks_converge_on_the_server_state(visit: Callable[..., Any], it
             agree(visitor, item, "ada")
 
 
-@pytest.mark.extended
 def test_reload_during_a_click_converges_on_the_server_state(
     visit: Callable[..., Any], item: int
 ) -> None:
@@ -241,7 +236,6 @@ def agree(visitor: Visitor, item: int, user: str) -> None:
         assert time.monotonic() < deadline, f"{pressed} {count} in the page, {liked} {likes} in API"
 
 
-@pytest.mark.extended
 def test_like_button_works_by_keyboard_and_keeps_focus(
     visit: Callable[..., Any], item: int
 ) -> None:
@@ -266,7 +260,6 @@ PRESS_AT_ONCE = """async item => {
 
 
 @pytest.mark.parametrize("settles", [None, 20])
-@pytest.mark.extended
 def test_click_right_after_a_swap_does_not_navigate(
     visit: Callable[..., Any], item: int, settles: int | None
 ) -> None:
@@ -281,7 +274,6 @@ def test_click_right_after_a_swap_does_not_navigate(
         assert visitor.page.evaluate("window.mark ?? ''") == ("" if settles else "this page")
 
 
-@pytest.mark.extended
 def test_like_state_is_unknown_while_offline(visit: Callable[..., Any], item: int) -> None:
     with visit(allow_errors=True) as visitor:
         visitor.sign_in("ada")
@@ -295,7 +287,6 @@ def test_like_state_is_unknown_while_offline(visit: Callable[..., Any], item: in
         expect(visitor.page.locator("#offline")).to_be_hidden()
 
 
-@pytest.mark.extended
 def test_error_notice_is_visible_after_scrolling(visit: Callable[..., Any], service: Serve) -> None:
     for number in range(10):
         make(service, f"Walk {number}")
@@ -308,7 +299,6 @@ def test_error_notice_is_visible_after_scrolling(visit: Callable[..., Any], serv
         expect(visitor.page.locator("h1")).not_to_be_in_viewport()
 
 
-@pytest.mark.extended
 def test_outage_notice_disappears_after_recovery(visit: Callable[..., Any], tmp_path: Path) -> None:
     with ServerProcess() as server:
         service = Serve("--data", str(tmp_path / "data"), env={"FENCEPOST_URL": server.url})
@@ -328,7 +318,6 @@ def test_outage_notice_disappears_after_recovery(visit: Callable[..., Any], tmp_
             service.kill()
 
 
-@pytest.mark.extended
 def test_load_more_adds_cards_with_working_buttons(
     visit: Callable[..., Any], service: Serve
 ) -> None:
@@ -350,7 +339,6 @@ def test_load_more_adds_cards_with_working_buttons(
         assert len(ids) == len(set(ids))
 
 
-@pytest.mark.extended
 def test_activity_can_be_added(visit: Callable[..., Any]) -> None:
     with visit() as visitor:
         visitor.sign_in("ada")
@@ -368,7 +356,6 @@ def test_activity_can_be_added(visit: Callable[..., Any]) -> None:
 
 
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
-@pytest.mark.extended
 def test_deleted_activity_leaves_every_open_page(
     visit: Callable[..., Any], item: int, service: Serve, script: bool
 ) -> None:
@@ -396,7 +383,6 @@ def test_deleted_activity_leaves_every_open_page(
 
 
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
-@pytest.mark.extended
 def test_edited_activity_keeps_its_likes(
     visit: Callable[..., Any], item: int, service: Serve, script: bool
 ) -> None:
@@ -430,7 +416,6 @@ def test_edited_activity_keeps_its_likes(
         assert client.get(f"/api/activities/{item}").json()["place"] == "<b>Cellar</b>"
 
 
-@pytest.mark.extended
 def test_my_likes_lists_and_paginates(visit: Callable[..., Any], service: Serve) -> None:
     with visit() as visitor, service.client() as client:
         items = [make(service, f"Walk {number}") for number in range(13)]
@@ -462,7 +447,6 @@ def make_upcoming(service: Serve, capacity: int = 9) -> int:
 
 
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
-@pytest.mark.extended
 def test_seat_and_reminder_work_by_keyboard(
     visit: Callable[..., Any], service: Serve, script: bool
 ) -> None:
@@ -498,7 +482,6 @@ def test_seat_and_reminder_work_by_keyboard(
         assert client.get(f"/api/activities/{item}/seats").json()["free"] == 9
 
 
-@pytest.mark.extended
 def test_impossible_reminder_is_reported_at_its_field(
     visit: Callable[..., Any], service: Serve
 ) -> None:
@@ -517,7 +500,6 @@ def test_impossible_reminder_is_reported_at_its_field(
         visitor.faults.clear()  # The browser logs the 422 response as an error.
 
 
-@pytest.mark.extended
 def test_page_reports_an_expired_hold(visit: Callable[..., Any], tmp_path: Path) -> None:
     service = Serve("--data", str(tmp_path / "data"), "--hold", "2")
     try:
@@ -534,7 +516,6 @@ def test_page_reports_an_expired_hold(visit: Callable[..., Any], tmp_path: Path)
         service.kill()
 
 
-@pytest.mark.extended
 def test_countdown_does_not_shift_the_layout(visit: Callable[..., Any], service: Serve) -> None:
     item = make_upcoming(service)
     with visit(clock=True) as visitor:
@@ -556,7 +537,6 @@ def test_countdown_does_not_shift_the_layout(visit: Callable[..., Any], service:
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.extended
 def test_phone_layout_needs_no_horizontal_scrolling(
     visit: Callable[..., Any], service: Serve, scheme: str
 ) -> None:
@@ -586,7 +566,6 @@ def overflow(page: Page) -> int:
     return int(page.evaluate("document.documentElement.scrollWidth - window.innerWidth"))
 
 
-@pytest.mark.extended
 def test_fixture_detects_page_errors_and_overflow(visit: Callable[..., Any]) -> None:
     with visit(allow_errors=True) as visitor:
         visitor.page.goto(visitor.service.url)
@@ -601,7 +580,6 @@ def test_fixture_detects_page_errors_and_overflow(visit: Callable[..., Any]) -> 
         assert overflow(visitor.page) > 0
 
 
-@pytest.mark.extended
 def test_hot_page_refreshes_itself(visit: Callable[..., Any]) -> None:
     with visit() as visitor:
         page = visitor.page
@@ -612,7 +590,6 @@ def test_hot_page_refreshes_itself(visit: Callable[..., Any]) -> None:
         expect(page.locator("#hot")).to_have_count(1)
 
 
-@pytest.mark.extended
 def test_openid_connect_sign_in_shows_only_own_edit_links(visit, serve, provider) -> None:
     service = serve(
         *("--oidc-issuer", provider.url, "--oidc-client-id", provider.client_id),

@@ -13,7 +13,7 @@ from campus.proxies import nginx
 from support.require import require
 from support.servers.valkey import INSTALLED
 
-pytestmark = [pytest.mark.browser, pytest.mark.extended]
+pytestmark = pytest.mark.browser
 expect.set_options(timeout=30_000)
 
 TOKEN = "a-long-enough-token"

@@ -84,7 +84,6 @@ async def test_search_lasts_through_paging_and_liking(api, monkeypatch, batch):
     assert "matches “<bdi>&lt;b&gt;" in (await api.get("/", params={"q": "<b>"})).text
 
 
-@pytest.mark.extended
 async def test_previous_release_keeps_working_after_the_migration(serve, settings):
     options = ("--url", settings.url, "--namespace", settings.namespace)
     service = serve(*options, PYTHONPATH=release_env(RELEASE_0_7)["PYTHONPATH"])

@@ -103,7 +103,6 @@ async def test_put_and_patch_update_an_activity_and_keep_its_likes(
         ("PATCH", {"title": None}, ["title"]),
     ],
 )
-@pytest.mark.extended
 async def test_invalid_update_changes_nothing(
     api: httpx.AsyncClient, method: str, body: dict[str, Any], fields: list[str]
 ) -> None:
@@ -431,7 +430,6 @@ def without_cache(catalogue: Catalogue, path: str) -> Cost:
         ("/api/activities/5", without_cache),
     ],
 )
-@pytest.mark.extended
 async def test_fifty_concurrent_reloads_of_an_expired_entry_cost_one_read(
     settings: Settings, path: str, design: Callable[[Catalogue, str], Cost]
 ) -> None:
@@ -492,7 +490,6 @@ async def expire(service: Any) -> None:
 # -- outages
 
 
-@pytest.mark.extended
 async def test_redis_outage_allows_reading_but_not_editing(tmp_path: Path) -> None:
     with ServerProcess("valkey", aof="always") as server:
         settings = Settings(data=tmp_path / "data", url=server.url, drain=5.0)

@@ -14,7 +14,8 @@ from support.releases import release_env
 
 SERVERS = [
     "postgres_url",
-    *(pytest.param(url, marks=pytest.mark.extended) for url in ("mariadb_url", "mysql_url")),
+    "mariadb_url",
+    "mysql_url",
 ]
 
 
@@ -70,7 +71,6 @@ async def test_copy_is_complete_repeatable_and_never_overwrites(
     assert "already has other data" in again.output
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("release", [None, "a28170f", "dcda952"])
 async def test_default_installation_grows_to_postgres_with_cluster(
     serve, tmp_path, postgres_url, cluster, namespace, release

@@ -14,7 +14,6 @@ def patient_probes(monkeypatch):
     monkeypatch.setattr("fencepost.campus.health.PROBE_TIMEOUT", 60)
 
 
-@pytest.mark.extended
 async def test_operators_see_why_likes_wait(settings):
     operator = {"Authorization": "Bearer long-enough"}
     async with open_app(replace(settings, token="long-enough")) as api:

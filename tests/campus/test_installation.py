@@ -13,7 +13,6 @@ from fencepost.campus.installation import load_settings, remember
 from fencepost.campus.settings import Settings
 
 
-@pytest.mark.extended
 async def test_commands_need_only_the_folder(settings, sqlite_url, server_url):
     settings = replace(settings, url=None, database=sqlite_url, flusher=False)
     data = settings.data
@@ -84,7 +83,6 @@ async def test_new_and_released_flags_have_the_same_effect(tmp_path, monkeypatch
     assert [(each.desk, each.duties) for each in seen] == [(0, 1), (0, 1), (1, 0), (1, 0)]
 
 
-@pytest.mark.extended
 async def test_backup_with_a_pending_like_opens_in_another_folder(settings, tmp_path):
     async with open_app(replace(settings, url=None, flusher=False)) as api:
         await api.put("/api/activities/1/likes/ada")

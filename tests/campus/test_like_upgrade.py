@@ -31,7 +31,6 @@ async def test_start_finishes_the_upgrade_only_on_an_unused_embedded_server(sett
     assert ("finish-upgrade" in caplog.text) is (kind != "own")
 
 
-@pytest.mark.extended
 async def test_folder_of_the_previous_release_is_upgraded_and_can_be_rolled_back(serve, tmp_path):
     path = release_env(RECENT_RELEASES["0.5.0"])["PYTHONPATH"]
 
@@ -51,7 +50,6 @@ async def test_folder_of_the_previous_release_is_upgraded_and_can_be_rolled_back
     assert like("cy", PYTHONPATH=path) == 3
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("unfinished", [False, True])
 async def test_database_copy_keeps_the_format(settings, client, postgres_url, unfinished):
     settings = replace(settings, desk=False)

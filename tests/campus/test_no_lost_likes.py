@@ -14,7 +14,6 @@ from fencepost import Client
 from support.releases import RELEASES, release_env
 from support.until import until_sync
 
-pytestmark = pytest.mark.extended
 ITEMS = range(1, 5)
 
 

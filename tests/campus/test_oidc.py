@@ -98,7 +98,6 @@ async def test_operator_pages_need_an_administrator(api, provider):
         assert (await api.put("/api/activities/1/likes/bob")).status_code == 401
 
 
-@pytest.mark.extended
 async def test_userinfo_supplies_missing_claims_of_the_same_subject(api, provider):
     provider.metadata = {"userinfo_endpoint": f"{provider.url}/userinfo"}
     admin, verified = {"email": "admin@example.org"}, {"email_verified": True}
@@ -160,7 +159,6 @@ async def test_sign_out_ends_the_providers_session(api, provider):
         assert not await signed_in(api)
 
 
-@pytest.mark.extended
 async def test_only_organiser_and_administrator_see_who_has_booked(api, provider, monkeypatch):
     monkeypatch.setattr("fencepost.campus.domain.bookings.OPTIONAL_TIMEOUT", 60)
     await sign_in(api, provider)

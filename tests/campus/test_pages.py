@@ -465,7 +465,6 @@ async def test_cross_site_form_is_rejected(
     assert await likes_of(page, 12) == 1
 
 
-@pytest.mark.extended
 async def test_form_of_wrong_type_or_size_is_rejected(page: httpx.AsyncClient) -> None:
     await sign_in(page)
     response = await page.post("/activities/12/like", json={"liked": "1"})
@@ -506,7 +505,6 @@ async def test_signing_key_and_data_directory_are_private(
     assert settings.data.stat().st_mode & 0o777 == 0o700
 
 
-@pytest.mark.extended
 async def test_access_token_protects_every_page(settings: Settings) -> None:
     async with open_app(replace(settings, token="open sesame")) as client:
         page = as_browser(client)
@@ -568,7 +566,6 @@ async def test_unknown_host_gets_no_page(page: httpx.AsyncClient) -> None:
 # -- outages
 
 
-@pytest.mark.extended
 async def test_likes_are_shown_as_unknown_while_redis_is_down(
     tmp_path: Path, settings: Settings
 ) -> None:
@@ -592,7 +589,6 @@ async def test_likes_are_shown_as_unknown_while_redis_is_down(
             assert pulse.status_code == 200  # SQL answers, perhaps without the pending like.
 
 
-@pytest.mark.extended
 async def test_request_makes_at_most_one_failing_redis_call(
     tmp_path: Path, settings: Settings
 ) -> None:
@@ -625,7 +621,6 @@ async def fail_in(settings: Settings, error: Exception, before: Callable[[], Non
         raise error
 
 
-@pytest.mark.extended
 async def test_shutdown_does_not_hide_the_original_exception(settings: Settings) -> None:
     """Otherwise failed assertions and late start-up errors would be swallowed."""
     with ServerProcess("valkey") as server:

@@ -13,7 +13,6 @@ from support.releases import release_env
 from support.servers.valkey import ServerProcess
 
 PROGRAM = programs.replace("__init__", "paired_site")
-pytestmark = pytest.mark.extended
 MODELS = """
 from django.db import models
 class Activity(models.Model):

@@ -162,7 +162,6 @@ async def test_failed_run_is_counted_and_retried(
         assert counted['{duty="digest",verdict="failed"}'] == 1
 
 
-@pytest.mark.extended
 async def test_exactly_one_of_two_services_leads(settings: Settings) -> None:
     quick = replace(settings, duties=True, digest_every=0.2, audit_every=0.2, audit_sample=5)
     async with open_app(quick) as first, open_app(quick) as second:
@@ -277,7 +276,6 @@ async def three(serve: Callable[..., Serve]) -> list[Serve]:
     return services
 
 
-@pytest.mark.extended
 async def test_killed_leader_is_replaced(three: list[Serve], data: Path) -> None:
     for _ in range(2):
         leader = await led_by(three, data)
@@ -293,7 +291,6 @@ async def test_killed_leader_is_replaced(three: list[Serve], data: Path) -> None
     assert three[0].stop()[0] == 0
 
 
-@pytest.mark.extended
 async def test_stopped_leader_is_replaced_before_its_lease_ends(
     serve: Callable[..., Serve], data: Path
 ) -> None:
@@ -309,7 +306,6 @@ async def test_stopped_leader_is_replaced_before_its_lease_ends(
     in_order(written(data))
 
 
-@pytest.mark.extended
 async def test_leader_paused_during_a_run_is_rejected_by_the_database(
     three: list[Serve], data: Path
 ) -> None:

@@ -48,7 +48,6 @@ def test_invalid_prefix_is_rejected(settings, prefix):
         replace(settings, root_path=prefix)
 
 
-@pytest.mark.extended
 async def test_campus_works_through_a_transaction_pool(settings, postgres_url):
     with pgbouncer(postgres_url) as pooled:
         async with open_app(replace(settings, database=pooled, budget=30)) as api:

@@ -23,7 +23,6 @@ def execute(api, statement):
         connection.execute(statement)
 
 
-@pytest.mark.extended
 async def test_sweep_does_only_the_overdue_work_of_lost_jobs(each_database):
     async with open_app(replace(each_database, desk=False)) as api:
         campus(api).reservations.sweep()  # The loss happens after start-up.
@@ -43,7 +42,6 @@ async def test_sweep_does_only_the_overdue_work_of_lost_jobs(each_database):
             assert [row.user_id for row in rows(api, notices)] == ["ada"]
 
 
-@pytest.mark.extended
 async def test_startup_rebuilds_reminders_and_releases_holds(settings):
     async with open_app(replace(settings, desk=False, hold=0.01)) as api:
         url = f"/api/activities/{await make(api, starts_at=SPRING.isoformat())}"
@@ -60,7 +58,6 @@ async def test_startup_rebuilds_reminders_and_releases_holds(settings):
         await eventually(recovered)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("clears", [True, False], ids=["restart", "control-without-clear"])
 async def test_restart_after_sql_restore_shows_only_restored_data(settings, monkeypatch, clears):
     async def visible(api):

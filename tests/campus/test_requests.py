@@ -6,7 +6,6 @@ from dataclasses import replace
 from urllib.parse import quote
 
 import httpx
-import pytest
 
 from campus.running import BASE, Forms, open_app
 from campus.test_api import NEW, check_problem, forged
@@ -38,7 +37,6 @@ ODD_TEXT = [
 ]
 
 
-@pytest.mark.extended
 async def test_no_field_value_causes_a_server_error(each_database):
     async with open_app(replace(each_database, budget=30)) as api:
 
@@ -68,7 +66,6 @@ async def test_no_field_value_causes_a_server_error(each_database):
                     await send("POST", f"/activities/{page}", data=form | {name: value})
 
 
-@pytest.mark.extended
 async def test_no_header_value_causes_a_server_error(api):
     prefixes = {"Host": "localhost:", "Cookie": "campus=", "Range": "bytes=0-"}
     for name in (*prefixes, "Content-Length", "If-Modified-Since"):
@@ -129,7 +126,6 @@ def test_log_limit_applies_per_statement_and_resets(monkeypatch):
             assert sum(map(limit.filter, records)) == logs.RECORDS_PER_MINUTE
 
 
-@pytest.mark.extended
 def test_real_server_bounds_headers_and_logs_and_warns_about_an_open_host(serve):
     process = serve("--allow-host", "campus.example")
     address = ("127.0.0.1", httpx.URL(process.url).port)

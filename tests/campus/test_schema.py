@@ -35,7 +35,6 @@ def test_revisions_produce_the_declared_tables(each_database):
     assert differences == []
 
 
-@pytest.mark.extended
 async def test_text_round_trips_and_similar_names_stay_distinct(each_database):
     title = "Dance \U0001fa77\U0001fa89 \uf8ff 👩‍👩‍👧 ' \\ %s 舞"
     users = {"ada", "Ada", "adá", "\U0001fa77", "\U0001fa89"}
@@ -50,7 +49,6 @@ async def test_text_round_trips_and_similar_names_stay_distinct(each_database):
         assert {item["user"] for item in (await api.get(f"{url}/likes")).json()["items"]} == users
 
 
-@pytest.mark.extended
 async def test_health_check_fails_while_the_schema_is_unusable(each_database):
     async with open_app(replace(each_database, desk=False, flusher=False)) as api:
 
@@ -119,7 +117,6 @@ def unindexed(connection, sql, parameters):
     return [row[-1] for row in plan if any(sign in row[-1] for sign in signs)]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("database", ["sqlite_url", "postgres_url"])
 async def test_every_statement_has_an_index(settings, database, request):
     url = request.getfixturevalue(database)

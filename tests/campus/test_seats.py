@@ -166,7 +166,6 @@ async def test_capacity_cannot_drop_below_reserved_seats(
     assert (await api.patch(url, json={"capacity": 1})).json()["capacity"] == 1
 
 
-@pytest.mark.extended
 async def test_lowering_capacity_during_concurrent_holds_never_overbooks(
     each_database: Settings,
 ) -> None:
@@ -193,7 +192,6 @@ async def hold_concurrently(api: httpx.AsyncClient, item: int, users: int) -> di
     return {code: codes.count(code) for code in set(codes)}
 
 
-@pytest.mark.extended
 async def test_concurrent_holds_fill_exactly_the_capacity(each_database: Settings) -> None:
     async with open_app(each_database) as api:
         item = await make(api, capacity=5)
@@ -201,7 +199,6 @@ async def test_concurrent_holds_fill_exactly_the_capacity(each_database: Setting
         assert len(rows(api, seats)) == 5
 
 
-@pytest.mark.extended
 async def test_counting_without_the_lock_overbooks(
     settings: Settings, postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -83,7 +83,6 @@ def one_line(code: int, output: str, errors: str) -> str:
 # -- one campus, however many processes
 
 
-@pytest.mark.extended
 def test_two_processes_share_one_data_directory(serve: Start) -> None:
     # Both start at once: tables, key and samples are made once.
     service_a, service_b = (serve(), serve())
@@ -161,7 +160,6 @@ async def test_startup_retries_while_the_database_is_locked(
     assert tries == 2
 
 
-@pytest.mark.extended
 def test_concurrent_clients_of_two_processes_end_in_their_last_state(
     serve: Start, data: Path
 ) -> None:
@@ -191,7 +189,6 @@ def test_concurrent_clients_of_two_processes_end_in_their_last_state(
     assert in_sql(data) == {7: (count, count)}
 
 
-@pytest.mark.extended
 def test_restart_keeps_all_data(serve: Start, data: Path) -> None:
     before = serve()
     with before.client() as client:
@@ -211,7 +208,6 @@ def test_restart_keeps_all_data(serve: Start, data: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-@pytest.mark.extended
 def test_stop_flushes_every_like_and_exits_0(
     serve: Start, data: Path, number: signal.Signals
 ) -> None:
@@ -226,7 +222,6 @@ def test_stop_flushes_every_like_and_exits_0(
     assert in_sql(data) == {item: (3, 3) if item <= 6 else (2, 2) for item in range(1, 13)}
 
 
-@pytest.mark.extended
 def test_stop_reports_unflushed_likes(serve: Start, data: Path) -> None:
     process = serve("--no-flusher")
     with process.client() as client:
@@ -251,7 +246,6 @@ os.kill(os.getpid(), 9)
 """
 
 
-@pytest.mark.extended
 def test_service_exits_when_the_test_run_is_killed(tmp_path: Path) -> None:
     paths = os.pathsep.join([str(TESTS), os.environ.get("PYTHONPATH", "")])
     run = subprocess.run(
@@ -264,7 +258,6 @@ def test_service_exits_when_the_test_run_is_killed(tmp_path: Path) -> None:
     until_sync(lambda: not psutil.pid_exists(int(run.stdout)))
 
 
-@pytest.mark.extended
 def test_stop_finishes_while_redis_hangs(serve: Start) -> None:
     with ServerProcess("valkey", aof="always") as server:
         process = serve(FENCEPOST_URL=server.url)
@@ -278,7 +271,6 @@ def test_stop_finishes_while_redis_hangs(serve: Start) -> None:
     assert "in the journal" in output.splitlines()[-1]
 
 
-@pytest.mark.extended
 def test_stop_finishes_while_the_database_is_locked(serve: Start, data: Path) -> None:
     process = serve("--drain", "1")
     with process.client() as client:
@@ -298,7 +290,6 @@ def test_stop_finishes_while_the_database_is_locked(serve: Start, data: Path) ->
     assert in_sql(data) == {1: (2, 2)}
 
 
-@pytest.mark.extended
 def test_stop_waits_for_a_request_in_flight(serve: Start) -> None:
     process = serve()
     body = b'{"title":"T","place":"P","starts_at":"2026-01-01T00:00Z","capacity":1}'
@@ -318,7 +309,6 @@ def test_stop_waits_for_a_request_in_flight(serve: Start) -> None:
     assert process.wait()[0] == 0
 
 
-@pytest.mark.extended
 async def test_likes_acknowledged_before_a_kill_reach_sql_after_restart(
     serve: Start, data: Path
 ) -> None:
@@ -346,7 +336,6 @@ async def test_likes_acknowledged_before_a_kill_reach_sql_after_restart(
     await eventually(written)
 
 
-@pytest.mark.extended
 async def test_surviving_process_flushes_likes_of_a_killed_one(serve: Start, data: Path) -> None:
     killed, other = serve(), serve()
     assert other.url
@@ -364,7 +353,6 @@ async def test_surviving_process_flushes_likes_of_a_killed_one(serve: Start, dat
 # -- start-up errors
 
 
-@pytest.mark.extended
 def test_busy_port_is_a_one_line_error(serve: Start, data: Path) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as taken:
         port = str(taken.getsockname()[1])
@@ -374,7 +362,6 @@ def test_busy_port_is_a_one_line_error(serve: Start, data: Path) -> None:
         assert not data.exists()  # nothing was started for it
 
 
-@pytest.mark.extended
 def test_public_address_requires_a_token(serve: Start, data: Path) -> None:
     line = refuses(data, "--host", "0.0.0.0")
     assert "FENCEPOST_TOKEN" in line
@@ -407,7 +394,6 @@ def test_public_address_requires_a_token(serve: Start, data: Path) -> None:
         assert list(statuses.values()) == [200, 200, 200, 200, 200, 400]
 
 
-@pytest.mark.extended
 def test_unreachable_redis_is_a_one_line_error(data: Path, tmp_path: Path) -> None:
     line = refuses(data, FENCEPOST_URL=f"unix://{tmp_path}/nobody")
     assert "FENCEPOST_URL" in line

@@ -83,7 +83,7 @@ async def snapshot(api):
 
 @pytest.mark.parametrize(
     "kind",
-    ["busy", "constraint", "lost reply", pytest.param("disconnect", marks=pytest.mark.extended)],
+    ["busy", "constraint", "lost reply", "disconnect"],
 )
 async def test_failed_operation_changes_nothing_or_reports_unknown_outcome(settings, kind):
     quiet = replace(settings, flusher=False, desk=False, samples=False, budget=30)

@@ -6,7 +6,6 @@ import signal
 
 import httpx
 import psutil
-import pytest
 
 from campus.running import in_sql
 from support.until import until_sync
@@ -58,7 +57,6 @@ def test_workers_share_likes_and_metrics_and_drain_on_ctrl_c(serve, tmp_path):
     assert in_sql(tmp_path / "data") == {1: (6, 6)}
 
 
-@pytest.mark.extended
 def test_dead_worker_is_replaced_and_workers_stop_with_a_killed_supervisor(serve, tmp_path):
     process = serve("--workers", "2")
     like(process, "ada")
@@ -73,7 +71,6 @@ def test_dead_worker_is_replaced_and_workers_stop_with_a_killed_supervisor(serve
     assert in_sql(tmp_path / "data") == {1: (2, 2)}
 
 
-@pytest.mark.extended
 def test_startup_error_is_reported_once(serve):
     code, output, errors = serve("--workers", "2", "--database", "sqlite://").wait()
     assert (code, output) == (1, "")

@@ -108,7 +108,6 @@ def test_load_in_progress_is_shown_and_revoked(cache, run, explain, args):
     assert reports[0]["lease_left"] > 0
 
 
-@pytest.mark.extended
 def test_clear_needs_confirmation_and_respects_its_scope(client, cache, run):
     def remaining():
         return [key for key in ("a:1", "b:1") if cache.peek(key) is not None]

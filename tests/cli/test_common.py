@@ -13,7 +13,6 @@ from fencepost.cli.output import echo, echo_json
 from fencepost.cli.params import DURATION
 
 
-@pytest.mark.extended
 def test_package_runs_as_a_module():
     assert b"fencepost" in subprocess.check_output([sys.executable, "-m", "fencepost", "--version"])
 

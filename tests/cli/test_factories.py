@@ -50,13 +50,11 @@ def test_queues_share_one_application(folder: Path) -> None:
     assert run.stdout.count("creating") == run.stdout.count("greeting from blog") == 1
 
 
-@pytest.mark.extended
 def test_child_process_calls_the_factory(folder: Path) -> None:
     run = work(folder, "blog:create_app().mail", "--processes", "1")
     assert "greeting from blog" in run.stdout, run.stderr
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("path", "message"), [("blog:mail", "init_app"), ("blog:client().mail", "is not a function")]
 )

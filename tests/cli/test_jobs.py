@@ -262,7 +262,6 @@ def start(tmp_path: Path, server_url: str, namespace: str) -> Iterator[Any]:
         process.communicate()
 
 
-@pytest.mark.extended
 def test_work_runs_the_queues_of_an_application(
     start: Any, server_url: str, namespace: str
 ) -> None:
@@ -281,7 +280,6 @@ def test_work_runs_the_queues_of_an_application(
         assert "return 100 // order" in output
 
 
-@pytest.mark.extended
 def test_sigterm_drains_and_requeues(start: Any, server_url: str, namespace: str) -> None:
     with Client.from_url(server_url, namespace=namespace) as client:
         mail = client.jobs("mail")
@@ -297,7 +295,6 @@ def test_sigterm_drains_and_requeues(start: Any, server_url: str, namespace: str
         assert (status.state, status.counts.tries, status.counts.crashes) == ("ready", 0, 0)
 
 
-@pytest.mark.extended
 def test_sigterm_stops_the_worker_if_another_thread_receives_it(start, server_url, namespace):
     with Client.from_url(server_url, namespace=namespace) as client:
         client.jobs("bills").job(name="signal")(lambda: None).send()
@@ -306,7 +303,6 @@ def test_sigterm_stops_the_worker_if_another_thread_receives_it(start, server_ur
     assert (process.returncode, "bills: 1 done" in output) == (0, True), output
 
 
-@pytest.mark.extended
 def test_hung_thread_does_not_prevent_the_exit(start: Any, server_url: str, namespace: str) -> None:
     with Client.from_url(server_url, namespace=namespace) as client:
         stuck = client.jobs("bills").job(name="bill")(lambda order: None).send(-1)
@@ -320,7 +316,6 @@ def test_hung_thread_does_not_prevent_the_exit(start: Any, server_url: str, name
         assert (status.state, status.counts.crashes) == ("running", 0)
 
 
-@pytest.mark.extended
 def test_startup_failure_is_reported_without_a_traceback(
     start: Any, server_url: str, namespace: str
 ) -> None:

@@ -146,7 +146,6 @@ def test_drain_flushes_everything(app: str, tmp_path: Path) -> None:
     assert rows(tmp_path) == {1: 2, 2: 1}
 
 
-@pytest.mark.extended
 def test_commands_accept_a_sync_app(app: str, tmp_path: Path) -> None:
     module = tmp_path / f"{app.partition(':')[0]}.py"
     module.write_text(re.sub(r"[aA]sync ?(?=Client|context|def|with)", "", module.read_text()))
@@ -159,7 +158,6 @@ def test_commands_accept_a_sync_app(app: str, tmp_path: Path) -> None:
         assert run(command, "--app", app).exit_code == 0
 
 
-@pytest.mark.extended
 def test_poison_lists_rejected_changes(app: str, tmp_path: Path) -> None:
     assert run("poison", "--app", app).output.startswith("no rejected changes")
     reject_user(tmp_path, "ann", "not you")
@@ -173,7 +171,6 @@ def test_poison_lists_rejected_changes(app: str, tmp_path: Path) -> None:
     assert line.endswith("by user ann: not you")
 
 
-@pytest.mark.extended
 def test_control_characters_are_escaped(app: str, tmp_path: Path) -> None:
     reject_user(tmp_path, "ann", "a bell \a")
     assert run("drain", "--app", app).exit_code == 0
@@ -237,7 +234,6 @@ def stderr_lines(process: subprocess.Popen[str]) -> Iterator[str]:
     return iter(process.stderr.readline, "")
 
 
-@pytest.mark.extended
 def test_flush_runs_until_sigterm(app: str, tmp_path: Path) -> None:
     with flushing(app, tmp_path) as process:
         process.send_signal(signal.SIGTERM)
@@ -246,7 +242,6 @@ def test_flush_runs_until_sigterm(app: str, tmp_path: Path) -> None:
     assert rows(tmp_path) == {1: 2, 2: 1}
 
 
-@pytest.mark.extended
 def test_hung_database_does_not_block_exit(app: str, tmp_path: Path) -> None:
     module = tmp_path / f"{app.partition(':')[0]}.py"
     module.write_text(module.read_text().replace("app.db')", "app.db', busy=3600)"))
@@ -274,7 +269,6 @@ class App:
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("error", "message"),
     [
@@ -297,7 +291,6 @@ def test_error_is_printed_while_a_database_call_hangs(
     assert (run.returncode, run.stderr[-len(message) :]) == (1, message)
 
 
-@pytest.mark.extended
 def test_flush_logs_failure_and_recovery(app: str, tmp_path: Path) -> None:
     module = tmp_path / f"{app.partition(':')[0]}.py"
     module.write_text(module.read_text().replace("app.db')", "app.db', busy=0.05)"))

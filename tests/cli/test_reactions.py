@@ -77,7 +77,6 @@ def test_audit_shows_kinds_as_the_application_wrote_them(forum, client):
     assert f"found { ({ODD: 1}) }" in run("likes", "audit", APP, status=1)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("is_async", [False, True])
 def test_resharding_keeps_reactions_and_dead_letters(forum, client, server_url, is_async):
     @asynccontextmanager
@@ -97,7 +96,6 @@ def test_resharding_keeps_reactions_and_dead_letters(forum, client, server_url, 
     assert not [each for each in check_database(forum.url) if each.check == "upgrade"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("way", ["command", "script", "alembic"])
 def test_database_of_a_like_cache_gets_the_table_for_reactions(forum, client, way):
     forum.sql("DROP TABLE fencepost_reaction_poison")
@@ -122,7 +120,6 @@ def test_database_of_a_like_cache_gets_the_table_for_reactions(forum, client, wa
     assert not [each for each in findings if each.level == "danger" or each.check == "upgrade"]
 
 
-@pytest.mark.extended
 def test_backup_holds_a_pending_switch(tmp_path):
     data = tmp_path / "data"
     archive = tmp_path / "backup.zip"

@@ -86,7 +86,6 @@ def test_table_escapes_markup_and_control_characters(client: Client) -> None:
     assert "5,003" in text
 
 
-@pytest.mark.extended
 def test_unreachable_server_prints_one_line(tmp_path: Path) -> None:
     result = CliRunner().invoke(main, ["top", "--url", f"unix://{tmp_path}/s", "--once"])
     assert result.exit_code == 1

@@ -6,7 +6,6 @@ from compat.test_like_upgrade import ITEMS, SMALL, processes, site
 from support.worlds.likes import add_item
 
 __all__ = ["processes", "site"]
-pytestmark = pytest.mark.extended
 BUDGET = 30_000
 
 

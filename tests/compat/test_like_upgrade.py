@@ -187,7 +187,7 @@ def site(processes, client, server_url, namespace, tmp_path):
         yield Installation(client, engine, start)
 
 
-@pytest.fixture(params=["0.4.0", pytest.param("0.5.0", marks=pytest.mark.extended)])
+@pytest.fixture(params=["0.4.0", "0.5.0"])
 def release(request):
     return request.param
 

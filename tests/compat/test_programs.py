@@ -19,8 +19,6 @@ from support.releases import RELEASES, release_tree
 from support.require import required
 from support.servers.valkey import ServerProcess
 
-pytestmark = pytest.mark.extended
-
 
 def run(version, *arguments):
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}

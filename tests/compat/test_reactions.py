@@ -11,7 +11,7 @@ from likes.conftest import no_background_loads
 from support.worlds import reactions
 
 __all__ = ["no_background_loads", "processes", "site"]
-pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("no_background_loads")]
+pytestmark = pytest.mark.usefixtures("no_background_loads")
 OLD = "0.10.1"
 APP = "--app", "__main__:likes"
 CALLS = [

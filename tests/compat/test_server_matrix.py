@@ -18,8 +18,6 @@ from support.servers.valkey import MATRIX, ServerProcess, find_binary
 from support.until import until_sync
 from support.worlds.likes import TABLES, add_item, count_of, open_database, rows_of
 
-pytestmark = pytest.mark.extended
-
 ACL = "~{fp:* ~{fp}:* resetchannels &{fp:* +@all -@dangerous +info +client|tracking +client|id"
 
 

@@ -29,10 +29,8 @@ HERE = Path(__file__).parent
 
 
 def folders(versions):
-    """Return the fixtures of these releases. ``make test`` opens only the first and the last."""
-    names = [f"v{version}/{kind}" for version in versions for kind in ("sqlite", "postgres")]
-    between = [pytest.param(name, marks=pytest.mark.extended) for name in names[1:-1]]
-    return [names[0], *between, names[-1]]
+    """Return the fixtures of these releases."""
+    return [f"v{version}/{kind}" for version in versions for kind in ("sqlite", "postgres")]
 
 
 @pytest.fixture(params=folders(ALL_RELEASES))
@@ -156,7 +154,6 @@ def test_campus_data_is_whole_and_observable_names_remain(
         assert set(recorded) <= set(names[source]), source
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("version", list(ALL_RELEASES)[1:])
 def test_backup_restores_with_its_typed_entries_and_django_keys(tmp_path, monkeypatch, version):
     monkeypatch.delenv("FENCEPOST_SERVER", raising=False)
@@ -213,7 +210,7 @@ def upgrade_after_lost_connections(engine, schemas):
     [
         upgrade_by_script,
         upgrade_concurrently,
-        pytest.param(upgrade_after_lost_connections, marks=pytest.mark.extended),
+        upgrade_after_lost_connections,
     ],
 )
 @pytest.mark.parametrize("fixture_folder", ["v0.1.0/sqlite", "v0.1.0/postgres"], indirect=True)

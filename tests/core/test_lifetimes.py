@@ -131,7 +131,6 @@ async def test_request_and_client_are_freed(kind, use, server_url, namespace, tm
     engine.dispose()
 
 
-@pytest.mark.extended
 def test_open_client_keeps_its_cache_and_what_it_owes():
     with ServerProcess(aof="always") as server:
         client = Client.from_url(server.url, defaults="0.8")

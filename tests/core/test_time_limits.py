@@ -341,7 +341,7 @@ def late_when_silent(server, postgres_url, monkeypatch):
         yield run
 
 
-@pytest.mark.parametrize("silent", ["sql", pytest.param("redis", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("silent", ["sql", "redis"])
 @pytest.mark.parametrize("api", ["sync", "async"])
 @drops_packets
 async def test_limits_hold_while_a_server_is_silent(late_when_silent, silent, api):
@@ -350,7 +350,6 @@ async def test_limits_hold_while_a_server_is_silent(late_when_silent, silent, ap
     assert await late_when_silent(rows, driver, BUSY_MACHINE) == []
 
 
-@pytest.mark.extended
 @drops_packets
 async def test_without_the_watchdog_a_drain_outlasts_its_limit(late_when_silent, monkeypatch):
     monkeypatch.setattr(watchdog.Wait, "examine", lambda wait: None)

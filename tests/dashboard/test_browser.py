@@ -50,7 +50,6 @@ def page(browser, address):
     assert errors == []
 
 
-@pytest.mark.extended
 def test_overview_updates_and_reports_a_lost_connection(client, page):
     task = client.jobs("mail").task("send")
     task.send()
@@ -114,7 +113,6 @@ def test_operator_can_manage_objects_with_markup_in_their_names(client, populate
     assert cache.peek(MARKUP) is None
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["likes", "cache"])
 def test_operator_can_replay_and_discard_dead_letters_on_a_phone(rejections, page, kind):
     def press(scope, label, notice, left):
@@ -145,7 +143,6 @@ def test_operator_can_replay_and_discard_dead_letters_on_a_phone(rejections, pag
     assert rejections.saved(kind) == {"ann", MARKUP, "d" * 60}
 
 
-@pytest.mark.extended
 def test_kinds_stay_text_and_a_rejected_reaction_can_be_replayed(client, sqlite_url, page):
     kind = f"{MARKUP}🎉~#%41 {'w' * 200}"
     with Forum(sqlite_url) as forum:
@@ -164,7 +161,6 @@ def test_kinds_stay_text_and_a_rejected_reaction_can_be_replayed(client, sqlite_
         assert forum.sql("SELECT name FROM emoji WHERE user_id = 2") == [(kind + "\u202e",)]
 
 
-@pytest.mark.extended
 def test_operator_reads_the_latest_error_and_runs_the_retries(client, page):
     queue = client.jobs("mail")
 

@@ -86,7 +86,6 @@ def test_only_the_right_flusher_runs_a_request_before_its_deadline(
     assert len(rejections.likes.dead_letters()) == left
 
 
-@pytest.mark.extended
 def test_flusher_unlists_a_dead_letter_that_was_deleted_in_sql(client, rejections):
     def listed():
         shards = range(rejections.likes.options.shards)

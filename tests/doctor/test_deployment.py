@@ -97,7 +97,6 @@ def test_eviction_is_acceptable_for_a_cache_only_server(healthy):
         assert not run("--url", healthy.url, "--feature", feature).ok
 
 
-@pytest.mark.extended
 def test_replica_is_a_danger(healthy):
     with ServerProcess(port=0) as primary:
         healthy.replicaof("127.0.0.1", primary.port)
@@ -145,7 +144,6 @@ def test_old_version_failed_write_and_lagging_replica_are_reported():
         assert next(checks.check_replication(info)).level == level
 
 
-@pytest.mark.extended
 def test_every_cluster_primary_is_checked(cluster):
     report = run("--url", cluster.url)
     assert report.ok

@@ -150,7 +150,6 @@ def private_server() -> Iterator[ServerProcess]:
         yield server
 
 
-@pytest.mark.extended
 def test_command_on_a_real_server(private_server: ServerProcess) -> None:
     runner = CliRunner()
     with Client.from_url(private_server.url, namespace="shop") as client:

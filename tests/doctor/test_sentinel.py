@@ -56,7 +56,6 @@ def test_replica_that_has_been_disconnected_for_too_long_cannot_be_promoted(
     assert [finding.level for finding in _assess([view])] == [level]
 
 
-@pytest.mark.extended
 def test_settings_that_prevent_a_failover_are_reported(deployment):
     tell_sentinels(deployment, "SENTINEL", "SET", SERVICE, "quorum", 4)
     until_reported(deployment, "danger", "no quorum")

@@ -50,7 +50,6 @@ def test_large_server_is_sampled(private, monkeypatch):
     assert sizes(check_servers(url, "fp"))["Django task results"].startswith("500 keys in ")
 
 
-@pytest.mark.extended
 def test_each_key_of_a_cluster_counts_once(cluster, namespace):
     with Client.from_url(cluster.url) as client:
         for number in range(30):

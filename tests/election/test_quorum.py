@@ -95,7 +95,6 @@ async def test_quorum_elects_one_leader_and_notifies_observers(
 
 
 @each_api
-@pytest.mark.extended
 async def test_leader_steps_down_only_without_a_majority(
     disposable: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:

@@ -74,7 +74,7 @@ def saved_users(engine):
         pytest.param(["--master", "--threads=2"], 2, id="request threads"),
         pytest.param([*RECYCLING, "--enable-threads"], 3, id="one request at a time"),
         pytest.param(RECYCLING, 3, id="threads disabled"),
-        pytest.param(["--enable-threads"], 2, id="no master", marks=pytest.mark.extended),
+        pytest.param(["--enable-threads"], 2, id="no master"),
     ],
 )
 def test_each_user_gets_their_own_data(site_env, engine, tmp_path, options, workers):

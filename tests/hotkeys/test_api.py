@@ -221,7 +221,6 @@ async def test_existing_and_new_caches_are_sampled_until_stop(
     assert set(counted(client.hotkeys)) == {"cache:before:k"}
 
 
-@pytest.mark.extended
 async def test_tracking_does_not_keep_caches_alive(client: AsyncClient) -> None:
     for name in [
         "gone",
@@ -240,7 +239,6 @@ async def test_invalid_key_is_not_counted(client: AsyncClient) -> None:
     assert counted(client.hotkeys) == {}
 
 
-@pytest.mark.extended
 async def test_merging_resumes_after_an_outage() -> None:
     with ServerProcess("valkey") as server:
         async with AsyncClient.from_url(server.url) as client:

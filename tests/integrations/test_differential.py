@@ -43,7 +43,6 @@ def test_responses_equal_those_without_the_cache(traffic, seed, rounds):
         assert counts.get(event), counts
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("protection", ["snapshots", "writes"])
 def test_control_without_a_protection_gives_other_responses(traffic, protection):
     assert "the responses differ in round" in traffic(1, 600, protection).stderr

@@ -284,9 +284,9 @@ def burst(request):
 @pytest.mark.parametrize(
     "site",
     [
-        pytest.param(FlaskSite, marks=pytest.mark.extended),
-        pytest.param(FastApiSite, marks=pytest.mark.extended),
-        pytest.param(DjangoSite, marks=pytest.mark.extended),
+        FlaskSite,
+        FastApiSite,
+        DjangoSite,
         pytest.param(UwsgiSite, marks=pytest.mark.robustness),
     ],
     indirect=True,

@@ -57,7 +57,6 @@ def start(site, server_url, namespace, defaults):
 @pytest.mark.parametrize(
     "setups", [("own view", "committed", "behind"), ("behind", "committed", "own view")], ids=str
 )
-@pytest.mark.extended
 def test_users_alternate_between_old_and_new_processes(site, start, setups):
     expected = set()
     old = start(setups[0])

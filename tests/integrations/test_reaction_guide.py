@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.extended
 DOCS = Path(__file__).parents[2] / "docs"
 
 

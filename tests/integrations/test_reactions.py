@@ -29,7 +29,6 @@ def forum(sqlite_url):
         yield forum
 
 
-@pytest.mark.extended
 def test_deletions_correct_each_count_and_the_score_and_call_the_hook(database_url, client):
     removed = []
     with Forum(database_url) as forum, Session(forum.engine) as session:
@@ -151,7 +150,6 @@ def test_metrics_and_events_name_the_cache(forum, client):
     assert [(each.likes, each.item, each.user) for each in rejected] == [("emoji", 1, 2)]
 
 
-@pytest.mark.extended
 def test_attach_replaces_the_store_and_its_kinds(forum, server_url, fencepost_attach, tmp_path):
     with (
         Forum(f"sqlite:///{tmp_path}/other.db") as other,
@@ -165,7 +163,6 @@ def test_attach_replaces_the_store_and_its_kinds(forum, server_url, fencepost_at
         assert (forum.columns(), other.columns()) == ((0, 0, 0), (0, 0, 2))
 
 
-@pytest.mark.extended
 def test_site_moves_from_a_like_cache_and_back(database_url, client):
     with Forum(database_url) as forum:
         store = forum.store(LIKES, where={"value": 1}, count=Post.ups)

@@ -47,7 +47,6 @@ print(json.dumps(events))
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("isolated", [True, False], ids=["recipe", "control"])
 def test_user_and_tags_stay_with_their_job(server_url, namespace, isolated):
     [recipe] = re.findall(r"```py\n(import sentry_sdk.*?)```", GUIDE.read_text(), re.DOTALL)

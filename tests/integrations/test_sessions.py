@@ -317,7 +317,6 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2]) as client:
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("commit", RELEASES.values())
 def test_earlier_release_shares_keys_that_have_change_times(cache, server, namespace, commit):
     for key in "abc":
@@ -359,7 +358,6 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2]) as client:
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("commit", RELEASES.values())
 def test_earlier_release_respects_the_block_of_a_key(client, server, namespace, commit):
     cache, group = client.cache("users", intent=600), Invalidation({"k": None})

@@ -150,7 +150,6 @@ def test_click_runs_only_the_statements_of_the_site(site, likes, session):
 
 
 @on_postgres
-@pytest.mark.extended
 def test_only_the_outermost_commit_invalidates(site, likes, session):
     with session.begin_nested():
         session.add(site.Like(post_id=1, user_id=1))
@@ -242,7 +241,6 @@ def test_many_to_many_collection_of_users_who_like_users(
     assert shown(likes) == set()
 
 
-@pytest.mark.extended
 def test_each_of_several_racing_users_sees_every_own_click(site, client):
     site.count_in_listeners()
     likes = tracked(client, site.store(), keep_warm=True)
@@ -259,7 +257,6 @@ def test_each_of_several_racing_users_sees_every_own_click(site, client):
 
 
 @pytest.mark.parametrize("both_count", [False, pytest.param(True, id="control")])
-@pytest.mark.extended
 def test_listeners_count_a_deleted_user_once(site, client, session, both_count):
     site.count_in_listeners()
     likes = tracked(client, site.store(count=site.Post.count if both_count else None))
@@ -298,7 +295,6 @@ def test_listener_of_deleted_users_still_finds_their_likes(
 
 
 @on_sqlite
-@pytest.mark.extended
 def test_clicks_work_in_an_outage_and_show_after_it(site):
     with ServerProcess() as server, Client.from_url(server.url, defaults="0.8") as client:
         likes = tracked(client, site.store())
@@ -338,7 +334,6 @@ async def test_async_session(site, likes, database_url, server_url, namespace, d
 
 
 @on_sqlite
-@pytest.mark.extended
 @pytest.mark.usefixtures("auto_flush")
 def test_site_that_never_calls_set_keeps_its_table_warm(site, client, monkeypatch):
     monkeypatch.setattr(sweeper, "START_DELAY", 0)
@@ -372,7 +367,6 @@ def test_flask_sqlalchemy(site, client, database_url):
 
 
 @on_sqlite
-@pytest.mark.extended
 def test_sqlmodel_with_a_link_model(site, client):
     sqlmodel = pytest.importorskip("sqlmodel")
 

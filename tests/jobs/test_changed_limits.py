@@ -213,7 +213,6 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
 """
 
 
-@pytest.mark.extended
 def test_release_0_4_shares_the_limits_and_loses_no_job_in_a_rollback(client, server_url):
     def run_old(limit):
         command = [sys.executable, "-c", RELEASE_0_4, server_url, client.namespace, str(limit)]

@@ -242,7 +242,6 @@ def found_in(cron: Cron, minutes: list[tuple[datetime, datetime]]) -> list[datet
 
 @given(samples(), st.sampled_from(WINDOWS))
 @settings(deadline=None, max_examples=60)
-@pytest.mark.extended
 def test_agrees_with_the_model(sample: Sample, window: tuple[str, date]) -> None:
     try:
         cron = Cron(sample.text, window[0])

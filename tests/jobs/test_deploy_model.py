@@ -217,7 +217,6 @@ def test_limits_order_and_fairness_hold_through_deployments(client, seed):
     Site(client, CLOCKED, seed).run(200)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("script", "old", "new", "phrase"),
     [

@@ -286,7 +286,6 @@ def test_duplicate_during_a_retry_extends_the_deadline(client):
     assert (verdicts, shop.attempts) == (["running"], [(job.id, tries) for tries in range(3)])
 
 
-@pytest.mark.extended
 def test_previous_release_runs_a_job_whose_deadline_was_extended(client, server_url):
     shop = Shop(client, expires=1500)
     job = shop.retrying(42)
@@ -303,7 +302,6 @@ with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     assert job.result() == 42
 
 
-@pytest.mark.extended
 def test_job_of_the_last_release_keeps_a_deadline_that_a_duplicate_removed(client, server_url):
     program = f"""
 from fencepost import Client

@@ -139,7 +139,6 @@ def test_handler_that_fails(client, caplog, no_cycle_collector, option, recovers
     assert site.stored_bytes() < 20_000
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("hangs", [False, True], ids=["overruns", "hangs"])
 @pytest.mark.parametrize("option", OPTIONS)
 def test_handler_that_exceeds_its_time_limit(client, caplog, monkeypatch, engine, option, hangs):
@@ -303,7 +302,6 @@ def test_retry_now_leaves_delayed_and_snoozed_jobs(client):
     assert (site.advance(0), site.queue.retry_now()) == (1, 0)
 
 
-@pytest.mark.extended
 def test_previous_release_cancels_a_replaced_job_and_retries_another(client, server_url):
     site = Site(client, **KEYED, expires=9000)
     site.advance(0)
@@ -328,7 +326,6 @@ with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     assert (failed.result(), site.report().retrying) == (0, 0)
 
 
-@pytest.mark.extended
 def test_sender_of_the_previous_release_loses_no_job_behind_a_retry(client, server_url):
     site = Site(client, **KEYED, debounce=1)
     site.advance(5)

@@ -122,7 +122,6 @@ def test_polls_continue_if_the_queue_has_another_clock(client, driver, skew):
     assert run_sync(check.finds_work()) == bool(skew)
 
 
-@pytest.mark.extended
 def test_check_works_on_a_cluster(cluster, namespace):
     with Client.from_url(cluster.url, namespace=namespace) as client:
         driver = QueueDriver(client)
@@ -154,7 +153,6 @@ def test_idle_worker_keeps_polling_a_full_server(private, hurried):
         until_sync(lambda: worker._loop._identity.turn > last_poll + 3)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "code",
     [
@@ -172,7 +170,6 @@ def test_next_check_finds_the_work_of_release_0_8(driver, run_old, code):
     assert run_sync(check.finds_work())
 
 
-@pytest.mark.extended
 def test_next_declaration_removes_a_limit_of_release_0_8(client, driver, run_old, monkeypatch):
     monkeypatch.setattr(sorter, "DECLARE_INTERVAL", 0)
     monkeypatch.setattr(sorter, "LIVE_TIME", 0.001)

@@ -266,7 +266,6 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2], budget=60) as client:
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("release", EARLY_RELEASES.values())
 def test_older_release_leaves_limited_jobs_to_new_workers(client, server, release):
     queue, driver = client.jobs("q"), QueueDriver(client, name="q")

@@ -334,7 +334,6 @@ def _check(url: str, examples: int, steps: int, derandomize: bool = False) -> No
     )
 
 
-@pytest.mark.extended
 def test_queue_matches_its_model(server_url: str) -> None:
     _check(server_url, 25, 30, derandomize=True)
 

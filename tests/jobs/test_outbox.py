@@ -44,24 +44,13 @@ from fencepost.jobs.scripts import Claim, Counts
 from fencepost.sql.guards import Once, pass_gate
 from fencepost.sql.migrations import upgrade_sql
 from fencepost.sql.transactions import transact
-from support.servers.databases import DATABASES, async_url
+from support.servers.databases import async_url
 from support.servers.proxy import Proxy
 from support.servers.valkey import ServerProcess
 from support.until import until, until_sync
 
 orders = Table(
     "orders", MetaData(), Column("id", Integer, primary_key=True), Column("note", String(20))
-)
-
-
-# For tests whose SQL other tests cover on every database. `make test` runs them on SQLite only.
-dialect_independent = pytest.mark.parametrize(
-    "database_url",
-    [
-        name if name == "sqlite" else pytest.param(name, marks=pytest.mark.extended)
-        for name in DATABASES
-    ],
-    indirect=True,
 )
 
 
@@ -126,7 +115,6 @@ def test_job_is_sent_if_its_transaction_commits(engine: Engine, client: Client, 
     assert backlog_of(engine) == (0, 0.0)
 
 
-@dialect_independent
 def test_job_can_be_added_through_a_session(engine: Engine, client: Client, mail: Mail) -> None:
     with Session(engine) as session, session.begin():
         session.execute(insert(orders).values(id=1, note="ann"))
@@ -160,7 +148,6 @@ async def test_job_can_be_added_through_an_async_session(
     await async_engine.dispose()
 
 
-@dialect_independent
 def test_result_waits_for_a_job_that_is_still_in_the_outbox(
     engine: Engine, client: Client, mail: Mail
 ) -> None:
@@ -211,7 +198,6 @@ def test_delay_counts_from_when_the_row_was_written(
     assert mail.jobs.handle(at).status().at == datetime(2090, 1, 1, tzinfo=UTC).timestamp()
 
 
-@dialect_independent
 def test_a_job_that_a_relay_adds_is_in_the_history(engine: Engine, client: Client) -> None:
     jobs = client.jobs("bills", history=10)
     bill = jobs.job(name="bill")(lambda: None)
@@ -223,7 +209,6 @@ def test_a_job_that_a_relay_adds_is_in_the_history(engine: Engine, client: Clien
     assert (added.what, added.due) == ("added", jobs.handle(id).status().at)
 
 
-@dialect_independent
 def test_id_can_be_reused_unless_it_is_remembered(
     engine: Engine, client: Client, mail: Mail
 ) -> None:
@@ -236,7 +221,6 @@ def test_id_can_be_reused_unless_it_is_remembered(
     assert mail.ran == [1, 2]
 
 
-@dialect_independent
 def test_rows_go_to_their_queues(engine: Engine, client: Client, mail: Mail) -> None:
     other = client.jobs("other")
 
@@ -264,7 +248,6 @@ def test_one_relay_serves_all_namespaces_of_its_server(
         assert (mail.work(), other_mail.work()) == ([1], [2])
 
 
-@dialect_independent
 def test_invalid_arguments_are_rejected(engine: Engine, client: Client, mail: Mail) -> None:
     with engine.begin() as connection:
         with pytest.raises(Refused, match="takes a task"):
@@ -289,7 +272,6 @@ def test_autocommit_is_rejected(engine: Engine, client: Client, mail: Mail) -> N
         assert once(job, session)
 
 
-@dialect_independent
 async def test_async_session_without_run_sync_is_rejected(
     engine: Engine, url: str, client: Client, mail: Mail
 ) -> None:
@@ -345,7 +327,6 @@ class Dying:
         ("expire_rows", 1, 0),
     ],
 )
-@dialect_independent
 def test_relay_that_dies_between_two_steps(
     step: str, added: int, window: int, engine: Engine, client: Client, mail: Mail
 ) -> None:
@@ -360,7 +341,6 @@ def test_relay_that_dies_between_two_steps(
     assert backlog_of(engine)[0] == 0
 
 
-@dialect_independent
 def test_lost_replies_add_nothing_twice(engine: Engine, server: Any, namespace: str) -> None:
     with (
         Proxy(server) as proxy,  # Cluster nodes would redirect clients past the proxy.
@@ -385,7 +365,6 @@ def test_lost_replies_add_nothing_twice(engine: Engine, server: Any, namespace: 
         assert sorted(mail.work()) == [0, 1, 2]
 
 
-@pytest.mark.extended
 def test_many_relays_at_once(engine: Engine, client: Client, mail: Mail) -> None:
     total = 60
     for user in range(total):
@@ -406,7 +385,6 @@ def test_many_relays_at_once(engine: Engine, client: Client, mail: Mail) -> None
     assert sorted(mail.work()) == list(range(total))
 
 
-@pytest.mark.extended
 async def test_running_relays_share_the_work(
     engine: Engine, url: str, server_url: str, namespace: str, client: Client, mail: Mail
 ) -> None:
@@ -437,7 +415,6 @@ async def test_running_relays_share_the_work(
 
 
 @pytest.mark.parametrize("names", ["apart", "alike"])
-@pytest.mark.extended
 def test_two_databases_share_one_server(
     names: str, tmp_path: Path, client: Client, mail: Mail
 ) -> None:
@@ -481,7 +458,6 @@ async def test_a_database_that_asyncpg_cant_reach_is_unavailable(
     await engine.dispose()
 
 
-@dialect_independent
 async def test_a_relay_ends_with_its_client(
     engine: Engine, server_url: str, namespace: str
 ) -> None:
@@ -497,7 +473,6 @@ async def test_a_relay_ends_with_its_client(
         await async_client.aclose()
 
 
-@dialect_independent
 async def test_a_relay_that_is_cancelled_leaves_no_transaction_behind(
     engine: Engine, server_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -592,7 +567,6 @@ def test_rolled_back_effect_is_applied_again(engine: Engine, client: Client) -> 
     assert charged(engine) == 1
 
 
-@dialect_independent
 def test_once_is_truthy_only_the_first_time(engine: Engine, client: Client) -> None:
     jobs, tries = client.jobs("bills"), list[int]()
 
@@ -721,7 +695,6 @@ def test_cancel_stops_a_row_that_a_relay_has_read_and_spares_a_later_one(
     assert relay.cancel(mail.jobs, "reminder") == "gone"
 
 
-@dialect_independent
 def test_cancel_of_a_finished_job_whose_row_remains_is_gone(engine, client, mail) -> None:
     with engine.begin() as connection:
         id = add(connection, mail.welcome, 1)
@@ -775,7 +748,6 @@ def test_rows_of_the_previous_release_survive_the_upgrade(url, client, mail) -> 
     engine.dispose()
 
 
-@dialect_independent
 def test_time_in_the_outbox_counts_towards_expiry(engine, client, mail):
     with engine.begin() as connection:
         expired = add(connection, mail.welcome.expires(600), 1)

@@ -59,7 +59,6 @@ def test_kept_rows_are_no_backlog_and_run_once(client, shop):
     assert shop.work() == [0, 1, 2]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 def test_relay_of_the_previous_release_repeats_no_kept_row(client, shop, server_url):
     outbox.Relay(client, shop.engine).once()

@@ -22,7 +22,7 @@ from support.releases import release_env
 from support.servers.databases import DATABASES, async_url
 
 
-@pytest.fixture(params=[*DATABASES, pytest.param("mysql", marks=pytest.mark.extended)])
+@pytest.fixture(params=[*DATABASES, "mysql"])
 def url(request):
     return request.getfixturevalue(f"{request.param}_url")
 
@@ -209,7 +209,6 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2], budget=60) as client:
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("url", ["postgres"], indirect=True)
 def test_previous_release_uses_a_new_table_and_relays_limited_jobs(engine, url, client, server_url):
     queue = client.jobs("q")

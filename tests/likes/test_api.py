@@ -321,7 +321,6 @@ def locked(api: LikesApi) -> Iterator[None]:
         connection.exec_driver_sql("ROLLBACK")
 
 
-@pytest.mark.extended
 async def test_flusher_logs_a_failure_once_and_recovers(
     make_api: MakeApi, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -421,7 +420,6 @@ def test_threads_click_one_item(server_url: str, namespace: str, tmp_path: Path)
     engine.dispose()
 
 
-@pytest.mark.extended
 def test_processes_click_while_flushers_are_killed(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:

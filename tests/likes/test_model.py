@@ -268,7 +268,6 @@ def run(
             run_state_machine_as_test(machine, settings=settings(**{**common, **bounds}))
 
 
-@pytest.mark.extended
 def test_likes_are_sets(server_url: str, namespace: str, tmp_path: Path) -> None:
     """Small items, items that are read in pages, and journals that are flushed one change at a time."""
     run(server_url, namespace, tmp_path, VARIANTS, max_examples=20, stateful_step_count=20)
@@ -302,7 +301,6 @@ def engine(request: pytest.FixtureRequest, kind: str) -> Iterator[Engine]:
 
 @pytest.mark.parametrize("variant", range(len(VARIANTS)), ids=["small", "pages", "one by one"])
 @pytest.mark.parametrize("kind", ["postgres", "mariadb"])
-@pytest.mark.extended
 def test_likes_are_sets_on_database_servers(
     server_url: str, namespace: str, tmp_path: Path, engine: Engine, variant: int
 ) -> None:
@@ -345,7 +343,6 @@ def test_likes_are_sets_in_long_runs(
     ],
     ids=["exact ack", "dirty", "log", "replay"],
 )
-@pytest.mark.extended
 def test_control_model_detects_each_missing_guard(
     server_url: str, namespace: str, tmp_path: Path, verb: str, guard: str, instead: str, only: str
 ) -> None:

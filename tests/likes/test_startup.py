@@ -142,7 +142,6 @@ async def test_wrong_postgres_option_is_no_outage(starts, postgres_url):
     assert not await starts(with_option("ssl=required"), "asyncpg")
 
 
-@pytest.mark.extended
 async def test_wrong_mysql_option_is_no_outage(starts, mariadb_url):
     url = sa.make_url(mariadb_url).update_query_string("sql_mode=absent")
     assert not await starts(url, "pymysql")

@@ -17,7 +17,6 @@ from support.releases import PREVIOUS_RELEASE, RELEASE_0_7, release_env
 from support.until import until_sync
 from support.worlds.likes import TABLES, add_item, drifted, likes_table, metadata
 
-pytestmark = pytest.mark.extended
 PROGRAM = programs.replace("__init__", "web_worker")
 ITEMS = range(1, 9)
 FIRST_WITH_AUTO_FLUSH = "c73e3b2e"  # 0.8.0

@@ -276,7 +276,6 @@ def test_record_runs_a_program_and_writes_what_its_clients_read(
         assert module in done.output
 
 
-@pytest.mark.extended
 def test_trace_is_written_on_sigterm(tmp_path: Path, server_url: str, namespace: str) -> None:
     script, out = tmp_path / "app.py", tmp_path / "trace.u32le"
     end = "os.kill(os.getpid(), signal.SIGTERM)"

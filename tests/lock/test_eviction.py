@@ -172,7 +172,6 @@ def test_turns_are_rate_limited_and_continue_one_scan(client, monkeypatch):
     assert leftovers(client) == []
 
 
-@pytest.mark.extended
 def test_sweep_covers_a_cluster(cluster, namespace):
     with Client.from_url(cluster.url, namespace=f"{namespace}[*", timeout=30) as client:
         crash(client, *[client.lock(number) for number in range(30)])
@@ -185,7 +184,6 @@ def test_sweep_covers_a_cluster(cluster, namespace):
         until_sync(all_removed)
 
 
-@pytest.mark.extended
 def test_old_and_new_processes_exclude_each_other(client, old):
     for kind, lock in locks(client).items():
         assert old(f"(lease := {kind}.try_acquire())")

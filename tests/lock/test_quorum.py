@@ -400,7 +400,6 @@ async def test_closed_quorum_raises_client_closed(
 
 
 @each_api
-@pytest.mark.extended
 async def test_one_dead_server_is_tolerated_and_logged(
     disposable: list[ServerProcess], open_quorum: Open, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -416,7 +415,6 @@ async def test_one_dead_server_is_tolerated_and_logged(
 
 
 @each_api
-@pytest.mark.extended
 async def test_one_frozen_server_is_tolerated(
     disposable: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
@@ -436,7 +434,6 @@ async def test_one_frozen_server_is_tolerated(
     await until_nothing_is_left(api)
 
 
-@pytest.mark.extended
 async def test_losing_the_majority_cancels_the_holder(
     disposable: list[ServerProcess], open_quorum: Open
 ) -> None:
@@ -539,7 +536,6 @@ async def test_missing_incarnation_record_starts_quarantine(
         await api.lock().acquire(wait=0)
 
 
-@pytest.mark.extended
 async def test_quarantine_works_on_redis(open_quorum: Open, namespace: str) -> None:
     with start_servers(3, "redis") as servers:
         api, rival = open_quorum(servers), open_quorum(servers)

@@ -87,7 +87,6 @@ async def test_a_writer_goes_before_readers_that_came_earlier(open_adapter: Open
     assert served == ["write", "read", "read"]
 
 
-@pytest.mark.extended
 async def test_dead_writer_expires_from_the_queue(open_adapter: OpenAdapter) -> None:
     api = open_adapter()
     lock = api.client.rwlock("x", ttl=600, wait=600)

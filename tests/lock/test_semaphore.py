@@ -234,7 +234,6 @@ async def test_heavy_waiter_is_overtaken_at_most_16_times(open_adapter: OpenAdap
     assert await semaphore.try_acquire() is not None
 
 
-@pytest.mark.extended
 async def test_dead_waiter_expires_from_the_queue(open_adapter: OpenAdapter) -> None:
     api = open_adapter()
     semaphore = api.client.semaphore("x", permits=2, fair=True, ttl=600, wait=600)
@@ -287,7 +286,6 @@ async def test_a_decorated_function_holds_a_permit(open_adapter: OpenAdapter) ->
 
 
 @each_api
-@pytest.mark.extended
 async def test_cache_permit_fails_fast_when_server_is_unreachable(
     kind: str, open_adapter: OpenAdapter, proxy: Proxy
 ) -> None:

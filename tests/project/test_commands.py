@@ -190,7 +190,6 @@ def interruptible() -> Iterator[None]:
     signal.signal(signal.SIGINT, before)
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("interruptible")
 def test_interrupted_setup_recreates_the_venv(checkout: Checkout) -> None:
     checkout.python()

@@ -93,7 +93,6 @@ print(Cache.__name__, TransitionCache.__name__, LeaseEnded.__name__)
     assert run(code) == ["Cache", "TransitionCache", "LeaseEnded"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("code", "uses"),
     [

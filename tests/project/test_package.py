@@ -53,7 +53,6 @@ print(fencepost.__file__, len(names))
 """
 
 
-@pytest.mark.extended
 def test_every_module_of_an_installed_wheel_can_be_imported(wheel: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path)
@@ -97,7 +96,6 @@ for _ in range(10):
 """
 
 
-@pytest.mark.extended
 def test_threads_may_use_a_client_for_the_first_time_together() -> None:
     """Features are imported lazily, and concurrent imports must not deadlock."""
     run = subprocess.run(
@@ -113,8 +111,8 @@ def test_threads_may_use_a_client_for_the_first_time_together() -> None:
         ("rich", "jobs", "cli"),
         ("click", "serve", "serve"),
         ("click", "dashboard", "cli,dashboard"),
-        pytest.param("sqlalchemy", "serve", "serve", marks=pytest.mark.extended),
-        pytest.param("uvicorn", "serve", "serve", marks=pytest.mark.extended),
+        ("sqlalchemy", "serve", "serve"),
+        ("uvicorn", "serve", "serve"),
     ],
 )
 def test_command_without_its_extra_says_what_to_install(module, command, extras, tmp_path):

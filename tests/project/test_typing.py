@@ -5,8 +5,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 PROGRAM = """
 from datetime import timedelta
 from uuid import uuid4
@@ -76,7 +74,6 @@ async def main() -> None:
 """
 
 
-@pytest.mark.extended
 def test_mypy_reports_exactly_the_planted_mistakes(tmp_path):
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)

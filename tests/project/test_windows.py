@@ -3,8 +3,6 @@
 import subprocess
 import sys
 
-import pytest
-
 # Other libraries load first, because they would look for the modules that only Windows has.
 PROGRAM = """
 import asyncio, concurrent.futures.thread, os, select, socket, ssl, sys, time, uuid, zoneinfo
@@ -33,7 +31,6 @@ FIRST_STEPS = [
 ]
 
 
-@pytest.mark.extended
 def test_plugin_loads_and_features_name_wsl():
     command = [sys.executable, "-c", PROGRAM, *FIRST_STEPS]
     result = subprocess.run(command, capture_output=True, text=True, check=False)

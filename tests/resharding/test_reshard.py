@@ -202,7 +202,6 @@ async def test_async_gate_admits_writes_after_each_change(server_url, namespace,
     await gate.engine.dispose()
 
 
-@pytest.mark.extended
 def test_previous_release_needs_the_new_number(client, server_url, namespace):
     reshard(client.cache("c", shards=3, on_down="raise").behind(print), 2)
     program = f"""

@@ -17,7 +17,6 @@ from support.until import until_sync
 from support.worlds import reactions
 from support.worlds.likes import NEVER, must_fail
 
-pytestmark = pytest.mark.extended
 LONG = 60
 OPTIONS = {
     "shards": 1,

@@ -119,7 +119,6 @@ def run(request, tmp_path):
     return functools.partial(run_fleet, tmp_path, automatic=request.param == "automatic")
 
 
-@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_every_fault_once(run):
     """Inject the application and server faults in pairs."""

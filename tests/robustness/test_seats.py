@@ -173,7 +173,6 @@ def deployment(tmp_path: Path) -> Any:
             service.kill()
 
 
-@pytest.mark.extended
 @pytest.mark.timeout(300)
 async def test_sixteen_users_while_services_are_killed(deployment: Deployment) -> None:
     await run(deployment, users=16, rounds=2, items=2, services=1, kills=1)

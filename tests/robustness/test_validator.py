@@ -106,7 +106,6 @@ def test_plan_is_seeded_and_covers_all_faults() -> None:
     assert paired == set(FAULTS)
 
 
-@pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_run_detects_dropped_journal_and_foreign_row(tmp_path: Path) -> None:
     require("valkey", find_binary("valkey") is not None)

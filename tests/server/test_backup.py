@@ -143,7 +143,6 @@ def test_corrupt_database_can_be_replaced(data, archive):
     assert likers(data) == {"flushed", "pending"}
 
 
-@pytest.mark.extended
 def test_folder_in_use_is_not_replaced(data, archive, monkeypatch):
     monkeypatch.setattr(launcher, "STOP_GRACE", 0)
     with start(data / "server"), pytest.raises(Refused, match=r"server .* in use"):

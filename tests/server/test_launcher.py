@@ -94,7 +94,6 @@ def test_garbage_collected_handle_keeps_server_running(data: Path) -> None:
     empty(data)
 
 
-@pytest.mark.extended
 def test_eight_starters_at_once_get_one_server(data: Path) -> None:
     for _ in range(3):
         starters = [Starter(data) for _ in range(8)]

@@ -82,7 +82,6 @@ def test_hundred_sigkilled_starters_leave_no_orphan(data: Path) -> None:
         assert connection.ping()
 
 
-@pytest.mark.extended
 def test_starter_killed_during_startup_causes_no_second_server(data: Path) -> None:
     for _ in range(5):
         with Starter(data) as first, Starter(data) as second:
@@ -194,7 +193,6 @@ def test_supervisor_ends_with_its_server(data: Path) -> None:
         empty(data)
 
 
-@pytest.mark.extended
 def test_last_user_leaves_while_a_new_one_arrives(data: Path) -> None:
     """A new user gets either the running server or its successor."""
     held = start(data)
@@ -321,7 +319,6 @@ launcher.subprocess.run = forks_and_dies
             assert servers_in(data) == [pid]
 
 
-@pytest.mark.extended
 def test_server_that_still_loads_is_not_ready(data: Path) -> None:
     require("valkey", find_binary("valkey") is not None)
     with start(data) as server, client(server.path) as connection:

@@ -47,7 +47,7 @@ class Site:
         return CliRunner().invoke(db, command, catch_exceptions=False)
 
 
-@pytest.fixture(params=["postgres", "mariadb", pytest.param("mysql", marks=pytest.mark.extended)])
+@pytest.fixture(params=["postgres", "mariadb", "mysql"])
 def site(request, namespace):
     return Site(request.getfixturevalue(f"{request.param}_url"), namespace)
 

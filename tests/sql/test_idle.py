@@ -16,10 +16,8 @@ from fencepost.sql.transactions import transact
 from support.until import until_sync
 from support.worlds.likes import TABLES, activities, add_item, metadata, rows_of
 
-SLOW = [pytest.param(kind, marks=pytest.mark.extended) for kind in ("mariadb", "mysql")]
 
-
-@pytest.fixture(params=["postgres", *SLOW])
+@pytest.fixture(params=["postgres", "mariadb", "mysql"])
 def engine(request, monkeypatch):
     engine = sa.create_engine(request.getfixturevalue(f"{request.param}_url"), pool_use_lifo=True)
     metadata.create_all(engine)

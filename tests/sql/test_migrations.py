@@ -120,7 +120,6 @@ guards.create_tables(engine)
 """
 
 
-@pytest.mark.extended
 def test_killed_upgrade_is_completed_by_the_next(engine, database_url):
     child = subprocess.run([sys.executable, "-c", KILLED_UPGRADE, database_url])
     assert child.returncode == -signal.SIGKILL

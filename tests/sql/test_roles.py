@@ -67,7 +67,8 @@ class Site:
 @pytest.fixture(
     params=[
         "postgres",
-        *(pytest.param(name, marks=pytest.mark.extended) for name in ("mariadb", "mysql")),
+        "mariadb",
+        "mysql",
     ]
 )
 def site(request, client, caplog):

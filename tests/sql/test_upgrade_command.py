@@ -21,7 +21,6 @@ def test_revisions_produce_the_defined_tables(engine, database_url):
     assert schema_differences(engine) == []
 
 
-@pytest.mark.extended
 def test_every_revision_can_run_twice(engine, database_url):
     upgrade("--database", database_url, "--campus")
     for name in SCHEMA_MODULES:
@@ -31,7 +30,6 @@ def test_every_revision_can_run_twice(engine, database_url):
     assert schema_differences(engine) == []
 
 
-@pytest.mark.extended
 def test_printed_script_produces_the_defined_tables(engine, database_url):
     script = upgrade("--database", database_url, "--campus", "--sql").stdout
     assert inspect(engine).get_table_names() == []

@@ -51,7 +51,6 @@ def test_control_state_remains_without_the_fixture():
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
 def test_attached_client_starts_each_test_empty(pytester, kind, client, server_url, namespace):
     pytester.makepyfile(APPLICATION.format(kind=kind, url=server_url, namespace=namespace))
@@ -97,9 +96,7 @@ def test_starts_empty(http, fencepost_attach, number):
 """
 
 
-@pytest.mark.parametrize(
-    "kind", [pytest.param("Client", marks=pytest.mark.extended), "AsyncClient"]
-)
+@pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
 def test_application_that_runs_for_many_tests(pytester, kind, client, server_url, namespace):
     pytester.makepyfile(SHARED_LIFESPAN.format(kind=kind, url=server_url, namespace=namespace))
     pytester.runpytest_subprocess("-p", "no:asyncio", "-x").assert_outcomes(passed=2)
@@ -129,7 +126,6 @@ def test_load_has_ended(fencepost_attach):
 """
 
 
-@pytest.mark.extended
 def test_background_load_does_not_reach_the_next_test(pytester, server_url, namespace):
     application = APPLICATION.format(kind="Client", url=server_url, namespace=namespace)
     pytester.makepyfile(test_site=application + SLOW_LOAD)

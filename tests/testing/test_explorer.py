@@ -86,7 +86,6 @@ def test_both_searches_find_violation(name: str, scratch: ScratchServer) -> None
     assert len(graph.finding.schedule.split()) <= len(reexecuted.finding.schedule.split())
 
 
-@pytest.mark.extended
 def test_sleep_sets_skip_schedules_but_keep_final_states(scratch: ScratchServer) -> None:
     reduced = reexecute(EXAMPLES["cache_aside"](), server=scratch, endings=True)
     every = reexecute(EXAMPLES["cache_aside"](), server=scratch, endings=True, reduce=False)

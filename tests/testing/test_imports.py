@@ -12,7 +12,6 @@ def run_python(code):
     return subprocess.check_output([sys.executable, "-c", code], text=True).split()
 
 
-@pytest.mark.extended
 def test_plugin_imports_no_client_or_explorer():
     modules = set(run_python("import sys, fencepost.testing.plugin; print(*sys.modules)"))
     assert not modules & {"redis", "hiredis", "sqlalchemy", "starlette", "rich"}

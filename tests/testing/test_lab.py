@@ -43,12 +43,14 @@ def play(server: ScratchServer, story: Story, column: Column) -> Performed:
 
 
 @pytest.mark.parametrize(("story", "column"), designs("ours"))
+@pytest.mark.essential
 def test_fencepost_passes(scratch: ScratchServer, story: Story, column: Column) -> None:
     performed = play(scratch, story, column)
     assert performed.verdict.holds, performed.verdict.text
 
 
 @pytest.mark.parametrize(("story", "column"), designs("usual"))
+@pytest.mark.essential
 def test_common_design_fails(scratch: ScratchServer, story: Story, column: Column) -> None:
     performed = play(scratch, story, column)
     assert not performed.verdict.holds, performed.verdict.text
@@ -117,7 +119,6 @@ def lab(*options: str) -> Any:
     return CliRunner().invoke(main, ["lab", *options])
 
 
-@pytest.mark.extended
 def test_command_prints_columns_and_exits_0() -> None:
     result = lab("zombie-flusher", "last-unlike")
     assert result.exit_code == 0, result.output
@@ -184,20 +185,13 @@ PASSING = {("stampede", item) for item in peers.MODULES.keys() - STAMPEDE} | {
 
 def peer_designs(*libraries: str) -> list[Any]:
     return [
-        pytest.param(
-            story,
-            column,
-            id=f"{story.name}:{column.name}",
-            # This race waits for real locks to expire.
-            marks=[pytest.mark.extended] if story.name == "stampede" else [],
-        )
+        pytest.param(story, column, id=f"{story.name}:{column.name}")
         for story in STORIES.values()
         for column in story.peers
         if column.name in libraries
     ]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("story", "column"), peer_designs("redis-py"))
 def test_library_runs_in_child_processes(
     scratch: ScratchServer, story: Story, column: Column
@@ -254,7 +248,6 @@ def test_missing_library_error_explains_installation(
     assert "python -m benches.peers dogpile.cache" in result.output
 
 
-@pytest.mark.extended
 def test_against_includes_library_adapters() -> None:
     result = lab("invalidated-load", "--against", "redis-py")
     assert result.exit_code == 1
@@ -304,7 +297,6 @@ def page(page_file: Path) -> Iterator[Page]:
     assert errors == []
 
 
-@pytest.mark.extended
 @pytest.mark.browser
 def test_page_steps_through_races_and_switches_theme(page: Page) -> None:
     from playwright.sync_api import expect

@@ -132,7 +132,6 @@ def histories(draw: st.DrawFn) -> list[Timed]:
     return calls
 
 
-@pytest.mark.extended
 @settings(
     max_examples=300, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )

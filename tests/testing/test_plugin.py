@@ -127,7 +127,6 @@ def run(
     return start
 
 
-@pytest.mark.extended
 def test_plain_tests_and_anyio(run: Callable[..., pytest.RunResult]) -> None:
     result = run("-p", "no:asyncio", ini="anyio_mode = auto", test_sync=SYNC, test_async=ASYNC)
     result.assert_outcomes(passed=8 + 2 * (importlib.util.find_spec("trio") is not None))
@@ -140,7 +139,6 @@ def test_pytest_asyncio(run: Callable[..., pytest.RunResult], scope: str) -> Non
     run(ini=ini, test_async=mark + ASYNC).assert_outcomes(passed=2)
 
 
-@pytest.mark.extended
 def test_xdist_gives_each_worker_a_server_and_leaves_none(
     run: Callable[..., pytest.RunResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,7 +160,6 @@ def test_server_stops_when_pytest_is_killed(
     until_sync(lambda: not psutil.pid_exists(pid))
 
 
-@pytest.mark.extended
 def test_explore_fixture_prints_failing_schedule(run: Callable[..., pytest.RunResult]) -> None:
     result = run("-p", "no:asyncio", test_explored=EXPLORED)
     result.assert_outcomes(passed=2, failed=1)

@@ -34,7 +34,6 @@ INCR = script("-- incr: one more\n-- KEYS n\n-- ARGV actor\nreturn redis.call('I
 # Prefix pipelining
 
 
-@pytest.mark.extended
 def test_known_prefix_is_sent_in_one_write(scratch: ScratchServer) -> None:
     search = Reexecution(EXAMPLES["cache_aside"](), scratch, limit=10_000, reduce=False)
     report = search.search()

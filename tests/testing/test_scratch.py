@@ -37,7 +37,6 @@ def test_close_stops_server_and_removes_directory() -> None:
     until_sync(lambda: not process.is_running() and not home.exists())
 
 
-@pytest.mark.extended
 def test_server_stops_when_owner_is_killed() -> None:
     need_valkey()
     holder = subprocess.Popen(

@@ -12,7 +12,7 @@ every_api = pytest.mark.parametrize(
     ("kind", "anyio_backend"),
     [
         pytest.param("async", ASYNCIO, id="asyncio"),
-        pytest.param("async", UVLOOP, id="uvloop", marks=pytest.mark.extended),
+        pytest.param("async", UVLOOP, id="uvloop"),
         pytest.param("threads", ASYNCIO, id="threads"),
     ],
 )

@@ -248,7 +248,6 @@ async def test_tls_refuses_another_host_name(connect, tls_proxy: Proxy, ca_file:
 
 
 @every_api
-@pytest.mark.extended
 async def test_tls_to_a_server_without_it_is_unavailable(
     connect, own_server: ServerProcess
 ) -> None:

@@ -377,7 +377,6 @@ def gets(transport: SyncCluster) -> dict[SyncServer, Any]:
     return {node: calls[node] for node in sorted(calls, key=id)}
 
 
-@pytest.mark.extended
 def test_unreachable_node_leaves_time_for_other_nodes(
     pausable_cluster: ClusterProcess, transport: SyncCluster
 ) -> None:
@@ -393,7 +392,6 @@ def test_unreachable_node_leaves_time_for_other_nodes(
     pytest.fail(f"{second} was not served: {outcomes}")
 
 
-@pytest.mark.extended
 def test_unresponsive_nodes_share_one_deadline(
     pausable_cluster: ClusterProcess, transport: SyncCluster
 ) -> None:
@@ -413,7 +411,6 @@ def test_unresponsive_nodes_share_one_deadline(
 
 
 @both
-@pytest.mark.extended
 async def test_unresponsive_node_does_not_disable_cache_on_other_nodes(
     pausable_cluster: ClusterProcess, connect, namespace: str
 ) -> None:
@@ -447,7 +444,6 @@ def _all_loaded(names: list[str]) -> dict[str, str]:
     return dict.fromkeys(names, "loaded")
 
 
-@pytest.mark.extended
 def test_unresponsive_node_does_not_block_renewals_on_other_nodes(
     pausable_cluster: ClusterProcess,
 ) -> None:
@@ -552,7 +548,6 @@ def _run_id(cluster: ClusterProcess, node: int) -> bytes:
 
 
 @both
-@pytest.mark.extended
 async def test_slots_migrate_under_traffic(
     connect, cluster: ClusterProcess, namespace: str
 ) -> None:
@@ -601,7 +596,6 @@ def use(client: Client) -> None:
         assert double.send(4).result(wait=LONG) == 8
 
 
-@pytest.mark.extended
 async def test_features_survive_cluster_failover(tmp_path: Path) -> None:
     require("valkey", find_binary("valkey") is not None)
     with ClusterProcess(replicas=True, timeout=500) as cluster:
@@ -635,7 +629,6 @@ async def test_features_survive_cluster_failover(tmp_path: Path) -> None:
                 await features.close()
 
 
-@pytest.mark.extended
 async def test_likes_survive_slot_migration(
     cluster: ClusterProcess, namespace: str, tmp_path: Path
 ) -> None:

@@ -297,7 +297,6 @@ def test_threads_get_own_replies_while_connections_are_killed(
     assert is_idle(client._server._combiner)
 
 
-@pytest.mark.extended
 def test_threads_time_out_on_frozen_server_and_recover(namespace: str) -> None:
     with (
         ServerProcess("valkey") as server,

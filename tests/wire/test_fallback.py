@@ -133,7 +133,6 @@ async def test_probe_ends_with_its_client(client):
     await until(lambda: not client.health._thread.running)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 async def test_failed_cluster_node_affects_only_its_own_keys(kind, fault):
@@ -158,7 +157,6 @@ async def test_failed_cluster_node_affects_only_its_own_keys(kind, fault):
         await call(client.aclose if kind is AsyncClient else client.close)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 async def test_cluster_command_without_an_obvious_key_keeps_its_fallback(kind):
     with ClusterProcess(1, timeout=HOUR * 1000) as cluster:

@@ -18,13 +18,7 @@ from .clients import both_apis
 SHARING = "refused an additional connection"
 only_threads = pytest.mark.parametrize("kind", ["threads"])
 only_async = pytest.mark.parametrize("kind", ["async"])
-every_refusal = pytest.mark.parametrize(
-    "refusal",
-    [
-        pytest.param(name, marks=pytest.mark.extended) if name == "silence" else name
-        for name in REFUSALS
-    ],
-)
+every_refusal = pytest.mark.parametrize("refusal", REFUSALS)
 
 
 @pytest.fixture

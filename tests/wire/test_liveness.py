@@ -84,7 +84,7 @@ def test_write_is_lost_without_idle_check(server, namespace, monkeypatch):
 
 
 @every_api
-@pytest.mark.parametrize("permission", ["+info", pytest.param("-info", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("permission", ["+info", "-info"])
 async def test_busy_reader_leaves_demoted_server(connect, own_server, closed_port, permission):
     unchecked = connect(own_server.url, health=3600)
     await unchecked.command("ACL", "SETUSER", "default", permission)

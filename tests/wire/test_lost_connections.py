@@ -104,7 +104,6 @@ async def test_only_idempotent_calls_are_resent(connect, proxy: Proxy, namespace
     assert proxy.count("GET") == 5
 
 
-@pytest.mark.extended
 async def test_lost_reply_then_no_server_is_still_unknown(
     connect, own_server: ServerProcess
 ) -> None:
@@ -139,7 +138,6 @@ async def test_one_lost_reply_in_a_batch_fails_the_batch_after_every_reply(
     assert proxy.count("INCR") == 1
 
 
-@pytest.mark.extended
 async def test_stopped_server_fails_calls_within_the_timeout_and_recovers(
     connect, own_server: ServerProcess
 ) -> None:
@@ -158,7 +156,6 @@ async def test_stopped_server_fails_calls_within_the_timeout_and_recovers(
     assert [event.reconnect for event in seen if isinstance(event, Connected)] == [False, True]
 
 
-@pytest.mark.extended
 async def test_reconnects_to_killed_server_use_backoff(
     connect,
     own_server: ServerProcess,
@@ -208,7 +205,6 @@ async def test_restart_between_calls_is_not_noticed_by_callers(
     assert gone.is_set()
 
 
-@pytest.mark.extended
 async def test_health_check_detects_silently_dropped_connection(
     connect, proxy: Proxy, namespace: str
 ) -> None:

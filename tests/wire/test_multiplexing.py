@@ -51,7 +51,6 @@ async def cancel_at_random(client: AsyncClient, calls: int, seed: int) -> tuple[
     return matched, mismatched
 
 
-@pytest.mark.extended
 async def test_ten_thousand_random_cancels_never_mix_replies(server_url: str) -> None:
     async with AsyncClient.from_url(server_url) as client:
         matched, mismatched = await cancel_at_random(client, 20_000, seed=1)
@@ -196,7 +195,6 @@ async def completion_order(proxy: Proxy) -> list[int]:
     return order
 
 
-@pytest.mark.extended
 async def test_queued_call_raises_overloaded_at_deadline(proxy: Proxy) -> None:
     async with AsyncClient.from_url(proxy.url, max_requests=4) as client:
         await client.command("PING")
@@ -210,7 +208,6 @@ async def test_queued_call_raises_overloaded_at_deadline(proxy: Proxy) -> None:
         assert await client.command("ECHO", "again") == b"again"
 
 
-@pytest.mark.extended
 async def test_timeout_applies_after_idle_period(
     proxy: Proxy,
 ) -> None:

@@ -29,7 +29,7 @@ IN_CI = (
     ("failed over", "beyond the lease", "async"),
 )
 MATRIX = [
-    pytest.param(*case, marks=pytest.mark.extended if case in IN_CI else pytest.mark.robustness)
+    pytest.param(*case, marks=() if case in IN_CI else pytest.mark.robustness)
     for case in itertools.product(FAULTS, LEASES, ("async", "threads"))
 ]
 

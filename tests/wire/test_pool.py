@@ -79,7 +79,6 @@ def test_threads_over_the_bound_wait_in_order(proxy: Proxy) -> None:
         assert proxy.connections == 1
 
 
-@pytest.mark.extended
 def test_pool_wait_timeout_raises_overloaded(proxy: Proxy) -> None:
     with Client.from_url(proxy.url, max_connections=1) as client:
         client.command("PING")

@@ -27,13 +27,7 @@ GUIDE = Path(__file__).parents[2] / "docs" / "deployment.md"
 ADMIN_COMMANDS = ("CONFIG", "DEBUG", "REPLICAOF", "SAVE", "BGSAVE", "MIGRATE", "KEYS", "MONITOR")
 
 
-def mostly_extended(names, quick):
-    return [
-        pytest.param(name, marks=() if name == quick else pytest.mark.extended) for name in names
-    ]
-
-
-@pytest.fixture(params=mostly_extended(PROFILES, "combined"))
+@pytest.fixture(params=PROFILES)
 def profile(request):
     return request.param
 
@@ -115,7 +109,6 @@ def cli(url, tmp_path, monkeypatch):
         asyncio.run(client.aclose())
 
 
-@pytest.mark.extended
 def test_job_and_like_commands(url, cli, tmp_path):
     async def prepare():
         features = Features(AsyncClient.from_url(url, timeout=LONG), tmp_path)
@@ -153,7 +146,6 @@ def test_lock_and_server_commands(url, cli):
     cli(f"quorum status {url}")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("profile", ["combined", "no-info"])
 def test_serve_and_flush_commands(url, tmp_path):
     port = free_port()
@@ -186,8 +178,8 @@ def documented_acl():
     return acl.split()
 
 
-@pytest.mark.parametrize("protocol", mostly_extended([2, 3], 3))
-@pytest.mark.parametrize("binary", mostly_extended(MATRIX, "valkey"))
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("binary", MATRIX)
 async def test_documented_acl_allows_every_feature(binary, protocol, tmp_path):
     require(binary, find_binary(binary) is not None)
     arguments = [arg for name in ADMIN_COMMANDS for arg in ("--rename-command", name, "")]

@@ -115,7 +115,6 @@ def test_sentinel_support_is_imported_lazily() -> None:
 
 @pytest.mark.parametrize("watched", ["valkey", "redis"], indirect=True)
 @pytest.mark.parametrize("kind", ["threads"])  # The last test covers the async client.
-@pytest.mark.extended
 async def test_a_dead_primary_is_replaced_and_found(connect, watched: SentinelDeployment) -> None:
     api = connect(watched.url, timeout=LONG)
     answered = 0
@@ -161,7 +160,6 @@ def test_unresponsive_sentinels_share_the_timeout(monkeypatch):
 
 
 @every_api
-@pytest.mark.extended
 async def test_sentinels_that_do_not_answer_are_named(connect, closed_port) -> None:
     api = connect(f"redis+sentinel://127.0.0.1:{closed_port}/main")
     with pytest.raises(Unavailable, match=f"'main'.*:{closed_port}"):
@@ -197,7 +195,6 @@ async def test_replaced_primary_is_dropped_before_its_demotion(
         assert client.info("replication")["role"] == "master"
 
 
-@pytest.mark.extended
 async def test_features_survive_sentinel_failover(
     watched: SentinelDeployment, tmp_path: Path
 ) -> None:

@@ -142,7 +142,6 @@ def test_wait_for_a_majority_leaves_time_to_connect(watched, monkeypatch):
     assert waits[-1] < LONG / 2
 
 
-@pytest.mark.extended
 def test_discovery_lets_greenlets_run_after_a_late_patch():
     """With ``--preload``, gunicorn patches a worker that has already imported fencepost."""
     program = f"""if True:

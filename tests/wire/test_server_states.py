@@ -29,7 +29,6 @@ pytestmark = every_api
 # -- replica
 
 
-@pytest.mark.extended
 async def test_demoted_server_is_unused_until_promoted(
     connect, closed_port, own_server: ServerProcess
 ) -> None:
@@ -45,7 +44,6 @@ async def test_demoted_server_is_unused_until_promoted(
     assert await api.command("SET", "k", "w") == b"OK"
 
 
-@pytest.mark.extended
 async def test_demotion_under_load_loses_no_acknowledged_write(
     connect, closed_port, own_server: ServerProcess
 ) -> None:
@@ -88,7 +86,6 @@ async def test_loading_server_is_waited_for(connect) -> None:
         assert scripted.connections == 1
 
 
-@pytest.mark.extended
 async def test_server_that_never_loads_is_unavailable(connect) -> None:
     with ScriptedServer(GET="-LOADING Redis is loading the dataset in memory") as scripted:
         api = connect(scripted.url)
@@ -224,7 +221,6 @@ async def test_server_without_admin_commands_warns_once(
     assert caplog.text.count("forbids INFO") == 1
 
 
-@pytest.mark.extended
 async def test_user_without_info_permission_works_with_warning(
     connect, closed_port, own_server: ServerProcess, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -297,7 +293,6 @@ async def test_denied_is_raised_without_retry_and_next_call_reconnects(
         assert scripted.count("HELLO") == 2
 
 
-@pytest.mark.extended
 async def test_failed_handshake_raises_unavailable(
     connect,
 ) -> None:

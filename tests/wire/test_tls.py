@@ -46,7 +46,6 @@ def cluster(tls: tuple[str, ...]) -> Iterator[ClusterProcess]:
 
 
 @every_api
-@pytest.mark.extended
 async def test_cluster_uses_tls_for_every_node(
     connect, cluster: ClusterProcess, tls: tuple[str, ...], namespace: str
 ) -> None:

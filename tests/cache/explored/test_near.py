@@ -242,7 +242,6 @@ SCENARIOS = (
 
 
 @pytest.mark.parametrize("actors", SCENARIOS, ids="-".join)
-@pytest.mark.extended
 def test_fetch_against_invalidate_in_every_order(actors: tuple[str, ...]) -> None:
     orders, violations = explore(make_near, actors, 60_000)
     assert orders > 10

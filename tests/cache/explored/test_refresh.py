@@ -68,7 +68,6 @@ def suffixes(*letters: str) -> Any:
 # -- readers, a writer, expiry
 
 
-@pytest.mark.extended
 def test_two_readers_a_writer_and_expiry(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(), "b": world.reads(), "w": world.changes()}
@@ -144,7 +143,6 @@ def test_loader_that_dies_leaves_nothing_behind(run: Explorer) -> None:
     clean(run(world, actors, {"x": expiry(1, suffixes("l"))}, crashes=frozenset({"a"})))
 
 
-@pytest.mark.extended
 def test_renewals_are_lost_and_come_late(run: Explorer) -> None:
     """A renewal may be lost, or may arrive after a successor has the lease."""
     world = CacheWorld(rounds=2, wait=0)
@@ -288,14 +286,12 @@ def tag_writer(world: CacheWorld, ctx: Any = None) -> Any:
     return work
 
 
-@pytest.mark.extended
 def test_tag_invalidate_and_readers(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(read=TAGGED), "b": world.reads(read=TAGGED), "w": tag_writer(world)}
     clean(run(world, actors, {"x": expiry(1, lambda key: True)}))
 
 
-@pytest.mark.extended
 def test_tag_invalidate_and_background_refresh(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     old = packed(1, fresh_until=1_000_001, cost_ms=1_000, stamps={"g": "first"})
@@ -439,7 +435,6 @@ def test_lagging_replica_can_be_cached_without_revisions(run: Explorer) -> None:
 # -- writes
 
 
-@pytest.mark.extended
 def test_two_write_throughs_and_a_reader(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"p": world.writes_through(), "q": world.writes_through(), "a": world.reads()}

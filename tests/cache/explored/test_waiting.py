@@ -39,7 +39,7 @@ def run(scratch, *, writes):
     return explore(scenario, server=scratch, limit=300_000)
 
 
-@pytest.mark.parametrize("writes", [False, pytest.param(True, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("writes", [False, True])
 def test_reader_waits_for_at_most_two_loads_and_reads_nothing_old(scratch, writes):
     clean(run(scratch, writes=writes))
 

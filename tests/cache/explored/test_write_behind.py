@@ -149,7 +149,6 @@ def test_sql_fails_at_any_step(run, monkeypatch, acknowledge_failures):
 # -- the server loses its data
 
 
-@pytest.mark.extended
 def test_everything_is_lost_and_an_old_flusher_comes_back(run: Explorer) -> None:
     """Unsaved values may be lost, but an older value must not overwrite a newer one."""
     world = BehindWorld()
@@ -157,7 +156,6 @@ def test_everything_is_lost_and_an_old_flusher_comes_back(run: Explorer) -> None
     clean(run(world, actors, {"x": flush_all()}, heal=False))
 
 
-@pytest.mark.extended
 def test_failover_to_a_lagging_replica(run: Explorer) -> None:
     """The restored journal contains old values, which the version check skips."""
     world = BehindWorld()
@@ -193,7 +191,6 @@ def test_failover_to_a_lagging_replica(run: Explorer) -> None:
         ),
     ],
 )
-@pytest.mark.extended
 def test_control_journal_script_mutants(
     run: Explorer, scripts: BehindScripts, words: tuple[str, ...]
 ) -> None:
@@ -252,7 +249,6 @@ def test_control_restored_journal_without_version_check(run: Explorer) -> None:
     found(run(world, actors, {"x": failover()}, heal=False), "came after")
 
 
-@pytest.mark.extended
 def test_control_data_loss_without_epoch_check(run: Explorer) -> None:
     """Fencing tokens restart after data loss, so an old flusher's token can be high enough."""
     world = BehindWorld(source={"epochs": False, "versioned": False})

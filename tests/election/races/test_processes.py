@@ -92,7 +92,6 @@ def test_sigterm_drains_and_hands_over(client: Client, start: Start, kind: str) 
     assert done == sorted(done)  # The terms did not overlap.
 
 
-@pytest.mark.extended
 def test_killed_leader_is_replaced_after_ttl(client: Client, start: Start) -> None:
     first, second, fence = wait_for_leader(client, start("first", 3.0), start("second", 3.0))
     until_sync(lambda: fence in pushed_fences(client))
@@ -104,7 +103,6 @@ def test_killed_leader_is_replaced_after_ttl(client: Client, start: Start) -> No
 
 
 @pytest.mark.parametrize("kind", ["async", "threads"])
-@pytest.mark.extended
 def test_paused_leader_stops_working_and_campaigns_again(
     client: Client, start: Start, kind: str
 ) -> None:
@@ -137,7 +135,6 @@ def test_paused_leader_stops_working_and_campaigns_again(
         pytest.param(False, id="unfenced", marks=pytest.mark.slow),
     ],
 )
-@pytest.mark.extended
 def test_nightly_batch_example(server_url: str, gate: bool) -> None:
     """The paused leader is rejected. Without fencing, it pays a second time."""
     result = subprocess.run(

@@ -48,7 +48,6 @@ async def proxied(
 
 
 @each_api
-@pytest.mark.extended
 async def test_partitioned_leader_steps_down_before_its_lease_expires(
     proxied: ElectionAdapter, rival: ElectionAdapter, proxy: Proxy
 ) -> None:
@@ -103,7 +102,6 @@ async def test_lost_term_keeps_its_lease_without_renewal_while_work_stops(
 
 
 @each_api
-@pytest.mark.extended
 async def test_hung_work_loses_its_lease_after_drain_plus_ttl(
     api: ElectionAdapter, rival: ElectionAdapter
 ) -> None:
@@ -131,7 +129,6 @@ async def dead_leader(api: ElectionAdapter, **options: Any) -> Any:
 
 
 @each_api
-@pytest.mark.extended
 async def test_after_a_crash_another_leads_when_the_lease_has_ended(
     api: ElectionAdapter, rival: ElectionAdapter
 ) -> None:
@@ -230,7 +227,6 @@ async def test_term_that_expires_during_new_leader_callback_runs_no_work(
     assert [term.fence for term in recorder.terms] == known[1:]
 
 
-@pytest.mark.extended
 async def test_random_cancels_leave_no_leader(rival: ElectionAdapter) -> None:
     rng = random.Random(7)
     events: list[str] = []

@@ -5,7 +5,7 @@ import pytest
 from fencepost.integrations.django.likes import get_likes
 from integrations.django_project.forum.models import Member, Post
 
-SERVERS = [pytest.param(name, marks=pytest.mark.extended) for name in ("postgres", "mariadb")]
+SERVERS = ["postgres", "mariadb"]
 on_every_database = pytest.mark.parametrize("database_url", ["sqlite", *SERVERS], indirect=True)
 on_servers = pytest.mark.parametrize("database_url", SERVERS, indirect=True)
 on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)

@@ -150,7 +150,6 @@ def test_add_and_incr_are_atomic(cache, zero):
         assert sorted(threads.map(cache.incr, ["k"] * 100)) == list(range(1, 101))
 
 
-@pytest.mark.extended
 def test_cluster(make_cache, cluster, namespace):
     cache = make_cache(LOCATION=cluster.url, OPTIONS={"namespace": namespace})
     values = {f"k{number}": number for number in range(30)}

@@ -209,7 +209,6 @@ def test_migrate_check_reports_missing_tables(capsys):
         get_likes("posts").dead_letters()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
 @pytest.mark.usefixtures("database")
 def test_new_process_verifies_a_shard_with_two_statements_and_no_transaction():

@@ -99,7 +99,6 @@ def test_sentinel_options(make_cache):
     ]
 
 
-@pytest.mark.extended
 def test_cluster(make_cache, cluster, namespace):
     cache = make_cache(LOCATION=cluster.url, OPTIONS={"namespace": namespace})
     keys = ["plain", "{tag}k", "a{b", "a}b", "{}k"]

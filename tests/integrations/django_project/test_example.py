@@ -20,7 +20,6 @@ from support.servers.valkey import ServerProcess, free_port
 from support.until import until_sync
 
 MANAGE = Path(__file__).parents[3] / "examples" / "django_blog" / "manage.py"
-pytestmark = pytest.mark.extended
 
 
 @pytest.fixture

@@ -10,8 +10,6 @@ from fencepost.wire.cluster.slots import SLOTS, slot_of
 from support.servers.cluster import ClusterProcess
 from support.until import until_sync
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def cluster():

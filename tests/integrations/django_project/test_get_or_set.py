@@ -157,12 +157,10 @@ def readers_and_a_writer():
     )
 
 
-@pytest.mark.extended
 def test_no_interleaving_leaves_a_stale_value(scratch):
     clean(explore(readers_and_a_writer(), server=scratch))
 
 
-@pytest.mark.extended
 def test_accepting_any_marker_leaves_a_stale_value(scratch, monkeypatch):
     mutant = mutate_script(protocol.SWAP, "stored ~= expected", "stored:sub(1, 1) ~= 'L'")
     monkeypatch.setattr(protocol, "SWAP", mutant)

@@ -18,7 +18,6 @@ from support.servers.valkey import ServerProcess, free_port
 from support.until import until_sync
 
 ROOT = Path(__file__).parents[3]
-pytestmark = pytest.mark.extended
 
 PAGES = {"blog": ("django-likes.md", "testing.md"), "qa": ("reactions.md",)}
 SEED = """

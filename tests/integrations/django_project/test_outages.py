@@ -77,7 +77,6 @@ async def test_only_the_probe_contacts_a_server_that_is_down(own_server, cache, 
     assert await cache.aset("k", 1)
 
 
-@pytest.mark.extended
 def test_waiting_lock_fails_when_the_server_stops(own_server, cache):
     assert cache.lock("k", timeout=600).acquire()
     with ThreadPoolExecutor(1) as thread:
@@ -118,7 +117,6 @@ def test_replicated_like_follows_the_breaker(own_server, database):
         likes.like(post.pk, ann.pk, durability="replicated")
 
 
-@pytest.mark.extended
 def test_request_waits_out_a_stall(own_server, cache):
     cache.set("k", 1)
     own_server.pause()

@@ -83,7 +83,6 @@ def site(request, configure, database_url, counts_in):
 
 @pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
 @pytest.mark.parametrize("counts_in", ["view", "receivers"])
-@pytest.mark.extended
 def test_each_of_several_racing_users_sees_every_own_click(site):
     site.use(OWN_VIEW | {"OPTIONS": OPTIONS | {"keep_warm": True}})
     likes = get_likes("stars")
@@ -124,7 +123,6 @@ def test_rollbacks_savepoints_and_a_deleted_user(site):
 
 
 @on_sqlite
-@pytest.mark.extended
 def test_control_without_an_explicit_count_subtracts_a_deleted_user_twice(site):
     site.use(COUNTED)
     for user in (1, 2, 3):
@@ -136,7 +134,6 @@ def test_control_without_an_explicit_count_subtracts_a_deleted_user_twice(site):
 
 
 @on_sqlite
-@pytest.mark.extended
 def test_clicks_work_in_an_outage_and_show_after_it(site):
     with ServerProcess() as server, Client.from_url(server.url, defaults="0.8") as client:
         options = {"namespace": client.namespace, "timeout": 0.3}
@@ -154,7 +151,6 @@ def test_clicks_work_in_an_outage_and_show_after_it(site):
 
 
 @on_every_database
-@pytest.mark.extended
 def test_view_runs_beside_a_process_whose_like_cache_counts(site, client):
     site.use(COUNTED)
     counting = client.likes("stars", store=store_of("stars"), **OPTIONS)
@@ -167,7 +163,6 @@ def test_view_runs_beside_a_process_whose_like_cache_counts(site, client):
 
 
 @on_sqlite
-@pytest.mark.extended
 def test_test_case_sees_a_click_although_it_never_commits(site):
     class Case(FencepostTestMixin, test.TestCase):
         def runTest(self):

@@ -14,8 +14,6 @@ from support.releases import release_env
 from support.servers.valkey import free_port
 from support.until import until_sync
 
-pytestmark = pytest.mark.extended
-
 SETTINGS = """
 import django
 SECRET_KEY = "first"

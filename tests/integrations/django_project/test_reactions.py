@@ -129,7 +129,6 @@ def site(configure, connect_database, database_url):
 
 
 @on_every_database
-@pytest.mark.extended
 @pytest.mark.parametrize("shape", SHAPES)
 def test_totals_follow_clicks_edits_transactions_and_deletions(site, shape):
     cache, answer, (ann, bob, cy) = site.start(shape)
@@ -172,7 +171,6 @@ def test_totals_follow_clicks_edits_transactions_and_deletions(site, shape):
 
 
 @on_every_database
-@pytest.mark.extended
 @pytest.mark.parametrize("shape", ["votes", "stars"])
 def test_helper_saves_reactions_in_the_transaction_of_a_test(site, shape):
     cache, answer, (ann, bob, _) = site.start(shape)

@@ -295,7 +295,6 @@ def test_pattern_covers_every_key_that_redis_matches(cache):
         assert covered == matched or "?" in pattern or "[" in pattern, pattern
 
 
-@pytest.mark.extended
 def test_failed_node_does_not_stop_the_caching_on_another(configure, make_cache):
     with ClusterProcess(2, timeout=3_600_000) as cluster:  # The other node keeps serving.
         configure(FENCEPOST={"LOCATION": cluster.url})

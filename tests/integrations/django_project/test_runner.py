@@ -109,7 +109,7 @@ def run(tmp_path):
 
 @pytest.mark.parametrize(
     "command",
-    [PARALLEL, pytest.param(PYTEST, marks=pytest.mark.extended)],
+    [PARALLEL, PYTEST],
     ids=["django", "pytest"],
 )
 def test_every_test_gets_an_empty_server_and_the_configured_one_gets_nothing(run, command):
@@ -121,7 +121,6 @@ def test_every_test_gets_an_empty_server_and_the_configured_one_gets_nothing(run
         assert b"total_connections_received:0" in client.command("INFO", "stats")
 
 
-@pytest.mark.extended
 def test_failing_subtest_is_reported_by_a_spawned_worker_without_a_url(run):
     _, output = run(PARALLEL, TESTS + FAILING_SUBTEST, start_method="spawn")
     for expected in ("(number=7)", "AssertionError: 7 != 8", "Ran 5 tests", "FAILED (failures=1)"):

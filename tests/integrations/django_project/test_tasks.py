@@ -227,7 +227,6 @@ def test_without_the_outbox_a_rolled_back_task_runs(database, configure, work):
 
 
 @sqlite_only
-@pytest.mark.extended
 def test_outbox_accepts_tasks_while_the_server_is_down(database, configure, work):
     with ServerProcess("valkey") as server:
         configure(FENCEPOST={"LOCATION": server.unix_url, "OUTBOX": "default"})

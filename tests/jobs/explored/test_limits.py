@@ -103,7 +103,7 @@ def debounced(scratch, scripts=SCRIPTS, limits="d", **options):
     "faults",
     [
         {},
-        pytest.param({"faults": LOST_REPLY, "crashes": frozenset("a")}, marks=pytest.mark.extended),
+        {"faults": LOST_REPLY, "crashes": frozenset("a")},
     ],
     ids=["pauses", "lost replies and crashes"],
 )
@@ -146,7 +146,6 @@ def test_each_guard_of_a_limit_is_necessary(scratch, limits, check, old, new, ph
     found(two_workers(scratch, limits, check, mutate(SCRIPTS, "turn", old, new)), phrase)
 
 
-@pytest.mark.extended
 def test_stale_acknowledgement_must_not_free_the_share_of_a_newer_claim(scratch):
     def stale(scripts):
         world = JobsWorld(scripts)
@@ -159,7 +158,6 @@ def test_stale_acknowledgement_must_not_free_the_share_of_a_newer_claim(scratch)
     found(stale(mutate(SCRIPTS, "turn", guard)), "two jobs")
 
 
-@pytest.mark.extended
 def test_cancelling_and_moving_leave_the_other_jobs_runnable(scratch):
     world = JobsWorld()
     actors = {"a": world.worker(2), "c": world.canceller("1", True), "m": world.moves("2", "+0")}

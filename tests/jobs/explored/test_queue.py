@@ -140,7 +140,6 @@ def test_lost_replies_are_harmless(run: Run) -> None:
     clean(run(world, TWO, actors, faults=faults, limit=600_000))
 
 
-@pytest.mark.extended
 def test_lost_replies_while_leases_expire(run: Run) -> None:
     world = JobsWorld()
     actors = {"a": world.worker(confirms=True), "b": world.worker(confirms=True)}
@@ -191,7 +190,6 @@ def test_poll_must_not_confirm_itself(run: Run) -> None:
 # -- cancel
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("running", [False, True], ids=["waiting", "running too"])
 def test_cancelled_or_claimed_but_not_both(run: Run, running: bool) -> None:
     world = JobsWorld()
@@ -249,7 +247,6 @@ def test_cancel_needs_the_claim_check(run: Run) -> None:
 # -- move
 
 
-@pytest.mark.extended
 def test_moved_or_promoted_but_never_early(run: Run) -> None:
     world = JobsWorld()
     jobs = [make_job("1", "1000010")]
@@ -381,7 +378,6 @@ def test_only_the_holder_releases_a_key(run: Run) -> None:
 # -- retries and crashes
 
 
-@pytest.mark.extended
 def test_failures_and_crashes_are_counted_separately(run: Run) -> None:
     world = JobsWorld()
     actors = {"a": world.worker(2, verdict="R", confirms=True), "b": world.worker(verdict="R")}

@@ -45,7 +45,6 @@ def test_no_interleaving_releases_a_paid_seat(example: Any) -> None:
         ("payment_that_trusts_the_cancel", "bob has paid, and the seat is paid by ann"),
     ],
 )
-@pytest.mark.extended
 def test_faulty_designs_release_or_sell_a_paid_seat(
     example: Any, name: str, violation: str
 ) -> None:

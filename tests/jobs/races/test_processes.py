@@ -116,7 +116,6 @@ async def queue(server_url: str, namespace: str) -> AsyncIterator[Callable[[floa
         yield lambda lease: Queue(client, lease)
 
 
-@pytest.mark.extended
 async def test_killed_worker_loses_none_of_a_hundred_jobs(
     queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:
@@ -137,7 +136,6 @@ async def test_killed_worker_loses_none_of_a_hundred_jobs(
     assert second.terminate()["done"] == 100
 
 
-@pytest.mark.extended
 async def test_paused_worker_is_fenced_and_its_job_is_cancelled(
     queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:
@@ -160,7 +158,6 @@ async def test_paused_worker_is_fenced_and_its_job_is_cancelled(
     assert [item[1] for item in await jobs.records("ended")] == [second.pid]
 
 
-@pytest.mark.extended
 async def test_frozen_idle_worker_swallows_no_job(
     queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:
@@ -189,7 +186,6 @@ async def test_a_worker_that_is_stopped_drains_first(
     assert (await waiting.status()).state == "ready"
 
 
-@pytest.mark.extended
 async def test_job_is_returned_after_the_grace_period(
     queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:
@@ -229,7 +225,6 @@ threading.Thread(target=later).start()
 """
 
 
-@pytest.mark.extended
 async def test_a_worker_that_outlives_the_main_thread_fails_no_job(
     server_url: str, namespace: str
 ) -> None:
@@ -243,7 +238,6 @@ async def test_a_worker_that_outlives_the_main_thread_fails_no_job(
         assert (await client.jobs("x").handle("later").status()).state == "ready"
 
 
-@pytest.mark.extended
 async def test_job_that_kills_its_workers_is_dead_lettered(
     queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:

@@ -59,7 +59,6 @@ def own_server() -> Iterator[ServerProcess]:
 # -- delays
 
 
-@pytest.mark.extended
 async def test_delayed_job_is_not_claimed_before_it_is_due(aclient: AsyncClient) -> None:
     mail = aclient.jobs("x")
 
@@ -179,7 +178,6 @@ async def test_blocked_event_loop_keeps_its_claims(aclient: AsyncClient) -> None
         assert await (await computes.send()).result(wait=LONG) == 0
 
 
-@pytest.mark.extended
 async def test_job_longer_than_its_lease_runs_once(
     aclient: AsyncClient,
 ) -> None:
@@ -287,7 +285,6 @@ async def test_late_failure_does_not_replace_a_success(aclient: AsyncClient) -> 
 # -- Load on the server
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("hurried", [False, True], ids=["default", "control"])
 async def test_idle_worker_sends_two_commands_per_poll(aclient, monkeypatch, hurried) -> None:
     if hurried:
@@ -332,7 +329,6 @@ async def test_finished_jobs_leave_no_keys(aclient: AsyncClient) -> None:
 # -- Failures of connections and servers
 
 
-@pytest.mark.extended
 @on_both_loops
 async def test_lost_replies_neither_lose_nor_repeat_jobs(
     server_url: str, namespace: str, proxy: Proxy
@@ -380,7 +376,6 @@ async def test_waiting_for_a_result_survives_a_lost_reply(
             assert await waiting == 7
 
 
-@pytest.mark.extended
 async def test_cancel_with_a_lost_reply_is_outcome_unknown(
     aclient: AsyncClient, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -467,7 +462,6 @@ async def test_emptied_server_rejects_old_claims(
         assert len(fences) == 2
 
 
-@pytest.mark.extended
 async def test_worker_resumes_after_its_connections_are_cut(
     server_url: str, namespace: str, proxy: Proxy
 ) -> None:
@@ -544,7 +538,6 @@ async def test_job_claimed_during_shutdown_is_returned(aclient: AsyncClient, pro
     assert ((await handle.status()).state, fences) == ("ready", [])
 
 
-@pytest.mark.extended
 async def test_worker_stops_while_its_server_is_down(
     own_server: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:

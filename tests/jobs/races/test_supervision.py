@@ -71,7 +71,6 @@ def has_exited(pid):
         return True
 
 
-@pytest.mark.extended
 def test_mixed_run_with_a_server_restart_dead_letters_only_the_bad_jobs(
     work, namespace, marked, tmp_path
 ):
@@ -102,7 +101,6 @@ def test_mixed_run_with_a_server_restart_dead_letters_only_the_bad_jobs(
         until_sync(lambda: all(map(has_exited, marked("started"))))
 
 
-@pytest.mark.extended
 def test_crashing_job_spares_its_neighbours_without_a_pool(work, queue, client):
     good = [queue.task("healthy", lease=600).send(0.2) for _ in range(4)]
     bad = queue.task("crashes", lease=600).send(9)
@@ -115,7 +113,6 @@ def test_crashing_job_spares_its_neighbours_without_a_pool(work, queue, client):
     assert [job.status().state for job in (*good, bad)] == ["done"] * 4 + ["dead"]
 
 
-@pytest.mark.extended
 def test_children_are_recycled_or_killed_and_run_the_hooks(work, queue, marked):
     bad = [queue.task("hangs").send(), queue.task("crashes", crashes=1).send(3)]
     handles = [queue.task("healthy").send() for _ in range(3)]
@@ -128,7 +125,6 @@ def test_children_are_recycled_or_killed_and_run_the_hooks(work, queue, marked):
     assert [job.status().state for job in bad] == ["dead", "dead"]
 
 
-@pytest.mark.extended
 def test_child_receives_renewals_and_cancelling_kills_its_process_group(work, queue, marked):
     queue.before_send(lambda task, headers: headers.update(trace="7"))
     renewed = queue.task("sees_a_renewal", lease=3).send()
@@ -140,7 +136,6 @@ def test_child_receives_renewals_and_cancelling_kills_its_process_group(work, qu
     until_sync(lambda: all(map(has_exited, grandchildren)))
 
 
-@pytest.mark.extended
 def test_failed_child_start_is_fatal_only_at_first(work, queue, marked, tmp_path):
     supervisor = work("--processes", "1")
     first = queue.task("healthy").send().result(wait=WAIT)
@@ -156,7 +151,6 @@ def test_failed_child_start_is_fatal_only_at_first(work, queue, marked, tmp_path
     until_sync(lambda: has_exited(replacement))
 
 
-@pytest.mark.extended
 @both_modes
 def test_forked_children_of_a_job_do_not_affect_the_worker(work, queue, mode):
     forks, healthy = queue.task("forks").send(), queue.task("healthy").send()
@@ -173,11 +167,8 @@ def interrupt_until_exit(process):
     raise AssertionError("the worker is still running")
 
 
-@pytest.mark.extended
 @both_modes
-@pytest.mark.parametrize(
-    "task", ["waits", pytest.param("blocks_the_loop", marks=pytest.mark.extended)]
-)
+@pytest.mark.parametrize("task", ["waits", "blocks_the_loop"])
 def test_second_interrupt_returns_the_claims_and_exits(work, queue, marked, mode, task):
     handle = queue.task(task, lease=3600).send()
     worker = work("--grace", "1h", *mode)
@@ -187,8 +178,7 @@ def test_second_interrupt_returns_the_claims_and_exits(work, queue, marked, mode
     until_sync(lambda: has_exited(pid))
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("burst", [True, pytest.param(False, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("burst", [True, False])
 def test_work_runs_the_relay(work, queue, tmp_path, burst):
     engine = create_engine(f"sqlite:///{tmp_path}/outbox.db")
     outbox.create_tables(engine)
@@ -205,9 +195,7 @@ def test_work_runs_the_relay(work, queue, tmp_path, burst):
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="it needs a subreaper or glibc")
 
 
-@pytest.mark.parametrize(
-    "task", ["sync_hang", pytest.param("blocking_hang", marks=pytest.mark.extended)]
-)
+@pytest.mark.parametrize("task", ["sync_hang", "blocking_hang"])
 def test_timed_out_child_records_its_stack_and_cleans_up(work, queue, marked, tmp_path, task):
     (tmp_path / "with_dead_hook").touch()
     queue.task(task).send()
@@ -220,7 +208,6 @@ def test_timed_out_child_records_its_stack_and_cleans_up(work, queue, marked, tm
 
 
 @linux_only
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("mode", "tasks"),
     [((), ["sync_hang"]), (("--processes", "2"), ["native_hang", "stubborn_hang"])],
@@ -233,7 +220,6 @@ def test_handler_that_cannot_be_interrupted_still_shows_where_it_hung(work, queu
     assert sorted(job.task for job in queue.dead.list() if job.task in job.traceback) == tasks
 
 
-@pytest.mark.extended
 @linux_only
 def test_daemon_ends_with_its_job_however_that_ends(work, queue, marked):
     supervisor, task = work("--processes", "1"), queue.task("starts_a_daemon", crashes=1)
@@ -248,7 +234,6 @@ def test_daemon_ends_with_its_job_however_that_ends(work, queue, marked):
 
 
 @linux_only
-@pytest.mark.extended
 def test_helpers_and_kept_subprocesses_last_as_long_as_their_child(work, queue, marked, tmp_path):
     (tmp_path / "with_helper").touch()
     queue.task("healthy").send(-1)  # A failed job must not be blamed for the helper.
@@ -261,7 +246,6 @@ def test_helpers_and_kept_subprocesses_last_as_long_as_their_child(work, queue, 
     assert all(map(has_exited, pids))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("victim", ["supervisor", "child"])
 def test_kill_after_sigterm_is_no_crash(work, queue, client, marked, victim):
     handle, driver = (
@@ -281,7 +265,6 @@ def test_kill_after_sigterm_is_no_crash(work, queue, client, marked, victim):
     assert (handle.status().state, handle.status().counts.crashes) == ("ready", 0)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("mode", [(), ("--processes", "1", "--max-jobs", "1")], ids=len)
 def test_metrics_include_what_handlers_do(work, queue, mode):
     with socket.create_server(("127.0.0.1", free_port())) as taken:
@@ -301,7 +284,6 @@ def test_metrics_include_what_handlers_do(work, queue, mode):
     until_sync(lambda: total("fencepost_backlog_up") == 1, interval=0.1)
 
 
-@pytest.mark.extended
 def test_restart_ends_a_hung_thread_after_the_other_jobs(work, queue, client, marked, tmp_path):
     other = client.jobs("second").task("waits").send()
     worker = work(*OTHER_QUEUES, "--restart-on-hang", "--grace", "1", app=SLOW_APP)
@@ -316,7 +298,6 @@ def test_restart_ends_a_hung_thread_after_the_other_jobs(work, queue, client, ma
     assert worker.wait(WAIT) == 0
 
 
-@pytest.mark.extended
 def test_queues_share_children_within_their_own_limit(work, client, marked, tmp_path):
     queues = [client.jobs(name) for name in ("q", "second", "third")]
     jobs = [queue.task("waits").send() for queue in queues for _ in range(3)]
@@ -329,7 +310,6 @@ def test_queues_share_children_within_their_own_limit(work, client, marked, tmp_
     assert len(marked("imported") - {supervisor.pid}) == 2
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("hooks", [True, False])
 def test_start_up_hooks_keep_queues_in_separate_children(work, client, marked, tmp_path, hooks):
     (tmp_path / "go").touch()
@@ -342,7 +322,6 @@ def test_start_up_hooks_keep_queues_in_separate_children(work, client, marked, t
     assert (marked("q") != marked("second")) == hooks
 
 
-@pytest.mark.extended
 def test_broken_hook_in_a_shared_child_costs_no_attempt(work, queue, client, marked, tmp_path):
     flags = (*OTHER_QUEUES, "--processes", "1", "--total-concurrency", "1", "--max-jobs", "1")
     flags += ("--share-children",)
@@ -368,11 +347,11 @@ RUNNING_UPDATES = {
 @pytest.mark.parametrize(
     ("driver", "task", "control"),
     [
-        pytest.param("postgresql+psycopg", "update", False, marks=pytest.mark.extended),
+        ("postgresql+psycopg", "update", False),
         pytest.param("postgresql+psycopg2", "update", False, marks=pytest.mark.robustness),
         pytest.param("mariadb+pymysql", "update", False, marks=pytest.mark.robustness),
-        pytest.param("postgresql+psycopg", "unlimited", False, marks=pytest.mark.extended),
-        pytest.param("postgresql+psycopg", "unlimited", True, marks=pytest.mark.extended),
+        ("postgresql+psycopg", "unlimited", False),
+        ("postgresql+psycopg", "unlimited", True),
         pytest.param("postgresql+psycopg", "update_in_thread", False, marks=pytest.mark.robustness),
         pytest.param("postgresql+psycopg2", "update_on_loop", False, marks=pytest.mark.robustness),
         pytest.param("postgresql+asyncpg", "update_async", False, marks=pytest.mark.robustness),

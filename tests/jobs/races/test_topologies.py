@@ -55,7 +55,6 @@ async def test_running_jobs_finish_on_the_new_primary(pair: Pair) -> None:
         assert worker.counts["refused"] == 0
 
 
-@pytest.mark.extended
 async def test_claims_that_a_failover_lost_are_refused_and_the_jobs_run_again(pair: Pair) -> None:
     async with AsyncClient.from_url(pair.url, timeout=TIMEOUT) as client:
         mail = client.jobs("mail")

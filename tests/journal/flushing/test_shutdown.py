@@ -130,7 +130,6 @@ async def test_drain_logs_its_failures(
         assert "down for maintenance" in sync_likes.stats()["last_failure"]
 
 
-@pytest.mark.extended
 def test_busy_shard_does_not_starve_the_drain_of_others(
     server_url: str, namespace: str, engine: Engine
 ) -> None:

@@ -38,7 +38,6 @@ def test_flusher_signals_only_when_it_is_busy_and_behind(client, namespace, visi
     assert client.command("EXISTS", f"{namespace}:T") == expected
 
 
-@pytest.mark.extended
 async def test_slow_flusher_delays_the_writers_of_another_client(
     open_likes, engine, server_url, namespace
 ):

@@ -25,9 +25,7 @@ METADATA = TABLES["likes"].metadata
 on_sqlite = pytest.mark.parametrize("engines", ["sqlite"], indirect=True)
 
 
-@pytest.fixture(
-    params=["sqlite", "postgres", "mariadb", pytest.param("mysql", marks=pytest.mark.extended)]
-)
+@pytest.fixture(params=["sqlite", "postgres", "mariadb", "mysql"])
 def engines(request, tmp_path):
     """Two databases with item 1."""
     with contextlib.ExitStack() as stack:
@@ -60,7 +58,6 @@ def wait_for_subscription(client):
     until_sync(lambda: client.command("PUBSUB", "CHANNELS", f"*{client.namespace}*"))
 
 
-@pytest.mark.extended
 def test_copy_is_rejected_until_the_original_stops(engines, client):
     live, staging = (likes_in(client, engine) for engine in engines)
     live.check()
@@ -117,7 +114,6 @@ def write_application(folder, client, server_url, engine):
     (folder / "application.py").write_text(APPLICATION.format(path=sys.path, **settings))
 
 
-@pytest.mark.extended
 @on_sqlite
 def test_idle_process_counts_until_it_is_killed(engines, client, server_url, tmp_path):
     write_application(tmp_path, client, server_url, engines[0])
@@ -143,7 +139,6 @@ def test_control_without_presence_a_copy_displaces_the_original(engines, client,
             live.like(1, "ann")
 
 
-@pytest.mark.extended
 @on_sqlite
 def test_adopt_moves_pending_likes_and_rejects_the_former(engines, client, server_url, tmp_path):
     former, adopted = (likes_in(client, engine) for engine in engines)
@@ -175,7 +170,6 @@ def test_write_behind_values_reach_a_copy_only_through_adopt(engines, client):
         live.set("a", 3)
 
 
-@pytest.mark.extended
 @on_sqlite
 def test_copy_is_rejected_on_a_cluster(engines, cluster, namespace):
     with Client.from_url(cluster.url, namespace=namespace) as client:

@@ -45,7 +45,6 @@ async def test_only_items_of_the_failed_node_are_read_from_sql(open_on_cluster, 
     assert likes.api._client.health.failing  # Replies of the other node do not end the outage.
 
 
-@pytest.mark.extended
 async def test_other_nodes_are_still_flushed(open_on_cluster, nodes, engine):
     likes = open_on_cluster(flush_delay=0)
     healthy, lost = await like_and_kill(likes, nodes, engine)
@@ -59,7 +58,6 @@ async def test_other_nodes_are_still_flushed(open_on_cluster, nodes, engine):
     assert rows_of(engine, lost) == set()
 
 
-@pytest.mark.extended
 async def test_failed_poll_of_the_backlog_is_not_repeated_by_each_like(
     open_on_cluster, nodes, engine, monkeypatch
 ):

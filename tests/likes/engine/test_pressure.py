@@ -191,7 +191,6 @@ def test_dead_letters_are_bounded(strict: Engine, monkeypatch: pytest.MonkeyPatc
     assert likes_of(strict) == GOOD
 
 
-@pytest.mark.extended
 def test_trigger_error_is_dead_lettered_but_a_missing_table_is_not(postgres_url: str) -> None:
     engine = create_engine(postgres_url)
     tables.create_all(engine)
@@ -330,7 +329,6 @@ def test_item_with_a_stuck_change_stays_usable(
         lab.read(1, "u1")
 
 
-@pytest.mark.extended
 def test_forgetting_deletes_dead_letters(server_url: str, namespace: str, strict: Engine) -> None:
     def unreachable(*_: Any) -> None:
         raise Unavailable("the database is down")
@@ -374,7 +372,6 @@ def test_repeated_rejections_are_logged_once(
     assert message in line.getMessage()
 
 
-@pytest.mark.extended
 async def test_one_refused_row_fails_its_caller_only(
     server_url: str, namespace: str, strict: Engine
 ) -> None:
@@ -577,7 +574,6 @@ async def test_likes_between_polls_send_no_extra_commands(engine: Engine) -> Non
     assert calls(after, "time") == calls(before, "time") + 50
 
 
-@pytest.mark.extended
 async def test_long_database_outage_loses_nothing(
     server_url: str,
     namespace: str,

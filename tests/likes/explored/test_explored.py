@@ -27,7 +27,6 @@ from support.explore import clean
 COUNTEREXAMPLES = json.loads(Path(__file__).with_name("counterexamples.json").read_text())
 """A failing schedule per mutant. The search for each mutant prints a current one."""
 
-QUICK = ("delete_rejected warm", "load_and_unlike counted", "read_and_last_unlike counted")
 SMALL = 20_000  # An ordinary test run exhausts the scenarios with at most this many states.
 STATES = int(os.environ.get("EXPLORE_STATES", "5000"))  # Each, for `make explore`.
 WALKS = min(5_000, STATES // 100)
@@ -38,17 +37,12 @@ every_mutant = pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mut
 
 @pytest.mark.parametrize(
     ("name", "start"),
-    [
-        pytest.param(name, start, marks=() if f"{name} {start}" in QUICK else pytest.mark.extended)
-        for name, start, deep in CASES
-        if not deep
-    ],
+    [(name, start) for name, start, deep in CASES if not deep],
 )
 def test_every_order(name: str, start: str, scratch: ScratchServer) -> None:
     clean(explore(SCENARIOS[name](start=start), server=scratch, limit=SMALL))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "name", sorted(SCENARIOS.keys() - {name for name, _, deep in CASES if not deep})
 )
@@ -138,7 +132,6 @@ def _ignores_dead_letters(flush: FlushedBatch, *change: str) -> Any:
         (_ignores_dead_letters, "committed_refused_and_failed_over"),
     ],
 )
-@pytest.mark.extended
 def test_control_assuming_a_commit(
     mutated: Callable[..., Any], name: str, scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -179,7 +179,6 @@ RACES = {
 
 
 @pytest.mark.parametrize("race", RACES)
-@pytest.mark.extended
 def test_real_sqlite_reaches_the_same_states_as_the_model(
     race: str, scratch: ScratchServer
 ) -> None:

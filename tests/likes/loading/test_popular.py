@@ -97,7 +97,6 @@ async def test_loaded_item_needs_no_sql(open_likes, engine):
     await loaded_item_needs_no_sql(open_likes, engine)
 
 
-@pytest.mark.extended
 async def test_items_are_loaded_from_every_database_on_a_cluster(open_likes, database_url, cluster):
     engine = sqlalchemy.create_engine(database_url)
     try:

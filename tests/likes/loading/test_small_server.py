@@ -214,7 +214,6 @@ async def test_old_item_that_keeps_missing_displaces_another(open_likes, monkeyp
     assert await cached(likes, [2, 60]) == [2, 60]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("binary", MATRIX)
 def test_budget_covers_the_memory_on_each_server(engine, monkeypatch, binary):
     require(binary, find_binary(binary) is not None)

@@ -242,7 +242,6 @@ async def test_oversized_or_damaged_item_does_not_end_the_sweep(open_likes, engi
     assert await likes.preload() == 59
 
 
-@pytest.mark.extended
 async def test_default_budget_is_a_quarter_of_the_server_and_is_honest(
     open_likes, engine, own_server, monkeypatch
 ):
@@ -295,7 +294,6 @@ async def test_sweeps_lose_no_concurrent_change(open_likes, monkeypatch):
         assert {*(await likes.status_many(ITEMS[1:], user)).values()} == {LikeStatus(liked, 2)}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["uuid", "text"])
 async def test_sweep_walks_other_ids_on_every_database_and_a_cluster(
     open_likes, database_url, cluster, kind

@@ -168,7 +168,6 @@ async def test_timeout_behind_a_hung_commit_is_an_unknown_outcome(open_likes, st
     assert rows_of(engine, 1) == {"first", "late"}
 
 
-@pytest.mark.extended
 async def test_processes_take_turns_on_a_cluster(open_likes, store, engine, cluster, monkeypatch):
     monkeypatch.setattr(committer, "POLL", 0.1)
     processes = [open_likes(store, url=cluster.url, shards=8) for _ in range(3)]

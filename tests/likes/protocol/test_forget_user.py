@@ -126,7 +126,6 @@ def test_unlike_blocked_by_stuck_changes_raises(
         lab.do(leaving(lab))
 
 
-@pytest.mark.extended
 def test_pending_like_is_found_among_many_dirty_items(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:

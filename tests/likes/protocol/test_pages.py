@@ -82,7 +82,6 @@ async def test_warm_page_is_one_mget(open_likes, engine, monkeypatch, warm):
     assert ([request[0] for request in requests] == expected) is warm
 
 
-@pytest.mark.extended
 async def test_warm_page_is_one_mget_per_slot_on_a_cluster(
     open_likes, engine, monkeypatch, cluster
 ):
@@ -108,7 +107,6 @@ async def test_long_page_keeps_its_order(open_likes, engine):
     assert await likes.status_many([]) == {}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("hidden", [False, True], ids=["cluster", "cluster behind a proxy"])
 async def test_page_is_split_by_shard_on_a_cluster(open_likes, engine, cluster, hidden):
     items = add_items(engine, range(2, 60))
@@ -120,7 +118,6 @@ async def test_page_is_split_by_shard_on_a_cluster(open_likes, engine, cluster, 
     assert await likes.status_many(items, "ann") == expected
 
 
-@pytest.mark.extended
 async def test_reader_notices_that_one_server_has_slots(open_likes, engine, cluster, namespace):
     items = add_items(engine, range(2, 20))
     for attempt in itertools.count():  # One node has both shards, as a proxy's one address has.

@@ -372,7 +372,6 @@ def test_loader_flusher_and_a_lost_head_in_every_order(lab: Lab) -> None:
     assert loader_and_flusher(lab, lambda item: lab.load(item, "u1")) >= 140
 
 
-@pytest.mark.extended
 def test_load_of_likers_and_a_flusher_in_every_order(lab: Lab) -> None:
     orders = play_every_order(
         lab,
@@ -383,7 +382,6 @@ def test_load_of_likers_and_a_flusher_in_every_order(lab: Lab) -> None:
     assert orders >= 50
 
 
-@pytest.mark.extended
 def test_loader_and_flusher_control(make_lab: LabMaker) -> None:
     """Some order fails if neither begin nor fill checks the journal."""
     blind = without("fill", FILL_DIRTY).fill

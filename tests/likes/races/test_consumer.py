@@ -335,7 +335,6 @@ def test_control_bad_row_blocks_the_queue(make_lab: LabMaker, strict: Engine) ->
 # -- a deploy
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.race(number=28)
 def test_deploy_in_the_middle_of_a_flush(

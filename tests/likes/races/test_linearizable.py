@@ -102,7 +102,6 @@ async def record(
 
 @pytest.mark.parametrize("full", [True, False], ids=["likers", "counts only"])
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.extended
 async def test_concurrent_likes_are_linearizable(
     seed: int, full: bool, server_url: str, namespace: str, tmp_path: Path, monkeypatch: Any
 ) -> None:

@@ -390,7 +390,6 @@ def test_control_clock_step_without_the_overdue_check(
 # -- replicas, slots
 
 
-@pytest.mark.extended
 @pytest.mark.race(number=45)
 def test_read_from_a_replica(pair: Pair, namespace: str, tmp_path: Path) -> None:
     """A client that is pointed at a replica raises an error instead of reading stale data."""
@@ -425,7 +424,6 @@ def cluster_node() -> Iterator[ServerProcess]:
         yield server
 
 
-@pytest.mark.extended
 @pytest.mark.race(number=46)
 def test_keys_in_different_slots(
     cluster_node: ServerProcess, namespace: str, tmp_path: Path

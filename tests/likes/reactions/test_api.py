@@ -197,8 +197,8 @@ def test_reader_applies_the_journal_of_an_uncached_item(make_site):
     ("database", "driver"),
     [
         ("sqlite", "aiosqlite"),
-        pytest.param("postgres", "asyncpg", marks=pytest.mark.extended),
-        pytest.param("mariadb", "aiomysql", marks=pytest.mark.extended),
+        ("postgres", "asyncpg"),
+        ("mariadb", "aiomysql"),
     ],
 )
 async def test_concurrent_coroutines_get_their_own_results(request, make_site, database, driver):

@@ -52,7 +52,6 @@ def test_tables_that_cannot_take_the_reactions_are_refused(make_site):
         site.open().check()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("key", ["item who", "item who kind"])
 def test_rejected_switch_keeps_the_old_rating(make_site, database_url, key):
     site = make_site(database_url, key=key, extra=[sa.CheckConstraint("kind < 6")])
@@ -113,7 +112,6 @@ def restricted(request, make_site, postgres_url):
     return site, site.open(site.store(engine, **site.vote_columns))
 
 
-@pytest.mark.extended
 def test_check_names_missing_privileges(restricted, caplog):
     site, votes = restricted
     votes.check()
@@ -126,7 +124,6 @@ def test_check_names_missing_privileges(restricted, caplog):
         assert f"lacks UPDATE on {name}" in caplog.text
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("command", ["SELECT", "UPDATE", "DELETE"])
 def test_change_that_a_policy_hides_is_not_confirmed(restricted, command):
     site, votes = restricted
@@ -142,7 +139,6 @@ def test_change_that_a_policy_hides_is_not_confirmed(restricted, command):
     assert site.rows() == {(1, 7, 1), (2, 7, 1)}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("restricted", ["item who", "item who kind"], indirect=True)
 def test_row_that_cannot_be_locked_fails_a_switch_and_a_plain_unlike(restricted):
     site, votes = restricted

@@ -11,7 +11,6 @@ from fencepost.likes import ReactionStatus
 from likes.reactions.site import EMOJI
 from support.servers.databases import DATABASES
 
-pytestmark = pytest.mark.extended
 Mood = enum.Enum("Mood", {"GLAD": "glad", "SAD": "sad"})
 Vote = enum.IntEnum("Vote", {"UP": 1, "DOWN": -1})
 

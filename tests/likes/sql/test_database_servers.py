@@ -315,7 +315,6 @@ def test_orm_classes_are_accepted_as_tables(postgres_url: str) -> None:
     engine.dispose()
 
 
-@pytest.mark.extended
 def test_flush_follows_schema_translate_map(postgres_url: str, engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("CREATE SCHEMA tenant"))
@@ -426,7 +425,6 @@ def test_snapshot_is_consistent(engine: Engine, portable: bool) -> None:
     assert during_the_snapshot(engine, store) == (1, 1)
 
 
-@pytest.mark.extended
 @on_both
 def test_control_separate_reads_disagree(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     add_item(engine, 1, "u")
@@ -466,7 +464,6 @@ def provoke_a_deadlock(engine: Engine, victim: SqlLikes) -> Committed:
         return flush.result()
 
 
-@pytest.mark.extended
 def test_the_victim_of_a_deadlock_tries_again(engine: Engine, impatient: Engine) -> None:
     opened(engine)
     add_item(engine, 1)
@@ -475,7 +472,6 @@ def test_the_victim_of_a_deadlock_tries_again(engine: Engine, impatient: Engine)
     assert not drifted(engine)
 
 
-@pytest.mark.extended
 def test_control_without_retries_a_deadlock_is_unavailable(
     engine: Engine, impatient: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -703,7 +699,6 @@ def traffic(server_url: str, namespace: str, engine: Engine) -> Iterator[Traffic
         yield Traffic(likes, 8, 24, seed=1)
 
 
-@pytest.mark.extended
 @on_both
 @pytest.mark.parametrize("kind", KINDS)
 def test_flushers_in_several_processes_keep_counts_exact(
@@ -714,7 +709,6 @@ def test_flushers_in_several_processes_keep_counts_exact(
     traffic.assert_consistent(engine)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 def test_killed_sessions_neither_lose_nor_duplicate_likes(
     kind,
@@ -808,7 +802,6 @@ def test_committed_likes_survive_killed_sessions(
         assert not drifted(engine)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "installed", "process"),
     [("postgres", has_postgres, PostgresProcess), ("mariadb", has_mariadb, MariaDbProcess)],

@@ -114,9 +114,11 @@ FAILURES = {
         ),
     },
 }
-QUICK = ["sqlite pysqlite", "postgres psycopg", "mariadb pymysql"]
-EXTENDED = ["sqlite aiosqlite", "postgres psycopg2", "postgres asyncpg", "postgres pg8000"]
-EXTENDED += ["mariadb aiomysql", "mysql pymysql", "mysql aiomysql"]
+DRIVERS = [
+    *("sqlite pysqlite", "sqlite aiosqlite"),
+    *("postgres psycopg", "postgres psycopg2", "postgres asyncpg", "postgres pg8000"),
+    *("mariadb pymysql", "mariadb aiomysql", "mysql pymysql", "mysql aiomysql"),
+]
 
 
 def run(engine, *statements):
@@ -126,7 +128,7 @@ def run(engine, *statements):
         return result.scalars().all() if result.returns_rows else None
 
 
-@pytest.fixture(params=QUICK + [pytest.param(p, marks=pytest.mark.extended) for p in EXTENDED])
+@pytest.fixture(params=DRIVERS)
 def database(request):
     """An administrator's engine, and the application's URL."""
     name, driver = request.param.split()

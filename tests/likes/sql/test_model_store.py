@@ -38,7 +38,7 @@ REJECT_USER_3 = {
 }
 
 
-@pytest.fixture(params=["sqlite", pytest.param("mariadb", marks=pytest.mark.extended)])
+@pytest.fixture(params=["sqlite", "mariadb"])
 def engine(request) -> Iterator[Engine]:
     if request.param == "mariadb":
         engine = create_engine(request.getfixturevalue("mariadb_url"))

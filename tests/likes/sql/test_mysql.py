@@ -102,7 +102,6 @@ def test_exact_collation_keeps_similar_users_apart(engine, open_likes, caplog):
     assert "collation" not in caplog.text
 
 
-@pytest.mark.extended
 def test_default_collation_never_confuses_two_users(engine, open_likes, caplog):
     likes = open_likes(make_store(engine))
     likes.like(1, "Ann", durability="committed")
@@ -145,7 +144,6 @@ def test_item_in_another_spelling_does_not_exist(engine, open_likes):
     assert likes.audit().differences == ()
 
 
-@pytest.mark.extended
 def test_id_outside_the_character_set_does_not_block_other_likes(engine, open_likes):
     likes = open_likes(make_store(engine, user=mysql.VARCHAR(64, charset="latin1")))
     for user in ("李", "zoë"):
@@ -156,7 +154,6 @@ def test_id_outside_the_character_set_does_not_block_other_likes(engine, open_li
     assert likes.status(1, "zoë") == LikeStatus(True, 1)
 
 
-@pytest.mark.extended
 def test_check_constraints_and_triggers_reject_single_likes(engine, open_likes):
     likes = open_likes(make_store(engine))
     with engine.begin() as connection:
@@ -192,7 +189,6 @@ def test_like_times_are_correct_outside_utc(engine, type_, now):
     assert column(engine, f"SELECT TIMESTAMPDIFF(HOUR, liked_at, {now}()) FROM likes") == [0, 0]
 
 
-@pytest.mark.extended
 def test_lock_wait_is_bounded_and_the_session_is_restored(engine, monkeypatch):
     monkeypatch.setattr(dialects, "MYSQL_LOCK_WAIT_SECONDS", 1)
     store = make_store(engine)

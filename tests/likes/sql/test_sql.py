@@ -51,9 +51,9 @@ KINDS = [
     "sqlite",
     "sqlite-async",
     "postgres",
-    pytest.param("postgres-multi_statement", marks=pytest.mark.extended),
+    "postgres-multi_statement",
     "mariadb",
-    pytest.param("mariadb-async", marks=pytest.mark.extended),
+    "mariadb-async",
 ]
 
 

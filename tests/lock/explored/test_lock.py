@@ -116,7 +116,6 @@ def test_expired_holder_cannot_release_the_next_lease(run: Run) -> None:
 # Fencing tokens
 
 
-@pytest.mark.extended
 def test_fences_increase_despite_expiry_and_clock_steps(run: Run) -> None:
     world = LockWorld(check_exclusion=False)
     actors = {"a": world.holds(), "b": world.holds(), "c": world.holds()}

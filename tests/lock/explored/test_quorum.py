@@ -229,7 +229,6 @@ def actors_around_restart(world: QuorumWorld) -> dict[str, Any]:
     return {"a": world.holds(releases=False), "b": world.holds((2, 1, 0))}
 
 
-@pytest.mark.extended
 def test_empty_restart_admits_no_second_holder(run: Run) -> None:
     world = QuorumWorld()
     moves = {"x": world.restarts_empty(0)}
@@ -237,7 +236,6 @@ def test_empty_restart_admits_no_second_holder(run: Run) -> None:
     clean(run(world, actors_around_restart(world), moves, faults=faults, final=None))
 
 
-@pytest.mark.extended
 def test_lost_aof_tail_admits_no_second_holder(run: Run) -> None:
     """The incarnation record survives but names the previous process."""
     world = QuorumWorld()

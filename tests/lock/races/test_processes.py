@@ -70,7 +70,6 @@ def hold(server_url: str, namespace: str) -> Iterator[Callable[..., Holder]]:
         holder.close()
 
 
-@pytest.mark.extended
 def test_holder_paused_beyond_ttl_fails_its_check(
     client: Client, hold: Callable[..., Holder]
 ) -> None:
@@ -88,7 +87,6 @@ def test_holder_paused_beyond_ttl_fails_its_check(
         assert not lease.lost
 
 
-@pytest.mark.extended
 def test_holder_paused_after_its_check_is_fenced_off(
     client: Client, hold: Callable[..., Holder]
 ) -> None:
@@ -117,7 +115,6 @@ def test_forked_child_does_not_release_the_parents_lock(
     until_sync(lambda: client.lock("x").locked_by() is None)
 
 
-@pytest.mark.extended
 def test_lock_of_killed_holder_expires(client: Client, hold: Callable[..., Holder]) -> None:
     holder = hold(1.0)
     holder.process.kill()
@@ -147,7 +144,6 @@ def test_pending_cleanups_run_at_exit(client: Client, server_url: str) -> None:
 
 
 @pytest.mark.parametrize("embedded", [False, True])
-@pytest.mark.extended
 def test_paused_holder_example(
     server_url: str, embedded: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -157,7 +157,6 @@ async def test_renewal_continues_after_connection_errors(
 
 
 @each_api
-@pytest.mark.extended
 async def test_frozen_connection_expires_the_lease_locally_first(
     proxied: LockAdapter, rival: LockAdapter, proxy: Proxy, kind: str
 ) -> None:
@@ -555,7 +554,6 @@ async def test_fair_lock_serves_in_arrival_order(open_adapter: OpenAdapter) -> N
     assert await apis[0].keys() == set()
 
 
-@pytest.mark.extended
 async def test_dead_waiter_expires_from_a_fair_queue(
     open_adapter: OpenAdapter, rival: LockAdapter
 ) -> None:

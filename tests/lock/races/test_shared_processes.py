@@ -74,7 +74,6 @@ def start(server_url: str, namespace: str) -> Iterator[Start]:
         process.close()
 
 
-@pytest.mark.extended
 def test_permits_of_killed_holder_expire(client: Client, start: Start) -> None:
     holder = start()
     fences = [int(holder.command("take")) for _ in range(2)]
@@ -83,7 +82,6 @@ def test_permits_of_killed_holder_expire(client: Client, start: Start) -> None:
         assert lease.fence > max(fences)
 
 
-@pytest.mark.extended
 def test_holder_paused_beyond_ttl_sees_its_permits_lost(client: Client, start: Start) -> None:
     holder = start(ttl=3.0)
     holder.command("take")
@@ -99,7 +97,6 @@ def test_holder_paused_beyond_ttl_sees_its_permits_lost(client: Client, start: S
 
 
 @pytest.mark.parametrize("side", ["read", "write"])
-@pytest.mark.extended
 def test_reader_or_writer_paused_beyond_ttl_sees_its_lease_lost(
     client: Client, start: Start, side: str
 ) -> None:
@@ -113,7 +110,6 @@ def test_reader_or_writer_paused_beyond_ttl_sees_its_lease_lost(
         lease.check()
 
 
-@pytest.mark.extended
 def test_leases_of_killed_writer_and_reader_expire(client: Client, start: Start) -> None:
     lock = client.rwlock("x", wait=60)
     writer, reader = start("write"), start("read")
@@ -128,7 +124,6 @@ def test_leases_of_killed_writer_and_reader_expire(client: Client, start: Start)
 
 
 @pytest.mark.parametrize(("permits", "guarded"), [(1, True), (2, False)], ids=["one", "control"])
-@pytest.mark.extended
 def test_processes_together_never_exceed_the_permits(
     client: Client, start: Start, permits: int, guarded: bool
 ) -> None:

@@ -91,7 +91,6 @@ def test_migration_does_not_leave_the_connection_waiting(postgres_url, protected
         assert autocommit(engine, read) == (0 if protected else TimeoutError)
 
 
-@pytest.mark.extended
 def test_pooler_does_not_run_the_statement_of_another_client(postgres_url, protected):
     def select(connection, owner):
         return connection.scalar(sa.text(f"SELECT '{owner}' WHERE 1 = :n"), {"n": 1})

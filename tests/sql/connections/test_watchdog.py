@@ -23,9 +23,7 @@ from support.until import TIMEOUT, until
 from support.worlds.sql_site import DRIVERS, SqlSite, with_driver
 
 STUCK = "Unavailable: the database has not responded for"
-every_driver = pytest.mark.parametrize(
-    "driver", [DRIVERS[0], *(pytest.param(d, marks=pytest.mark.extended) for d in DRIVERS[1:])]
-)
+every_driver = pytest.mark.parametrize("driver", DRIVERS)
 on_linux = pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="needs TCP_KEEPIDLE")
 
 
@@ -98,7 +96,6 @@ async def test_connection_returns_to_the_pool_as_it_came(site, database):
 
 
 @on_linux
-@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["psycopg"])
 @pytest.mark.parametrize("setting", [{"keepalives": 0}, {"keepalives_idle": 600}])
 async def test_keepalive_settings_of_the_application_win(site, database, setting):
@@ -132,7 +129,6 @@ async def test_connection_attempt_ends_without_any_setting(site, database, monke
     assert await run(site, lambda connection: connection.scalar(sa.select(1))) == 1
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["psycopg"])
 @pytest.mark.parametrize("pooled", [True, False], ids=["pooler's queue", "suspended database"])
 async def test_limit_does_not_end_the_wait_for_a_host_that_answers(site, database, pooled):
@@ -162,7 +158,6 @@ async def test_overdue_loader_leaves_the_requests_transaction_open(site, databas
         assert connection.scalar(transaction_id) == before
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
 async def test_slow_cancellation_reaches_the_server(site, database):
     statement = f"SELECT pg_sleep(600) AS {site.name}"
@@ -184,7 +179,6 @@ async def test_slow_cancellation_reaches_the_server(site, database):
     await until(lambda: not is_running())
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["pg8000"])
 def test_connection_works_when_gevent_leaves_threads_unpatched(database, driver):
     pytest.importorskip("gevent")
@@ -316,7 +310,6 @@ async def test_blocked_event_loop_is_not_a_wait_for_the_database():
     assert wait._count_time() > before
 
 
-@pytest.mark.extended
 @drops_packets
 async def test_cut_never_counts_against_a_value(site, database, caplog):
     def lose_connection(connection):

@@ -22,14 +22,9 @@ from support.worlds.likes import TABLES, add_item, likes_table, metadata
 SHARD = ShardId("likes:test", 0, 1)
 DRIVERS = [
     ("postgres", "postgresql+psycopg"),
-    *(
-        pytest.param(each, marks=pytest.mark.extended)
-        for each in [
-            ("postgres", "postgresql+psycopg2"),
-            ("postgres", "postgresql+pg8000"),
-            ("mariadb", "mysql+pymysql"),
-        ]
-    ),
+    ("postgres", "postgresql+psycopg2"),
+    ("postgres", "postgresql+pg8000"),
+    ("mariadb", "mysql+pymysql"),
 ]
 on_every_driver = pytest.mark.parametrize("site", DRIVERS, indirect=True, ids="-".join)
 
@@ -164,7 +159,6 @@ def test_quick_run_keeps_what_another_process_has_just_measured(site):
     assert site.flush(0) == [50]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "site", [("mariadb", "mysql+pymysql"), ("mysql", "mysql+pymysql")], indirect=True, ids="-".join
 )

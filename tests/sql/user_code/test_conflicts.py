@@ -12,14 +12,13 @@ from fencepost.likes.store import Change, ItemBatch, ShardId
 from fencepost.sql.user_code import conflicts
 from support.worlds.likes import TABLES, activities, add_item, count_of, metadata, rows_of
 
-SLOW = [pytest.param(kind, marks=pytest.mark.extended) for kind in ("mariadb", "mysql")]
 SHARD = ShardId("likes:test", 0, 1)
 CLAIM = SHARD, 1, 1, [ItemBatch(1, True, (Change("ann", True, (1, 1)),))]
 AUTHOR = activities.c.id == 2
 LOCK_AUTHOR = activities.select().where(AUTHOR).with_for_update()
 
 
-@pytest.fixture(params=["postgres", *SLOW])
+@pytest.fixture(params=["postgres", "mariadb", "mysql"])
 def engine(request, monkeypatch):
     monkeypatch.setattr(row_locks, "_SEARCH_TIME", 0.0)  # A blocked item gets no turn.
     engine = sa.create_engine(request.getfixturevalue(f"{request.param}_url"))

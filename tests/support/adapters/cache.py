@@ -18,7 +18,7 @@ from support.worlds.cache import packed
 
 _ASYNC = pytest.param(ASYNCIO, "async", id="asyncio")
 _THREADS = pytest.param(ASYNCIO, "threads", id="threads")
-_UVLOOP = pytest.param(UVLOOP, "async", id="uvloop", marks=pytest.mark.extended)
+_UVLOOP = pytest.param(UVLOOP, "async", id="uvloop")
 both_apis = pytest.mark.parametrize(("anyio_backend", "kind"), [_ASYNC, _UVLOOP, _THREADS])
 only_async = pytest.mark.parametrize(("anyio_backend", "kind"), [_ASYNC])
 only_threads = pytest.mark.parametrize(("anyio_backend", "kind"), [_THREADS])

@@ -26,7 +26,7 @@ each_api = pytest.mark.parametrize(
     ("anyio_backend", "kind"),
     [
         (ASYNCIO, "async"),
-        pytest.param(UVLOOP, "async", marks=pytest.mark.extended),
+        (UVLOOP, "async"),
         (ASYNCIO, "threads"),
     ],
     ids=["asyncio", "uvloop", "threads"],

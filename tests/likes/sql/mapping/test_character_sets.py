@@ -43,10 +43,9 @@ on_utf8mb3 = pytest.mark.parametrize("engine", ["mariadb pymysql utf8"], indirec
     params=[
         "mariadb pymysql utf8",
         "postgres psycopg LATIN1",
-        *(
-            pytest.param(name, marks=pytest.mark.extended)
-            for name in ("mariadb pymysql latin1", "mysql pymysql utf8", "postgres pg8000 LATIN1")
-        ),
+        "mariadb pymysql latin1",
+        "mysql pymysql utf8",
+        "postgres pg8000 LATIN1",
     ]
 )
 def engine(request, namespace, no_background_loads):

@@ -14,9 +14,7 @@ OLD = datetime.datetime(2020, 1, 1)
 UNSIGNED = sa.Integer().with_variant(mysql.INTEGER(unsigned=True), "mysql")
 
 
-@pytest.fixture(
-    params=["sqlite", "postgres", "mariadb", pytest.param("mysql", marks=pytest.mark.extended)]
-)
+@pytest.fixture(params=["sqlite", "postgres", "mariadb", "mysql"])
 def engine(request):
     engine = sa.create_engine(request.getfixturevalue(f"{request.param}_url"))
     yield engine
@@ -78,9 +76,7 @@ def test_onupdate_follows_the_option(client, engine, preserve, onupdate, caplog)
     client.close()
 
 
-@pytest.mark.parametrize(
-    "engine", ["mariadb", pytest.param("mysql", marks=pytest.mark.extended)], indirect=True
-)
+@pytest.mark.parametrize("engine", ["mariadb", "mysql"], indirect=True)
 @pytest.mark.parametrize("preserve", [True, None])
 @original_defaults
 def test_undeclared_mysql_on_update_follows_the_option(client, engine, preserve, caplog):

@@ -20,7 +20,7 @@ from support.worlds.likes import NEVER
 pytestmark = pytest.mark.usefixtures("no_background_loads")
 SHARD = ShardId("likes:x", 0, 1)
 OLD = datetime.datetime(2020, 1, 1)
-SERVERS = [pytest.param(name, marks=pytest.mark.extended) for name in ("mariadb", "mysql")]
+SERVERS = ["mariadb", "mysql"]
 everywhere = pytest.mark.parametrize(
     "database_url", ["sqlite", "postgres", *SERVERS], indirect=True
 )

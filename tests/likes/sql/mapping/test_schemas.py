@@ -236,7 +236,6 @@ def test_id_that_a_char_column_would_pad_is_rejected(postgres_url: str) -> None:
 # -- drivers
 
 
-@pytest.mark.extended
 def test_psycopg2_row_errors_are_dead_lettered(client: Client, postgres_url: str) -> None:
     """psycopg2 exposes the SQLSTATE under a different attribute than psycopg."""
     engine = create_engine(make_url(postgres_url).set(drivername="postgresql+psycopg2"))
@@ -266,7 +265,6 @@ def test_psycopg2_row_errors_are_dead_lettered(client: Client, postgres_url: str
 # -- construction
 
 
-@pytest.mark.extended
 def test_concurrent_create_tables_calls_all_succeed(engine: Engine) -> None:
     app = Application(engine)
     barrier = threading.Barrier(8)
@@ -447,7 +445,6 @@ def test_case_insensitive_id_types_are_rejected(kind: Any) -> None:
         IdColumn(Column("name", kind), create_engine("sqlite://").dialect, "a user")
 
 
-@pytest.mark.extended
 def test_row_level_security_rejects_only_one_like(client: Client, postgres_url: str) -> None:
     engine = create_engine(postgres_url)
     app = Application(engine)

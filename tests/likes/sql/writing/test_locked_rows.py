@@ -27,8 +27,7 @@ from support.worlds.likes import (
     rows_of,
 )
 
-SLOW = [pytest.param(kind, marks=pytest.mark.extended) for kind in ("mariadb", "mysql")]
-on_servers = pytest.mark.parametrize("store", ["postgres", *SLOW], indirect=True)
+on_servers = pytest.mark.parametrize("store", ["postgres", "mariadb", "mysql"], indirect=True)
 users = sa.Table("users", sa.MetaData(), sa.Column("id", exact_string(64), primary_key=True))
 LOCKS = {
     "item": activities.select().where(activities.c.id == 1),

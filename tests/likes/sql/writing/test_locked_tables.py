@@ -150,17 +150,12 @@ async def likes(driver, engine, client, server_url, namespace):
     ("driver", "shared"),
     [
         ("psycopg", False),
-        *(
-            pytest.param(*case, marks=pytest.mark.extended)
-            for case in [
-                ("psycopg", True),
-                ("psycopg2", False),
-                ("pg8000", False),
-                ("psycopg_async", False),
-                ("asyncpg", False),
-                ("asyncpg", True),
-            ]
-        ),
+        ("psycopg", True),
+        ("psycopg2", False),
+        ("pg8000", False),
+        ("psycopg_async", False),
+        ("asyncpg", False),
+        ("asyncpg", True),
     ],
 )
 async def test_click_abandons_its_statement(likes, engine, shared, monkeypatch):
@@ -193,7 +188,6 @@ def store(engine):
     return store
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
 def test_transactions_follow_an_abandoned_statement_until_a_row_changes(
     engine, store, control, monkeypatch
@@ -217,7 +211,6 @@ def test_transactions_follow_an_abandoned_statement_until_a_row_changes(
     assert click(store, 4, 60).changed == len(sent) == 1
 
 
-@pytest.mark.extended
 async def test_click_outlasts_a_lock_that_ends_before_its_deadline(engine, store):
     def has_waited():
         return any(wait._waited > 1.5 * watchdog.GRACE for wait in watchdog._watchdog.waits.copy())
@@ -244,7 +237,6 @@ def test_work_that_a_click_has_started_does_not_remain_a_click():
     assert inherited.run(sql_limits.commit_deadline) is None
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("database", ["mariadb", "mysql"])
 async def test_click_and_page_keep_their_limits_on_mysql(open_likes, engine):
     likes = open_likes(SqlLikes(engine, **TABLES), **CLICKS)
@@ -258,7 +250,6 @@ async def test_click_and_page_keep_their_limits_on_mysql(open_likes, engine):
     assert 6 in likers(engine)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("database", ["mariadb", "mysql"])
 def test_hooks_and_later_queries_keep_the_sessions_wait_for_tables(engine, store):
     with engine.connect() as connection:
@@ -272,7 +263,6 @@ def test_hooks_and_later_queries_keep_the_sessions_wait_for_tables(engine, store
         assert (during, connection.scalar(setting)) == ([77], 77)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("database", ["mariadb"])
 @pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
 def test_failed_commit_leaves_no_timeout_in_the_pool(engine, store, control, monkeypatch):

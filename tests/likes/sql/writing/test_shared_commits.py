@@ -11,10 +11,9 @@ from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, 
 from support.worlds.likes import TABLES, add_item, drifted, metadata, must_fail, rows_of
 
 SHARDS = [ShardId("likes:test", number, 5) for number in range(5)]
-SLOW = [pytest.param(kind, marks=pytest.mark.extended) for kind in ("mariadb", "mysql")]
 
 
-@pytest.fixture(params=["sqlite", "postgres", *SLOW])
+@pytest.fixture(params=["sqlite", "postgres", "mariadb", "mysql"])
 def store(request):
     """A store with the items 1 to 4."""
     engine = sqlalchemy.create_engine(request.getfixturevalue(f"{request.param}_url"))

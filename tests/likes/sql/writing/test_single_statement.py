@@ -118,7 +118,6 @@ async def test_each_driver_sends_one_short_statement(engine):
         await own.dispose() if is_async else own.dispose()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_results_and_hook_calls_equal_those_of_the_transaction(engine, schema):
     def history(post, single):
@@ -212,7 +211,6 @@ def test_table_that_rejects_the_statement_gets_the_transaction(engine):
     assert state(engine)[0] == 1
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("statement", ["SELECT 1 / 0", "UPDATE posts SET likes = 5 WHERE id = 2"])
 def test_failing_or_blocked_hook_runs_no_more_often(engine, statement):
     def runs(single):
@@ -251,7 +249,6 @@ def test_larger_batch_settles_a_lost_commit_at_once(engine, postgres, postgres_u
     assert (done.changed if when == "before" else done.skipped, state(engine)[0]) == (2, 1)
 
 
-@pytest.mark.extended
 def test_statement_leaves_no_setting_behind_a_pooler(engine, postgres_url):
     with pgbouncer(postgres_url) as url:
         options = {"poolclass": sa.NullPool, "connect_args": {"prepare_threshold": None}}
