@@ -75,6 +75,7 @@ nav:
       - guarantees/partitions.md
   - Reference:
       - reference/tables.md
+      - reference/rules.md
       - reference/cli.md
       - reference/client.md
       - reference/likes.md
@@ -84,4 +85,4 @@ nav:
       - reference/events.md
       - reference/integrations.md
       - reference/testing.md
-  - changelog.md
+  - Releases: [changelog.md, early-releases.md]

@@ -1,4 +1,16 @@
-"""Likes, reactions and their counts, which are updated atomically in Redis and saved to SQL in batches."""
+"""Likes, reactions and their counts, which are updated atomically in Redis and saved to SQL in batches.
+
+``sync`` and ``aio`` are the APIs for likes, and ``reactions`` has those for votes and emoji. They share
+``base``, ``attach`` and ``startup``. ``api`` is their import path in earlier releases.
+
+Each folder imports only those after it. ``engine`` composes the objects of one cache, ``loading`` decides
+what is cached, and ``protocol`` orders the steps of each operation. ``sql`` is the store for SQLAlchemy,
+and imports none of the three. ``backlog`` measures the changes that it has yet to receive.
+
+All folders share the remaining modules. ``store`` is the interface of a database, and ``records`` extends
+its records to reactions. ``pending`` defines a state and a change, ``kinds`` validates kinds, and
+``owned_rows`` describes the rows of a store. ``options`` and ``scripts`` load the settings and ``lua/``.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from fencepost.likes.aio import AsyncLikes
 from fencepost.likes.base import DURABILITIES, AuditReport, Backlog, Durability
+from fencepost.likes.loading.progress import CacheUsage
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol.audit import Difference
 from fencepost.likes.protocol.lists import Page
@@ -14,7 +27,6 @@ from fencepost.likes.reactions.aio import AsyncReactions
 from fencepost.likes.reactions.results import ReactionDeadLetter, ReactionResult, ReactionStatus
 from fencepost.likes.reactions.sync import Reactions
 from fencepost.likes.store import DeadLetter, LikeStore
-from fencepost.likes.sweep.record import CacheUsage
 from fencepost.likes.sync import Likes
 
 if TYPE_CHECKING:

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from fencepost import AsyncClient
-from fencepost.likes import LikeOptions, SqlLikes, loader
+from fencepost.likes import LikeOptions, SqlLikes
+from fencepost.likes.loading import loader
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.testing.linearizability import UNKNOWN, History, Model, check
 from support.worlds.likes import TABLES, add_item, altered, open_database
@@ -101,7 +102,6 @@ async def record(
 
 @pytest.mark.parametrize("full", [True, False], ids=["likers", "counts only"])
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.extended
 async def test_concurrent_likes_are_linearizable(
     seed: int, full: bool, server_url: str, namespace: str, tmp_path: Path, monkeypatch: Any
 ) -> None:

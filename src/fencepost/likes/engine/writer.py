@@ -15,14 +15,14 @@ from fencepost._core.text import printable
 from fencepost.errors import ClientClosed, FencepostError, Overloaded, Refused, Unavailable
 from fencepost.journal.flushing.backpressure import Level
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes.batching import LikeBatcher
 from fencepost.likes.engine.accesses import Accesses
+from fencepost.likes.engine.batching import LikeBatcher
 from fencepost.likes.engine.flushing import Flushing
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
 from fencepost.likes.engine.waits import Waits, WouldBlock
 from fencepost.likes.options import DURABILITIES, MAX_CHANGES_PER_CALL, Durability
-from fencepost.likes.pending import Change
+from fencepost.likes.pending import StateChange
 from fencepost.likes.protocol import committer, durable, lists, state
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
 from fencepost.likes.protocol.shard import Shard
@@ -43,14 +43,16 @@ _CONTENDED_FOR = 10.0  # The seconds for which processes take turns on an item w
 class LikeWriter(Protocol):
     """A ``Writer``, or an object that wraps one."""
 
-    async def set(self, item: Any, user: Any, liked: Change, durability: Durability) -> LikeResult:
-        """Set whether a user likes an item."""
+    async def set(
+        self, item: Any, user: Any, change: StateChange, durability: Durability
+    ) -> LikeResult:
+        """Apply a change to a user's state."""
 
 
-def validate_change(shards: ShardSet, liked: object, durability: Durability) -> None:
+def validate_change(shards: ShardSet, change: object, durability: Durability) -> None:
     """Raise ``Refused`` for an invalid argument of ``set``."""
-    if not isinstance(liked, bool) and not shards.has_kinds:  # ``Kinds`` checks reactions.
-        raise Refused(f"liked must be True or False, got {liked!r}")
+    if not isinstance(change, bool) and not shards.has_kinds:  # ``Kinds`` checks reactions.
+        raise Refused(f"liked must be True or False, got {change!r}")
     if durability != "behind":
         validate.choice("durability", durability, DURABILITIES)
 
@@ -75,7 +77,7 @@ class Writer:
         self._health = health
         self._waits = waits
         self._io = waits.request_io
-        self._commits = Commits(source, flushing, waits)
+        self._commits = SharedCommits(source, flushing, waits)
         self._batcher = LikeBatcher(MAX_CHANGES_PER_CALL)
         self._send: state.SendChanges = self._batcher.put if waits.is_async else state.send_changes
         self._refusal_log = OnceAMinute()
@@ -93,14 +95,16 @@ class Writer:
             "groups": self._commits.groups,
         }
 
-    async def set(self, item: Any, user: Any, liked: Change, durability: Durability) -> LikeResult:
-        """Set whether a user likes an item."""
-        if durability != "behind" or type(liked) is not bool:
-            validate_change(self._shards, liked, durability)
+    async def set(
+        self, item: Any, user: Any, change: StateChange, durability: Durability
+    ) -> LikeResult:
+        """Apply a change to a user's state."""
+        if durability != "behind" or type(change) is not bool:
+            validate_change(self._shards, change, durability)
         if durability != "committed":
             self._shards.ledger.all_committed = False
         try:
-            return await self._set(item, user, liked, durability)
+            return await self._set(item, user, change, durability)
         except Unavailable as error:
             is_outage = from_server(error) and not isinstance(error, ClientClosed)
             if is_outage and self._refusal_log.due(self._io.now()):
@@ -108,7 +112,9 @@ class Writer:
                 self._shards.warn(message, printable(error))
             raise
 
-    async def _set(self, item: Any, user: Any, liked: Change, durability: Durability) -> LikeResult:
+    async def _set(
+        self, item: Any, user: Any, change: StateChange, durability: Durability
+    ) -> LikeResult:
         key, number = self._shards.find(item)
         user_key = self._shards.store.user_key(user)
         self._accesses.count_write(key)
@@ -133,7 +139,7 @@ class Writer:
         sheds = 0
         while True:
             try:
-                result = await self._apply(shard, key, user_key, liked, durability)
+                result = await self._apply(shard, key, user_key, change, durability)
                 break
             except Overloaded as error:
                 # A full server costs hits before it costs likes.
@@ -148,7 +154,7 @@ class Writer:
         if result.changed:
             self._changes += 1
             self._shards.ledger.record(number, key, user_key, result.version)
-            if liked is True and shard.options.hints:
+            if change is True and shard.options.hints:
                 with contextlib.suppress(FencepostError):  # The like itself has been applied.
                     await io.all(lists.hint(self._shards.hint_key(user_key), key, time.time()))
         if self._health.failing and durability != "committed" and shard.options.on_down == "load":
@@ -159,19 +165,19 @@ class Writer:
         return result
 
     def _apply(
-        self, shard: Shard, item: str, user: str, liked: Change, durability: Durability
+        self, shard: Shard, item: str, user: str, change: StateChange, durability: Durability
     ) -> Awaitable[LikeResult]:
         if durability == "committed":
-            return self._commits.set_committed(shard, ChangeRequest(item, user, liked), self._send)
+            return self._commits.set_committed(shard, ChangeRequest(item, user, change), self._send)
         if durability == "replicated":
-            return self._set_replicated(shard, item, user, liked)
+            return self._set_replicated(shard, item, user, change)
         level = self._flushing.pressure.level
         if level and level >= Level.JOIN:
-            return self._set_under_pressure(shard, item, user, liked)
-        return state.set_like(self._io, shard, item, user, liked, self._send, self._load)
+            return self._set_under_pressure(shard, item, user, change)
+        return state.set_like(self._io, shard, item, user, change, self._send, self._load)
 
     async def _set_replicated(
-        self, shard: Shard, item: str, user: str, liked: Change
+        self, shard: Shard, item: str, user: str, change: StateChange
     ) -> LikeResult:
         server = ""
 
@@ -181,12 +187,14 @@ class Writer:
             return self._send(io, shard, known, *rest)
 
         await self._waits.check_replication(shard.keys.barrier)
-        result = await state.set_like(self._io, shard, item, user, liked, send_and_note, self._load)
+        result = await state.set_like(
+            self._io, shard, item, user, change, send_and_note, self._load
+        )
         await self._waits.wait_for_replication(shard.keys.barrier, server)
         return result
 
     async def _set_under_pressure(
-        self, shard: Shard, item: str, user: str, liked: Change
+        self, shard: Shard, item: str, user: str, change: StateChange
     ) -> LikeResult:
         """Apply a change, and wait for its commit unless commits are failing."""
         caller = self._waits.caller
@@ -194,16 +202,16 @@ class Writer:
             raise WouldBlock
         pressure = self._flushing.pressure
         if self._io.now() >= pressure.no_join_before:
-            request = ChangeRequest(item, user, liked, must_commit=False)
-            change = await self._commits.try_commit(shard, request)
-            if change.outcome is Outcome.UNKNOWN:
+            request = ChangeRequest(item, user, change, must_commit=False)
+            attempt = await self._commits.try_commit(shard, request)
+            if attempt.outcome is Outcome.UNKNOWN:
                 pressure.no_join_before = self._io.now() + 1.0
-            if change.result is not None:
-                return change.result
-        return await state.set_like(self._io, shard, item, user, liked, self._send, self._load)
+            if attempt.result is not None:
+                return attempt.result
+        return await state.set_like(self._io, shard, item, user, change, self._send, self._load)
 
 
-class Commits:
+class SharedCommits:
     """Lets the callers that wait for SQL share transactions. ``groups`` counts those."""
 
     def __init__(self, source: SqlReads, flushing: Flushing, waits: Waits) -> None:

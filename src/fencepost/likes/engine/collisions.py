@@ -1,0 +1,41 @@
+"""Warns about two like caches of this process that can write the same row.
+
+Each has its own journal and flushes in its own order, so neither sees what the other does to a row.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+from weakref import WeakValueDictionary
+
+from fencepost.likes.engine.shards import ShardSet
+from fencepost.likes.owned_rows import OwnedRows
+
+log = logging.getLogger("fencepost.likes")
+_caches: Final[WeakValueDictionary[tuple[str, str], ShardSet]] = WeakValueDictionary()
+
+
+def warn(shards: ShardSet) -> None:
+    """Remember a like cache, and log each other one in its namespace that collides with it."""
+    if (own := _rows_of(shards)) is None:
+        return
+    _caches[shards.namespace, shards.name] = shards
+    for reference in _caches.valuerefs():  # This is a copy, so other threads can add entries.
+        other = reference()
+        if other is None or other.namespace != shards.namespace or other.name == shards.name:
+            continue
+        if (rows := _rows_of(other)) is not None and own.collide(rows):
+            log.warning(
+                "the like caches %r and %r can write the same row of the table %s, so their counts "
+                "will drift. Use one reaction cache for all kinds, or include the column that "
+                "distinguishes them in where= and in the unique key",
+                other.name,
+                shards.name,
+                own.table,
+            )
+
+
+def _rows_of(shards: ShardSet) -> OwnedRows | None:
+    rows = getattr(shards.store, "_owned_rows", None)
+    return rows if isinstance(rows, OwnedRows) else None
