@@ -8,20 +8,19 @@ import subprocess
 import sys
 from pathlib import Path
 
-from rehearsal import cpu, events, habits  # noqa: F401 (the imports register the scenarios)
+from rehearsal import cpu, deploys, events, habits  # noqa: F401 (the imports register the scenarios)
 from rehearsal.comparison import report
 from rehearsal.deployment import SITES
 from rehearsal.intended import INTENDED
 from rehearsal.launcher import Launcher
 from rehearsal.processes import CHECKOUT, ENV, Release
 from rehearsal.runner import Setup, run_cases
-from rehearsal.scenario import SCENARIOS
-from support.releases import PREVIOUS_RELEASE, ROOT
+from rehearsal.scenario import DEFAULTS, SCENARIOS
+from support.releases import ALL_RELEASES, PREVIOUS_RELEASE, ROOT
 from support.servers.postgres import PostgresProcess
 from support.uwsgi import has_matching_uwsgi
 
-DEFAULTS = ("none", "newest")
-GROUPS = ("habits", "events", "cpu")
+GROUPS = ("habits", "events", "deploys", "cpu")
 
 
 def commit(name):
@@ -61,7 +60,7 @@ def parse_options():
     if not options.file.exists() and any(options.output.glob("*")):
         parser.error(f"{options.output} holds other files; pass an empty folder as --output")
     if not selected_cases(options):
-        parser.error("none of these scenarios runs on these sites")
+        parser.error("none of these scenarios runs on these sites, defaults and releases")
     if "flask" in options.site and not (options.saved or has_matching_uwsgi()):
         parser.error(
             "the Flask site needs the Python that uWSGI embeds; try PYTHON=/usr/bin/python3"
@@ -69,15 +68,42 @@ def parse_options():
     return options
 
 
+def includes(release, version):
+    """Return whether a commit, or the checkout, is a recorded version or descends from it."""
+    descendant = "HEAD" if release == CHECKOUT else release
+    command = ["git", "merge-base", "--is-ancestor", ALL_RELEASES[version], descendant]
+    status = subprocess.run(command, cwd=ROOT).returncode
+    if status > 1:
+        raise subprocess.CalledProcessError(status, command)
+    return status == 0
+
+
+def too_new(options):
+    """Return the names of the selected scenarios that need a later release than one of the two."""
+    return [
+        name
+        for name, item in SCENARIOS.items()
+        if item.since and (name in options.only or item.group in options.only)
+        if not (includes(options.old, item.since) and includes(options.new, item.since))
+    ]
+
+
 def selected_cases(options):
-    known = [(name, item.group, item.sites) for name, item in SCENARIOS.items()]
-    known += [(name, "cpu", cpu.APIS) for name in cpu.WORKLOADS]
+    left_out = too_new(options)
+    known = [
+        (name, item.group, item.sites, item.defaults)
+        for name, item in SCENARIOS.items()
+        if name not in left_out
+    ]
+    known += [(name, "cpu", cpu.APIS, DEFAULTS) for name in cpu.WORKLOADS]
     return {
         f"{name} {site}/{defaults}": []
-        for name, group, sites in known
+        for name, group, sites, versions in known
+        if name in options.only or group in options.only
         for site in sites
-        for defaults in options.defaults
-        if site in options.site and (name in options.only or group in options.only)
+        if site in options.site
+        for defaults in versions
+        if defaults in options.defaults
     }
 
 
@@ -98,6 +124,8 @@ def rehearse(options):
         draft.replace(options.file)
 
     save()
+    for name in too_new(options):
+        print(f"{name} is left out, because it needs {SCENARIOS[name].since}", file=sys.stderr)
     # Ctrl-C exits at once. The launcher and the servers' reaper then end all other processes.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     launcher = Launcher(ENV)
@@ -107,6 +135,7 @@ def rehearse(options):
     ]
     with PostgresProcess(max_connections="600", fsync="off", autovacuum="off") as postgres:
         postgres.execute("CREATE ROLE web LOGIN")
+        postgres.execute("CREATE ROLE reader LOGIN IN ROLE pg_read_all_data")
         setup = Setup(
             releases, postgres, folder / "logs", intended_since(options.old), options.runs
         )

@@ -89,14 +89,20 @@ class Deployment:
         }
         return self.servers.config | own | self.settings
 
-    def console(self, release=None, **settings):
+    def console(self, release=None, module=None, **settings):
         release = release or self.release
-        return Console(f"{self.site}_site", release, self.config(release) | settings)
+        return Console(module or f"{self.site}_site", release, self.config(release) | settings)
 
-    def migrate(self):
-        """Create fencepost's tables with the older release, and upgrade them."""
-        for release in dict.fromkeys((self.previous, self.release)):
-            with self.console(release) as console:
+    def run_command(self, *arguments):
+        """Run ``fencepost`` with the release under observation, and return its exit status."""
+        process = Process(["-m", "fencepost", *arguments], self.release, self.config(self.release))
+        process.wait()
+        return process.exit_status()
+
+    def migrate(self, *releases, **settings):
+        """Create or upgrade fencepost's tables with each release in turn."""
+        for release in dict.fromkeys(releases):
+            with self.console(release, **settings) as console:
                 console.require("migrate")
 
     def start(self, release=None):
@@ -109,6 +115,8 @@ class Deployment:
         if self.site == "flask" and not config.get("call_at_import"):
             # Without the hooks, releases before 0.8.1 lose jobs at random in every scenario.
             command = [*command, "--py-call-uwsgi-fork-hooks"]
+        if self.site == "django" and "threads" in config:
+            command = [*command, f"--threads={config['threads']}"]
         web = WebServer(command, release, config)
         web.wait_until_ready()
         self.processes.append(web)

@@ -269,3 +269,30 @@ def network_goes_silent(run):
         visit_once()
         proxy.limit = MAX_CONNECTIONS
         proxy.refusal = "error"
+
+
+@scenario(defaults="none")
+def redis_restarts_empty(run):
+    with outage(run) as visit_once:
+        run.servers.redis.stop()
+        visit_once()
+        run.servers.redis.restart(empty=True)
+
+
+@scenario(defaults="newest", since="0.11.1")
+def votes_on_an_empty_redis(run):
+    """Redis returns without its data, first for the running processes and then for a new one."""
+    run.restart_with_votes()
+    posts = run.posts[:10]  # They must reach both shards.
+    concurrently(lambda post: run.call("vote", post, 1, "up", expect=[1, 0, "up"]), posts)
+    run.settle()
+    run.servers.redis.restart(empty=True)
+    wait_for_recovery(run)
+    run.call("vote_page", posts, 1, expect=[[1, 0, "up"]] * len(posts))
+    concurrently(lambda post: run.call("vote", post, 2, "down", expect=[1, 1, "down"]), posts)
+    run.settle()
+    run.stop()
+    run.servers.redis.restart(empty=True)
+    with run.deployment.console() as console:
+        run.call("check_votes", expect=None, to=console)
+        run.call("vote_page", posts, 2, expect=[[1, 1, "down"]] * len(posts), to=console)

@@ -7,6 +7,7 @@ from sqlalchemy import make_url
 
 from campus.proxies import pgbouncer
 from rehearsal.scenario import concurrently, scenario
+from rehearsal.servers import MAX_CONNECTIONS, mariadb_database
 
 WAIT_FOR_A_BLOCKED_STATEMENT = """DO $$ BEGIN
     FOR i IN 1..1000 LOOP
@@ -53,7 +54,7 @@ def editing(run):
 
 @scenario()
 def ids_as_text(run):
-    run.call("title", str(run.post))
+    run.call("title", str(run.post), expect=f"Post {run.post}")
     run.call("rename", run.post, "Saved")
     run.call("title", str(run.post))
     run.attempt("like", str(run.post), "1")
@@ -72,6 +73,18 @@ def shared_pool(run):
 @scenario()
 def concurrent_misses(run):
     concurrently(lambda _: run.call("report", run.post), range(8))
+
+
+@scenario("django", "fastapi", defaults="newest")
+def slow_report(run):
+    """A report takes 12 s to build, and twenty requests miss it together."""
+    run.servers.redis_proxy.limit = 4 * MAX_CONNECTIONS  # Each thread may use a connection.
+    run.restart(threads=20)
+    concurrently(
+        lambda _: run.call("slow_report", run.post, expect=run.post), range(20), threads=20
+    )
+    run.stop()
+    run.servers.redis_proxy.limit = MAX_CONNECTIONS
 
 
 @scenario()
@@ -100,6 +113,17 @@ def one_key_in_each_row(run):
     """An invoice asks for one key in each of 500 rows, and another request deletes that key."""
     with run.during("invoice", run.post):
         run.call("delete_exchange_rate", run.post)
+
+
+@scenario("django", "flask", defaults="newest")
+def edit_during_a_page(run):
+    """A view with arguments as text reads a row, and then looks it up for each of 20 comments."""
+    started = time.monotonic()
+    with run.during("comments", str(run.post), expect=f"Post {run.post}"):
+        run.call("edit_author", run.post, "Edited")
+    # Django may keep the old value for the request's age, and at least for a second.
+    time.sleep(time.monotonic() - started + 2)
+    run.call("comments", str(run.post))
 
 
 @scenario("flask", "fastapi")
@@ -147,6 +171,61 @@ def likes_through_the_orm(run):
     run.call("delete_like", run.post, 2)
     run.call("delete_user", 100)
     run.call("page", [run.post], 1, expect=[[1, True]])
+
+
+@scenario("flask", defaults="none", since="0.11.1")
+def own_like_view(run):
+    """The site's view writes the likes, and the likes of posts and answers share a table."""
+    run.restart(own_like_view=True)
+    for name, user, count in (("add_heart", 1, 1), ("upsert_heart", 2, 2), ("delete_heart", 1, 1)):
+        run.call(name, run.post, user, expect=None)
+        run.call("heart_count", run.post, expect=count)
+    run.attempt("add_heart_to_answer", run.post, 3)
+    run.call("heart_count", run.post, expect=1)
+
+
+@scenario(defaults="newest", since="0.11.1")
+def voting(run):
+    """A vote is a boolean in Django and text in Flask. In FastAPI, 0 means up."""
+    run.restart_with_votes()
+    posts = run.posts[:5]
+
+    def visit(user):
+        for post in posts:
+            run.attempt("vote", post, user, "up")
+
+    concurrently(visit, range(1, 5))
+    run.settle()
+    for _ in range(2):  # A double click changes nothing.
+        run.call("vote", run.post, 1, "down", expect=[3, 1, "down"])
+    run.call("vote", run.post, 2, None, expect=[2, 1])
+    run.call("vote_page", posts, 1, expect=[[2, 1, "down"]] + [[4, 0, "up"]] * 4)
+    run.attempt("vote", 999_999, 1, "up")
+
+
+@scenario("django", defaults="none", since="0.11.1")
+def moderator_deletes_an_emoji(run):
+    """An emoji is a row, and its deletion cascades to the reactions."""
+    run.restart_with_votes()
+    for user, emoji in ((1, 1), (1, 2), (2, 2)):
+        run.call("react", run.post, user, emoji)
+    run.until("reactions are saved", lambda: len(run.rows("reactions")) == 3)
+    run.call("delete_emoji", 2)
+    run.call("emoji_counts", run.post, expect={"1": 1})
+
+
+@scenario("flask", defaults="none", since="0.11.1")
+def emoji_on_a_utf8_connection(run):
+    """A script reaches MariaDB with ``charset=utf8``, which cannot carry one user's emoji."""
+    with (
+        mariadb_database() as url,
+        run.deployment.console(module="chat", mariadb=f"{url}&charset=utf8") as script,
+    ):
+        run.call("react", 1, "\N{THUMBS UP SIGN}", to=script)
+        run.call("save_reactions", 4, expect=0, to=script)
+        for user in range(2, 7):
+            run.call("react", user, "heart", to=script)
+        run.call("save_reactions", 10, expect=5, to=script)
 
 
 @scenario()
@@ -245,6 +324,18 @@ def console_with_older_code(run):
         for post in run.posts[:5]:
             run.call("like", post, 1)
             run.settle()
+
+
+@scenario("django", "flask", defaults="newest")
+def console_with_a_read_only_role(run):
+    """A report reads likes while the site takes more."""
+    browse(run, users=1)
+    run.settle()
+    with run.deployment.console(database_role="reader") as console:
+        run.call("page", run.posts[10:], 1, expect=[[0, False]] * 10, to=console)
+        run.call("like", run.post, 2)
+        run.call("page", [run.post], 2, expect=[[2, True]], to=console)
+        run.settle()
 
 
 @scenario()

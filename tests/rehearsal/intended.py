@@ -88,7 +88,7 @@ SINCE_0_8_0 = [
     *because(
         "An invalidation by an integer also removes the entry of that id as text.",
         "ids_as_text f*",
-        {"answers: title": ["'Post 1600'", "'Saved'"]},
+        {"answers: title": ["'Saved'"]},
     ),
     *because(
         "Without a flusher, each drain() subscribes, so that no reader saves its likes without "
@@ -98,7 +98,19 @@ SINCE_0_8_0 = [
     ),
 ]
 
+SLOW_REPORT = because(
+    "One waiter takes over a load that outlasts its lease, and a warning advises a longer lease.",
+    "slow_report django/*",
+    {"effects: report": [2], "log: highest level": "WARNING"},
+)
+
 SINCE_0_10_1 = [
+    *SLOW_REPORT,
+    *because(
+        "A deploy whose role may not create the tables of reactions skips them with a warning.",
+        "deploy_without_ddl f*",
+        {"log: highest level": "WARNING"},
+    ),
     *because(
         "A delete_pattern() of other keys does not keep a load from being stored.",
         "unrelated_clear django/*",
@@ -116,10 +128,52 @@ SINCE_0_10_1 = [
     ),
 ]
 
-SINCE_0_11_1 = because(
-    "A request's fourth load may be outdated, so it expires after the request's age.",
-    "one_key_in_each_row django/*",
-    {"effects: exchange rate": [6]},
-)
+SINCE_0_11_1 = [
+    *because(
+        "A request's fourth load may be outdated, so it expires after the request's age.",
+        "one_key_in_each_row django/*",
+        {"effects: exchange rate": [6]},
+    ),
+    *because(
+        "A page does not keep the old value of a row that was edited during the request.",
+        "edit_during_a_page *",
+        {"answers: comments": ["'Edited'"]},
+    ),
+    *because(
+        "Each lookup of an outdated transaction loads, because its value is no longer stored.",
+        "edit_during_a_page flask/*",
+        {"traffic: Redis commands": 260},
+    ),
+    *SLOW_REPORT,
+    *because(
+        "A flush gives way to a migration, and a page does not wait for it.",
+        "migration_under_traffic *",
+        {"failure: *": None},
+    ),
+    *because(
+        "A committed like ends after commit_wait, before it can abort a migration.",
+        "committed_like_during_a_migration *",
+        {"failure: *": None, "status: like answers 200": None, "status: like answers 503": True},
+    ),
+    *because(
+        "A reaction cache opens on an empty Redis.",
+        "votes_on_an_empty_redis *",
+        {"failure: *": None},
+    ),
+    *because(
+        "An emoji that the connection cannot carry does not block other reactions.",
+        "emoji_on_a_utf8_connection *",
+        {"failure: save_reactions *": None},
+    ),
+    *because(
+        "track_changes() leaves the other classes of a shared table alone.",
+        "own_like_view *",
+        {
+            "status: add_heart_to_answer answers 200": True,
+            "status: add_heart_to_answer answers 500 *": None,
+            "log: highest level": None,
+        },
+    ),
+]
 
 INTENDED = {"c73e3b2": SINCE_0_8_0, "44a5e70": SINCE_0_10_1, "bb63716": SINCE_0_11_1}

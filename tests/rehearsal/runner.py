@@ -22,7 +22,7 @@ from rehearsal.servers import Servers
 from support.servers.postgres import PostgresProcess
 
 #: A long timeout survives a busy machine, but an outage makes calls wait for all of it.
-CLIENT_TIMEOUTS = {"events": 5, "habits": 15, "cpu": 30}
+CLIENT_TIMEOUTS = {"events": 5, "habits": 15, "deploys": 15, "cpu": 30}
 
 
 @dataclass(frozen=True)
@@ -54,11 +54,16 @@ def prepare(deployment):
     if deployment.processes and not deployment.settings:
         return
     if not deployment.settings:
-        deployment.migrate()
+        deployment.migrate(deployment.previous, deployment.release)
     deployment.stop(deployment.processes)
     deployment.settings = {}
     deployment.start()
     deployment.wait_for_worker()
+
+
+def install_previous(deployment):
+    """Create the older release's tables. A deploy scenario starts the processes itself."""
+    deployment.migrate(deployment.previous)
 
 
 def play(deployments, scenario):
@@ -68,7 +73,8 @@ def play(deployments, scenario):
         scenario.play(run)
         run.settle()
 
-    errors = concurrently(guarded(prepare), deployments)
+    is_deploy = scenario.group == "deploys"
+    errors = concurrently(guarded(install_previous if is_deploy else prepare), deployments)
     if any(errors):
         return errors, False
     runs = [Run(deployment, scenario.posts) for deployment in deployments]
@@ -78,7 +84,7 @@ def play(deployments, scenario):
     # Both sides are observed for the same time, so their background traffic is comparable.
     time.sleep(0.5)
     observations = concurrently(guarded(Run.observations), runs)
-    return observations, not any(run.failed for run in runs)
+    return observations, not (is_deploy or any(run.failed for run in runs))
 
 
 class Series(multiprocessing.get_context("fork").Process):

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from rehearsal.comparison import has_failed
 from rehearsal.deployment import SITES
 
+DEFAULTS = ("none", "newest")
 POSTS = 20
 WAIT_TIMEOUT = 40
 ANY = object()
@@ -23,6 +24,10 @@ TABLES = {
     "orders": "TABLE orders",
     "credits": "TABLE credits",
     "drafts": "TABLE drafts",
+    "votes": "TABLE spelled_votes",
+    "answers": "SELECT id AS post_id, ups, downs FROM answers WHERE (ups, downs) <> (0, 0)",
+    "reactions": "SELECT post_id, user_id, emoji_id FROM reactions",
+    "hearts": "SELECT post_id, user_id FROM hearts",
 }
 SCENARIOS = {}
 
@@ -32,17 +37,32 @@ class Scenario:
     play: Callable
     group: str
     sites: tuple
+    defaults: tuple
+    since: str | None
     posts: list
 
 
-def scenario(*sites):
-    """Register a function of a ``Run`` for some sites, or for all of them."""
+def scenario(*sites, defaults=None, since=None):
+    """Register a function of a ``Run`` for some sites, or for all of them.
+
+    Args:
+        defaults: "none" or "newest", if one defaults version is enough.
+        since: The first version in ``ALL_RELEASES`` that has the scenario's features. A comparison
+            with an earlier commit leaves the scenario out.
+    """
 
     def register(function):
         first = 100 * (len(SCENARIOS) + 1)
         posts = list(range(first, first + POSTS))
         group = function.__module__.rpartition(".")[2]
-        SCENARIOS[function.__name__] = Scenario(function, group, sites or tuple(SITES), posts)
+        SCENARIOS[function.__name__] = Scenario(
+            play=function,
+            group=group,
+            sites=sites or tuple(SITES),
+            defaults=(defaults,) if defaults else DEFAULTS,
+            since=since,
+            posts=posts,
+        )
         return function
 
     return register
@@ -72,6 +92,7 @@ class Run:
         self._durations = []
         self._errors = Counter()
         self._likes = {}
+        self._votes = {}
         self._drafts = {}
         self._turns = itertools.count()
         self._log_start = len(deployment.records("log"))
@@ -90,6 +111,8 @@ class Run:
             self._errors[answer["error"]] += 1
         if name == "like" and "value" in answer:
             self._likes[int(arguments[0]), int(arguments[1])] = answer["value"]
+        if name == "vote" and "value" in answer:
+            self._votes[arguments[:2]] = arguments[2]
         if name == "draft" and "value" in answer:
             self._drafts[arguments[0]] = arguments[1]
         return answer
@@ -117,11 +140,11 @@ class Run:
         self.observed[f"status: repeated {name} answers {answer.get('error', 200)}"] = True
 
     @contextlib.contextmanager
-    def during(self, name, post):
+    def during(self, name, post, expect=ANY):
         """Run a block while an action waits for the external service of the same name."""
         with ThreadPoolExecutor(1) as pool, self.service(name, "hanging"):
-            request = pool.submit(self.call, name, post)
-            self.wait_for_effect(name, post)
+            request = pool.submit(self.call, name, post, expect=expect)
+            self.wait_for_effect(name, int(post))
             yield
         request.result()
 
@@ -165,8 +188,14 @@ class Run:
             saved = set(map(tuple, self.rows("likes")))
             return all((pair in saved) == liked for pair, liked in self._likes.items())
 
+        def votes_are_saved():
+            saved = {(post, user): choice for post, user, choice in self.rows("votes")}
+            return all(saved.get(pair) == choice for pair, choice in self._votes.items())
+
         self.until("likes are saved", likes_are_saved)
         self._likes.clear()
+        self.until("votes are saved", votes_are_saved)
+        self._votes.clear()
         self.until(
             "drafts are saved", lambda: self._drafts.items() <= dict(self.rows("drafts")).items()
         )
@@ -180,8 +209,17 @@ class Run:
     def restart(self, **settings):
         """Restart the site with additional ``CONFIG`` entries, for the rest of this scenario."""
         self.stop()
+        self.start(**settings)
+
+    def restart_with_votes(self):
+        """Add votes to the site. Django creates their tables only once they are configured."""
+        self.deployment.migrate(self.deployment.release, votes=True)
+        self.restart(votes=True)
+
+    def start(self, release=None, **settings):
+        """Start a set of processes with additional ``CONFIG`` entries."""
         self.deployment.settings = settings
-        self.deployment.start()
+        self.deployment.start(release)
         self.wait_for_worker()
 
     def totals(self):

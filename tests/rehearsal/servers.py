@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import threading
 from pathlib import Path
 
 import psycopg
@@ -10,6 +11,7 @@ from sqlalchemy import make_url
 
 from fencepost.wire.resp import pack
 from support.servers.hosted import HostedServer
+from support.servers.mariadb import MariaDbProcess
 from support.servers.proxy import LoopThread
 from support.servers.valkey import ServerProcess
 
@@ -25,6 +27,16 @@ for n, key in ipairs(redis.call('KEYS', '*')) do
 end
 return sizes
 """
+_mariadb_start = threading.Lock()
+
+
+@contextlib.contextmanager
+def mariadb_database():
+    """Yield the URL of an empty database on a private MariaDB server."""
+    with contextlib.ExitStack() as stack:
+        with _mariadb_start:  # The first start fills a folder, whose own lock is per process.
+            server = stack.enter_context(MariaDbProcess())
+        yield server.create_database()
 
 
 class RedisProxy(HostedServer):
@@ -88,8 +100,14 @@ class Servers:
         return {
             "redis": f"redis://127.0.0.1:{self.redis_proxy.port}",
             "database": self.database,
+            "database_role": "web",
             "database_port": self.database_proxy.port,
         }
+
+    @property
+    def site_url(self):
+        """The URL of the database with the site's role."""
+        return f"postgresql+psycopg://web@127.0.0.1:{self.database_proxy.port}/{self.database}"
 
     def sql(self, statement, *parameters):
         """Run a statement as the database's owner, and return its rows."""
@@ -99,6 +117,14 @@ class Servers:
     def add_posts(self, posts):
         self.sql("INSERT INTO posts SELECT id, 'Post ' || id FROM unnest(%s::int[]) id", posts)
         self.sql("INSERT INTO scores SELECT unnest(%s::int[])", posts)
+        self.sql("INSERT INTO answers SELECT unnest(%s::int[])", posts)
+
+    def revoke_ddl(self):
+        """Leave the site's role only the rights to read and write the existing tables."""
+        self.sql("REASSIGN OWNED BY web TO CURRENT_USER")
+        self.sql("REVOKE CREATE ON SCHEMA public FROM web, PUBLIC")
+        self.sql("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO web")
+        self.sql("GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO web")
 
     @contextlib.contextmanager
     def transaction(self, statement, *parameters):

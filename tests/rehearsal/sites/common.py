@@ -68,6 +68,12 @@ async def async_console():
         print(json.dumps(await async_answer(*json.loads(line))), flush=True)
 
 
+def vote_answer(status, kinds):
+    """Return the ups, the downs and the user's choices. ``kinds`` maps each choice to its kind."""
+    mine = [choice for choice, kind in kinds.items() if kind in status.mine]
+    return [status.counts[kinds["up"]], status.counts[kinds["down"]], *mine]
+
+
 def append(name, *fields):
     with (FOLDER / name).open("ab", buffering=0) as file:
         file.write(json.dumps(fields).encode() + b"\n")

@@ -27,6 +27,7 @@ from rehearsal.sites.common import (
     async_answer,
     async_console,
     call_service,
+    vote_answer,
 )
 from rehearsal.sites.monitoring import start_sentry
 from rehearsal.sites.tables import Post
@@ -41,7 +42,7 @@ if CONFIG.get("tenants"):
 
 client = AsyncClient.from_url(CONFIG["redis"], defaults=CONFIG["defaults"], timeout=TIMEOUT)
 cache = client.cache("posts", ttl=1800)
-store = AsyncSqlLikes(engine, **tables.STORE, on_flush=tables.on_flush)
+store = AsyncSqlLikes(engine, **tables.like_store())
 likes = client.likes("posts", store=store, options=LikeOptions(shards=SHARDS))
 queue = client.jobs("default")
 relay = outbox.AsyncRelay(client, engine)
@@ -55,7 +56,16 @@ async def save_many(batch):
 
 
 drafts = client.cache("drafts", shards=SHARDS, on_down="raise").behind(save_many, gate=gate)
-app = FastAPI(lifespan=lifespan(client, likes, drafts, relay, queue))
+services = [client, likes, drafts, relay, queue]
+
+KINDS = {"up": 0, "down": 1}
+if CONFIG.get("votes"):
+    vote_store = AsyncSqlLikes(engine, **tables.vote_store("code", KINDS))
+    vote_options = LikeOptions(shards=SHARDS, keep_warm=True)
+    votes = client.reactions("votes", store=vote_store, options=vote_options)
+    services.append(votes)
+
+app = FastAPI(lifespan=lifespan(*services))
 
 
 @app.post("/{name}")
@@ -167,6 +177,16 @@ async def report(post):
 
 
 @action
+async def slow_report(post):
+    async def load():
+        call_service("report", post)
+        await asyncio.sleep(12)
+        return post
+
+    return await cache.get(f"report:{post}", load)
+
+
+@action
 async def ranking(post):
     async def load():
         await asyncio.to_thread(call_service, "ranking", post)
@@ -218,8 +238,25 @@ async def like_count(post, user):
 
 
 @action
-async def like(post, user, liked=True):
-    return (await likes.set(post, user, liked=liked)).liked
+async def like(post, user, liked=True, durability=None):
+    return (await likes.set(post, user, liked=liked, durability=durability)).liked
+
+
+@action
+async def vote(post, user, choice):
+    click = votes.react(post, user, KINDS[choice]) if choice else votes.unreact(post, user)
+    return vote_answer(await click, KINDS)
+
+
+@action
+async def vote_page(posts, user):
+    statuses = await votes.status_many(posts, user)
+    return [vote_answer(status, KINDS) for status in statuses.values()]
+
+
+@action
+async def check_votes():
+    await votes.check(on_down="log")
 
 
 @action

@@ -18,7 +18,16 @@ from fencepost.jobs import Backoff, outbox
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.sql.gate import SqlGate
 from rehearsal.sites import tables
-from rehearsal.sites.common import CONFIG, SHARDS, TIMEOUT, action, answer, call_service, console
+from rehearsal.sites.common import (
+    CONFIG,
+    SHARDS,
+    TIMEOUT,
+    action,
+    answer,
+    call_service,
+    console,
+    vote_answer,
+)
 from rehearsal.sites.monitoring import start_sentry
 from rehearsal.sites.tables import Post
 
@@ -37,11 +46,21 @@ session = scoped_session(sessionmaker(engine))
 app.teardown_appcontext(lambda error: session.remove())
 
 cache = client.cache("posts", ttl=1800)
-store = SqlLikes(engine, **tables.STORE, on_flush=tables.on_flush)
+store = SqlLikes(engine, **tables.like_store())
 likes = client.likes("posts", store=store, options=LikeOptions(shards=SHARDS))
 queue = client.jobs("default")
 relay = outbox.Relay(client, engine, batch=1000)
 gate = SqlGate(engine)
+
+KINDS = {"up": "up", "down": "down"}
+if CONFIG.get("votes"):
+    vote_store = SqlLikes(engine, **tables.vote_store("direction", KINDS))
+    vote_options = LikeOptions(shards=SHARDS, keep_warm=True)
+    votes = client.reactions("votes", store=vote_store, options=vote_options)
+if CONFIG.get("own_like_view"):
+    from rehearsal.sites import hearts
+
+    hearts.install(client, engine, session)
 
 
 def save_many(batch):
@@ -116,6 +135,11 @@ def cached_title(post: int) -> str:
     return session.get_one(Post, int(post)).title
 
 
+@cache.cached("excerpt:{post}:{page}:{size}", session=session)
+def cached_excerpt(post: int, page: int, size: int = 20) -> str:
+    return session.get_one(Post, int(post)).title[:size]
+
+
 @action
 def migrate():
     with engine.begin() as connection:
@@ -142,6 +166,21 @@ def rename(post, text, commit=True):
     else:
         cached_title(post)
         session.rollback()
+
+
+@action
+def comments(post, page="1"):
+    """The loader finds the row that the view has read in the session's identity map."""
+    row = session.get_one(Post, int(post))
+    call_service("comments", row.id)
+    return [cached_excerpt(post, page) for _ in range(20)][-1]
+
+
+@action
+def edit_author(post, text):
+    session.get_one(Post, post).title = text
+    session.commit()
+    cached_excerpt.invalidate(post=post, page=1)
 
 
 @action
@@ -196,8 +235,24 @@ def like_count(post, user):
 
 
 @action
-def like(post, user, liked=True):
-    return likes.set(post, user, liked=liked).liked
+def like(post, user, liked=True, durability=None):
+    return likes.set(post, user, liked=liked, durability=durability).liked
+
+
+@action
+def vote(post, user, choice):
+    result = votes.react(post, user, KINDS[choice]) if choice else votes.unreact(post, user)
+    return vote_answer(result, KINDS)
+
+
+@action
+def vote_page(posts, user):
+    return [vote_answer(status, KINDS) for status in votes.status_many(posts, user).values()]
+
+
+@action
+def check_votes():
+    votes.check(on_down="log")
 
 
 @action

@@ -35,11 +35,46 @@ class Like(Base):
     user_id: Mapped[int]
 
 
-STORE = {"item": Post.id, "count": Post.like_count, "likes": Like, "liked_at": None}
+class Answer(Base):
+    __tablename__ = "answers"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    ups: Mapped[int]
+    downs: Mapped[int]
+
+
+class Vote(Base):
+    __tablename__ = "votes"
+    __table_args__ = (sa.UniqueConstraint("answer_id", "user_id"),)
+    id: Mapped[int] = mapped_column(primary_key=True)
+    answer_id: Mapped[int] = mapped_column(sa.ForeignKey("answers.id"))
+    user_id: Mapped[int]
+    direction: Mapped[str | None]
+    code: Mapped[int | None] = mapped_column(sa.SmallInteger)
+
+
+def like_store():
+    """Return the arguments of the store. Without a count and a hook, a flush uses other SQL."""
+    plain = {"item": Post.id, "count": None, "likes": Like, "liked_at": None}
+    if CONFIG.get("plain_likes"):
+        return plain
+    return plain | {"count": Post.like_count, "on_flush": on_flush}
+
+
+def vote_store(column, kinds):
+    return {
+        "item": Answer.id,
+        "likes": Vote,
+        "liked_at": None,
+        "kind": column,
+        "kinds": list(kinds.values()),
+        "count": None,
+        "counts": {kinds["up"]: Answer.ups, kinds["down"]: Answer.downs},
+    }
 
 
 def database_url(driver):
-    return f"postgresql+{driver}://web@127.0.0.1:{CONFIG['database_port']}/{CONFIG['database']}"
+    address = f"{CONFIG['database_role']}@127.0.0.1:{CONFIG['database_port']}"
+    return f"postgresql+{driver}://{address}/{CONFIG['database']}"
 
 
 def on_flush(connection, added, removed):

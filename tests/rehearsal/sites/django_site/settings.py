@@ -16,7 +16,7 @@ DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.postgresql",
         "NAME": CONFIG["database"],
-        "USER": "web",
+        "USER": CONFIG["database_role"],
         "HOST": "127.0.0.1",
         "PORT": CONFIG["database_port"],
         "CONN_MAX_AGE": 60,
@@ -51,6 +51,27 @@ FENCEPOST = {
 }
 if CONFIG["defaults"]:
     FENCEPOST["DEFAULTS"] = CONFIG["defaults"]
+
+if CONFIG.get("plain_likes"):
+    FENCEPOST["LIKES"]["posts"] |= {"COUNT": None, "ON_FLUSH": None}
+
+if CONFIG.get("votes"):
+    INSTALLED_APPS.append(f"{__package__}.forum")
+    FENCEPOST["LIKES"]["votes"] = {
+        "MODEL": "forum.Vote",
+        "ITEM": "answer",
+        "KIND": "is_up",
+        "COUNTS": {True: "ups", False: "downs"},
+        "OPTIONS": {"shards": SHARDS, "keep_warm": True},
+    }
+    FENCEPOST["LIKES"]["emoji"] = {
+        "MODEL": "forum.Reaction",
+        "ITEM": "post",
+        "KIND": "emoji",
+        "KINDS": None,
+        "MULTIPLE": True,
+        "OPTIONS": {"shards": SHARDS},
+    }
 
 if CONFIG.get("alerts"):
     LOGGING = {

@@ -17,6 +17,9 @@ from rehearsal.sites.common import CONFIG, action, answer, call_service
 from rehearsal.sites.django_site import tasks
 from rehearsal.sites.django_site.models import Like, Order, Post, User
 
+if CONFIG.get("votes"):
+    import rehearsal.sites.django_site.forum.views  # noqa: F401 (the import registers the actions)
+
 likes = get_likes("posts")
 
 
@@ -59,6 +62,29 @@ def rename(post, text, commit=True):
 @action
 def report(post):
     return cache.get_or_set(f"report:{post}", lambda: call_service("report", post) or post)
+
+
+@action
+def slow_report(post):
+    def load():
+        call_service("report", post)
+        time.sleep(12)
+        return post
+
+    return cache.get_or_set(f"report:{post}", load)
+
+
+@action
+def comments(post):
+    row = Post.objects.get(pk=post)
+    call_service("comments", row.pk)
+    return [cache.get_or_set(f"author:{post}", lambda: row.title) for _ in range(20)][-1]
+
+
+@action
+def edit_author(post, text):
+    Post.objects.filter(pk=post).update(title=text)
+    cache.delete(f"author:{post}")
 
 
 @action
@@ -126,8 +152,8 @@ def like_count(post, user):
 
 
 @action
-def like(post, user, liked=True):
-    return likes.set(post, user, liked=liked).liked
+def like(post, user, liked=True, durability=None):
+    return likes.set(post, user, liked=liked, durability=durability).liked
 
 
 @action
