@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 PAIRS = [
     (fencepost.Client, fencepost.AsyncClient),
     (likes.Likes, likes.AsyncLikes),
+    (likes.Reactions, likes.AsyncReactions),
+    (likes.SqlLikes, likes.AsyncSqlLikes),
     (cache.Cache, cache.AsyncCache),
     (cache.Behind, cache.AsyncBehind),
     (lock.Lock, lock.AsyncLock),
