@@ -68,3 +68,14 @@ def test_in_memory_database_can_be_reset_with_deserialize(database):
         assert commit(store, {1: True, 9: False}).changed == 2
         assert "json_each" not in "".join(statements)  # The next flush could crash the process.
         database.deserialize(initial)
+
+
+def test_removing_an_item_leaves_no_lock_if_a_listener_keeps_its_cursors(tmp_path):
+    path = tmp_path / "site.db"
+    with closing(sqlite3.connect(path)) as database, closing(sqlite3.connect(path, 0)) as other:
+        store = make_store(database)
+        cursors = []
+        sa.event.listen(store.engine, "after_cursor_execute", lambda _, c, *__: cursors.append(c))
+        assert store.remove_item(SHARD, 1) == 1
+        assert other.execute("DELETE FROM users").rowcount == 2
+        other.commit()

@@ -108,7 +108,7 @@ class Maintenance:
         tables = self._tables
         this_item = equals(connection, tables.item, item)
         # Lock the item before its likes, as a flush does, so that the two cannot deadlock.
-        connection.execute(select(tables.item).where(this_item).with_for_update())
+        connection.execute(select(tables.item).where(this_item).with_for_update()).all()
         of_item = equals(connection, tables.like_item, item)
         likes = select(*tables.identity[1:]).where(of_item, tables.is_like).with_for_update()
         rows = connection.execute(likes) if tables.on_flush else ()
