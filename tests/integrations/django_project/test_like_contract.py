@@ -1,7 +1,14 @@
 """The contract of a like cache, on Django. Its cases are in ``tests/likes/contract``."""
 
-import pytest
+import contextlib
+import secrets
+from functools import partial
 
+import pytest
+from django.conf import settings
+from django.test import override_settings
+
+from fencepost.integrations.django import clients
 from fencepost.integrations.django.likes import (
     AsyncModelLikes,
     AsyncModelReactions,
@@ -9,6 +16,8 @@ from fencepost.integrations.django.likes import (
     ModelReactions,
 )
 from integrations.django_project.contract.django_site import DjangoSite
+from integrations.django_project.contract.edits import EDITS
+from likes.contract import conditions, writers
 from likes.contract.cases import LIKES
 from likes.contract.database import databases
 from likes.contract.reaction_cases import REACTIONS
@@ -28,11 +37,29 @@ SQLITE = {
 
 
 @pytest.fixture
-def site(table, vendor, api, databases, configure, connect_database):
+def open_site(vendor, databases, configure, connect_database):
+    """A function that opens a site with a namespace of its own."""
     configure(INSTALLED_APPS=APPS, MIGRATION_MODULES={"contenttypes": None})
-    database = databases(vendor, table)
-    connect_database(database.url, **(SQLITE if vendor == "sqlite" else {}))
-    with DjangoSite(table, database, api) as site:
+
+    @contextlib.contextmanager
+    def open_site(table, api="sync"):
+        database = databases(vendor, table)
+        connect_database(database.url, **(SQLITE if vendor == "sqlite" else {}))
+        options = {"OPTIONS": {"namespace": f"t{secrets.token_hex(4)}"}}
+        with (
+            override_settings(FENCEPOST=settings.FENCEPOST | options),
+            DjangoSite(table, database, api) as site,
+        ):
+            yield site
+        for each in clients._clients.values():  # An offline site would go on probing.
+            each.sync.close()
+
+    return open_site
+
+
+@pytest.fixture
+def site(open_site, table, api):
+    with open_site(table, api) as site:
         yield site
 
 
@@ -54,3 +81,21 @@ def test_reactions(case, site):
 @pytest.mark.parametrize("cache_class", [ModelReactions, AsyncModelReactions])
 def test_every_operation_of_reactions_has_a_case(cache_class):
     assert REACTIONS.missing_from(cache_class) <= {"blocked_likes_of"}
+
+
+@EDITS.parametrize("sync")
+def test_edits(case, site):
+    EDITS.run(case, site)
+
+
+@writers.parametrize
+def test_writer(table, vendor, open_site):
+    with open_site(table) as site:
+        assert writers.used_by(site) == writers.expected(table, vendor)
+
+
+@pytest.mark.explore
+@pytest.mark.parametrize("vendor", ["sqlite", "postgres"])
+def test_control_a_case_fails_without_each_condition(open_site):
+    contracts = [EDITS, LIKES, REACTIONS]
+    assert conditions.untested(contracts, partial(open_site, api="atomic")) == []

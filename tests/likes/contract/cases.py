@@ -19,6 +19,7 @@ LIKES = Contract(Checker, TABLES)
 def click(check, **options):
     """Like and unlike where there is a like, another kind of row, and no row."""
     check.do("like", 1, DEE, **options)  # It converts a downvote, or restores a deleted like.
+    check.do("like", 4, ANN, **options)  # So does this, and her rows of other items stay.
     check.do("like", 1, BOB, **options)  # The like exists, and keeps its time.
     check.do("unlike", 2, ANN, **options)  # This is the item's last like.
     check.do("unlike", 2, BOB, **options)  # A downvote stays.
@@ -88,6 +89,12 @@ def committed_and_failed_clicks(check):
     check.cache.preload([1, 3])
     click(check, durability="committed")
     check.tables()
+    check.preload()
+    for liked, user in ((True, DEE), (False, ANN)):  # One of a flush's two changes has no effect.
+        check.do("set", 3, user, liked=liked)
+        check.do("like", 3, CY)
+        check.do("unlike", 3, CY)
+        check.saved()
     with pytest.raises(UnknownItem):
         check.cache.like(NO_ITEM, ANN)
     with pytest.raises(Refused):
@@ -122,9 +129,10 @@ def deletions_through_the_orm(check):
     check.statuses(check.cache, "after a rollback")
     check.site.delete(items=[3])
     check.model.forget_item(3)
-    check.site.delete(users=[ANN, BOB])  # Both like item 1.
-    check.model.delete_user(ANN)
-    check.model.delete_user(BOB)
+    users = [ANN, BOB, DEE]  # Two of them like item 1, and one has a row of another kind.
+    check.site.delete(users=users)
+    for user in users:
+        check.model.delete_user(user)
 
 
 @LIKES.case("dead_letters", "poison", "replay_dead_letters", "discard_dead_letters")

@@ -5,7 +5,7 @@ from functools import partial
 
 from likes.contract.model import Model
 from likes.contract.sites import Blocking
-from likes.contract.tables import ANN, ITEMS, NO_ITEM, USERS
+from likes.contract.tables import ANN, ITEMS, NO_ITEM, PHOTO, USERS
 from support.until import until_sync
 
 PAGE = (3, NO_ITEM, 1, 4, 2, 1)
@@ -47,6 +47,7 @@ class Checker:
         self.cache = Blocking(site, site.start())
         self.database.reset(self.model)
         self._first_rows = self.database.rows(self.table)
+        self._photo_rows = self.database.rows(self.table, PHOTO)
         empty = site.enter_context(tempfile.TemporaryDirectory())
         offline = site.connect(f"unix://{empty}/redis.sock", reconnect_timeout=0.001)
         self.offline = Blocking(site, offline)
@@ -94,6 +95,10 @@ class Checker:
         expect("extra rows", {*rows} - {*model.rows}, set())
         for row in model.untouched:
             expect("an unrelated row", rows[row], self._first_rows[row])
+        photos = {
+            row: values for row, values in self._photo_rows.items() if row.user in model.users
+        }
+        expect("the rows of photos", self.database.rows(self.table, PHOTO), photos)
         expect("items and counts", self.database.item_rows(self.table), model.item_rows())
         expect("users", [user.id for user in self.database.select("user")], model.users)
         expect("the hook's arguments", self.database.reported(), model.reported)

@@ -6,7 +6,7 @@ import pytest
 class Contract:
     def __init__(self, checker, tables):
         self._checker = checker
-        self._tables = tables
+        self.tables = tables
         self._cases = {}
 
     def case(self, *operations):
@@ -23,6 +23,10 @@ class Contract:
         public = {name for name in dir(cache_class) if not name.startswith("_")}
         operations = {name for name in public if callable(getattr(cache_class, name))}
         return operations.difference(*self._cases.values())
+
+    def cases_of(self, table):
+        only = table.only_cases
+        return [case for case in self._cases if not only or case.__name__ in only]
 
     def run(self, case, site):
         check = self._checker(site)
@@ -45,9 +49,10 @@ class Contract:
                 marks=() if database == "sqlite" else pytest.mark.extended,
             )
             for i, case in enumerate(self._cases)
-            for j, table in enumerate(self._tables)
+            for j, table in enumerate(self.tables)
+            if case in self.cases_of(table)
             for k, database in enumerate(("sqlite", "postgres", "mariadb"))
-            if database != "mariadb" or (i + 2 * j // len(self._tables)) % 2 == 0
+            if database != "mariadb" or (i + 2 * j // len(self.tables)) % 2 == 0
         ]
         return pytest.mark.parametrize(
             ("case", "table", "vendor", "api"), params, ids=lambda each: getattr(each, "name", None)

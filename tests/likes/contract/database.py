@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 import pytest
 import sqlalchemy as sa
 
-from likes.contract.tables import Row
+from likes.contract.tables import PHOTO, POST, Row
 
 LONG_AGO = datetime(2020, 1, 1, microsecond=1)
 
@@ -75,14 +75,17 @@ class Database:
             self["post"].insert().values(posts),
         )
         self.insert(model.table, model.rows)
+        if model.table.is_generic:
+            self.insert(model.table, model.table.photo_rows(), content_type=PHOTO)
 
-    def insert(self, table, rows, since=LONG_AGO):
+    def insert(self, table, rows, since=LONG_AGO, content_type=POST):
         likes = self[table.name]
         item_type = likes.c[table.item_column].type.python_type
         values = [
             {table.item_column: item_type(row.item), "user_id": row.user}
             | {"liked_at": since + timedelta(days=days)}
             | ({table.kind_column: row.kind} if table.kind_column else {})
+            | ({"content_type_id": content_type} if table.is_generic else {})
             for days, row in enumerate(rows)
         ]
         with self.engine.begin() as connection:
@@ -91,12 +94,13 @@ class Database:
     def set_count(self, item, count):
         self.run(self["post"].update().filter_by(id=item).values(like_count=count))
 
-    def rows(self, table):
+    def rows(self, table, content_type=POST):
         """Return each ``Row`` of a like table, with the values of all its columns."""
         found = [row._asdict() for row in self.select(table.name)]
         return {
             Row(int(row[table.item_column]), row["user_id"], row.get(table.kind_column)): row
             for row in found
+            if row.get("content_type_id", POST) == content_type
         }
 
     def item_rows(self, table):

@@ -84,28 +84,24 @@ class Model:
     def forget_item(self, item):
         self.items.remove(item)
         self.pending = {pair: liked for pair, liked in self.pending.items() if pair[0] != item}
-        self._delete(row for row in self._own_rows() if row.item == item)
+        self._delete(row for row in self.rows if row.item == item)
 
     def delete_user(self, user):
         self.users.remove(user)
         self.pending = {pair: liked for pair, liked in self.pending.items() if pair[1] != user}
         self._delete(row for row in self.rows if row.user == user)
 
-    def _own_rows(self):
-        table = self.table
-        return [row for row in self.rows if row.kind == table.like or not table.is_generic]
-
     def _save(self, item, user):
         liked = self.pending.pop((item, user))
         like = Row(item, user, self.table.like)
         if liked == (like in self.rows) or user not in self.users:
             return
-        self._delete(row for row in self._own_rows() if (row.item, row.user) == (item, user))
+        self._delete(row for row in self.rows if (row.item, row.user) == (item, user))
         if liked:
             self.rows.append(like)
             self._report(like, 1)
-        elif self.table.marks_unlikes:
-            self.rows.append(Row(item, user, self.table.other))
+        elif self.table.mark is not None:
+            self.rows.append(Row(item, user, self.table.mark))
 
     def _delete(self, rows):
         for row in [*rows]:

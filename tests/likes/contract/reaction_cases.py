@@ -9,7 +9,17 @@ from fencepost import Refused, Unavailable, UnknownItem
 from likes.contract.checker import PAGE, Checker, expect
 from likes.contract.contract import Contract
 from likes.contract.reaction_model import ReactionModel
-from likes.contract.tables import ANN, BOB, CY, DEE, ITEMS, NO_ITEM, REACTION_TABLES, Row
+from likes.contract.tables import (
+    ANN,
+    BOB,
+    CY,
+    DEE,
+    ITEMS,
+    NO_ITEM,
+    REACTION_TABLES,
+    ReactionTable,
+    Row,
+)
 
 
 class ReactionChecker(Checker):
@@ -19,6 +29,11 @@ class ReactionChecker(Checker):
         super().__init__(site)
         self.up = self.table.like
         self.down = self.table.other
+
+
+def checker_for(site):
+    """Start a site with either likes or reactions."""
+    return ReactionChecker(site) if isinstance(site.table, ReactionTable) else Checker(site)
 
 
 REACTIONS = Contract(ReactionChecker, REACTION_TABLES)
@@ -34,6 +49,7 @@ def click(check, **options):
     check.do("unreact", 2, ANN, check.up, **options)
     check.do("react", 2, DEE, check.down, **options)
     check.do("react", 2, DEE, check.down, **options)
+    check.do("react", 3, ANN, check.down, **options)  # Another user's upvote stays.
     check.do("unreact", 3, DEE, check.table.rare, **options)
     check.do("unreact", 3, CY, check.table.rare, **options)  # A kind of 0 does not mean all kinds.
     check.do("unreact", 4, ANN, check.down, **options)  # This is the item's last reaction.

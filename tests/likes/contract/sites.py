@@ -5,6 +5,7 @@ import inspect
 from abc import ABC, abstractmethod
 from functools import partial
 
+import sqlalchemy as sa
 from anyio.from_thread import start_blocking_portal
 
 # No timer flushes, throttles or fails a call, however long the machine stalls.
@@ -45,6 +46,17 @@ class Site(contextlib.ExitStack, ABC):
     @abstractmethod
     def delete(self, *, items=(), users=(), commit=True):
         """Delete items and users through the ORM, in one transaction."""
+
+    @abstractmethod
+    def intercept(self, rewrite):
+        """Send ``rewrite(sql)`` in place of each statement, until the site is left."""
+
+    def intercept_engine(self, engine, rewrite):
+        def listener(_connection, _cursor, statement, parameters, *_):
+            return rewrite(statement), parameters
+
+        sa.event.listen(engine, "before_cursor_execute", listener, retval=True)
+        self.callback(sa.event.remove, engine, "before_cursor_execute", listener)
 
     def call(self, cache, operation, *args, **kwargs):
         self.called.add(operation)

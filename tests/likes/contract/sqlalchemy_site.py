@@ -75,6 +75,18 @@ def like_table(name, *columns, key=("post_id",), ondelete=None):
     )
 
 
+def generic_table(name, id_type, *columns):
+    return like_table(
+        name,
+        sa.Column("content_type_id", sa.Integer, nullable=False),
+        sa.Column("object_id", id_type, nullable=False),
+        *columns,
+        key=("content_type_id", "object_id"),
+        ondelete="CASCADE",
+    )
+
+
+OF_POSTS = {"like_item": "object_id", "where": {"content_type_id": POST}}
 # A cascade would hide a like that fencepost fails to delete, so only tables that need one have it.
 STORES = {
     "plain": {"likes": like_table("plain"), "count": Post.like_count},
@@ -88,17 +100,15 @@ STORES = {
         "on_flush": report,
     },
     "generic": {
-        "likes": like_table(
-            "generic",
-            sa.Column("content_type_id", sa.Integer, nullable=False),
-            sa.Column("object_id", sa.String(20), nullable=False),
-            key=("content_type_id", "object_id"),
-            ondelete="CASCADE",
-        ),
+        "likes": generic_table("generic", sa.String(20)),
         "count": None,
-        "like_item": "object_id",
-        "where": {"content_type_id": POST},
         "on_flush": report,
+        **OF_POSTS,
+    },
+    "generic_int": {
+        "likes": generic_table("generic_int", sa.Integer),
+        "count": Post.like_count,
+        **OF_POSTS,
     },
     "soft": {
         "likes": like_table("soft", sa.Column("deleted", sa.Integer)),
@@ -124,6 +134,17 @@ STORES = {
         "count": None,
         "on_flush": report_kinds,
     },
+}
+STORES["generic_soft"] = STORES["soft"] | {
+    "likes": generic_table("generic_soft", sa.Integer, sa.Column("deleted", sa.Integer)),
+    "like_item": "object_id",
+    "where": {"content_type_id": POST, "deleted": None},
+}
+STORES["generic_ballot"] = STORES["ballot"] | {
+    "likes": generic_table(
+        "generic_ballot", sa.Integer, sa.Column("value", sa.Integer, nullable=False)
+    ),
+    **OF_POSTS,
 }
 
 
@@ -171,6 +192,9 @@ class SqlAlchemySite(Site):
     def open_cache(self, client):
         create = client.reactions if isinstance(self.table, ReactionTable) else client.likes
         return create("posts", store=self._store, **self.options)
+
+    def intercept(self, rewrite):
+        self.intercept_engine(self.engine.sync_engine if self.portal else self.engine, rewrite)
 
     def post(self, item):
         return Post(id=item)

@@ -1,12 +1,12 @@
 """The kinds of like table, with the rows that each one starts with."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 ITEMS = (1, 2, 3, 4)
 USERS = ANN, BOB, CY, DEE = (1, 2, 3, 4)  # They equal the items' ids, as they do on a real site.
 NO_ITEM = 9
-POST, PHOTO = 101, 102  # The content types of the generic table.
+POST, PHOTO = 101, 102  # The content types of a generic table.
 
 # The oldest come first, and neither id follows that order. Item 2 has one like, and item 4 none.
 LIKES = [(3, ANN), (1, BOB), (1, CY), (1, ANN), (2, ANN), (3, BOB)]
@@ -26,15 +26,15 @@ class Table:
     """Describes a table to the model. Each site declares the same table in its own ORM."""
 
     name: str
-    item_column: str = "post_id"
     kind_column: str | None = None
     like: object = None
     """The kind of a like."""
     other: object = None
     """The kind of the rows that are no likes."""
     is_generic: bool = False
-    """Whether those rows belong to the items of another table. The unique key then has the kind."""
-    marks_unlikes: bool = False
+    """Whether the table also holds the rows of photos, which have the same ids as the posts."""
+    mark: object = None
+    """The kind that an unlike gives a row, if it does not delete it."""
     has_count: bool = True
     counters: tuple = ("like_count",)
     """The item's columns in ``Model.item_rows``."""
@@ -42,40 +42,45 @@ class Table:
     has_hook: bool = True
     options: dict = field(default_factory=dict)
     """Options of the cache. They differ between tables, to cover each way of caching an item."""
+    only_cases: tuple = ()
+    """The names of its cases, if other tables make the rest unnecessary."""
+
+    @property
+    def item_column(self):
+        return "object_id" if self.is_generic else "post_id"
 
     def first_rows(self):
         rows = [Row(*pair, self.like) for pair in LIKES]
         if self.kind_column:
             rows += [Row(*pair, self.other) for pair in OTHERS]
-        if self.is_generic:
-            rows += [Row(*pair, self.other) for pair in LIKES]
         return rows
 
+    def photo_rows(self):
+        """Return a twin of each row, and rows for pairs that have no like of a post."""
+        if self.kind_column:
+            return self.first_rows()
+        return [Row(*pair, None) for pair in LIKES + OTHERS]
 
-# Without a hook, PostgreSQL flushes a plain table in one statement.
+
+CLICKS = ("clicks_on_cached_items", "committed_and_failed_clicks")
+
 PLAIN = Table("plain", has_hook=False, options={"keep_warm": True})
 VOTE = Table(
     "vote", kind_column="value", like=1, other=-1, has_time=False, options={"trust_count": False}
 )
-GENERIC = Table(
-    "generic",
-    item_column="object_id",
-    kind_column="content_type_id",
-    like=POST,
-    other=PHOTO,
-    is_generic=True,
-    has_count=False,
-    options={"keep_warm": True},
-)
+# Its object_id is text. The other generic tables have an integer, which allows faster writers.
+GENERIC = Table("generic", is_generic=True, has_count=False, options={"keep_warm": True})
+GENERIC_INT = Table("generic_int", is_generic=True, has_hook=False)
 SOFT = Table(
     "soft",
     kind_column="deleted",
     like=None,
-    other=1,
-    marks_unlikes=True,
+    other=2,
+    mark=1,
     options={"full_max": 2, "memory": 1_000_000},
 )
-TABLES = [PLAIN, VOTE, GENERIC, SOFT]
+GENERIC_SOFT = replace(SOFT, name="generic_soft", is_generic=True, only_cases=CLICKS)
+TABLES = [PLAIN, VOTE, GENERIC, SOFT, GENERIC_INT, GENERIC_SOFT]
 
 
 @dataclass(frozen=True)
@@ -115,4 +120,10 @@ EMOJI = ReactionTable(
     has_count=False,
     options={"full_max": 2, "memory": 1_000_000},
 )
-REACTION_TABLES = [BALLOT, EMOJI]
+GENERIC_BALLOT = replace(
+    BALLOT,
+    name="generic_ballot",
+    is_generic=True,
+    only_cases=(*CLICKS, "forgetting", "deletions_through_the_orm"),
+)
+REACTION_TABLES = [BALLOT, EMOJI, GENERIC_BALLOT]

@@ -43,7 +43,7 @@ def subtract_only_one(statement, parameters):
 
 BUGS = {
     "deleting a post deletes a photo's likes": Bug(
-        "^DELETE", ignore("content_type_id"), GENERIC, cases.deletions_through_the_orm, "lost rows"
+        "^DELETE", ignore("content_type_id"), GENERIC, cases.deletions_through_the_orm, "photos"
     ),
     "deleting two likers lowers the count by one": Bug(
         "UPDATE contract_post", subtract_only_one, PLAIN, cases.deletions_through_the_orm, "counts"
@@ -52,7 +52,7 @@ BUGS = {
         r"count\(DISTINCT \w+\.post_id", ignore("value"), VOTE, cases.reads, "count_liked_by"
     ),
     "an unlike deletes a photo's like": Bug(
-        "^DELETE", ignore("content_type_id"), GENERIC, cases.clicks_on_cached_items, "lost rows"
+        "^DELETE", ignore("content_type_id"), GENERIC, cases.clicks_on_cached_items, "photos"
     ),
     "lists show deleted likes": Bug(
         "ORDER BY.*liked_at", ignore("deleted"), SOFT, cases.reads, "likers"

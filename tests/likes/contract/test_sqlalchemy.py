@@ -1,16 +1,30 @@
 """The contract of like caches and reaction caches, on SQLAlchemy."""
 
+import secrets
+
 import pytest
 
 from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
+from likes.contract import conditions, writers
 from likes.contract.cases import LIKES
 from likes.contract.reaction_cases import REACTIONS
 from likes.contract.sqlalchemy_site import SqlAlchemySite
 
 
+@pytest.fixture
+def open_site(vendor, databases, server_url):
+    """A function that opens a site with a namespace of its own."""
+
+    def open_site(table, api="sync"):
+        namespace = f"t{secrets.token_hex(4)}"
+        return SqlAlchemySite(table, databases(vendor, table), api, server_url, namespace)
+
+    return open_site
+
+
 @LIKES.parametrize("sync", "async")
-def test_likes(case, table, vendor, api, databases, server_url, namespace):
-    with SqlAlchemySite(table, databases(vendor, table), api, server_url, namespace) as site:
+def test_likes(case, table, api, open_site):
+    with open_site(table, api) as site:
         LIKES.run(case, site)
 
 
@@ -20,8 +34,8 @@ def test_every_public_operation_has_a_case(cache_class):
 
 
 @REACTIONS.parametrize("sync", "async")
-def test_reactions(case, table, vendor, api, databases, server_url, namespace):
-    with SqlAlchemySite(table, databases(vendor, table), api, server_url, namespace) as site:
+def test_reactions(case, table, api, open_site):
+    with open_site(table, api) as site:
         REACTIONS.run(case, site)
 
 
@@ -35,3 +49,15 @@ def test_control_new_operation_lacks_a_case():
         def toggle(self): ...
 
     assert LIKES.missing_from(Extended) == {"toggle"}
+
+
+@writers.parametrize
+def test_writer(table, vendor, open_site):
+    with open_site(table) as site:
+        assert writers.used_by(site) == writers.expected(table, vendor)
+
+
+@pytest.mark.explore
+@pytest.mark.parametrize("vendor", ["sqlite", "postgres", "mariadb"])
+def test_control_a_case_fails_without_each_condition(open_site):
+    assert conditions.untested([LIKES, REACTIONS], open_site) == []

@@ -3,10 +3,11 @@
 from django.apps import apps
 from django.conf import settings
 from django.core.management import call_command
-from django.db import transaction
+from django.db import connection, transaction
 from django.test import override_settings
 
 from fencepost.integrations.django import get_async_client, get_client
+from fencepost.integrations.django.database import get_engine
 from fencepost.integrations.django.likes import (
     get_async_likes,
     get_async_reactions,
@@ -33,17 +34,18 @@ def report_kinds(_connection, added, removed):
             model("Report").objects.create(item=item, liker=user, step=step, kind=kind)
 
 
+OF_POSTS = {"ITEM": "target", "ITEM_MODEL": "contract.Post"}
 SETTINGS = {
     "plain": {"MODEL": "contract.Plain", "ITEM": "post", "LIKED_AT": "liked_at"},
     "vote": {"MODEL": "contract.Vote", "ITEM": "post", "WHERE": {"value": 1}, "ON_FLUSH": report},
     "generic": {
         "MODEL": "contract.Generic",
-        "ITEM": "target",
-        "ITEM_MODEL": "contract.Post",
         "COUNT": None,
         "LIKED_AT": "liked_at",
         "ON_FLUSH": report,
+        **OF_POSTS,
     },
+    "generic_int": {"MODEL": "contract.GenericInt", "LIKED_AT": "liked_at", **OF_POSTS},
     "soft": {
         "MODEL": "contract.Soft",
         "ITEM": "post",
@@ -73,6 +75,8 @@ SETTINGS = {
         "ON_FLUSH": report_kinds,
     },
 }
+SETTINGS["generic_soft"] = SETTINGS["soft"] | {"MODEL": "contract.GenericSoft", **OF_POSTS}
+SETTINGS["generic_ballot"] = SETTINGS["ballot"] | {"MODEL": "contract.GenericBallot", **OF_POSTS}
 IN_VIEWS = {
     *("like", "unlike", "set", "react", "unreact", "forget_item", "forget_user", "invalidate"),
     *("status", "status_many", "attach", "likers", "likers_many", "liked_by", "count_liked_by"),
@@ -89,6 +93,8 @@ class DjangoSite(Site):
         if self.database.is_new:
             call_command("migrate", run_syncdb=True, verbosity=0)
             types.all().delete()
+            types.create(id=1, app_label="blog", model="post")
+            types.create(id=2, app_label="contract", model="comment")
             types.create(id=POST, app_label="contract", model="post")
             types.create(id=PHOTO, app_label="contract", model="photo")
         types.clear_cache()
@@ -112,6 +118,13 @@ class DjangoSite(Site):
         else:
             get_cache = get_async_likes if self.portal else get_likes
         return get_cache(self.table.name)
+
+    def intercept(self, rewrite):
+        def wrapper(execute, statement, *details):
+            return execute(rewrite(statement), *details)
+
+        self.intercept_engine(get_engine(), rewrite)
+        self.enter_context(connection.execute_wrapper(wrapper))
 
     def post(self, item):
         return model("Post")(id=item)

@@ -10,15 +10,39 @@ class User(models.Model):
     pass
 
 
-class Generic(models.Model):
+class GenericRow(models.Model):
     content_type = models.ForeignKey(ContentType, models.CASCADE)
-    object_id = models.CharField(max_length=20)
+    object_id = models.IntegerField()
     target = GenericForeignKey()
     user = models.ForeignKey(User, models.CASCADE)
     liked_at = models.DateTimeField()
 
     class Meta:
+        abstract = True
         unique_together = (("content_type", "object_id", "user"),)
+
+
+class Generic(GenericRow):
+    object_id = models.CharField(max_length=20)
+
+
+class GenericInt(GenericRow, AbstractLike):
+    class Meta(GenericRow.Meta):
+        db_table = "contract_generic_int"
+
+
+class GenericSoft(GenericRow):
+    deleted = models.IntegerField(null=True)
+
+    class Meta(GenericRow.Meta):
+        db_table = "contract_generic_soft"
+
+
+class GenericBallot(GenericRow, AbstractLike):
+    value = models.IntegerField()
+
+    class Meta(GenericRow.Meta):
+        db_table = "contract_generic_ballot"
 
 
 class Post(models.Model):
@@ -27,6 +51,8 @@ class Post(models.Model):
     downs = LikeCountField()
     score = ScoreField()
     generic_likes = GenericRelation(Generic)
+    generic_int_likes = GenericRelation(GenericInt)
+    generic_ballots = GenericRelation(GenericBallot)
 
 
 class PostRow(models.Model):
