@@ -45,7 +45,7 @@ SPELLINGS = {
     r"(FROM [a-z]+)\d+": r"\1",
     r"\s+": " ",
 }
-CONSTANTS = {"true", "false", "1 = 1"}
+CONSTANTS = {"true", "false", "1 = 1", "true = 1"}
 
 
 class Condition(NamedTuple):
@@ -126,7 +126,7 @@ def _fails_without(condition, contract, case, site):
 
 def _conditions(sql, table):
     """Return the spans of each condition of a statement that fencepost is sending."""
-    if "contract_" not in sql:
+    if "contract_" not in sql or sql.startswith("EXPLAIN"):
         return {}
     return _parsed(sql, table.name, *_sender())
 
