@@ -2,11 +2,13 @@
 
 import pytest
 
+ESSENTIAL = ("committed_and_failed_clicks", "postgres")
+
 
 class Contract:
     def __init__(self, checker, tables):
         self._checker = checker
-        self._tables = tables
+        self.tables = tables
         self._cases = {}
 
     def case(self, *operations):
@@ -24,6 +26,10 @@ class Contract:
         operations = {name for name in public if callable(getattr(cache_class, name))}
         return operations.difference(*self._cases.values())
 
+    def cases_of(self, table):
+        only = table.only_cases
+        return [case for case in self._cases if not only or case.__name__ in only]
+
     def run(self, case, site):
         check = self._checker(site)
         case(check)
@@ -32,8 +38,9 @@ class Contract:
         check.finish()
 
     def parametrize(self, *apis):
-        """Run each case on each table. All databases but SQLite are ``extended``.
+        """Run each case on each table.
 
+        Committed clicks on PostgreSQL have their own statements, so they are ``essential``.
         To save time, the APIs take turns, and MariaDB runs each case on half of the tables.
         """
         params = [
@@ -42,12 +49,13 @@ class Contract:
                 table,
                 database,
                 apis[(i + j + k) % len(apis)],
-                marks=() if database == "sqlite" else pytest.mark.extended,
+                marks=pytest.mark.essential if (case.__name__, database) == ESSENTIAL else (),
             )
             for i, case in enumerate(self._cases)
-            for j, table in enumerate(self._tables)
+            for j, table in enumerate(self.tables)
+            if case in self.cases_of(table)
             for k, database in enumerate(("sqlite", "postgres", "mariadb"))
-            if database != "mariadb" or (i + 2 * j // len(self._tables)) % 2 == 0
+            if database != "mariadb" or (i + 2 * j // len(self.tables)) % 2 == 0
         ]
         return pytest.mark.parametrize(
             ("case", "table", "vendor", "api"), params, ids=lambda each: getattr(each, "name", None)
