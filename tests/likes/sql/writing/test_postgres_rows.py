@@ -89,7 +89,18 @@ def test_after_trigger_sees_one_new_row_at_a_time(client, engine, protected):
     assert (column(engine, "SELECT n FROM seen ORDER BY n") == [*USERS]) is protected
 
 
-def test_expression_sees_the_earlier_rows_of_its_batch(client, engine, protected):
-    following = sa.text("(SELECT count(*) + 1 FROM likes)")
+@pytest.mark.parametrize(
+    "following",
+    [
+        sa.text("(SELECT count(*) + 1 FROM likes)"),
+        sa.select((likes.alias().c.number + 1).label("n"))
+        .union(sa.select(sa.literal(1)))
+        .order_by(sa.desc("n"))
+        .limit(1)
+        .scalar_subquery(),
+    ],
+    ids=["text", "query"],
+)
+def test_expression_sees_the_earlier_rows_of_its_batch(client, engine, protected, following):
     save(open_cache(client, engine, values={"number": following}), True)
     assert (column(engine, "SELECT number FROM likes ORDER BY 1") == [*USERS]) is protected

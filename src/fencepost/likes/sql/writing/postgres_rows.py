@@ -9,10 +9,13 @@ from sqlalchemy import (
     BindParameter,
     Boolean,
     ClauseElement,
+    ColumnClause,
     ColumnElement,
     Connection,
-    Null,
-    TypeCoerce,
+    FunctionElement,
+    Table,
+    TableClause,
+    TextClause,
     and_,
     insert,
     select,
@@ -20,7 +23,7 @@ from sqlalchemy import (
     type_coerce,
     update,
 )
-from sqlalchemy.sql import functions
+from sqlalchemy.sql import functions, visitors
 
 from fencepost._core import undocumented
 from fencepost.likes.sql.batches.postgres import array_literal, unnested
@@ -76,7 +79,7 @@ class RowArrays:
             .from_select([*row], select(*row.values()))
             .execution_options(preserve_rowcount=True)
         )
-        self._reads_other_rows = not all(map(_is_constant, _sql_values(tables)))
+        self._reads_other_rows = any(_may_vary(each, tables.likes) for each in _sql_values(tables))
         self._has_triggers: bool | None = None
 
     @staticmethod
@@ -145,11 +148,19 @@ def _sql_values(tables: LikeTables) -> list[Any]:
     ]
 
 
-def _is_constant(value: Any) -> bool:
-    """Return whether a value is the same whichever rows the transaction has written."""
-    if isinstance(value, TypeCoerce):
-        return _is_constant(value.clause)
-    if isinstance(value, BindParameter):
-        return value.callable is None
-    is_sql = isinstance(value, ClauseElement) or hasattr(value, "__clause_element__")
-    return not is_sql or isinstance(value, Null | functions.now | functions.current_timestamp)
+def _may_vary(value: Any, likes: Table) -> bool:
+    """Return whether a value may depend on the rows that the batch has already written."""
+    expression = value.__clause_element__() if hasattr(value, "__clause_element__") else value
+    if not isinstance(expression, ClauseElement):
+        return False
+    for part in visitors.iterate(expression):
+        match part:
+            case functions.now() | functions.current_timestamp():
+                pass
+            case FunctionElement() | TextClause() | ColumnClause(is_literal=True):
+                return True
+            case BindParameter() if part.callable:
+                return True
+            case TableClause() if part.name == likes.name:
+                return True
+    return False
