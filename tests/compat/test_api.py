@@ -4,16 +4,19 @@ import importlib
 import inspect
 import json
 import logging
+import pickle
 import pkgutil
 import re
 import subprocess
 import sys
 import tomllib
+import typing
 from pathlib import Path
 
 import pytest
 
 from compat.surface import check_calls, describe_commands, parameters, set_up_django
+from fencepost.likes import CacheUsage
 from support.releases import ALL_RELEASES
 
 HERE = Path(__file__).parent
@@ -80,6 +83,11 @@ for old, new in fencepost._moved.MOVED_MODULES.items():
 assert callable(fencepost.testing.explore)
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_moved_class_keeps_the_path_of_its_pickles_and_its_annotations():
+    assert b"fencepost.likes.sweep.record" in pickle.dumps(CacheUsage)
+    assert typing.get_type_hints(CacheUsage)["items"] is int
 
 
 @pytest.mark.parametrize(
