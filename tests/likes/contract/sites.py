@@ -4,9 +4,12 @@ import contextlib
 import inspect
 from abc import ABC, abstractmethod
 from functools import partial
+from unittest import mock
 
 import sqlalchemy as sa
 from anyio.from_thread import start_blocking_portal
+
+from fencepost.likes.sql.writing import rows
 
 # No timer flushes, throttles or fails a call, however long the machine stalls.
 OPTIONS = {
@@ -29,6 +32,7 @@ class Site(contextlib.ExitStack, ABC):
         self.api = api
         self.options = OPTIONS | table.options
         self.called = set()
+        self.enter_context(mock.patch.object(rows, "ARRAYS_FROM", 2))  # The cases are small.
         self.portal = self.enter_context(start_blocking_portal()) if api == "async" else None
 
     @abstractmethod

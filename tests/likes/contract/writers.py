@@ -89,8 +89,7 @@ def used_by(site):
         used.append(set())
         click(item, BOB, adds=adds, durability="committed")
     used.append(set())
-    for item in (1, 3):  # A lone row needs no arrays.
-        click(item, ANN, adds=False)
+    click(3, ANN, adds=False)
     for user in crowd:
         click(3, user, adds=True)
     cache.drain(60)

@@ -4,9 +4,10 @@ import pytest
 import sqlalchemy as sa
 
 from fencepost.likes import SqlLikes
-from fencepost.likes.sql.writing.postgres_rows import RowArrays
+from fencepost.likes.sql.writing.observers import Observers
+from fencepost.likes.sql.writing.rows import ARRAYS_FROM
 
-USERS = range(1, 7)
+USERS = range(1, ARRAYS_FROM + 1)
 metadata = sa.MetaData()
 posts = sa.Table("posts", metadata, sa.Column("id", sa.Integer, primary_key=True))
 likes = sa.Table(
@@ -17,12 +18,40 @@ likes = sa.Table(
     sa.Column("number", sa.Integer),
     sa.Column("liked_at", sa.DateTime(timezone=True)),
 )
-MILESTONES = """
+# After each migration, the table "seen" gets the numbers from 1 up, if rows are inserted one by one.
+NEXT = (
+    "CREATE FUNCTION next() RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(*) + 1 FROM likes';"
+)
+NOTE = """
 CREATE TABLE seen (n bigint);
 CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
 AS 'BEGIN INSERT INTO seen SELECT count(*) FROM likes; RETURN NULL; END';
-CREATE TRIGGER note AFTER INSERT ON likes FOR EACH ROW EXECUTE FUNCTION note()
 """
+TRIGGER = "CREATE TRIGGER note AFTER INSERT ON {} FOR EACH ROW EXECUTE FUNCTION note();"
+MIGRATIONS = {
+    "trigger": NOTE + TRIGGER.format("likes"),
+    "view": f"""
+        ALTER TABLE likes RENAME TO hidden; CREATE VIEW likes AS TABLE hidden;
+        {NOTE} {TRIGGER.format("hidden")}""",
+    "partition": f"""
+        ALTER TABLE likes RENAME TO part;
+        CREATE TABLE likes (LIKE part) PARTITION BY LIST (post_id);
+        ALTER TABLE likes ATTACH PARTITION part DEFAULT;
+        {NOTE} {TRIGGER.format("part")}""",
+    "rule": NOTE
+    + "CREATE RULE note AS ON INSERT TO likes DO ALSO INSERT INTO seen SELECT count(*) FROM likes",
+    "default": f"""
+        {NEXT} ALTER TABLE likes ALTER number SET DEFAULT next();
+        CREATE VIEW seen AS SELECT number AS n FROM likes""",
+}
+
+
+class Shifted(sa.TypeDecorator):
+    impl = sa.DateTime(timezone=True)
+    cache_ok = True
+
+    def bind_expression(self, value):
+        return sa.func.date_trunc("year", sa.type_coerce(value, self.impl))
 
 
 @pytest.fixture
@@ -38,7 +67,7 @@ def engine(postgres_url):
 @pytest.fixture(params=[True, False], ids=["protected", "control"])
 def protected(request, monkeypatch):
     if not request.param:
-        monkeypatch.setattr(RowArrays, "is_noticeable", lambda *_: False)
+        monkeypatch.setattr(Observers, "exist", lambda *_: False)
     return request.param
 
 
@@ -82,11 +111,24 @@ def test_listener_receives_each_row(client, engine, protected):
     assert sorted(users) == ([*USERS] if protected else [])
 
 
-def test_after_trigger_sees_one_new_row_at_a_time(client, engine, protected):
+@pytest.mark.parametrize("migration", MIGRATIONS)
+def test_database_sees_one_new_row_at_a_time(client, engine, protected, migration):
+    cache = open_cache(client, engine)
+    save(cache, True)
+    save(cache, False)
     with engine.begin() as connection:
-        connection.exec_driver_sql(MILESTONES)
-    save(open_cache(client, engine), True)
+        connection.exec_driver_sql(MIGRATIONS[migration])
+    save(cache, True)
     assert (column(engine, "SELECT n FROM seen ORDER BY n") == [*USERS]) is protected
+
+
+def test_time_passes_through_its_type(client, engine, protected):
+    table = likes.to_metadata(copy := sa.MetaData())
+    table.c.liked_at.type = Shifted()
+    store = SqlLikes(engine, item=posts.to_metadata(copy).c.id, likes=table, count=None)
+    store.create_tables()
+    save(client.likes("posts", store=store), True)
+    assert (len(column(engine, "SELECT DISTINCT liked_at FROM likes")) == 1) is protected
 
 
 @pytest.mark.parametrize(

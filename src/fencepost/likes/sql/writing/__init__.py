@@ -6,7 +6,7 @@ around locked rows. ``flush`` is one such transaction, and picks a writer for it
 * ``postgres_single`` saves a click in one statement, whose wait ``overdue`` limits.
 * ``postgres_plain`` saves a batch in one statement, if the table holds nothing but likes.
 * ``rows`` works for any table, and ``kinds`` extends it to reactions. On PostgreSQL, both send their
-  rows through ``postgres_rows``.
+  rows through ``postgres_rows``. Likes do so only if ``observers`` finds nothing that could tell.
 
 ``removals`` removes the likes of items and users that are deleted.
 """

@@ -6,7 +6,7 @@ The kind is a parameter, so the number of statements does not depend on the numb
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence, Sized
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -28,7 +28,6 @@ from fencepost.likes.records import change_in
 from fencepost.likes.sql.mapping.kinds import KindColumn
 from fencepost.likes.sql.mapping.tables import Keys, LikeTables
 from fencepost.likes.sql.reading.reads import Reads
-from fencepost.likes.sql.writing.postgres_rows import RowArrays
 from fencepost.likes.sql.writing.rows import (
     BeforeDelete,
     Changes,
@@ -131,17 +130,14 @@ class KindWriter(RowWriter):
             )
         # Remove first, in case the collation treats an added kind as equal.
         written = [
-            self._remove(connection, plan.removals) if plan.removals else 0,
+            self._remove(connection, plan.removals, self._arrays) if plan.removals else 0,
             self._switch(connection, plan.conversions, keys) if plan.conversions else 0,
-            self._add(connection, plan.inserts) if plan.inserts else 0,
+            self._add(connection, plan.inserts, self._arrays) if plan.inserts else 0,
         ]
         self._add_to_counts(connection, plan.added, plan.removed)
         call_hook(connection, tables, plan.added, plan.removed)
         planned = [len(plan.removals), len(plan.conversions), len(plan.inserts)]
         return plan.changed_users, written == planned
-
-    def _arrays_for(self, connection: Connection, rows: Sized) -> RowArrays | None:
-        return self._arrays
 
     def _removed_by(self, item: Id, change: Change) -> list[Any]:
         named = [*map(self._kinds.value, pending.steps(change_in(change)))]

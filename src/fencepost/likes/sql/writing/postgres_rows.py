@@ -3,47 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 
 from sqlalchemy import (
-    BindParameter,
     Boolean,
-    ClauseElement,
-    ColumnClause,
     ColumnElement,
     Connection,
-    FunctionElement,
-    Table,
-    TableClause,
-    TextClause,
     and_,
     insert,
     select,
-    text,
     type_coerce,
     update,
 )
-from sqlalchemy.sql import functions, visitors
 
-from fencepost._core import undocumented
 from fencepost.likes.sql.batches.postgres import array_literal, unnested
 from fencepost.likes.sql.mapping.counts import is_python_default
-from fencepost.likes.sql.mapping.effects import qualified_name
 from fencepost.likes.sql.mapping.ids import array_element_type, fits_array
 from fencepost.likes.sql.mapping.tables import LikeTables
-
-_STATEMENT_EVENTS: Final = (
-    "before_execute",
-    "after_execute",
-    "before_cursor_execute",
-    "after_cursor_execute",
-)
-# The lowest two bits of tgtype stand for FOR EACH ROW and BEFORE.
-_HAS_TRIGGERS: Final = text(
-    "SELECT EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal AND tgtype & 3 <> 3 "
-    "AND (tgrelid = to_regclass(:name) "
-    "OR tgrelid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = to_regclass(:name))))"
-)
 
 
 class RowArrays:
@@ -56,7 +32,6 @@ class RowArrays:
     """
 
     def __init__(self, tables: LikeTables, removal: Any, kept: set[str]) -> None:
-        self._tables = tables
         kinds = tables.kinds
         types = [*map(array_element_type, (tables.item, tables.like_user))]
         if kinds is not None:
@@ -79,8 +54,6 @@ class RowArrays:
             .from_select([*row], select(*row.values()))
             .execution_options(preserve_rowcount=True)
         )
-        self._reads_other_rows = any(_may_vary(each, tables.likes) for each in _sql_values(tables))
-        self._has_triggers: bool | None = None
 
     @staticmethod
     def fit(tables: LikeTables) -> bool:
@@ -91,21 +64,6 @@ class RowArrays:
             *(is_python_default(column.onupdate) for column in tables.likes.c),
         ]
         return not any(computed) and all(map(fits_array, tables.written))
-
-    def is_noticeable(self, connection: Connection) -> bool:
-        """Return whether the application could tell one statement from a statement per row.
-
-        A listener receives the statement. An expression would not see the batch's earlier rows,
-        and an AFTER trigger would see its later ones. Triggers are looked up once.
-        """
-        if self._reads_other_rows:
-            return True
-        if undocumented.has_application_listeners(connection, *_STATEMENT_EVENTS):
-            return True
-        if self._has_triggers is None:
-            name = qualified_name(connection, self._tables.likes)
-            self._has_triggers = bool(connection.scalar(_HAS_TRIGGERS, {"name": name}))
-        return self._has_triggers
 
     def remove(self, connection: Connection, likes: Sequence[Any]) -> int:
         """Remove likes, and return the number of rows."""
@@ -136,31 +94,3 @@ class RowArrays:
         arrays = dict.fromkeys(self._names, "{}")  # A removal has no times.
         arrays.update(zip(self._names, map(array_literal, zip(*rows, strict=True)), strict=False))
         return connection.execute(statement, arrays).rowcount
-
-
-def _sql_values(tables: LikeTables) -> list[Any]:
-    """Return the options' values and the columns' SQL defaults."""
-    defaults = [each for column in tables.likes.c for each in (column.default, column.onupdate)]
-    return [
-        *tables.values.values(),
-        *tables.on_unlike.values(),
-        *(getattr(default, "arg", None) for default in defaults),
-    ]
-
-
-def _may_vary(value: Any, likes: Table) -> bool:
-    """Return whether a value may depend on the rows that the batch has already written."""
-    expression = value.__clause_element__() if hasattr(value, "__clause_element__") else value
-    if not isinstance(expression, ClauseElement):
-        return False
-    for part in visitors.iterate(expression):
-        match part:
-            case functions.now() | functions.current_timestamp():
-                pass
-            case FunctionElement() | TextClause() | ColumnClause(is_literal=True):
-                return True
-            case BindParameter() if part.callable:
-                return True
-            case TableClause() if part.name == likes.name:
-                return True
-    return False

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-from collections.abc import Callable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from sqlalchemy import Column, ColumnElement, Connection, and_, bindparam, delete, insert, update
@@ -22,6 +22,7 @@ from fencepost.likes.sql.batches.sqlite import NotEncodable
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.mapping.values import PerLike
 from fencepost.likes.sql.reading.reads import Reads
+from fencepost.likes.sql.writing.observers import Observers
 from fencepost.likes.sql.writing.postgres_rows import RowArrays
 from fencepost.likes.store import Change, Id
 from fencepost.sql import failures
@@ -33,6 +34,8 @@ NewLike = tuple[Any, ...]
 """The values of ``LikeTables.identity``, and the time or None."""
 BeforeDelete = Callable[[Connection, list[Any]], None]
 """Receives the ``LikeTables.identity`` of the likes that are about to be deleted."""
+ARRAYS_FROM = 32
+"""The number of likes from which arrays save more time than the search for observers takes."""
 AFTER_COMMIT: Final = "fencepost_after_commit"
 """The key in ``Connection.info`` of a list of callbacks, which a rolled-back step must not keep."""
 
@@ -60,6 +63,7 @@ class RowWriter:
         self._removal = removal.where(tables.is_like)
         has_arrays = reads.postgres is not None and RowArrays.fit(tables)
         self._arrays = RowArrays(tables, self._removal, self._kept) if has_arrays else None
+        self._observers = Observers(tables)
 
     def apply(self, connection: Connection, fresh: Changes, times: Times) -> tuple[int, bool]:
         """Return the number of likes changed, and whether the driver confirmed each write."""
@@ -70,11 +74,12 @@ class RowWriter:
         removed = [
             pair for pair, change in changes.items() if not change.liked and pair in existing
         ]
+        arrays = self._arrays_for(connection, len(added) + len(removed))
         # Remove first, in case the collation treats an added id as equal.
-        written = self._remove(connection, removed) if removed else 0
+        written = self._remove(connection, removed, arrays) if removed else 0
         new = [(*pair, times.get(changes[pair].version)) for pair in added]
-        converted, new = self._convert(connection, new)
-        written += converted + (self._add(connection, new) if new else 0)
+        converted, new = self._convert(connection, new, arrays)
+        written += converted + (self._add(connection, new, arrays) if new else 0)
         self._add_to_counts(connection, added, removed)
         call_hook(connection, tables, added, removed)
         return len(added) + len(removed), written == len(added) + len(removed)
@@ -87,9 +92,9 @@ class RowWriter:
         likes = [(*like, time) for like in self._removed_by(item, change)]
         return [row | _fixed(self._tables.values) for row in self._rows(connection, likes)]
 
-    def _arrays_for(self, connection: Connection, rows: Sized) -> RowArrays | None:
-        """Return the array writer, if it saves statements and has the same effect."""
-        if self._arrays is None or len(rows) == 1 or self._arrays.is_noticeable(connection):
+    def _arrays_for(self, connection: Connection, size: int) -> RowArrays | None:
+        """Return the array writer, if it is faster for a batch and has the same effect."""
+        if self._arrays is None or size < ARRAYS_FROM or self._observers.exist(connection):
             return None
         return self._arrays
 
@@ -108,11 +113,11 @@ class RowWriter:
                     row[column.key] = result
         return rows
 
-    def _remove(self, connection: Connection, likes: list[Any]) -> int:
+    def _remove(self, connection: Connection, likes: list[Any], arrays: RowArrays | None) -> int:
         if self._before_delete is not None and not self._tables.on_unlike:
             with conflicts.raising(connection):
                 self._before_delete(connection, likes)
-        if arrays := self._arrays_for(connection, likes):
+        if arrays is not None:
             return arrays.remove(connection, likes)
         return self._remove_rows(connection, likes)
 
@@ -130,7 +135,9 @@ class RowWriter:
         rows = [_parameters(like) | _computed(marks) for like in likes]
         return connection.execute(self._removal.where(match), rows).rowcount
 
-    def _convert(self, connection: Connection, new: list[NewLike]) -> tuple[int, list[NewLike]]:
+    def _convert(
+        self, connection: Connection, new: list[NewLike], arrays: RowArrays | None
+    ) -> tuple[int, list[NewLike]]:
         """Turn the rows that hold the new likes' keys into likes. Return their number and the rest."""
         tables = self._tables
         if not tables.where or (conflict := tables.keys.read(connection).conflict) is None:
@@ -139,7 +146,7 @@ class RowWriter:
         if not found:
             return 0, new
         converted = {like[:2]: like for like in new if like[:2] in found}
-        if arrays := self._arrays_for(connection, converted):
+        if arrays is not None:
             written = arrays.convert(connection, [*converted.values()], conflict)
         else:
             written = self._update_each(connection, converted, and_(self._pair, conflict))
@@ -164,8 +171,8 @@ class RowWriter:
         """Return the values of a new like that a converted row takes."""
         return {key: value for key, value in values.items() if key not in self._kept}
 
-    def _add(self, connection: Connection, new: list[NewLike]) -> int:
-        if arrays := self._arrays_for(connection, new):
+    def _add(self, connection: Connection, new: list[NewLike], arrays: RowArrays | None) -> int:
+        if arrays is not None:
             return arrays.insert(connection, new)
         if self._reads.sqlite is not None and not self._tables.has_python_defaults:
             with contextlib.suppress(NotEncodable):
