@@ -192,8 +192,8 @@ def test_commit_whose_reply_is_lost_invalidates(site, likes, session):
 
 
 @on_sqlite
-def test_bulk_statement_needs_invalidate(site, likes, session):
-    session.execute(sa.insert(site.Like), [{"post_id": 1, "user_id": 1}])
+def test_sql_text_needs_invalidate(site, likes, session):
+    session.execute(sa.text("INSERT INTO likes (post_id, user_id, value) VALUES (1, 1, 1)"))
     session.commit()
     assert shown(likes) == set()
     likes.invalidate(1)
@@ -205,7 +205,7 @@ def test_bulk_statement_needs_invalidate(site, likes, session):
 @pytest.mark.parametrize("has_backref", [True, False])
 @pytest.mark.parametrize("owner_is_item", [True, False])
 def test_many_to_many_collection_of_users_who_like_users(
-    site, client, session, lazy, has_backref, owner_is_item
+    site, client, session, lazy, has_backref, owner_is_item, caplog
 ):
     class Base(DeclarativeBase): ...
 
@@ -240,6 +240,10 @@ def test_many_to_many_collection_of_users_who_like_users(
     owner.others.remove(member)
     session.commit()
     assert shown(likes) == set()
+    session.execute(table.insert().values(star_id=2, user_id=1))
+    session.commit()
+    assert shown(likes) == {(2, 1)}
+    assert "track_changes()" not in caplog.text
 
 
 @pytest.mark.extended

@@ -119,3 +119,17 @@ def test_class_without_a_discriminator_may_omit_the_item(site):
     site.session.delete(site.session.get(AnyLike, 1))
     site.session.commit()
     assert site.likes.status(1).count == 0
+
+
+@on_one_table
+def test_statement_warns_only_if_its_class_can_be_a_like(site, caplog):
+    _changes._warn_about_statement.cache_clear()
+    *_, sibling, parent = site.relatives
+    site.session.execute(sa.insert(sibling), [{"note": 1}])
+    site.session.query(sibling).filter_by(note=1).delete()
+    site.session.query(site.Like).filter_by(post_id=1).delete()
+    site.session.commit()
+    assert site.likes.status(1).count == 0
+    assert "track_changes()" not in caplog.text
+    site.session.query(parent).filter_by(id=1).delete()
+    assert "cannot follow" in caplog.text

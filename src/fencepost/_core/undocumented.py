@@ -102,6 +102,36 @@ def _module_of(listener: Any) -> str:
     return getattr(listener, "__module__", None) or ""
 
 
+def is_writing_objects(session: Any) -> bool:
+    """Return whether a flush is sending its statements, or else false. Bulk methods do not count."""
+    return bool(getattr(session, "_warn_on_events", False))
+
+
+def assigned_rows(statement: Any) -> list[dict[Any, Any]]:
+    """Return the rows that ``values()`` has given an INSERT or UPDATE, at least one, or else raise."""
+    rows = [
+        row if isinstance(row, dict) else dict(zip(statement.table.c, row, strict=False))
+        for rows in statement._multi_values  # noqa: SLF001
+        for row in rows
+    ]
+    ordered = getattr(statement, "_ordered_values", None)  # Only SQLAlchemy 2.0 keeps them apart.
+    return rows or [dict(ordered or statement._values or {})]  # noqa: SLF001
+
+
+def conflict_updates(insert: Any) -> list[tuple[list[Any], dict[Any, Any]]]:
+    """Return the target columns, if named, and the values of each update of an upsert, or else raise."""
+    clause = insert._post_values_clause  # noqa: SLF001
+    updates: list[tuple[list[Any], dict[Any, Any]]] = []
+    for each in () if clause is None else getattr(clause, "clauses", [clause]):
+        if each.__visit_name__ == "on_duplicate_key_update":
+            updates.append(([], dict(each.update)))
+        elif each.__visit_name__ != "on_conflict_do_nothing":
+            updates.append(
+                ([*(each.inferred_target_elements or ())], dict(each.update_values_to_set))
+            )
+    return updates
+
+
 def column_names(row: Any) -> tuple[str, ...]:
     """Return the column names of a result row, or else SQLAlchemy's list without unnamed columns."""
     if (names := getattr(getattr(row, "_parent", None), "keys", None)) is not None:

@@ -75,7 +75,7 @@ def _transaction_of(connection: Connection | None) -> _Transaction:
     )
 
 
-def _autocommits(connection: Connection) -> bool:
+def autocommits(connection: Connection) -> bool:
     """Ask the driver, because an application can also set this mode without SQLAlchemy."""
     if connection.invalidated:
         return False
@@ -157,7 +157,7 @@ class LoadObserver:
                 continue
             session = transaction.session() if transaction.session else None
             unflushed = session is not None and session.hash_key in self._unflushed
-            if unflushed or (transaction.changed and not _autocommits(connection)):
+            if unflushed or (transaction.changed and not autocommits(connection)):
                 return True
         return False
 
@@ -304,6 +304,15 @@ def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
 @_fail_safe
 def _on_attach(session: Session, instance: object) -> None:
     _state_of(session).rows_read = _UNKNOWN  # Another session read this row.
+
+
+def session_of(connection: Connection) -> Session | None:
+    """Return the session that is using a connection's transaction, if there is one."""
+    transaction = _transaction_of(connection)
+    session = transaction.session() if transaction.session else None
+    # A transaction that a session has joined can outlast the session's own.
+    is_in_use = session is not None and transaction in _state_of(session).transactions
+    return session if is_in_use else None
 
 
 def mark_written(session: Session) -> None:

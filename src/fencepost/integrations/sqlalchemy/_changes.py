@@ -1,4 +1,4 @@
-"""Finds the items whose like rows a session writes, and invalidates them after the commit.
+"""Finds the items whose like rows the application writes, and invalidates them after the commit.
 
 A like can move to another item, so its item is read both before and after the flush. Every write
 counts, whatever its columns and the store's ``where`` are. An unnecessary invalidation costs one load,
@@ -7,14 +7,14 @@ but a missing one hides a click.
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
-from functools import cache
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache, lru_cache
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Column, Connection, Engine, event, select
-from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy import Column, Connection, Engine, event, inspect, select
+from sqlalchemy.ext.asyncio import AsyncEngine, async_session
 from sqlalchemy.orm import (
     Mapper,
     PassiveFlag,
@@ -26,14 +26,33 @@ from sqlalchemy.orm import (
 )
 from sqlalchemy.orm.attributes import get_history, instance_state
 
-from fencepost.integrations.sqlalchemy._deletions import _Tracker, register, trackers_of
+from fencepost._core import sql_limits, undocumented
+from fencepost.cache.sessions.sqlalchemy import autocommits, session_of
+from fencepost.integrations.sqlalchemy import _connections
+from fencepost.integrations.sqlalchemy._deletions import (
+    _Tracker,
+    followers_of,
+    in_database,
+    is_removing,
+    register,
+    trackers_of,
+)
+from fencepost.integrations.sqlalchemy._statements import (
+    UNKNOWN,
+    is_incomplete,
+    table_names,
+    written_values,
+)
 from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
 from fencepost.likes.sql.mapping.mapped import attribute_of, mapped_column
 from fencepost.likes.sql.mapping.tables import ColumnRef
 from fencepost.likes.store import Id
 
+log = logging.getLogger("fencepost.likes")
 _INFO_KEY: Final = "fencepost.written_likes"
 _WITHOUT_LOADING: Final = PassiveFlag.PASSIVE_NO_INITIALIZE | PassiveFlag.INCLUDE_PENDING_MUTATIONS
+_NAME_ITEMS: Final = "name them in the values or criteria of a plain INSERT, UPDATE or DELETE"
+_USE_ASYNC: Final = "run it in an AsyncSession, because the like cache is async"
 # All flushes of one transaction or savepoint share an invalidation.
 _changed: Final = WeakKeyDictionary[SessionTransaction, dict[_Tracker, set[Id]]]()
 
@@ -44,7 +63,7 @@ def track_changes(
     user: ColumnRef | None = None,
     bind: Engine | AsyncEngine | None = None,
 ) -> None:
-    """Keep a like cache right while your own code writes the likes through the ORM.
+    """Keep a like cache right while your own code writes the likes through SQLAlchemy.
 
     Call this once at start-up, in every process that writes likes. It does no I/O, and includes
     ``track_deletions``. From then on, ``commit()`` invalidates each item whose like objects the session
@@ -55,9 +74,11 @@ def track_changes(
     store ``count=None`` and no ``counts``, ``score`` or ``on_flush``. Use ``durability="committed"``,
     because a pending change would be saved over your write.
 
-    A session does not see the rows of bulk statements, ``Query.delete()`` and upserts. Call
-    ``invalidate`` after their commit. Do the same if the session has joined the transaction of a
-    connection, which commits later.
+    ``Query.delete()``, ``insert()``, ``update()``, ``delete()`` and upserts are followed if their values
+    or criteria name the items, as in ``filter_by(post_id=1)``. Any other such statement logs a warning
+    once, and needs ``invalidate`` after its commit. So do, without a warning, SQL text and a session that
+    has joined the transaction of a connection, which commits later. A ``Connection`` without a session
+    invalidates when it is closed or begins its next transaction.
 
     Args:
         likes: A like cache or reaction cache on ``SqlLikes`` or ``AsyncSqlLikes``. An async one needs
@@ -81,6 +102,9 @@ def _listen() -> None:
     event.listen(Mapper, "before_delete", _before_write)
     event.listen(Session, "after_flush", _after_flush)
     event.listen(Session, "after_flush_postexec", _after_flush_postexec)
+    # A listener of do_orm_execute would break yield_per with selectinload in SQLAlchemy 2.0.
+    event.listen(Engine, "after_execute", _after_execute)
+    _connections.listen()
 
 
 def _before_flush(session: Session, *_: object) -> None:
@@ -180,15 +204,124 @@ def _stored_value(connection: Connection, instance: object, column: Column[Any])
     return connection.scalar(select(own).select_from(mapper.persist_selectable).where(*of_row))
 
 
-def _note(session: Session, tracker: _Tracker, item: Any) -> None:
-    """Invalidate an item if the current transaction commits. Its id may be the text of a URL."""
+def _after_execute(
+    connection: Connection,
+    statement: Any,
+    many: Sequence[Mapping[str, Any]],
+    one: Mapping[str, Any],
+    options: Mapping[str, Any],
+    result: Any,
+) -> None:
+    try:
+        compiled = getattr(getattr(result, "context", None), "compiled", None)
+        statement = getattr(statement, "element", statement)  # That of from_statement().
+        if getattr(statement, "is_dml", False):
+            for tracker in _followers(connection, statement, options):
+                _follow(tracker, connection, statement, many or [one], result)
+        for cte in getattr(compiled, "ctes", None) or ():
+            # These are the clauses of a cached statement, so their values may be those of another call.
+            if cte.element.is_dml:
+                for tracker in _followers(connection, cte.element, options):
+                    _warn_about_statement(tracker.likes.name, str(compiled), _NAME_ITEMS)
+    except Exception as error:  # The statement has run, and its caller must get the result.
+        _warn_about_failure(repr(error))
+
+
+def _followers(
+    connection: Connection, statement: Any, options: Mapping[str, Any]
+) -> list[_Tracker]:
+    """Return the trackers whose likes a statement may write, unless they learn that in another way."""
+    tables = table_names(statement.table)
+    candidates = followers_of(tables)
+    if not candidates or _is_accounted_for(connection, options):
+        return []
+    candidates = [each for each in candidates if _may_write_likes(each, statement)]
+    return candidates and in_database(candidates, connection, f"row of {tables[0]}")
+
+
+def _is_accounted_for(connection: Connection, options: Mapping[str, Any]) -> bool:
+    """Return whether a statement is fencepost's own, or writes the objects of a session's flush."""
+    if is_removing.get():
+        return True
+    block = sql_limits.watched()
+    is_in_hook = "commit" in vars(connection)  # A flush of likes replaces this method for its hook.
+    if is_in_hook or (block is not None and block.active and not block.by_application):
+        return True
+    # Only the mapper's statements bring its cache. The application's listeners run in a flush too.
+    return "compiled_cache" in options and undocumented.is_writing_objects(session_of(connection))
+
+
+def _may_write_likes(tracker: _Tracker, statement: Any) -> bool:
+    """Return False for a statement on a class that only shares the like table."""
+    try:
+        mapper = inspect(statement.entity_description["entity"]).mapper
+    except (AttributeError, KeyError):  # Its target is a table, or a join.
+        return True
+    return any(_maps_likes(tracker, each) for each in mapper.self_and_descendants)
+
+
+def _follow(
+    tracker: _Tracker,
+    connection: Connection,
+    statement: Any,
+    parameters: Sequence[Mapping[str, Any]],
+    result: Any,
+) -> None:
+    """Invalidate the items that a statement names once it is committed, and warn about others."""
+    sql = str(result.context.compiled)
+    session = session_of(connection)
+    is_async = (
+        connection.dialect.is_async if session is None else async_session(session) is not None
+    )
+    if tracker.is_async and not is_async:
+        _warn_about_statement(tracker.likes.name, sql, _USE_ASYNC)
+        return
+    try:
+        values = written_values(statement, sql, parameters, tracker.tables.like_item.name)
+    except (AttributeError, LookupError, TypeError):  # A dialect or a version has other clauses.
+        values = [UNKNOWN]
+    if items := tracker.item_ids(value for value in values if value is not UNKNOWN):
+        if autocommits(connection):
+            tracker.invalidate(items, is_async=is_async)
+            if result.returns_rows and connection.dialect.name == "sqlite":
+                # SQLite commits only when the last row has been fetched.
+                _connections.invalidate_later(connection, tracker, items, autocommits=True)
+        elif session is None:
+            _connections.invalidate_later(connection, tracker, items)
+        else:
+            _note(session, tracker, *items)
+    if is_incomplete(values):
+        _warn_about_statement(tracker.likes.name, sql, _NAME_ITEMS)
+
+
+@lru_cache(maxsize=1_000)
+def _warn_about_statement(name: str, sql: str, advice: str) -> None:
+    log.warning(
+        "likes %r: track_changes() cannot follow this statement. Call invalidate() for its items "
+        "after the commit, unless you already do, or %s: %.500s",
+        name,
+        advice,
+        " ".join(sql.split()),
+    )
+
+
+@lru_cache(maxsize=100)
+def _warn_about_failure(error: str) -> None:
+    log.warning(
+        "track_changes() could not read a statement. If it writes likes, call invalidate() for its "
+        "items after the commit: %s",
+        error,
+    )
+
+
+def _note(session: Session, tracker: _Tracker, *items: Any) -> None:
+    """Invalidate items if the current transaction commits."""
     transaction = session.get_nested_transaction() or session.get_transaction()
-    if item is None or transaction is None:
+    if all(item is None for item in items) or transaction is None:
         return
     changed = _changed.setdefault(transaction, {})
     if tracker not in changed:
         tracker.check_session(session)
         changed[tracker] = set()
         tracker.invalidate_on_commit(session, changed[tracker])
-    with contextlib.suppress(ValueError):  # A generic table also has the ids of other models.
-        changed[tracker].add(tracker.tables.item_ids.kind(str(item)))
+    changed[tracker].update(tracker.item_ids(items))

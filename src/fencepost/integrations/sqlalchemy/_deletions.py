@@ -7,10 +7,12 @@ is updated only after the commit.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import threading
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextvars import ContextVar
 from functools import cache, cached_property, partial
 from typing import Any, Final, cast
 from weakref import WeakSet
@@ -38,6 +40,8 @@ _INFO_KEY: Final = "fencepost.removals"
 _trackers: Final[dict[object, _Tracker]] = {}
 _with_last_listener: Final = WeakSet[Mapper[Any]]()
 _listener_lock: Final = threading.Lock()
+is_removing: Final = ContextVar("fencepost_removing", default=False)
+"""Whether the current statements are those of a ``Removal``, which updates the cache itself."""
 
 
 def track_deletions(
@@ -100,6 +104,15 @@ def register(
     return tracker
 
 
+@contextlib.contextmanager
+def _removing() -> Iterator[None]:
+    token = is_removing.set(True)
+    try:
+        yield
+    finally:
+        is_removing.reset(token)
+
+
 class _Tracker:
     """The deletions that concern one like cache. ``track_changes`` sets ``follows_changes``."""
 
@@ -129,9 +142,24 @@ class _Tracker:
         columns = (self.tables.item, self._user, *self._cascades.children)
         return any(_has(mapper, column) for column in columns)
 
+    @property
+    def is_async(self) -> bool:
+        """Whether only async code can update the cache."""
+        return isinstance(self.likes, AsyncLikes | AsyncReactions)
+
+    def item_ids(self, values: Iterable[Any]) -> set[Id]:
+        """Convert values of the like table's item column. One may be the text of a URL."""
+        ids: set[Id] = set()
+        for value in values:
+            is_whole = isinstance(value, float) and value.is_integer()
+            if value is not None:
+                with contextlib.suppress(ValueError):  # A generic table also has other models' ids.
+                    ids.add(self.tables.item_ids.kind(str(int(value) if is_whole else value)))
+        return ids
+
     def check_session(self, session: Session) -> None:
         """Reject a session whose commit could not update the cache."""
-        if isinstance(self.likes, AsyncLikes | AsyncReactions) and async_session(session) is None:
+        if self.is_async and async_session(session) is None:
             raise Refused(
                 f"the like cache {self.likes.name!r} is async, so its rows must be changed or "
                 "deleted in an AsyncSession; with a Session, track a cache of the sync Client"
@@ -139,23 +167,29 @@ class _Tracker:
 
     def invalidate_on_commit(self, session: Session, items: set[Id]) -> None:
         """Invalidate the items that the set holds when the transaction commits."""
+        is_async = async_session(session) is not None
+        after_commit(session, lambda _committed: self.invalidate(items, is_async=is_async))
 
-        async def submit(_committed: bool) -> None:
+    def invalidate(self, items: set[Id], *, is_async: bool) -> None:
+        """Invalidate items now. ``is_async`` is true under SQLAlchemy's async API."""
+
+        async def submit() -> None:
             await engine_of(self.likes).deletions.submit(set(), set(), items)
 
-        after_commit(session, partial(self._update_cache, session, submit))
+        self._update_cache(submit, is_async=is_async)
 
+    @_removing()
     def lock(self, session: Session, connection: Connection, objects: Sequence[object]) -> Removal:
         """Add objects to the removal of the session's current flush."""
         self.check_session(session)
         removals: dict[_Tracker, Removal] = session.info.setdefault(_INFO_KEY, {})
         if self not in removals:
             removals[self] = Removal(self.tables, self._user)
-            submit = partial(self._submit, removals[self])
-            after_commit(session, partial(self._update_cache, session, submit))
+            after_commit(session, partial(self._after_removal, session, removals[self]))
         removals[self].lock(connection, _ids(objects, self.tables.item), _ids(objects, self._user))
         return removals[self]
 
+    @_removing()
     def remove_likes(self, session: Session, connection: Connection, instance: object) -> None:
         """Delete the like rows that the ORM has left, just before it deletes an object."""
         removal = self.lock(session, connection, [instance])  # Only the flush finds orphans.
@@ -174,6 +208,7 @@ class _Tracker:
             keeps = self._keeps_likes(object_mapper(instance))
             removal.remove_users(connection, _ids(batch, self._user), keep_likes=keeps)
 
+    @_removing()
     def expect_cascade(self, session: Session, connection: Connection, instance: object) -> None:
         """Find the items and users that the database will delete together with an object."""
         mapper = object_mapper(instance)
@@ -183,6 +218,7 @@ class _Tracker:
         removal = self.lock(session, connection, [])
         removal.expect_cascade(connection, found[self.tables.item], users)
 
+    @_removing()
     def finish_cascade(self, session: Session, connection: Connection) -> None:
         """Remove the likes of the items and users that the database has just deleted."""
         removal = self.lock(session, connection, [])
@@ -209,16 +245,18 @@ class _Tracker:
         deletes = any(each.passive_deletes for each in related)
         return bool(column.nullable and related) and not deletes
 
-    def _update_cache(
-        self, session: Session, submit: Callable[[bool], Awaitable[None]], committed: bool
-    ) -> None:
+    def _after_removal(self, session: Session, removal: Removal, committed: bool) -> None:
+        submit = partial(self._submit, removal, committed)
+        self._update_cache(submit, is_async=async_session(session) is not None)
+
+    def _update_cache(self, submit: Callable[[], Awaitable[None]], *, is_async: bool) -> None:
         async def work() -> None:
             try:
-                await submit(committed)
+                await submit()
             except Exception:  # The caller of commit() might repeat a successful transaction.
                 log.exception("likes %r: the cache was not updated after a commit", self.likes.name)
 
-        if async_session(session) is None:
+        if not is_async:
             run_sync(work())
         elif isinstance(self.likes, Likes | Reactions):
             await_only(run_to_end(asyncio.to_thread(run_sync, work())))
@@ -265,10 +303,25 @@ def trackers_of(
     if not candidates:
         return []
     connection = session.connection(bind_arguments={"mapper": mapper})
+    found = in_database(candidates, connection, mapper.class_.__name__)
+    return [(each, connection) for each in found]
+
+
+def followers_of(tables: Sequence[str]) -> list[_Tracker]:
+    """Return the trackers that follow the changes of one of these tables, in any database."""
+    return [
+        each
+        for each in list(_trackers.values())
+        if each.follows_changes and each.tables.likes.fullname in tables
+    ]
+
+
+def in_database(candidates: list[_Tracker], connection: Connection, model: str) -> list[_Tracker]:
+    """Return the trackers of a connection's database, and warn if there is none."""
     database = database_of(connection)
-    found = [(each, connection) for each in candidates if each.database == database]
+    found = [each for each in candidates if each.database == database]
     if not found:
-        _warn_about_address(mapper.class_.__name__)
+        _warn_about_address(model)
     return found
 
 

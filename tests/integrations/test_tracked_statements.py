@@ -1,0 +1,392 @@
+"""``track_changes()`` follows the INSERT, UPDATE and DELETE statements that name their items."""
+
+import contextlib
+import gc
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.dialects import mysql, postgresql, sqlite
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Session, aliased, mapped_column, relationship
+
+from fencepost import AsyncClient
+from fencepost._core import undocumented
+from fencepost.integrations.sqlalchemy import _changes, _deletions, track_changes, track_deletions
+from fencepost.likes import AsyncSqlLikes
+from integrations.own_view import OPTIONS, POSTS, Site, shown
+from support.servers.databases import async_url
+
+on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+on_postgres = pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture(autouse=True)
+def warnings(monkeypatch, caplog):
+    """A function that takes the warnings logged so far. A test must leave none."""
+    monkeypatch.setattr(_deletions, "_trackers", {})
+    _changes._warn_about_statement.cache_clear()
+    _changes._warn_about_failure.cache_clear()
+    taken = []
+
+    def take():
+        records = [r for r in caplog.get_records("call") if "invalidate()" in r.getMessage()]
+        new = records[len(taken) :]
+        taken.extend(new)
+        return [record.getMessage() for record in new]
+
+    yield take
+    assert take() == []
+
+
+@pytest.fixture
+def invalidated(monkeypatch):
+    """The items of each invalidation that tracking has sent."""
+    calls = []
+    invalidate = _deletions._Tracker.invalidate
+
+    def record(tracker, items, **options):
+        calls.append(set(items))
+        invalidate(tracker, items, **options)
+
+    monkeypatch.setattr(_deletions._Tracker, "invalidate", record)
+    return calls
+
+
+@pytest.fixture
+def site(database_url):
+    site = Site(database_url)
+    yield site
+    site.engine.dispose()
+
+
+@pytest.fixture
+def session(site):
+    with Session(site.engine) as session:
+        yield session
+
+
+@pytest.fixture
+def likes(client, site):
+    return tracked(client, site.store())
+
+
+def tracked(client, store, track=track_changes):
+    likes = client.likes("posts", store=store, **OPTIONS)
+    track(likes)
+    likes.preload(POSTS)
+    return likes
+
+
+def row(post, user):
+    return {"post_id": post, "user_id": user}
+
+
+def add(site, post, user):
+    return sa.insert(site.Like).values(row(post, user))
+
+
+def upsert(site, values, changes, target=("post_id", "user_id")):
+    """Return the database's upsert. ``changes`` gets the columns of the proposed row."""
+    name = site.engine.dialect.name
+    insert = {"sqlite": sqlite, "postgresql": postgresql}.get(name, mysql).insert(site.Like)
+    insert = insert.values(values)
+    if name in ("sqlite", "postgresql"):
+        return insert.on_conflict_do_update(index_elements=target, set_=changes(insert.excluded))
+    return insert.on_duplicate_key_update(changes(insert.inserted))
+
+
+def test_pages_follow_statements_that_name_their_items(site, likes, session, invalidated):
+    like = site.Like
+    table = like.__table__
+    post = sa.bindparam("post")
+    posts = sa.bindparam("posts", expanding=True)
+    for items, statement, *parameters in [
+        ({1}, add(site, 1, 1)),
+        ({2}, add(site, 2, 1)),  # SQLAlchemy has cached this statement with other values.
+        ({1, 2}, sa.insert(like), [row(1, 2), row(2, 2)]),
+        ({1, 2}, sa.insert(like).values([row(1, 3), row(2, 3)])),
+        ({1}, sa.delete(like).filter_by(post_id=1, user_id=3)),
+        ({2}, sa.delete(like).filter_by(post_id=2, user_id=3)),
+        ({1, 2}, table.insert().values([(101, 1, 3, 1), (102, 2, 3, 1)])),
+        (
+            {1, 2},
+            table.delete().where(like.post_id == post, like.user_id == 3),
+            [{"post": 1}, {"post": 2}],
+        ),
+        ({2}, table.insert().values(post_id=post, user_id=3), {"post": 2}),
+        ({1, 2}, sa.update(like).filter_by(post_id=2, user_id=3).values(post_id=1)),
+        ({1, 2}, table.update().filter_by(post_id=1, user_id=3), {"post_id": 2}),
+        ({1, 2}, table.update().filter_by(post_id=2, user_id=3).ordered_values(("post_id", 1))),
+        ({1}, sa.update(like).filter_by(post_id=1, user_id=3).values(user_id=like.user_id + 1)),
+        ({1}, upsert(site, row(1, 4), lambda new: {"post_id": new.post_id, "user_id": 3})),
+        ({1, 2}, upsert(site, row(1, 3), lambda new: {"post_id": 2})),
+        ({1, 2}, upsert(site, [row(1, 4), row(2, 4)], lambda new: {"value": new.value})),
+        ({1, 2}, table.delete().where(sa.tuple_(like.user_id, like.post_id).in_([(4, 1), (4, 2)]))),
+        (
+            {1, 2},
+            sa.delete(like).where((like.post_id == 1) | (like.post_id == 2), like.user_id == 1),
+        ),
+        ({1, 2}, table.delete().where(like.post_id.in_([1, post]), like.user_id == 2), {"post": 2}),
+        ({2}, table.delete().where(like.post_id.in_(posts)), {"posts": [2]}),
+    ]:
+        before = site.rows()
+        invalidated.clear()
+        session.execute(statement, *parameters)
+        assert invalidated == []
+        session.commit()
+        assert invalidated == [items], str(statement.compile(site.engine))
+        assert shown(likes) == site.rows() != before
+
+
+@on_sqlite
+@pytest.mark.parametrize("track", [track_changes, pytest.param(track_deletions, id="control")])
+def test_query_delete_shows_without_another_statement(site, client, session, track):
+    site.click(1, 1)
+    likes = tracked(client, site.store(), track)
+    verbs = []
+    sa.event.listen(
+        session.connection(), "before_cursor_execute", lambda *args: verbs.append(args[2][:6])
+    )
+    session.query(site.Like).filter_by(post_id="1", user_id="1").delete()
+    session.commit()
+    assert verbs == ["DELETE"]
+    assert shown(likes) == (set() if track is track_changes else {(1, 1)})
+
+
+@on_sqlite
+def test_other_spellings_of_a_statement(site, likes, session, invalidated):
+    class Base(DeclarativeBase): ...
+
+    class Post(Base):
+        __tablename__ = "posts"
+        id = mapped_column(sa.Integer, primary_key=True)
+
+    class Heart(Base):
+        __tablename__ = "likes"
+        target = mapped_column("post_id", sa.ForeignKey(Post.id), primary_key=True)
+        user_id = mapped_column(sa.Integer, primary_key=True)
+        value = mapped_column(sa.Integer)
+        post = relationship(Post)
+
+    bare = sa.table("likes", sa.column("post_id"), sa.column("user_id"))
+    other = aliased(Heart)
+    ignore = sqlite.insert(Heart).on_conflict_do_nothing()
+    returning = sa.select(Heart).from_statement(
+        sa.insert(Heart).values(target=2, user_id=4).returning(Heart)
+    )
+    for item, write in [
+        (1, lambda: session.execute(ignore, [{"target": 1, "user_id": 1}])),
+        (2, lambda: session.execute(ignore.values(target=2.0, user_id=1))),
+        (1, lambda: session.bulk_insert_mappings(Heart, [{"target": 1, "user_id": 2}])),
+        (2, lambda: session.bulk_save_objects([Heart(target=2, user_id=2)])),
+        (1, lambda: session.execute(sa.update(Heart), [{"target": 1, "user_id": 2, "value": 5}])),
+        (2, lambda: session.scalars(returning).all()),
+        (1, lambda: session.execute(bare.insert().values(row(1, 3)).prefix_with("OR REPLACE"))),
+        (1, lambda: session.execute(sa.delete(other).where(other.target == 1))),
+        (2, lambda: session.query(Heart).filter_by(post=session.get(Post, 2)).delete()),
+    ]:
+        invalidated.clear()
+        write()
+        session.commit()
+        assert invalidated == [{item}]
+        assert shown(likes) == site.rows()
+
+
+@on_postgres
+def test_statement_with_unknown_items_warns_once(site, likes, session, warnings, invalidated):
+    like = site.Like
+    table = like.__table__
+    other = table.alias()
+    first_post = sa.select(sa.func.min(site.Post.id)).scalar_subquery()
+    site.click(1, 1)
+    invalidated.clear()
+    for statement, *parameters in [
+        (sa.delete(like).filter_by(user_id=1),),
+        (sa.delete(like),),
+        (sa.delete(like).where((like.post_id == 1) | (like.user_id == 1)),),
+        (sa.delete(like).where(like.post_id != 1),),
+        (sa.delete(like).where(like.post_id.not_in([1])),),
+        (sa.delete(like).where(like.post_id.in_(sa.select(site.Post.id))),),
+        (table.delete().where(other.c.post_id == 1, other.c.user_id == table.c.user_id),),
+        (sa.update(like).filter_by(post_id=1).values(post_id=like.post_id + 1),),
+        (sa.update(like), [{"id": 1, "post_id": 2}]),
+        (table.insert().values([row(2, 2), row(first_post, 2)]),),
+        (table.insert().from_select(["post_id", "user_id"], sa.select(site.Post.id, 3)),),
+        (upsert(site, {"id": 1, **row(2, 1)}, lambda new: {"post_id": new.post_id}, ["id"]),),
+        (sa.select(table.delete().filter_by(post_id=1).returning(table.c.id).cte()),),
+        (sa.lambda_stmt(lambda: table.delete().where(table.c.post_id == 1)),),
+    ]:
+        for _ in range(2):
+            session.execute(statement, *parameters)
+            session.rollback()
+        logged = warnings()
+        assert ["cannot follow" in each for each in logged] == [True], (logged, str(statement))
+
+    for users in ([1], [1, 2]):
+        session.query(like).where(like.user_id.in_(users)).delete()
+        session.commit()
+    assert (len(warnings()), invalidated) == (1, [])
+
+
+def test_upsert_that_gives_the_id_of_a_like_warns(site, likes, session, warnings):
+    site.click(1, 1)
+    shown(likes)
+    session.execute(upsert(site, {"id": 1, **row(2, 1)}, lambda new: {"post_id": 2}, ["id"]))
+    session.commit()
+    assert len(warnings()) == 1
+    assert shown(likes) == {(1, 1), (2, 1)}
+    likes.invalidate(1)
+    assert shown(likes) == {(2, 1)}
+
+
+@on_sqlite
+def test_statement_without_rows_or_on_another_table_is_ignored(site, likes, session, invalidated):
+    session.execute(sa.delete(site.Like).where(site.Like.post_id.in_([])))
+    session.execute(sa.delete(site.Like).where(sa.false()))
+    session.execute(sa.delete(site.Like).filter_by(post_id=None))
+    session.execute(sa.update(site.Post).values(count=1))
+    session.commit()
+    assert invalidated == []
+
+
+@on_postgres
+def test_only_a_committed_statement_invalidates(site, likes, session, invalidated):
+    with session.begin_nested():
+        session.execute(add(site, 1, 1))
+    session.rollback()
+    savepoint = session.begin_nested()
+    session.execute(add(site, 1, 1))
+    savepoint.rollback()
+    with session.begin_nested():
+        session.execute(add(site, 2, 1))
+    assert invalidated == []
+    session.commit()
+    assert (invalidated, shown(likes)) == ([{2}], {(2, 1)})
+
+
+@on_sqlite
+def test_flush_invalidates_once_with_the_statements_of_its_listeners(
+    site, likes, session, invalidated
+):
+    @sa.event.listens_for(site.Like, "after_insert")
+    def copy(mapper, connection, like):
+        connection.execute(add(site, 2, like.user_id))
+
+    like = site.Like(post_id=1, user_id=1)
+    session.add(like)
+    session.commit()
+    assert shown(likes) == {(1, 1), (2, 1)}
+    like.user_id = 2
+    session.commit()
+    session.delete(like)
+    session.commit()
+    assert invalidated == [{1, 2}, {1}, {1}]
+
+
+def test_own_statements_neither_invalidate_nor_warn(site, client, session, invalidated):
+    def hook(connection, added, removed):
+        connection.execute(sa.update(site.Like).values(value=2))
+
+    likes = tracked(client, site.store(on_flush=hook, count=site.Post.count))
+    for post, user in [(1, 1), (1, 2), (1, 3), (2, 1)]:
+        likes.like(post, user)
+    likes.unlike(1, 1)
+    likes.forget_user(2)
+    likes.forget_item(2)
+    assert invalidated == []
+    session.delete(session.get(site.User, 4))
+    session.commit()
+    assert (invalidated, site.rows()) == ([], {(1, 3)})
+    with site.engine.connect() as connection:
+        assert not undocumented.has_application_listeners(
+            connection, "after_execute", "begin", "commit"
+        )
+
+
+def test_connection_invalidates_after_its_commit(site, likes, invalidated):
+    with site.engine.begin() as connection:
+        sa.event.listen(connection, "commit", lambda _: likes.preload(POSTS))
+        connection.execute(add(site, 1, 1))
+    assert shown(likes) == {(1, 1)}
+    with site.engine.connect() as connection:
+        connection.execute(add(site, 1, 2))
+        connection.rollback()
+        connection.execute(add(site, 2, 2))
+        connection.commit()
+        connection.execute(add(site, 1, 3))
+        assert invalidated == [{1}, {2}]
+    assert (invalidated, shown(likes)) == ([{1}, {2}], {(1, 1), (2, 2)})
+
+
+@on_sqlite
+def test_connection_that_is_lost_in_its_commit_invalidates(site, likes):
+    with site.engine.connect() as connection:
+        connection.execute(add(site, 1, 1))
+        connection.commit()
+        connection.invalidate()
+    assert shown(likes) == {(1, 1)}
+
+
+@on_sqlite
+def test_connection_that_is_never_closed_warns(site, likes, warnings):
+    connection = site.engine.connect()
+    connection.execute(add(site, 1, 1))
+    connection.commit()
+    del connection
+    gc.collect()
+    assert "never closed" in warnings()[0]
+
+
+@on_sqlite
+def test_connection_is_followed_after_a_session_has_left_it(site, likes):
+    with site.engine.begin() as connection:
+        with Session(connection) as session:
+            session.get(site.Post, 1)
+        connection.execute(add(site, 1, 1))
+    assert shown(likes) == {(1, 1)}
+
+
+@pytest.mark.parametrize("connect", [Session, sa.Engine.connect])
+def test_autocommit_invalidates_at_once(site, likes, connect):
+    with connect(site.engine.execution_options(isolation_level="AUTOCOMMIT")) as writer:
+        writer.execute(add(site, 1, 1))
+        assert shown(likes) == {(1, 1)}
+
+
+@on_sqlite
+@pytest.mark.parametrize("broken", ["written_values", "followers_of"])
+def test_failure_of_tracking_only_warns(site, likes, session, warnings, monkeypatch, broken):
+    monkeypatch.setattr(_changes, broken, None)
+    for user in (1, 2):
+        session.execute(add(site, 1, user))
+    session.commit()
+    assert (site.rows(), len(warnings())) == ({(1, 1), (1, 2)}, 1)
+
+
+@pytest.mark.parametrize("api", ["sync", "async"])
+async def test_async_code(
+    site, likes, database_url, server_url, namespace, defaults, api, warnings
+):
+    engine = create_async_engine(async_url(database_url))
+    client = AsyncClient.from_url(server_url, namespace=namespace, defaults=defaults, timeout=30)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(engine.dispose)
+        await stack.enter_async_context(client)
+        if api == "async":
+            own = client.likes("posts", store=AsyncSqlLikes(engine, **site.tables), **OPTIONS)
+            track_changes(own)
+            await own.like(1, 4)
+            await own.unlike(1, 4)
+            with Session(site.engine) as script, script.begin():
+                script.query(site.Like).filter_by(post_id=1).delete()
+            assert ["AsyncSession" in each for each in warnings()] == [True]
+        async with AsyncSession(engine) as session, session.begin():
+            await session.execute(add(site, 1, 1))
+        assert shown(likes) == {(1, 1)}
+        async with engine.begin() as connection:
+            await connection.execute(add(site, 2, 1))
+        assert shown(likes) == {(1, 1), (2, 1)}
+        async with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+            await connection.execute(sa.delete(site.Like).filter_by(post_id=1))
+            assert shown(likes) == {(2, 1)}
