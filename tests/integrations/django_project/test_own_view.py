@@ -15,7 +15,7 @@ from django.db.models.signals import post_delete, post_save
 
 from fencepost import Client
 from fencepost.integrations.django.clients import get_client, get_guard
-from fencepost.integrations.django.likes import get_likes, store_of
+from fencepost.integrations.django.likes import get_async_likes, get_likes, store_of
 from fencepost.likes import LikeStatus
 from fencepost.testing.django import FencepostTestMixin
 from integrations.django_project.like_site import on_every_database, on_sqlite
@@ -178,3 +178,38 @@ def test_test_case_sees_a_click_although_it_never_commits(site):
 
     result = unittest.TestSuite([Case()]).run(unittest.TestResult())
     assert (result.testsRun, result.errors, result.failures) == (1, [], [])
+
+
+@on_sqlite
+@pytest.mark.parametrize("preload", [[1], None, False], ids=["items", "table", "control"])
+def test_test_case_sees_a_missing_invalidation_after_preload(site, preload):
+    site.use(OWN_VIEW | {"OPTIONS": OPTIONS | {"keep_warm": True}})
+    site.click(1, 1)
+
+    class Case(FencepostTestMixin, test.TestCase):
+        def runTest(self):
+            likes = get_likes("stars")
+            if preload is not False:
+                assert likes.preload(preload) == len(preload or POSTS)
+            for _ in range(5):  # No number of misses caches an item.
+                with self.assertNumQueries(2 if preload is False else 0):
+                    assert likes.status(1, 1).liked
+            with self.captureOnCommitCallbacks(execute=True):
+                site.Star.objects.update(user=2)
+                transaction.on_commit(lambda: likes.invalidate(1))
+                assert likes.status(1, 1).liked == (preload is not False)
+            assert not likes.status(1, 1).liked
+
+            likes.preload([1])
+            site.click(1, 3)
+            assert likes.status(1, 3) == LikeStatus(True, 2)
+
+        async def test_async(self):
+            likes = get_async_likes("stars")
+            assert await likes.preload([1]) == 1
+            await site.Star.objects.aupdate(user=2)
+            assert (await likes.status(1, 1)).liked
+
+    cases = [Case(), Case("test_async"), Case()]
+    result = unittest.TestSuite(cases).run(unittest.TestResult())
+    assert (result.testsRun, result.errors, result.failures) == (3, [], [])

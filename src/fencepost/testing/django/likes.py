@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -15,14 +15,16 @@ from asgiref.sync import sync_to_async
 from django.db import IntegrityError, models, transaction
 from django.utils import timezone
 
+from fencepost._context import ClientContext
 from fencepost.integrations.django import likes as registry
 from fencepost.integrations.django.like_models import LikeModels, evaluate
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.integrations.django.likes.values import per_like
 from fencepost.journal.protocol import ShardId
-from fencepost.likes import Durability, LikeResult
+from fencepost.likes import Durability, LikeOptions, LikeResult
 from fencepost.likes.base import engine_of, set_engine
 from fencepost.likes.engine.assembly import LikeEngine
+from fencepost.likes.engine.waits import AsyncWaits, ThreadWaits, Waits
 from fencepost.likes.pending import StateChange
 from fencepost.likes.sql.mapping.times import unix_time
 from fencepost.likes.store import (
@@ -31,6 +33,7 @@ from fencepost.likes.store import (
     Id,
     Inspected,
     ItemBatch,
+    LikeStore,
     Poisoned,
     Snapshot,
     SnapshotRequest,
@@ -70,12 +73,40 @@ def _test_engine(original: Any) -> LikeEngine:
     is_async = original.waits.is_async
     schema = shards.store.schema
     store: Any = (_KindStore if schema.kinds else _OrmStore)(schema, is_async)
-    # A background load could not see the test's transaction.
-    options = replace(shards.options, memory=0)
-    build = LikeEngine.for_asyncio if is_async else LikeEngine.for_threads
-    engine = build(original.client, shards.name, store, options)
-    engine.wrap_writer(_SavingWriter)
-    return engine
+    waits: Any = (AsyncWaits if is_async else ThreadWaits)(original.client, shards.options)
+    return _TestEngine(original.client, shards.name, store, shards.options, waits)
+
+
+class _TestEngine(LikeEngine):
+    """An engine that saves each change at once, and caches likers only in ``preload()``.
+
+    It has no memory for likers. A background load could not see the test's transaction, and any
+    other load would change the test's query counts. A second engine has the project's options.
+    """
+
+    def __init__(
+        self, client: ClientContext, name: str, store: LikeStore, options: LikeOptions, waits: Waits
+    ) -> None:
+        super().__init__(client, name, store, replace(options, memory=0), waits)
+        self._project_options = options
+        self.wrap_writer(_SavingWriter)
+        vars(self.maintenance)["preload"] = self._preload
+        vars(self.sweeper)["sweep_now"] = self._sweep_now
+
+    def rebuilt(self, store: LikeStore | None = None) -> LikeEngine:
+        shards = self.shards
+        options = self._project_options
+        return _TestEngine(self.client, shards.name, store or shards.store, options, self.waits)
+
+    async def _preload(self, items: Iterable[Any]) -> int:
+        return await self._with_memory().maintenance.preload(items)
+
+    async def _sweep_now(self, report: Callable[[int, int], None] | None) -> int:
+        return await self._with_memory().sweeper.sweep_now(report)
+
+    def _with_memory(self) -> LikeEngine:
+        shards = self.shards
+        return LikeEngine(self.client, shards.name, shards.store, self._project_options, self.waits)
 
 
 class _SavingWriter:
