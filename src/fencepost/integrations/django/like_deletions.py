@@ -37,16 +37,21 @@ class Deletions:
 
 def lock_liked_items(schema: LikeModels, users: Sequence[Any]) -> set[Any]:
     """Return the items that the users like in SQL. No flush can change that until the commit."""
-    rows = schema.likes(users=users)
+    return lock_items_by_key(schema, schema.user, users)
+
+
+def lock_items_by_key(schema: LikeModels, field: Any, values: Sequence[Any]) -> set[Any]:
+    """Return the items of the likes that have one of the values in a field, and lock them."""
+    rows = schema.likes().filter((f"{field.attname}__in", values))
     if not schema.connection.features.has_select_for_update:
         # SQLite waits for its write lock only if the transaction has not read anything yet.
         rows.update(**{schema.user.attname: F(schema.user.attname)})
         return schema.item_ids(rows)
     # A flush locks items before it checks their users. The same order avoids a deadlock.
     schema.lock_items(schema.item_ids(rows))
-    if schema.user.is_relation and schema.user.db_constraint:
-        locked = schema.objects(schema.user.related_model).select_for_update().order_by("pk")
-        list(locked.filter((f"{schema.user.target_field.attname}__in", users)).values_list("pk"))
+    if field.is_relation and field.db_constraint:
+        locked = schema.objects(field.related_model).select_for_update().order_by("pk")
+        list(locked.filter((f"{field.target_field.attname}__in", values)).values_list("pk"))
     return schema.item_ids(rows.select_for_update())
 
 

@@ -2,7 +2,8 @@
 
 Django applies ``on_delete`` as usual. The receivers lock rows and adjust counts in the same
 transaction, and Redis is updated only after the commit. An ``AbstractLike`` model has no
-receiver for deletions, so Django still deletes an item's likes with one statement.
+receiver for deletions, so Django still deletes an item's likes with one statement. The targets of its
+other foreign keys have receivers instead.
 """
 
 # Django documents Model._meta as public API.
@@ -23,7 +24,12 @@ from django.db.models.signals import m2m_changed, post_delete, post_save, pre_de
 from fencepost._core.iterables import batches
 from fencepost.integrations.django import deletion_batches, undocumented
 from fencepost.integrations.django.clients import project_settings
-from fencepost.integrations.django.like_deletions import Deletions, after_commit, lock_liked_items
+from fencepost.integrations.django.like_deletions import (
+    Deletions,
+    after_commit,
+    lock_items_by_key,
+    lock_liked_items,
+)
 from fencepost.integrations.django.like_models import LikeModels
 
 T = TypeVar("T")
@@ -73,6 +79,9 @@ def _watch_like_rows(schema: LikeModels) -> None:
         if not schema.is_abstract_like:
             _listen(schema, model, pre_delete, _batched(_before_like_delete))
             _listen(schema, model, post_delete, _after_like_delete)
+        for key in _third_keys(schema):
+            _listen(schema, key.related_model, pre_delete, _batched(partial(_before_cascade, key)))
+            _listen(schema, key.related_model, post_delete, _batched(partial(_after_cascade, key)))
         return
     # Django sends no signals for a many-to-many field's own model, so it is made to behave like an
     # AbstractLike. The field's add() and remove() use this manager too.
@@ -80,6 +89,31 @@ def _watch_like_rows(schema: LikeModels) -> None:
     for name in {"save", "delete"} - vars(model).keys():
         setattr(model, name, _watched(getattr(model, name)))
         _receivers.callback(delattr, model, name)
+
+
+def _third_keys(schema: LikeModels) -> list[Any]:
+    """Return the other foreign keys through which a deletion ends a like without any signal."""
+    if not schema.is_abstract_like:
+        return []
+    meta = schema.model._meta
+    content_types = {getattr(field, "ct_field", None) for field in meta.private_fields}
+    return [
+        field
+        for field in meta.concrete_fields
+        if isinstance(field, models.ForeignKey)
+        and field not in (schema.item, schema.user)
+        and field.name not in content_types
+        and _ends_likes(schema, field)
+    ]
+
+
+def _ends_likes(schema: LikeModels, key: Any) -> bool:
+    """Return whether a key's ``on_delete`` deletes a like, or changes what makes the row one."""
+    on_delete = key.remote_field.on_delete
+    if on_delete in (models.DO_NOTHING, models.PROTECT, models.RESTRICT):
+        return False
+    is_kind = schema.kinds is not None and key is schema.kinds.field
+    return on_delete in _CASCADES or is_kind or key in schema.where
 
 
 def _watched(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -175,6 +209,18 @@ def _before_user_delete(schema: LikeModels, instances: list[Any]) -> None:
 def _after_user_delete(schema: LikeModels, instances: list[Any]) -> None:
     items = [item for each in instances for item in vars(each).pop(f"_liked_{schema.name}", ())]
     after_commit(schema, _submit, users=[_user(schema, each) for each in instances], changed=items)
+
+
+def _before_cascade(key: Any, schema: LikeModels, instances: list[Any]) -> None:
+    values = [getattr(each, key.target_field.attname) for each in instances]
+    vars(instances[0])[f"_liked_{schema.name}_{key.name}"] = lock_items_by_key(schema, key, values)
+
+
+def _after_cascade(key: Any, schema: LikeModels, instances: list[Any]) -> None:
+    """Recount instead of subtracting, because the deletion may also reach a like through its user."""
+    name = f"_liked_{schema.name}_{key.name}"
+    items = {item for each in instances for item in vars(each).pop(name, ())}
+    deletion_batches.after_rows_of(schema.model, instances[0], partial(_changed, schema, items))
 
 
 def _before_like_save(schema: LikeModels, like: Any, raw: bool, **_: object) -> None:

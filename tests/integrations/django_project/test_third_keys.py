@@ -1,0 +1,145 @@
+"""A deletion reaches an ``AbstractLike`` through a key that is neither its item nor its user."""
+
+import pytest
+from django.apps import apps
+from django.conf import settings
+from django.core.management import call_command
+from django.db import transaction
+from django.db.models.signals import post_delete, pre_delete
+
+from fencepost.integrations.django import deletion_batches, like_signals
+from fencepost.integrations.django.likes import get_reactions
+from integrations.django_project.like_site import on_sqlite
+from integrations.own_view import OPTIONS
+
+APPS = [
+    "fencepost.integrations.django",
+    "django.contrib.contenttypes",
+    "integrations.django_project.chat",
+]
+IDS = (1, 2)
+
+
+class Chat:
+    """Each of two members has put a sticker of their own on each of two messages."""
+
+    def __init__(self, configure):
+        self._configure = configure
+        self.reported = []
+
+    def __getattr__(self, name):
+        return apps.get_model("chat", name)
+
+    def declare(self, **entry):
+        self._configure(FENCEPOST=settings.FENCEPOST | {"LIKES": {"chat": entry}})
+
+    def start(self, model="Reaction", **options):
+        self.declare(
+            MODEL=f"chat.{model}",
+            ITEM="message",
+            KIND="sticker",
+            KINDS=None,
+            COUNT="total",
+            ON_FLUSH=lambda connection, added, removed: self.reported.extend(removed),
+            OPTIONS=OPTIONS | options,
+        )
+        call_command("migrate", run_syncdb=True, verbosity=0)
+        for pk in IDS:
+            self.Membership.objects.create(pk=pk, account=self.Account.objects.create(pk=pk))
+            self.Sticker.objects.create(pk=pk)
+            self.Message.objects.create(pk=pk)
+        rows = getattr(self, model)
+        rows.objects.bulk_create(
+            rows(message_id=message, user_id=pk, sticker_id=pk, membership_id=pk)
+            for message in IDS
+            for pk in IDS
+        )
+        assert self.totals() == ([2, 2], [2, 2])
+
+    def totals(self):
+        """Return the totals of the pages and of the column. Then cache the pages."""
+        cache = get_reactions("chat")
+        shown = [status.total for status in cache.status_many(IDS).values()]
+        assert cache.preload(IDS) == len(IDS)
+        return shown, [message.total for message in self.Message.objects.order_by("pk")]
+
+
+@pytest.fixture
+def chat(configure, connect_database, database_url):
+    configure(INSTALLED_APPS=APPS, MIGRATION_MODULES={"contenttypes": None})
+    connect_database(database_url)
+    yield Chat(configure)
+    apps.get_model("contenttypes", "ContentType").objects.clear_cache()
+
+
+def test_cascade_corrects_pages_and_columns_without_the_hook(chat):
+    chat.start()
+    with transaction.atomic():
+        chat.Sticker.objects.all().delete()
+        transaction.set_rollback(True)
+    assert chat.totals() == ([2, 2], [2, 2])
+    chat.Sticker.objects.get(pk=1).delete()
+    assert chat.totals() == ([1, 1], [1, 1])
+    chat.Membership.objects.all().delete()
+    assert chat.totals() == ([0, 0], [0, 0])
+    assert chat.reported == []
+
+
+@on_sqlite
+def test_control_without_the_receivers_leaves_both_wrong(chat, monkeypatch):
+    monkeypatch.setattr(like_signals, "_third_keys", lambda schema: [])
+    chat.start()
+    chat.Sticker.objects.get(pk=1).delete()
+    assert chat.totals() == ([2, 2], [2, 2])
+
+
+@on_sqlite
+def test_like_that_loses_its_user_and_its_membership_counts_once(chat):
+    chat.start()
+    chat.Account.objects.get(pk=1).delete()
+    assert chat.totals() == ([1, 1], [1, 1])
+    assert len(chat.reported) == 2
+
+
+@on_sqlite
+@pytest.mark.parametrize("waits", [True, pytest.param(False, id="control")])
+def test_recount_waits_for_likes_that_django_deletes_last(chat, monkeypatch, waits):
+    def receiver(**_):
+        """Any receiver makes Django load the likes, and delete them as objects."""
+
+    chat.start()
+    if not waits:
+        monkeypatch.setattr(deletion_batches, "after_rows_of", lambda *args: args[-1]())
+    post_delete.connect(receiver, chat.Reaction)
+    try:
+        chat.Membership.objects.get(pk=1).delete()
+    finally:
+        post_delete.disconnect(receiver, chat.Reaction)
+    assert chat.totals() == ([1, 1], [1, 1] if waits else [2, 2])
+
+
+@on_sqlite
+def test_kind_that_is_set_to_null_no_longer_counts(chat):
+    chat.start("Mark")
+    chat.Sticker.objects.get(pk=1).delete()
+    assert chat.totals() == ([1, 1], [1, 1])
+    assert not pre_delete.has_listeners(chat.Membership)
+
+
+@on_sqlite
+def test_generic_content_type_gets_no_receiver(chat):
+    for item in ("target", "object_id"):
+        chat.declare(MODEL="chat.Bookmark", ITEM=item, ITEM_MODEL="chat.Message")
+        assert pre_delete.has_listeners(chat.Message)
+        assert not pre_delete.has_listeners(apps.get_model("contenttypes", "ContentType"))
+
+
+@on_sqlite
+def test_pending_reaction_with_a_deleted_kind_becomes_a_dead_letter(chat):
+    chat.start(dead_letter_after=0)
+    cache = get_reactions("chat")
+    cache.react(1, 2, 1, durability="behind")
+    chat.Sticker.objects.get(pk=1).delete()
+    assert cache.drain(60) == 0
+    assert len(cache.dead_letters()) == 1
+    assert chat.totals() == ([1, 1], [1, 1])
