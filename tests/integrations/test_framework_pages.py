@@ -61,6 +61,8 @@ class Site:
 
     like_table = "post_like"
     success = 200
+    own_test = "test_own_view.py"
+    test_command = "python -m pytest -q -p no:django"
 
     def __init__(self, folder, redis, database_url):
         self.folder = folder
@@ -109,6 +111,11 @@ class Site:
     def replace_view(self, name, imports):
         view = self.fragment("Your own view")
         self.substitute(name, r"(async )?def like\(.*?    return .*?\n", view + imports + "\n")
+
+    def forget_invalidation(self):
+        self.replace(
+            self.setup_file, "import track_changes", "import track_deletions as track_changes"
+        )
 
     def use_plain_check(self):
         self.replace(self.entry_point, 'check(on_down="log")', "check()")
@@ -172,6 +179,7 @@ class Site:
 class FlaskSite(Site):
     page = "flask.md"
     entry_point = "wsgi.py"
+    setup_file = "blog/__init__.py"
 
     def install(self):
         pytest.importorskip("flask_sqlalchemy")
@@ -203,6 +211,7 @@ class UwsgiSite(FlaskSite):
 class FastApiSite(Site):
     page = "fastapi.md"
     entry_point = "main.py"
+    setup_file = "blog.py"
 
     def command(self, fd):
         return [*self.printed_command("uvicorn"), f"--fd={fd}"]
@@ -221,6 +230,8 @@ class DjangoSite(Site):
     page = "django-likes.md"
     like_table = "blog_like"
     success = 302
+    own_test = "blog/test_own_view.py"
+    test_command = "python manage.py test --noinput"
 
     def install(self):
         self.env.pop("DJANGO_SETTINGS_MODULE", None)
@@ -242,8 +253,14 @@ class DjangoSite(Site):
     def use_plain_check(self):
         self.append("mysite/wsgi.py", "from blog.views import likes\nlikes.check()\n")
 
+    def forget_invalidation(self):
+        unseen = "models.QuerySet(Like).bulk_create([Like(post=post, user=request.user)]), True"
+        self.substitute("blog/views.py", r"Like.objects.get_or_create.*?\)", unseen)
+        self.append("blog/views.py", "from django.db import models\n")
+
     def use_own_view(self):
         self.append("mysite/settings.py", self.fragment("Your own setup"))
+        self.append("mysite/settings.py", self.fragment("Your own timeout"))
         self.replace("blog/models.py", "LikeCountField()", "models.IntegerField(default=0)")
         self.replace(
             "blog/views.py", "import Post", "import Like, Post\nfrom django.db import transaction"
@@ -328,6 +345,18 @@ def test_own_view_takes_clicks_during_an_outage(site):
         site.redis.restart()
         assert site.like(2, liked=False) == site.success
         assert {count for _, count in burst(site.status)} == {len(USERS) - 2}
+
+
+@pytest.mark.robustness
+@pytest.mark.parametrize("site", [FlaskSite, FastApiSite, DjangoSite], indirect=True)
+def test_own_view_passes_its_test_only_if_it_invalidates(site):
+    site.use_own_view()
+    site.redis.kill()
+    site.append(site.own_test, site.fragment("Your own test"))
+    site.run(site.test_command)
+    site.forget_invalidation()
+    with pytest.raises(AssertionError, match=r"assert False is True|Couldn't find '♥ 1'"):
+        site.run(site.test_command)
 
 
 @pytest.mark.robustness
