@@ -28,7 +28,7 @@ from fencepost.campus.domain.edits import EditConflict, digest
 from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.problems import KINDS, Problem, to_problem
 from fencepost.campus.service import Card, Page
-from fencepost.campus.web import render
+from fencepost.campus.web import fragments, render
 from fencepost.campus.web.forms import FIELDS, at_cursor, new_activity, number, path_id, replacement
 from fencepost.campus.web.paths import local_page, route_path
 from fencepost.campus.web.request import (
@@ -167,7 +167,7 @@ async def pulse(request: Request) -> Response:
         to_problem(error)
         statuses, load = {}, activities.get_uncached
     changed = [
-        item for item, state in seen.items() if state != render.seen(item, statuses.get(item))
+        item for item, state in seen.items() if state != fragments.seen(item, statuses.get(item))
     ]
     # An activity without a status may be deleted, even if it was already shown as unknown.
     to_check = [*changed, *(item for item in seen if item not in statuses)]

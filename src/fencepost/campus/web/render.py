@@ -8,30 +8,32 @@ import os
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import jinja2
+from markupsafe import Markup
 from starlette.responses import HTMLResponse, Response
 
 from fencepost.campus.logs import log
+from fencepost.campus.web import fragments
 from fencepost.campus.web.forms import named_zone
 from fencepost.campus.web.paths import root, route_path
 from fencepost.jobs.cron.expression import zone_of
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Hashable, Iterable, Mapping
     from zoneinfo import ZoneInfo
 
     from starlette.requests import Request
 
+    from fencepost.campus.domain.activities import Activity
     from fencepost.campus.problems import Problem
-    from fencepost.likes import LikeStatus
+    from fencepost.campus.service import Card
 
-_PACKAGE = Path(__file__).parents[1]
-STATIC = _PACKAGE / "static"
+STATIC = Path(__file__).parents[1] / "static"
 AS_NOTICE = {"HX-Retarget": "#notice", "HX-Reswap": "innerHTML"}
 """The headers that make htmx show a response as a notice inside the open page."""
 _DATA_PATHS = ("/api/", "/healthz", "/metrics", "/openapi.json")
+_DISTANT = timedelta(days=300)
 
 
 @cache
@@ -58,23 +60,53 @@ def _local(moment: datetime) -> datetime:
     return moment.astimezone(zone())
 
 
-def _needs_year(moment: datetime) -> bool:
-    """Return whether a date is so distant that it is ambiguous without its year."""
-    return abs(moment - datetime.now(UTC)) > timedelta(days=300)
+class Timing(NamedTuple):
+    """All that a card takes from the clock and the time zone.
+
+    Attributes:
+        local: The start in campus time. It is naive, because aware times are equal across zones.
+        needs_year: Whether the date is so distant that it is ambiguous without its year.
+    """
+
+    local: datetime
+    is_past: bool
+    needs_year: bool
 
 
-_templates = jinja2.Environment(
-    loader=jinja2.FileSystemLoader(_PACKAGE / "templates"),
-    autoescape=True,
-    auto_reload=False,  # Otherwise every include of every card checks its file.
-    undefined=jinja2.StrictUndefined,
-    trim_blocks=True,
-    lstrip_blocks=True,
-)
+def _timing(start: datetime) -> Timing:
+    now = datetime.now(UTC)
+    return Timing(_local(start).replace(tzinfo=None), start < now, abs(start - now) > _DISTANT)
+
+
+def _shared_cards(
+    cards: Iterable[Card],
+    reserved: Mapping[int, int],
+    may_edit: Callable[[Activity], bool],
+    csrf: str,
+    **links: Hashable,
+) -> Markup:
+    """Return the cards of a list. A loop in the template would cost more than the cards do."""
+    parts: list[str] = []
+    for card in cards:
+        activity = card.activity
+        timing = _timing(activity.starts_at)
+        free = None
+        if activity.id in reserved and not timing.is_past:
+            free = max(activity.capacity - reserved[activity.id], 0)
+        editable = may_edit(activity)
+        parts.append(
+            fragments.shared(
+                "_card.html", csrf, card=card, timing=timing, free=free, editable=editable, **links
+            )
+        )
+    return Markup("\n".join(parts))  # noqa: S704
+
+
+_templates = fragments.new_environment()
 _templates.filters["local"] = _local
-_templates.filters["needs_year"] = _needs_year
-_templates.filters["is_past"] = lambda moment: moment < datetime.now(UTC)
-_templates.filters["seen"] = lambda card: seen(card.activity.id, card.status)
+_templates.filters["timing"] = _timing
+_templates.globals["shared"] = fragments.shared
+_templates.globals["shared_cards"] = _shared_cards
 _templates.globals["static"] = static_url
 _templates.globals["zone"] = zone
 
@@ -114,13 +146,6 @@ def problem_response(request: Request, problem: Problem) -> Response:
         problem=problem,
         can_resend=can_resend,
     )
-
-
-def seen(activity_id: int, status: LikeStatus | None) -> str:
-    """Encode the state of a like button, which the page sends back when it polls."""
-    if status is None:
-        return f"{activity_id}.x"
-    return f"{activity_id}.{int(status.liked)}.{status.count}"
 
 
 def with_zone(local: str) -> str:
