@@ -675,3 +675,38 @@ def test_search_edit_and_change_notice_on_a_phone(visit, service: Serve) -> None
         page.get_by_role("button", name="Dismiss").click()
         expect(page.locator(".changed")).to_have_count(0)
         expect(page.get_by_role("searchbox")).to_have_value("kite")
+
+
+@pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
+def test_heart_before_sign_in_shows_the_reason_and_returns_on_a_phone(visit, script) -> None:
+    with visit(viewport=PHONE, java_script_enabled=script, reduced_motion="reduce") as visitor:
+        page = visitor.page
+        page.goto(visitor.service.url)
+        heart = page.locator("#" + page.locator(".heart").last.get_attribute("id"))
+        expect(heart).not_to_be_in_viewport()
+        heart.click()
+        expect(page.get_by_label("Your name")).to_be_in_viewport()
+        page.wait_for_load_state("load")
+        expect(page.get_by_role("heading", level=1)).not_to_be_in_viewport()
+        expect(page.get_by_text("Sign in to like an activity.")).to_be_in_viewport(ratio=1)
+        page.get_by_label("Your name").fill(f"returning {script}")
+        page.get_by_role("button", name="Sign in").click()
+        expect(page.get_by_role("button", name="Sign out")).to_be_attached()
+        expect(heart).to_be_in_viewport()
+        heart.click()
+        expect(heart).to_have_attribute("aria-pressed", "true")
+
+
+def test_date_without_a_time_stays_in_the_form(visit) -> None:
+    with visit(locale="en-US", allow_errors=True) as visitor:
+        page = visitor.page
+        page.goto(visitor.service.url)
+        when = page.get_by_label("When")
+        when.press_sequentially("06012150")
+        page.get_by_role("button", name="Add activity").click()
+        expect(when).to_be_focused()
+        assert when.evaluate("field => field.validity.badInput && field.validationMessage")
+        # Control: without the browser's check, the server receives no date.
+        when.evaluate("field => field.form.noValidate = true")
+        page.get_by_role("button", name="Add activity").click()
+        expect(page.locator("#h-starts_at")).to_have_text("Must not be empty.")

@@ -104,6 +104,27 @@ async def test_anonymous_like_redirects_to_sign_in(page: httpx.AsyncClient) -> N
     assert await likes_of(page, 12) == 0
 
 
+async def test_sign_in_after_a_like_returns_to_its_activity(page: httpx.AsyncClient) -> None:
+    asked = await submit(page, "/activities/12/like", {"q": "a"})
+    form = Forms(asked.text).forms["/sign-in"]
+    rejected = await page.post("/sign-in", data=form | {"name": ""})
+    form = Forms(rejected.text).forms["/sign-in"]
+    back = await page.post("/sign-in", data=form | {"name": "ada"})
+    assert back.history[0].headers["location"] == "/?q=a#activity-12"
+
+
+async def test_forms_turn_pasted_tabs_into_spaces(page: httpx.AsyncClient) -> None:
+    await sign_in(page)
+    new = {"title": "Tea\tand cake", "place": "Roof\r\ntop", "starts_at": "2150-06-01T18:00Z"}
+    await submit(page, "/activities", new | {"capacity": "9"})
+    stored = (await page.get("/api/activities/13")).json()
+    assert (stored["title"], stored["place"]) == ("Tea and cake", "Roof top")
+    form = Forms((await page.get("/activities/13/edit")).text).forms["/activities/13/edit"]
+    await page.post("/activities/13/edit", data=form | {"title": "Tea\t\tonly"})
+    assert (await page.get("/api/activities/13")).json()["title"] == "Tea only"
+    assert (await page.post("/api/activities", json=new | {"capacity": 9})).status_code == 422
+
+
 @pytest.mark.parametrize("name", ["", "   ", "x" * 65, "a\x07b"])
 async def test_invalid_name_is_reported_at_its_field(page: httpx.AsyncClient, name: str) -> None:
     response = await sign_in(page, name)

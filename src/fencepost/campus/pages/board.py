@@ -54,6 +54,8 @@ NOTICES: Final = {
     "deleted": "The activity was deleted.",
     "signed-in": "You are signed in.",
     "signed-out": "Signed out.",
+}
+SIGN_IN_REASONS: Final = {  # These appear in the form, because a phone scrolls past the notices.
     "sign-in-first": "Sign in to open that page.",
     "name-first": "Sign in to like an activity.",
     "name-to-edit": "Sign in to edit an activity.",
@@ -111,6 +113,7 @@ async def render_board(
         next_page=local_page(next_page or ("" if position == BOARD else position.url())),
         position=position,
         notice=NOTICES.get(notice, ""),
+        reason=SIGN_IN_REASONS.get(notice, ""),
         draft=draft or {},
         errors=errors or {},
         once=secrets.token_urlsafe(9),
@@ -185,7 +188,8 @@ async def like(request: Request) -> Response:
     activity_id = path_id(request)
     position = ListPosition.read(form)
     if visit.name is None:
-        return redirect_to_list(request, "name-first", position=position, anchor="sign-in")
+        card_url = position.url(anchor=f"activity-{activity_id}")
+        return ask_for_name(request, "name-first", position, next_page=card_url)
     if form.get("liked") not in ("0", "1"):
         raise Problem("invalid-input", "liked: must be 0 or 1.")
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlencode
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from fencepost.campus.auth.sessions import Session
     from fencepost.campus.domain.activities import Activity
     from fencepost.campus.service import Campus
+
+_TABS_AND_BREAKS: Final = re.compile(r"[\t\n\v\f\r\x85\u2028\u2029]+")
 
 
 @dataclass(frozen=True)
@@ -191,14 +194,16 @@ def redirect_to_list(
     return redirect(request, position.url(notice, anchor))
 
 
-def ask_for_name(request: Request, notice: str, position: ListPosition = BOARD) -> Response:
-    """Redirect to the sign-in form, which leads back to the requested page."""
+def ask_for_name(
+    request: Request, notice: str, position: ListPosition = BOARD, *, next_page: str = ""
+) -> Response:
+    """Redirect to the sign-in form, which leads to ``next_page`` or back to the requested page."""
     position = BOARD if position.path == "/seats" else position  # That list has no such form.
     fields = {
         "q": position.search,
         "after": position.after,
         "notice": notice,
-        "next": current_page(request),
+        "next": next_page or current_page(request),
     }
     return redirect(request, _url(position.path, fields) + "#sign-in")
 
@@ -212,8 +217,10 @@ def redirect(request: Request, path: str) -> Response:
 
 
 def read_activity_form(form: Mapping[str, str]) -> tuple[dict[str, str], dict[str, Any]]:
-    """Return an activity form's fields as typed, and converted for ``new_activity``."""
+    """Return an activity form's fields as text, and converted for ``new_activity``."""
     draft = {name: form.get(name, "") for name in REQUIRED_FIELDS}
+    for name in ("title", "place"):  # Pasted text can have these, and its author cannot see them.
+        draft[name] = _TABS_AND_BREAKS.sub(" ", draft[name])
     if "description" in form:
         draft["description"] = form["description"]
     body: dict[str, Any] = {**draft, "starts_at": render.with_zone(draft["starts_at"].strip())}
