@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta, timezone
 from functools import lru_cache
 from itertools import islice
 from zoneinfo import ZoneInfo
@@ -392,6 +392,16 @@ def test_parse_error_names_the_field(expression: str, why: str) -> None:
 def test_unknown_zones_are_refused(tz: str) -> None:
     with pytest.raises(Refused, match="unknown time zone"):
         Cron("* * * * *", tz)
+
+
+@pytest.mark.parametrize("tz", [UTC, timezone(timedelta(0), "Z"), ZoneInfo("UTC")])
+def test_utc_object_gives_the_same_schedule_as_its_name(tz):
+    assert Cron("30 2 * * *", tz).key == Cron("30 2 * * *", "UTC").key
+
+
+def test_other_fixed_offsets_are_refused():
+    with pytest.raises(Refused, match="use an IANA name"):
+        Cron("30 2 * * *", timezone(timedelta(hours=2)))
 
 
 def test_missing_tz_database_error_names_the_package(monkeypatch: pytest.MonkeyPatch) -> None:

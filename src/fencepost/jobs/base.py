@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import tzinfo
 from typing import Any, Generic, TypeVar, Unpack, cast
 
 from fencepost._context import ClientContext
@@ -147,7 +148,7 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
         self,
         expression: str,
         *,
-        tz: str = "UTC",
+        tz: str | tzinfo = "UTC",
         missed: Missed = "one",
         overlap: Overlap | None = None,
         args: Sequence[Any] = (),
@@ -158,7 +159,7 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
 
         Args:
             expression: Minute, hour, day of month, month and weekday, or an alias like ``@daily``.
-            tz: IANA name of the expression's time zone.
+            tz: The expression's time zone: an IANA name, a ``ZoneInfo`` or ``datetime.UTC``.
             missed: Runs to catch up on after an outage: ``"one"`` (the latest), ``"all"`` (the
                 latest 100) or ``"skip"`` (none).
             overlap: Whether to ``"skip"`` or ``"allow"`` a run while the previous one is unfinished.

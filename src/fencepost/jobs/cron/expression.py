@@ -23,7 +23,7 @@ import calendar
 import zoneinfo
 from bisect import bisect_left
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from functools import cached_property
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final
@@ -245,13 +245,13 @@ class Cron:
 
     Args:
         expression: Minute, hour, day of month, month and weekday, or an alias like ``@daily``.
-        tz: The time zone, or its IANA name.
+        tz: An IANA name, a ``ZoneInfo`` or ``datetime.UTC``.
 
     Raises:
         Refused: The expression is invalid or never matches, or the time zone is unknown.
     """
 
-    def __init__(self, expression: str, tz: str | ZoneInfo = "UTC") -> None:
+    def __init__(self, expression: str, tz: str | tzinfo = "UTC") -> None:
         self.fields = parse_fields(expression)
         self.expression = " ".join(expression.split())
         self.zone = zone_of(tz)
@@ -380,12 +380,17 @@ def to_utc(moment: datetime) -> datetime:
     return moment.astimezone(UTC)
 
 
-def zone_of(tz: str | ZoneInfo) -> ZoneInfo:
-    """Return the time zone with an IANA name, or raise ``Refused`` if it is unknown."""
-    if isinstance(tz, ZoneInfo):
-        if not tz.key:
-            raise Refused("the time zone has no name; use an IANA name such as Europe/Berlin")
+def zone_of(tz: str | tzinfo) -> ZoneInfo:
+    """Return the zone of the tz database that ``tz`` stands for, or raise ``Refused``."""
+    if isinstance(tz, ZoneInfo) and tz.key:
         return tz
+    if isinstance(tz, tzinfo):
+        if tz.utcoffset(None) != timedelta(0):  # Workers share a schedule by its zone's name.
+            raise Refused(
+                f"the time zone has no name in the tz database, got {tz!r}; "
+                "use an IANA name such as Europe/Berlin"
+            )
+        tz = "UTC"
     try:
         return ZoneInfo(tz)
     except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError, TypeError):
