@@ -469,3 +469,12 @@ def test_many_threads_share_a_bounded_pool_and_never_mix_replies(
         assert mismatches == []
         assert client.command("GET", namespace) == b"3200"
         assert len(client._server._pool._all) <= 4
+
+
+def test_command_can_be_called_before_its_event_loop_runs(server_url):
+    client = AsyncClient.from_url(server_url)
+    for _ in range(2):
+        assert asyncio.run(client.command("ECHO", "x")) == b"x"
+    asyncio.run(client.aclose())
+    with pytest.raises(ClientClosed):
+        asyncio.run(client.command("PING"))

@@ -141,7 +141,14 @@ class AsyncClient(BaseClient, AsyncLockMethods):
             OutcomeUnknown: The reply was lost. The client does not resend raw commands.
             ServerError: The server replied with an error.
         """
-        return self.transport().run(raw_call(words))
+        call = raw_call(words)
+        try:
+            return self.transport().run(call)
+        except RuntimeError:  # No loop is running yet, as in asyncio.run(client.command(...)).
+            return self._run_later(call)
+
+    async def _run_later(self, call: Call[T]) -> T:
+        return await self._run(call)
 
     def likes(
         self,
