@@ -313,3 +313,16 @@ def test_control_relative_ttl_serves_an_expired_copy(
     scratch: ScratchServer,
 ) -> None:
     assert explore(scenario(naive=True), server=scratch).finding is not None
+
+
+@pytest.mark.parametrize("tags", [["t"], []], ids=["tagged read", "plain read"])
+def test_tagged_entry_is_never_served_from_a_copy(open_client, tags):
+    client = open_client()
+    cache = client.cache("p", hot=LONG)
+    cache.set("hot", 1, tags=["t"])
+    client.hotkeys.start(COUNT)
+    hot(client, cache)
+    assert not cache._local.headers["hot"].direct
+    assert cache.get("hot", lambda: 0, tags=["t"]) == 1
+    open_client().cache("p").set("hot", 2, tags=["t"])
+    assert cache.get("hot", lambda: 0, tags=tags) == 2

@@ -69,7 +69,7 @@ def test_cached_header_matches_only_the_same_fresh_entry(change):
 @pytest.mark.parametrize(
     "raw", [packed(None), packed("v", stamps={"g": "s"})], ids=["negative", "tagged"]
 )
-def test_negative_and_tagged_entries_never_take_the_fast_path(raw):
+def test_negative_and_tagged_entries_never_match_a_copy(raw):
     header = CachedHeader(None)
     header.update("k", raw, beta=1.0)
     assert not header.matches(raw, 0)

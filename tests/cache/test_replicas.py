@@ -309,3 +309,16 @@ def replicated_url(request: pytest.FixtureRequest) -> Iterator[str]:
 def test_invalid_replica_options_are_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(Refused):
         HotOptions(**options)
+
+
+@both_apis
+async def test_tagged_entry_is_never_read_from_a_replica(pair: Pair, opened: Open) -> None:
+    api, other = opened(pair.url), opened(pair.url)
+    await api.heat()
+    await other.set("hot", 2, tags=["t"])
+    assert await api.get("hot", lambda: 0, tags=["t"]) == 2
+    header = api.cache._local.headers["hot"]
+    assert header.addresses
+    header._replicas.port = lambda *address: pytest.fail("the read went to a replica")
+    assert await api.read() == 2
+    assert await api.get("hot", lambda: 0, tags=["t"]) == 2

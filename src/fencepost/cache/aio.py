@@ -102,27 +102,33 @@ class AsyncCache(BulkReads[T], Writes[T]):
         if value is not None:
             return value
         began, local = self._io.now(), self._local
-        found = failure = None
-        if not (read.tags or read.bypass or self._health.failing):
+        found = failure = versions = None
+        if not (read.bypass or self._health.failing):
             # A hit does its I/O here, since each further coroutine adds noticeably to its cost.
             header = local.headers.get(name) or local.header(name)
-            slot, transport = local.near and local.near.reserve(name), self._client.transport()
+            slot = local.near and local.reserve(name, read)
+            transport = self._client.transport()
             reply: bytes | Exception | None
             try:
-                if header.direct and not header.large:
+                if read.tags:
+                    reply, versions = await self._fetch_tagged(header, read)
+                elif header.direct and not header.large:
                     reply = await transport.run_shared(header.call)
                 else:
                     reply = await self._fetch_special(header, read)
             except SERVER_FAILURES as error:
                 reply = error
             if type(reply) is bytes:
-                value = self._fast_hit(header, name, reply, transport.server_ms(), slot, began)
+                now_ms = transport.server_ms()
+                value = self._fast_hit(header, name, reply, now_ms, slot, began, versions)
                 if value is not None:
                     return value
             if reply is None:
                 found = NOT_FOUND
             else:
-                found, failure = await self._evaluate_reply(name, read, reply, slot, began)
+                found, failure = await self._evaluate_reply(
+                    name, read, reply, slot, began, versions
+                )
         if read.view is None or this_load() is None:  # Without a session, a load has its own task.
             result = await self._read_through(name, load, read, began, found, failure)
         else:

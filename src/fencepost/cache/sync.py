@@ -99,27 +99,33 @@ class Cache(BulkReads[T], Writes[T]):
         if value is not None:
             return value
         began, local = self._io.now(), self._local
-        found = failure = None
-        if not (read.tags or read.bypass or self._health.failing):
+        found = failure = versions = None
+        if not (read.bypass or self._health.failing):
             # A hit does its I/O here, since each further coroutine adds noticeably to its cost.
             header = local.headers.get(name) or local.header(name)
-            slot, transport = local.near and local.near.reserve(name), self._client.transport()
+            slot = local.near and local.reserve(name, read)
+            transport = self._client.transport()
             reply: bytes | Exception | None
             try:
-                if header.direct and not header.large:
+                if read.tags:
+                    reply, versions = run_sync(self._fetch_tagged(header, read))
+                elif header.direct and not header.large:
                     reply = transport.run_shared(header.call)
                 else:
                     reply = run_sync(self._fetch_special(header, read))
             except SERVER_FAILURES as error:
                 reply = error
             if type(reply) is bytes:
-                value = self._fast_hit(header, name, reply, transport.server_ms(), slot, began)
+                now_ms = transport.server_ms()
+                value = self._fast_hit(header, name, reply, now_ms, slot, began, versions)
                 if value is not None:
                     return value
             if reply is None:
                 found = NOT_FOUND
             else:
-                found, failure = run_sync(self._evaluate_reply(name, read, reply, slot, began))
+                found, failure = run_sync(
+                    self._evaluate_reply(name, read, reply, slot, began, versions)
+                )
         run, read = (run_nested, read._replace(nested=True)) if this_load() else (run_sync, read)
         result = run(self._read_through(name, load, read, began, found, failure))
         return result.value  # type: ignore[no-any-return]  # cast() would be one more call.

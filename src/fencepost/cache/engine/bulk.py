@@ -92,6 +92,9 @@ class BulkReads(Reads[T]):
         try:
             replies = await io.all(calls, True) if keys else []
             now_ms = io.server_ms()
+            tag_replies = replies[len(keys) :]
+            # An error among the versions matches no entry, and is raised below.
+            versions = dict(zip(read.tags, tag_replies, strict=False)) or None
             for key, header, reply in zip(keys, headers, replies, strict=False):
                 if isinstance(reply, Exception):
                     if is_wrong_type(reply):
@@ -100,14 +103,15 @@ class BulkReads(Reads[T]):
                         failure = reply
                     continue
                 value = None
-                if reply is not None and not read.tags:
-                    value = self._fast_hit(header, key, reply, now_ms, reservations.get(key), sent)
+                if reply is not None:
+                    slot = reservations.get(key)
+                    value = self._fast_hit(header, key, reply, now_ms, slot, sent, versions)
                 if value is None:
                     unparsed[key] = reply
                 else:
                     values[key] = value
             if unparsed:
-                versions = dict(zip(read.tags, raise_errors(replies[len(keys) :]), strict=True))
+                raise_errors(tag_replies)
                 with self._with_fallback():
                     found |= await evaluate(io, ctx, unparsed, read, sent, versions)
         except SERVER_FAILURES as error:

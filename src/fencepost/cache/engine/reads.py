@@ -116,6 +116,16 @@ class Reads(CacheBase[T]):
             return header.read(self._fetch, self._io.server_ms)
         return self._fetch(header.call, header.large)
 
+    async def _fetch_tagged(
+        self, header: CachedHeader, read: ReadOptions
+    ) -> tuple[bytes | None, dict[str, str | None]]:
+        """Read an entry and the versions of ``read.tags`` in one round trip, never from a copy."""
+        tag_key = self._context.tag_key
+        calls = [header.call, *[commands.get_text(tag_key(tag)) for tag in read.tags]]
+        with self._with_fallback():
+            raw, *versions = await self._io.all(calls)
+        return raw, dict(zip(read.tags, versions, strict=True))
+
     def _fast_hit(
         self,
         header: CachedHeader,
@@ -124,13 +134,17 @@ class Reads(CacheBase[T]):
         now_ms: float,
         reservation: object,
         sent: float,
+        versions: Mapping[str, object] | None,
     ) -> Any:
-        """Return the value of an untagged entry that needs no refresh yet, and otherwise None."""
+        """Return the value of an entry that needs no refresh yet, and otherwise None.
+
+        The entry must have exactly the tags and ``versions`` of the read, which are None without tags.
+        """
         snapshot = header.snapshot
         if not raw.startswith(snapshot.prefix):
             snapshot = header.update(key, raw, self.options.beta)
             self._local.keep_header(key, header)
-        if now_ms >= snapshot.early_refresh_start:
+        if now_ms >= snapshot.early_refresh_start or snapshot.tag_versions != versions:
             return None
         if snapshot.fields != self._codec.fingerprint and not self._codec.accepts(snapshot.fields):
             return None
@@ -172,16 +186,20 @@ class Reads(CacheBase[T]):
         reply: bytes | Exception,
         reservation: object,
         sent: float,
+        versions: Mapping[str, str | None] | None,
     ) -> tuple[Lookup | None, Exception | None]:
         """Classify a reply to ``GET`` that was neither a fast-path hit nor a plain miss."""
         if isinstance(reply, bytes):
             try:
-                found = (await evaluate(self._io, self._context, {key: reply}, read, sent))[key]
+                with self._with_fallback():
+                    lookups = await evaluate(
+                        self._io, self._context, {key: reply}, read, sent, versions
+                    )
             except SERVER_FAILURES as error:
                 reply = error
             else:
-                self._remember(found, reservation)
-                return found, None
+                self._remember(lookups[key], reservation)
+                return lookups[key], None
         if is_wrong_type(reply):
             return None, None  # A full lookup deletes the foreign key.
         self._server_failed(reply)

@@ -1,4 +1,4 @@
-"""Routes the reads of hot keys to copies or replicas.
+"""Routes the reads of hot keys to copies or replicas. Tagged entries always come from the primary.
 
 Copies follow these rules:
 
@@ -91,7 +91,7 @@ class ReplicaReader(CachedHeader):
 
     async def _read_replica(self) -> bytes | None:
         replicas, addresses = self._replicas, self.addresses
-        if not addresses or self.snapshot is NO_SNAPSHOT:
+        if not addresses or self.snapshot is NO_SNAPSHOT or self.snapshot.tag_versions:
             return None
         address = random.choice(addresses)
         heartbeat, raw = None, None

@@ -256,16 +256,21 @@ Fetch = Callable[[Call[Any], bool], Awaitable[bytes | None]]
 """Runs a ``GET``. The second argument states whether a large reply is expected."""
 
 _LARGE_BYTES: Final = 64 * 1024
+_MAX_SNAPSHOT_TAGS: Final = 16  # This bounds the memory of the headers that a process keeps.
 
 
 class Snapshot(Struct, frozen=True, gc=False):
-    """The bytes before an entry's value, its format letter, two server times and its fingerprint."""
+    """The bytes before an entry's value, and the parts of them that a hit checks.
+
+    ``tag_versions`` is None if the entry has no tags.
+    """
 
     prefix: bytes
     format: str
     early_refresh_start: float
     fresh_until: int
     fields: bytes = b""
+    tag_versions: dict[str, str] | None = None
 
 
 NO_SNAPSHOT: Final = Snapshot(b"?", "", 0.0, 0)  # It matches no entry and is never fresh.
@@ -275,7 +280,7 @@ class CachedHeader:
     """The prepared ``GET`` of a key, and the header that it last returned.
 
     The bytes before the value are the same for as long as the entry is. A hit therefore only has to
-    compare them, check the clock and decode the value.
+    compare them, check the clock and any tag versions, and decode the value.
     """
 
     __slots__ = ("call", "large", "snapshot")
@@ -287,7 +292,7 @@ class CachedHeader:
         self.snapshot = NO_SNAPSHOT  # Replaced as a whole, because other threads read it.
 
     def update(self, key: str, raw: bytes, beta: float) -> Snapshot:
-        """Parse and remember a new entry. Tagged, negative and invalid entries get no snapshot."""
+        """Parse and remember a new entry. Negative and invalid entries get no snapshot."""
         snapshot = NO_SNAPSHOT
         try:
             stored = decode_metadata(raw)
@@ -295,7 +300,8 @@ class CachedHeader:
             pass
         else:
             header = stored.header
-            if header.key == key and not header.tag_versions and not header.negative:
+            has_few_tags = len(header.tag_versions) <= _MAX_SNAPSHOT_TAGS
+            if header.key == key and has_few_tags and not header.negative:
                 refresh_start = early_refresh_start(stored, beta)
                 snapshot = Snapshot(
                     raw[: stored.offset],
@@ -303,14 +309,17 @@ class CachedHeader:
                     refresh_start,
                     stored.fresh_until,
                     header.fields,
+                    header.tag_versions or None,
                 )
         self.snapshot, self.large = snapshot, len(raw) > _LARGE_BYTES
         return snapshot
 
     def matches(self, raw: bytes | None, now_ms: float) -> bool:
-        """Return whether ``raw`` is the remembered entry and is still fresh."""
+        """Return whether ``raw`` is the remembered entry, has no tags and is still fresh."""
         snapshot = self.snapshot
-        return raw is not None and raw.startswith(snapshot.prefix) and now_ms < snapshot.fresh_until
+        if raw is None or snapshot.tag_versions:
+            return False
+        return raw.startswith(snapshot.prefix) and now_ms < snapshot.fresh_until
 
     async def read(self, fetch: Fetch, server_ms: Callable[[], float]) -> bytes | None:
         """Read the entry. Subclasses for hot keys try another location first."""
