@@ -94,7 +94,7 @@ class Calls:
         return s.TAKE_TURN(self.turn, (token, "request", 60_000))
 
     def end_turn(self) -> Call[Any]:
-        return s.END_TURN(self.turn, ("t1", 1, 60_000, "t2", "outcome"))
+        return s.END_TURN(self.turn, ("t1", 60_000, "t2", "outcome"))
 
     def look(self, server: str | None = None) -> Call[Any]:
         return SCRIPTS.look((self.epoch_record,), (server or self.server,))

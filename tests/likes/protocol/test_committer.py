@@ -10,7 +10,7 @@ from sqlalchemy import text
 from fencepost import OutcomeUnknown, Refused
 from fencepost.likes import SqlLikes
 from fencepost.likes.engine import writer
-from fencepost.likes.protocol import committer
+from fencepost.likes.protocol import committer, flush
 from support.until import until
 from support.worlds.likes import TABLES, add_item, drifted, rows_of
 
@@ -86,6 +86,49 @@ async def test_one_process_commits_for_those_that_wait(open_likes, store, engine
     assert (await processes[0].backlog()).items == 0
     assert sum(likes.api.stats()["flush_refused"] for likes in processes) == 0
     assert drifted(engine) == []
+
+
+@pytest.mark.parametrize("acknowledges", [True, False], ids=["in order", "control"])
+async def test_next_turn_does_not_claim_the_changes_again(
+    open_likes, store, engine, raw, monkeypatch, acknowledges
+):
+    """The control is also what happens on Cluster if a turn ends before a node has acknowledged."""
+    trips = []
+
+    async def acknowledge(io, flushes, *then):
+        trips.append([call.verb for call in then])
+        await flush.acknowledge(io, flushes if acknowledges else [], *then)
+
+    monkeypatch.setattr(committer, "acknowledge", acknowledge)
+    processes = [open_likes(store) for _ in range(3)]
+    await processes[0].preload([1])
+    first = await hold_a_turn(processes[0], store)
+    like = asyncio.ensure_future(committed(processes[1], engine, 1, "ann"))
+    other = asyncio.ensure_future(committed(processes[2], engine, 1, "bob"))
+    turn, queue, receipts = processes[0].api._engine.writer._commits._committer.keys
+    await until(lambda: raw.hlen(queue) == 2)
+    store.unblocked.set()
+    assert all(result.changed for result in await asyncio.gather(first, like, other))
+    await until(lambda: not raw.exists(turn, queue, receipts))
+    assert trips == [["end_turn"]] * 2
+    assert store.shared[1] == ({"ann", "bob"} if acknowledges else {"first", "ann", "bob"})
+    assert await processes[0].drain(60) == 0
+    assert (await processes[0].status(1)).count == 3
+    assert drifted(engine) == []
+
+
+async def test_turn_ends_although_its_acknowledgement_fails(open_likes, store, engine, raw):
+    likes = open_likes(store, shards=1)
+    await likes.preload([1])
+    first = await hold_a_turn(likes, store)
+    shared_commits = likes.api._engine.writer._commits._committer
+    since = shared_commits.shards.home.keys.since
+    raw.set(since, "not a sorted set")
+    store.unblocked.set()
+    assert (await first).changed
+    await until(lambda: not raw.exists(shared_commits.keys[0]))
+    assert raw.hlen(shared_commits.shards.home.keys.journal("1")) == 1
+    raw.delete(since)
 
 
 async def test_few_callers_commit_without_a_turn(open_likes, store, engine, monkeypatch):

@@ -138,19 +138,15 @@ class Committer:
             outcomes, commits = SEPARATELY * len(changes), []
         self.on_outcomes(outcomes[: len(own)])
         receipts = [part for other, span in spans.items() for part in (other, outcomes[span])]
-        # The turn lasts until the acknowledgement, or the next claim would read these changes again.
-        if receipts:
-            await self._end_turn(io, token, False, receipts)
-        with contextlib.suppress(FencepostError):  # A flusher removes what is left in the journal.
-            await acknowledge(io, commits)
-        await self._end_turn(io, token, True, ())
+        # The turn ends last, or the next claim would read these changes again. On Cluster, another
+        # node may still acknowledge later. SQL then skips those changes, as after any repeated batch.
+        end_turn = s.END_TURN(self.keys, (token, TURN_MS, *receipts))
+        # After a failure, a flusher removes what is left in the journal, and the turn expires.
+        with contextlib.suppress(FencepostError):
+            await acknowledge(io, commits, end_turn)
         for commit in commits:
             self.on_flush(commit.report)
         return outcomes[: len(own)]
-
-    async def _end_turn(self, io: Port, token: str, release: bool, receipts: Sequence[str]) -> None:
-        with contextlib.suppress(FencepostError):  # The turn expires, and the waiters retry.
-            await io.run(s.END_TURN(self.keys, (token, int(release), TURN_MS, *receipts)))
 
 
 async def set_shared(

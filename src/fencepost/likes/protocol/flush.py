@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec.json import encode
 
@@ -244,9 +244,9 @@ def read_batch(store: LikeStore, item: str, journal: Journal, grace: float = 0.0
     return ItemBatch(store.item_id(item), journal.whole, tuple(changes), grace)
 
 
-async def acknowledge(io: Port, flushes: Sequence[FlushedBatch]) -> None:
-    """Remove exactly the committed versions from the journals, in one round trip."""
-    await io.all([call for flush in flushes for call in _ack_calls(flush)])
+async def acknowledge(io: Port, flushes: Sequence[FlushedBatch], *then: Call[Any]) -> None:
+    """Remove exactly the committed versions from the journals. ``then`` shares the round trip."""
+    await io.all([*(call for flush in flushes for call in _ack_calls(flush)), *then])
 
 
 def _ack_calls(flush: FlushedBatch) -> list[Call[Closed | s.Acknowledged]]:
