@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 import psutil
 import sqlalchemy as sa
 
+from benches import plans
 from benches.peers import NotInstalled
 from fencepost.likes import SqlLikes
 from support.servers.postgres import PostgresProcess, has_postgres
@@ -66,6 +67,7 @@ def postgres(
     if not has_postgres():
         raise NotInstalled("PostgreSQL is not installed")
     settings = {"maintenance_work_mem": "512MB", "max_wal_size": "8GB", "autovacuum": "off"}
+    settings |= plans.SETTINGS
     with PostgresProcess(shared_buffers=f"{256 + likes // 5000}MB", **settings) as server:
         store, top = like_store(server.url()), likes // _LIKES_PER_TOP_LIKE
         posts.create(store.engine)

@@ -18,7 +18,8 @@ from benches.clients import DEFAULTS, Round
 from benches.database import ARCHIVED_POSTS, CURRENT_POSTS, like_store, postgres
 from benches.likes import LIKES, WRONG_COUNTS
 from benches.peers import NotInstalled
-from benches.rounds import Row, Settings, client_process, server_cpu, server_memory
+from benches.plans import check_plans
+from benches.rounds import Row, Settings, at_once, client_process, server_cpu, server_memory
 from fencepost import Client
 from fencepost.likes import Likes
 from support.servers.postgres import PostgresProcess
@@ -28,6 +29,7 @@ WORKERS = 4
 RATE = 100
 _SIDES = ("fencepost", "plain")
 _LAST_FLUSH = 0.4
+_CHECK_SECONDS = 2  # Long enough for about twenty clicks.
 
 
 @dataclass
@@ -66,6 +68,7 @@ class Site:
             cpu = Counter()
             for (name, _), spent in (self._cpu() - before).items():
                 cpu[name] += spent
+            check_plans(self.database, partial(at_once, workers[WORKERS:], _CHECK_SECONDS))
         return {
             "work": work,
             "fencepost": _figures(rounds[:WORKERS], cpu["fencepost"], cpu["valkey"]),

@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from benches.clients import DEFAULTS, Round
 from benches.database import CURRENT_POSTS, OLD_POSTS, POSTS, like_store, postgres, postgres_cpu
 from benches.delay import delayed
+from benches.plans import check_plans
 from benches.rounds import (
     Contestant,
     Row,
@@ -90,15 +91,16 @@ class Site:
             **workload,
         }
         redis_cpu, contestants = partial(server_cpu, *self.nodes), {}
+        baseline = peer or ("psycopg" if workload.get("threads") else "asyncpg")
+        runners: dict[str, Contestant] = {}
         with ExitStack() as stack:
-            for library in (
-                "fencepost",
-                peer or ("psycopg" if workload.get("threads") else "asyncpg"),
-            ):
+            for library in ("fencepost", baseline):
                 start = partial(client_process, module, library, redis_cpu, workload)
                 started = [stack.enter_context(start()) for _ in range(processes)]
-                contestants[library] = partial(turn, library, partial(at_once, started))
+                runners[library] = partial(at_once, started)
+                contestants[library] = partial(turn, library, runners[library])
             row = compare(work, contestants, self.settings)
+            check_plans(self.database, partial(runners[baseline], self.settings.seconds))
         database_us = {name: database_cpu[name] / calls[name] * 1e6 for name in calls}
         return row | {"database_us": database_us, "server_bytes": max(memory)}
 

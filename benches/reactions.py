@@ -7,9 +7,11 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import asdict, replace
+from functools import partial
 
 from sqlalchemy import make_url
 
+from benches import plans
 from benches.clients.reactions import KINDS, POSTS, Work, tallies
 from benches.database import postgres_cpu
 from benches.peers import NotInstalled
@@ -17,6 +19,7 @@ from benches.rounds import Contestant, Row, Settings, client_process, server_cpu
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess
 
+_ALL_POSTS = 100_000  # Those after POSTS have 1 to 5 reactions and get no traffic.
 _SIDES = {  # The client of each side, and its own arguments.
     "fencepost": ("fencepost", {}),
     "columns": ("plain", {"has_columns": True}),
@@ -30,7 +33,9 @@ def run(settings: Settings) -> Iterator[Row]:
     if not has_postgres():
         raise NotInstalled("PostgreSQL is not installed")
     with (
-        PostgresProcess(autovacuum="off", jit="off") as database,
+        PostgresProcess(
+            autovacuum="off", jit="off", shared_buffers="512MB", **plans.SETTINGS
+        ) as database,
         ServerProcess(port=0, aof="everysec") as server,
     ):
         for site in KINDS:
@@ -51,12 +56,15 @@ def _counted(work: Work, schema: str) -> str:
 
 def _create(database: PostgresProcess, work: Work, schema: str) -> None:
     key = "(post_id, user_id, kind)" if work.multiple else "(post_id, user_id) INCLUDE (kind)"
+    reactions = f"CASE WHEN post_id <= {len(POSTS)} THEN 2000 / post_id ELSE 1 + post_id % 5 END"
+    user = f"CASE WHEN post_id <= {len(POSTS)} THEN n ELSE 1 + (post_id * 7919 + n) % 50021 END"
     database.execute(
         f"""
         CREATE SCHEMA {schema};
         CREATE TABLE {schema}.reactions AS
             SELECT post_id, user_id::bigint, (ARRAY{work.kinds})[1 + user_id % {len(work.kinds)}] kind
-            FROM generate_series(1, {len(POSTS)}) post_id, generate_series(1, 2000 / post_id) user_id;
+            FROM generate_series(1, {_ALL_POSTS}) post_id, generate_series(1, {reactions}) n,
+                LATERAL (SELECT {user} user_id) users;
         CREATE TABLE {schema}.posts AS {_counted(work, schema)};
         ALTER TABLE {schema}.posts ADD PRIMARY KEY (id);
         ALTER TABLE {schema}.reactions ADD PRIMARY KEY {key}, ALTER kind SET NOT NULL,
@@ -98,6 +106,8 @@ def _measure(database: PostgresProcess, work: Work, settings: Settings) -> Row:
                     valkey=server_cpu(work.url) - valkey_before if side == "fencepost" else 0,
                     database=postgres_cpu(database) - database_before,
                 )
+        for side in ("columns", "group_by"):
+            plans.check_plans(database, partial(clients[side], settings.seconds))
     return {side: _per_call(total) for side, total in totals.items()}
 
 

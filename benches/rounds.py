@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import statistics
 import subprocess
 import sys
@@ -62,7 +63,10 @@ def client_process(
     name = f"{module}:{library.lower().replace('-', '_')}"
     command = [python, "-m", "benches.clients", name, json.dumps(arguments)]
     pipe = subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, cwd=ROOT) as process:
+    env = os.environ | {"PGAPPNAME": library}  # The check of plans tells the sides apart by it.
+    with subprocess.Popen(
+        command, stdin=pipe, stdout=pipe, text=True, cwd=ROOT, env=env
+    ) as process:
 
         def run(seconds: float) -> Round:
             before = cpu() if cpu else 0.0

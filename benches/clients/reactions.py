@@ -120,7 +120,8 @@ async def fencepost(**arguments: Any) -> AsyncIterator[RunRound]:
         cache = client.reactions(
             work.site, store=store, keep_warm=True, auto_flush=False, throttle_after=600
         )
-        cache.preload()
+        if cache.preload(POSTS) != len(POSTS):
+            raise RuntimeError("some posts were not loaded")
         call = work.next_call(cache.status_many, click)
         yield run_behind if work.call == "behind" else in_threads(call, 1)
 
@@ -148,6 +149,7 @@ async def plain(has_columns: bool, **arguments: Any) -> AsyncIterator[RunRound]:
 
     dsn = work.database.replace("+psycopg", "")
     with connect(dsn, autocommit=True, prepare_threshold=0) as connection:
+        # Planning each call would cost more than running it. The benchmark checks these plans.
         connection.execute("SET plan_cache_mode = force_generic_plan")
         cursor = RawCursor(connection)
         yield in_threads(work.next_call(page, click), 1)
