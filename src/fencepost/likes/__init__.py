@@ -24,7 +24,13 @@ from fencepost.likes.protocol.audit import Difference
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.state import FlushReport, LikeResult, LikeStatus
 from fencepost.likes.reactions.aio import AsyncReactions
-from fencepost.likes.reactions.results import ReactionDeadLetter, ReactionResult, ReactionStatus
+from fencepost.likes.reactions.results import (
+    ReactionDeadLetter,
+    ReactionResult,
+    ReactionStatus,
+    WeightedResult,
+    WeightedStatus,
+)
 from fencepost.likes.reactions.sync import Reactions
 from fencepost.likes.store import DeadLetter, LikeStore
 from fencepost.likes.sync import Likes
@@ -55,6 +61,8 @@ __all__ = [
     "ReactionStatus",
     "Reactions",
     "SqlLikes",
+    "WeightedResult",
+    "WeightedStatus",
 ]
 
 

@@ -6,10 +6,11 @@ configuration does not list.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from enum import Enum
 from typing import Any, Final, TypeAlias
 
+from fencepost._core import validate
 from fencepost._core.keys import escape, unescape
 from fencepost._core.text import brief
 from fencepost.errors import Refused
@@ -19,6 +20,7 @@ Kind: TypeAlias = int | str | Enum
 """A value of the kind column. It can also be a boolean."""
 MAX_KIND_LENGTH: Final = 300
 """The most characters in a caller's kind. ``lua/_kinds.lua`` limits the number of kinds."""
+_MAX_WEIGHT: Final = 2**31 - 1
 _EMPTY: Final = "%"  # The key of an empty string, which only other code can store.
 
 
@@ -29,13 +31,19 @@ class Kinds:
         stored_type: ``int``, ``str``, ``bool`` or an ``Enum``.
         listed: The kinds that a user may add, or None for any.
         multiple: Whether a user can have several kinds on one item.
+        weights: What each kind adds to a score, or None if an integer kind adds itself.
 
     Attributes:
         listed: The listed kinds by their keys. It is empty if any kind is accepted.
+        weights: The weights, keyed by kinds as a status has them.
     """
 
     def __init__(
-        self, stored_type: type[Any], listed: Collection[Any] | None, multiple: bool
+        self,
+        stored_type: type[Any],
+        listed: Collection[Any] | None,
+        multiple: bool,
+        weights: Mapping[Any, int] | None = None,
     ) -> None:
         if not isinstance(multiple, bool):
             raise Refused(f"multiple must be True or False, got {brief(multiple)}")
@@ -49,6 +57,7 @@ class Kinds:
         self.multiple = multiple
         self.listed = {key: self._parse(key) for key in map(self.checked_key, listed or ())}
         self._zeros = dict.fromkeys(self.listed.values(), 0)
+        self.weights = None if weights is None else self._checked_weights(weights)
 
     def adding(self, kind: object) -> StateChange:
         """Return the change of a call of ``react``, or raise ``Refused``."""
@@ -97,6 +106,18 @@ class Kinds:
             found = {self.value(key): number for key, number in sorted(count.kinds.items())}
             count.decoded = self._zeros | found
         return count.decoded.copy()
+
+    def weight(self, key: str) -> Any:
+        """Return what one reaction adds to a score column."""
+        kind = self.value(key)
+        return kind if self.weights is None else self.weights.get(kind, 0)
+
+    def _checked_weights(self, weights: object) -> dict[Any, int]:
+        if not isinstance(weights, Mapping):
+            raise Refused(f"weights= must be a dict of kinds and integers, got {brief(weights)}")
+        for kind, weight in weights.items():
+            validate.integer(f"the weight of {brief(kind)}", weight, -_MAX_WEIGHT, _MAX_WEIGHT)
+        return {self.value(self.checked_key(kind)): int(weights[kind]) for kind in weights}
 
     def _parse(self, key: str) -> Any:
         text = text_of(key)

@@ -9,7 +9,7 @@ from typing import Any, Final
 from django.core.exceptions import ImproperlyConfigured
 from django.db import models
 
-KIND_SETTINGS: Final = ("KIND", "KINDS", "MULTIPLE", "COUNTS", "SCORE")
+KIND_SETTINGS: Final = ("KIND", "KINDS", "MULTIPLE", "COUNTS", "SCORE", "WEIGHTS")
 _TYPES: Final = (models.IntegerField, models.CharField, models.TextField, models.BooleanField)
 
 
@@ -20,6 +20,7 @@ class ModelKinds:
         removed: The value that ``ON_UNLIKE`` writes to the field, or None.
         counts: The item's count field for each kind that has one.
         score: The item's field for the sum of the kinds, or None.
+        weights: What each kind adds to the score, or None if a kind adds itself.
 
     Raises:
         ImproperlyConfigured: The setting does not match the models.
@@ -39,7 +40,13 @@ class ModelKinds:
             raise ImproperlyConfigured(
                 f"COUNTS must be a dict of kinds and field names, got {counts!r}"
             )
+        weights = config.get("WEIGHTS")
+        if weights is not None and not _maps_to_integers(weights):
+            raise ImproperlyConfigured(
+                f"WEIGHTS must be a dict of kinds and integers, got {weights!r}"
+            )
         self._config = config
+        self.weights: Mapping[Any, int] | None = weights
         self.field = field
         self.removed = removed
         self.multiple = config.get("MULTIPLE", False)
@@ -49,14 +56,14 @@ class ModelKinds:
     def listed(self) -> Collection[Any] | None:
         """Return the kinds that a user may choose, or None for any."""
         listed = self._config["KINDS"] if "KINDS" in self._config else self._choices()
-        if listed is None:
-            return None
-        if not (isinstance(listed, Collection) and listed) or isinstance(listed, str):
+        is_list = isinstance(listed, Collection) and not isinstance(listed, str)
+        if listed is not None and not (is_list and listed):
             raise ImproperlyConfigured(
                 f"KINDS must list the values of {self.field} that a user may choose, such as "
                 "[1, -1], or be None to accept any value"
             )
-        has_negative = any(isinstance(kind, int) and kind < 0 for kind in listed)
+        addends = (listed or ()) if self.weights is None else self.weights.values()
+        has_negative = any(isinstance(each, int) and each < 0 for each in addends)
         if has_negative and self.score is not None and is_unsigned(self.score):
             raise ImproperlyConfigured(
                 f"SCORE names {self.score}, which cannot be negative; make it a "
@@ -74,6 +81,10 @@ class ModelKinds:
         if not values and isinstance(self.field, models.BooleanField):
             values = [True, False]
         return [value for value in values if value not in (None, self.removed)]
+
+
+def _maps_to_integers(weights: object) -> bool:
+    return isinstance(weights, Mapping) and all(isinstance(each, int) for each in weights.values())
 
 
 def is_unsigned(field: Any) -> bool:

@@ -350,10 +350,20 @@ class LikeModels:
             same = [self.holds(each, models.OuterRef(each.attname)) for each in identity]
             earlier = self.likes().filter(*same, pk__lt=models.OuterRef("pk"))
             rows = rows.exclude(models.Exists(earlier))
-        number = models.IntegerField()
-        weight = Cast(kinds.field.attname, number) if field is kinds.score else models.Value(1)
-        total = models.Func(weight, function="SUM", output_field=number)
+        weight = self._weight(kinds) if field is kinds.score else models.Value(1)
+        total = models.Func(weight, function="SUM", output_field=models.IntegerField())
         return Coalesce(models.Subquery(rows.values_list(total)), 0)
+
+    def _weight(self, kinds: ModelKinds) -> Any:
+        """Return the expression for what a row adds to the score."""
+        number = models.IntegerField()
+        if kinds.weights is None:
+            return Cast(kinds.field.attname, number)
+        cases = [
+            models.When(self.holds(kinds.field, kind), then=int(weight))
+            for kind, weight in kinds.weights.items()
+        ]
+        return models.Case(*cases, default=0, output_field=number)
 
     def count_or_zero(self) -> Any:
         """Return the expression for an item's count, in a query of ``items()``."""

@@ -36,7 +36,7 @@ class ReactionStatus:
 
     @property
     def score(self) -> int:
-        """The sum of the reactions, such as upvotes minus downvotes. Only integer kinds add to it."""
+        """The sum of the integer kinds, such as upvotes minus downvotes, or of the store's weights."""
         return sum(kind * number for kind, number in self.counts.items() if isinstance(kind, int))
 
     @property
@@ -55,6 +55,41 @@ class ReactionResult(ReactionStatus):
     """
 
     changed: bool
+
+
+class _Weighted:
+    """Replaces the score. It has no slots, so that it can be combined with either class above."""
+
+    __slots__ = ()
+    counts: dict[Any, int]
+    weights: dict[Any, int]
+
+    @property
+    def score(self) -> int:
+        """The sum of the reactions' weights. A kind without a weight adds 0."""
+        return sum(self.weights.get(kind, 0) * number for kind, number in self.counts.items())
+
+
+@dataclass(slots=True)
+class WeightedStatus(_Weighted, ReactionStatus):
+    """The status of a store with ``weights``. Its ``score`` and ``average`` use them.
+
+    Attributes:
+        weights: A copy of the store's weights.
+    """
+
+    weights: dict[Any, int]
+
+
+@dataclass(slots=True)
+class WeightedResult(_Weighted, ReactionResult):
+    """The result of a store with ``weights``. Its ``score`` and ``average`` use them.
+
+    Attributes:
+        weights: A copy of the store's weights.
+    """
+
+    weights: dict[Any, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,11 +117,17 @@ class ReactionDeadLetter:
 
 def to_status(kinds: Kinds, status: LikeStatus) -> ReactionStatus:
     """Convert the engine's status of one item."""
-    return ReactionStatus(kinds.counts(status.count), kinds.values(state_in(status)))
+    counts = kinds.counts(status.count)
+    mine = kinds.values(state_in(status))
+    if kinds.weights is None:
+        return ReactionStatus(counts, mine)
+    return WeightedStatus(counts, mine, kinds.weights.copy())
 
 
 def to_page(kinds: Kinds, page: Mapping[K, LikeStatus]) -> dict[K, ReactionStatus]:
     """Convert the engine's statuses. The viewer has no reaction to most items."""
+    if kinds.weights is not None:
+        return {item: to_status(kinds, each) for item, each in page.items()}
     counts = kinds.counts
     return {
         item: ReactionStatus(
@@ -98,9 +139,11 @@ def to_page(kinds: Kinds, page: Mapping[K, LikeStatus]) -> dict[K, ReactionStatu
 
 def to_result(kinds: Kinds, result: LikeResult) -> ReactionResult:
     """Convert the engine's result of a change."""
-    return ReactionResult(
-        kinds.counts(result.count), kinds.values(state_in(result)), result.changed
-    )
+    counts = kinds.counts(result.count)
+    mine = kinds.values(state_in(result))
+    if kinds.weights is None:
+        return ReactionResult(counts, mine, result.changed)
+    return WeightedResult(counts, mine, result.changed, kinds.weights.copy())
 
 
 def to_dead_letter(kinds: Kinds, letter: DeadLetter) -> ReactionDeadLetter:

@@ -96,6 +96,7 @@ def kind_options(schema: LikeModels, items: sa.Table) -> dict[str, Any]:
         "multiple": kinds.multiple,
         "counts": {kind: items.c[field.column] for kind, field in kinds.counts.items()},
         "score": None if kinds.score is None else items.c[kinds.score.column],
+        "weights": kinds.weights,
     }
 
 

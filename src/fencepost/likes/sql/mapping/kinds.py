@@ -41,6 +41,7 @@ class KindColumn(Kinds):
         listed: Collection[Any] | None,
         multiple: bool,
         removed: Any,
+        weights: Mapping[Any, int] | None = None,
     ) -> None:
         self.column = column
         self._dialect = dialect
@@ -65,7 +66,7 @@ class KindColumn(Kinds):
                 raise Refused(f"on_unlike= needs one fixed value for {column.key!r}")
             self.removed = self._to_stored(removed)
             self.is_set &= ~has_value(dialect, column, removed)
-        super().__init__(stored_type, listed, multiple)
+        super().__init__(stored_type, listed, multiple, weights)
 
     def equals(self, given: ColumnElement[Any]) -> ColumnElement[bool]:
         """Return the condition that a row has exactly this kind."""
@@ -154,8 +155,12 @@ class Totals:
         self.columns = [column for column in named if column is not None]
         if len({*self.columns}) < len(self.columns):
             raise Refused("count=, counts= and score= must name different columns")
-        if score is not None and not all(isinstance(kind, int) for kind in kinds.samples()):
-            raise Refused("score= is the sum of the kinds, so they must be integers")
+        sums_kinds = score is not None and kinds.weights is None
+        if sums_kinds and not all(isinstance(kind, int) for kind in kinds.samples()):
+            raise Refused(
+                "score= is the sum of the kinds, so they must be integers; for other kinds, set "
+                "weights="
+            )
 
     def of(self, numbers: Mapping[str, int]) -> list[int]:
         """Return what each column holds for these numbers of reactions, which are given by key."""
@@ -167,5 +172,5 @@ class Totals:
 
     def _find_weights(self, key: str) -> list[tuple[int, int]]:
         """Return the position of each column that one reaction changes, and by how much."""
-        weights = {self._total: 1, self._counts.get(key): 1, self.score: self._kinds.value(key)}
+        weights = {self._total: 1, self._counts.get(key): 1, self.score: self._kinds.weight(key)}
         return [(n, weights[column]) for n, column in enumerate(self.columns) if column in weights]

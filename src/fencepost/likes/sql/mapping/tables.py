@@ -90,6 +90,7 @@ class TableOptions(TypedDict):
     multiple: NotRequired[bool]
     counts: NotRequired[Mapping[Any, ColumnRef] | None]
     score: NotRequired[ColumnRef | None]
+    weights: NotRequired[Mapping[Any, int] | None]
 
 
 class LikeTables:
@@ -133,6 +134,7 @@ class LikeTables:
         multiple: bool = False,
         counts: Any = None,
         score: Any = None,
+        weights: Any = None,
     ) -> None:
         dialects.require_supported(dialect)
         if preserve_onupdate is not None and not isinstance(preserve_onupdate, bool):
@@ -157,10 +159,12 @@ class LikeTables:
         self.totals: Totals | None = None
         self.counts: Counts | None = None
         if kind_column is not None:
-            self.kinds = self._resolve_kinds(kind_column, kinds, multiple)
+            self.kinds = self._resolve_kinds(kind_column, kinds, multiple, weights)
             self._resolve_totals(self.kinds, counts, score, preserve_onupdate)
         elif kinds or multiple or counts or score is not None:
             raise Refused("kinds=, multiple=, counts= and score= need the kind column; set kind=")
+        elif weights is not None:
+            raise Refused("weights= needs the kind column; set kind=")
         elif self.count is not None:
             self.counts = Counts(self.item, [self.count], preserve_onupdate)
         self.keys = UniqueKeys(
@@ -311,10 +315,13 @@ class LikeTables:
             marks[self.kinds.column] = null()  # Any other value would be read as a kind.
         self.on_unlike = self.on_unlike | marks
 
-    def _resolve_kinds(self, column: Column[Any], listed: Any, multiple: bool) -> KindColumn:
+    def _resolve_kinds(
+        self, column: Column[Any], listed: Any, multiple: bool, weights: Any
+    ) -> KindColumn:
         if column in {*self.written, *self.values}:
             raise Refused(f"{column.key!r} holds the kind, so remove it from the other options")
-        kinds = KindColumn(column, self.dialect, listed, multiple, self.on_unlike.get(column))
+        removed = self.on_unlike.get(column)
+        kinds = KindColumn(column, self.dialect, listed, multiple, removed, weights)
         self.is_like &= kinds.is_set
         self.written.insert(len(self.identity), column)
         self.identity.append(column)
