@@ -54,7 +54,7 @@ class LikeOptions:
         durability: Where a like or unlike is stored before its call returns, unless the call says
             otherwise. Choose ``"committed"`` if your own queries read the like table.
         list_pending: Whether ``liked_by`` includes likes that are not in SQL yet. The default is False,
-            or True with ``defaults="0.8"``.
+            or True with ``defaults="0.8"``. ``reacted_by`` includes them unless you pass False.
         shards: The number of hash slots that items are spread over. It is fixed at first use.
         ttl: How long an item stays cached after its last load or like.
         max_age: The age at which an item is loaded again, however often it changes. It is at least
@@ -101,7 +101,8 @@ class LikeOptions:
         unknown_rate: Has no effect, for the same reason.
         forget_ttl: Has no effect, for the same reason.
         hints: Record each user's likes for a minute, so that ``liked_by`` lists them before their
-            flush. This adds a round trip per like. ``list_pending`` avoids that cost.
+            flush. This adds a round trip per like. ``list_pending`` avoids that cost. A reaction
+            cache records nothing, and takes this option for ``list_pending=True``.
         replicas: The number of replicas that ``durability="replicated"`` waits for.
         replicated: ``"memory"`` waits until the replicas have received the change. ``"aof"`` waits
             until it is on their disks and on the primary's, and allows ``replicas=0``. Servers that

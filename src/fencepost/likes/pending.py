@@ -197,6 +197,22 @@ def holds(change: StateChange, state: State | None) -> bool:
     return after(change, state) == after(None, state)
 
 
+def has(state: State | None, kind: str | None) -> bool:
+    """Return whether a state includes a kind. None stands for the only kind of a like cache."""
+    return bool(state) if kind is None else kind in kinds_in(state)
+
+
+def for_kind(changes: Mapping[K, StateChange], kind: str | None) -> dict[K, StateChange]:
+    """Return the changes that decide one kind, as likes and unlikes. None leaves them as they are."""
+    if kind is None:
+        return dict(changes)
+    return {
+        owner: has(after(change, None), kind)
+        for owner, change in changes.items()
+        if is_total(change) or kind in steps(change)
+    }
+
+
 def counted(count: int, change: StateChange, state: State | None) -> int:
     """Return an item's count after a change by a user who had ``state``.
 

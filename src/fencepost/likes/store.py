@@ -6,6 +6,7 @@ applied, and ``OutcomeUnknown`` if the reply to COMMIT was lost.
 
 Only the SQL stores have kinds. They return a ``Tally`` for a count, and a ``KindsBy`` for a collection
 of likers. ``pending.py`` defines both, and ``records.py`` adds kinds to the classes that have ``liked``.
+Their lists take the key of a kind as a further argument, which no other store receives.
 """
 
 from __future__ import annotations
@@ -330,6 +331,14 @@ class LikeStore(Ids, Protocol):
 
 LikersRequest = tuple[Id, int, Sequence[Id]]
 """The ``item``, ``limit`` and ``among`` of a first page of ``LikeStore.likers``."""
+ReactorsRequest = tuple[Id, int, Sequence[Id], str]
+"""A ``LikersRequest`` and the key of a kind."""
+
+
+def kind_in(request: LikersRequest | ReactorsRequest) -> str | None:
+    """Return the key of a request's kind, or None for likes."""
+    _, _, _, *kind = request
+    return kind[0] if kind else None
 
 
 class LikeStoreExtensions(Protocol):

@@ -1,10 +1,13 @@
-"""Lists an item's likers and a user's liked items. ``protocol/lists.py`` explains the order."""
+"""Lists an item's likers and a user's liked items. ``protocol/lists.py`` explains the order.
+
+``kind`` is the key of the kind that a reaction cache lists, and None in a like cache.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from fencepost._core import validate
 from fencepost._core.text import brief
@@ -15,10 +18,14 @@ from fencepost.likes.engine.reader import StatusReader
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.transactions import InTransaction
 from fencepost.likes.engine.waits import Waits
-from fencepost.likes.pending import StateChange, read_changes
+from fencepost.likes.pending import StateChange, by_kind, for_kind, has, read_changes
 from fencepost.likes.protocol import lists
-from fencepost.likes.protocol.lists import Page
+from fencepost.likes.protocol.lists import Page, kind_argument
+from fencepost.likes.records import state_in
 from fencepost.likes.store import Id, Listed
+
+_List: TypeAlias = tuple[str, str | None]
+"""The keys of an item and a kind."""
 
 
 class _Search(NamedTuple):
@@ -51,24 +58,44 @@ class Lists:
         self._flushers = flushing.flushers
         self._io = waits.request_io
 
-    async def likers(self, item: Any, limit: int, after: str | None) -> Page[Id]:
+    async def likers(
+        self, item: Any, limit: int, after: str | None, kind: str | None = None
+    ) -> Page[Id]:
         """Return a page of the users who like an item."""
         key = self._store.item_key(item)
         cursor = lists.read_cursor(after, limit)
         changes = (await self._overlays([key]))[key]
-        return await lists.likers(self._io, self._store, key, limit, cursor, changes)
+        return await lists.likers(self._io, self._store, key, limit, cursor, changes, kind)
 
     async def likers_many(self, items: Iterable[Any], limit: int) -> dict[Any, list[Id]]:
         """Return the newest likers of each item."""
-        store = self._store
+        keys = self._preview_keys(items, limit)
+        wanted = {item: (key, None) for item, key in keys.items() if key is not None}
+        previews = await self._previews([*wanted.values()], limit)
+        return {item: [*previews[wanted[item]]] if item in wanted else [] for item in keys}
+
+    async def reactors_many(
+        self, items: Iterable[Any], limit: int
+    ) -> dict[Any, dict[str, list[Id]]]:
+        """Return each item's newest users of each kind that its status counts."""
+        keys = self._preview_keys(items, limit)
+        possible = {item: key for item, key in keys.items() if key is not None}
+        statuses = await self._reader.status_many(possible, None)
+        wanted = [(item, kind) for item in statuses for kind in by_kind(statuses[item].count)]
+        previews = await self._previews([(possible[item], kind) for item, kind in wanted], limit)
+        found: dict[Any, dict[str, list[Id]]] = {item: {} for item in keys}
+        for item, kind in wanted:
+            if users := previews[possible[item], kind]:
+                found[item][kind] = [*users]
+        return found
+
+    def _preview_keys(self, items: Iterable[Any], limit: int) -> dict[Any, str | None]:
+        """Validate the arguments, and return each item's key, or None if no row can have its id."""
         validate.integer("limit", limit, 1, lists.MAX_PAGE)
         if isinstance(items, str | bytes) or not isinstance(items, Iterable):
             raise Refused(f"items must be a collection of item ids, got {brief(items)}")
-        given = list(items)
-        keys = {item: store.item_key(item) for item in given if self._shards.is_possible(item)}
-        distinct = list(dict.fromkeys(keys.values()))
-        previews = await self._previews(await self._overlays(distinct), limit) if keys else {}
-        return {item: previews[keys[item]][:limit] if item in keys else [] for item in given}
+        is_possible = self._shards.is_possible
+        return {item: self._store.item_key(item) if is_possible(item) else None for item in items}
 
     async def _overlays(self, items: Sequence[str]) -> dict[str, dict[Id, StateChange]]:
         """Return each item's pending changes. They must be read before its rows."""
@@ -81,59 +108,75 @@ class Lists:
         found = await self._fallback.journal(self._io, read) or {}
         return {item: found.get(item, {}) for item in items}
 
-    async def _previews(
-        self, pending: Mapping[str, Mapping[Id, StateChange]], limit: int
-    ) -> dict[str, list[Id]]:
-        """Apply each item's pending changes to enough of its rows to leave ``limit`` likers."""
+    async def _previews(self, wanted: Sequence[_List], limit: int) -> dict[_List, list[Id]]:
+        """Apply each list's pending changes to enough of its rows to leave ``limit`` users."""
+        if not wanted:
+            return {}
         store = self._store
-        requests = []
-        for key, changes in pending.items():
+        overlays = await self._overlays([*dict.fromkeys(key for key, _ in wanted)])
+        pending = {(key, kind): for_kind(overlays[key], kind) for key, kind in wanted}
+        requests: list[Any] = []
+        for (key, kind), changes in pending.items():
             new = [user for user, liked in changes.items() if liked]
-            requests.append((store.item_id(key), limit + len(changes) - len(new), new))
+            rows = limit + len(changes) - len(new)
+            requests.append((store.item_id(key), rows, new, *kind_argument(kind)))
         results: Sequence[Listed]
         if read_many := self._shards.optional("likers_many"):
             results = await self._io.call(read_many, requests)
         else:
             results = [
-                await self._io.call(store.likers, item, rows, None, among)
-                for item, rows, among in requests
+                await self._io.call(store.likers, item, rows, None, *rest)
+                for item, rows, *rest in requests
             ]
         previews = {}
-        for (key, changes), listed in zip(pending.items(), results, strict=True):
+        for (name, changes), listed in zip(pending.items(), results, strict=True):
             has_row = set(listed.there)
             unflushed = [user for user, liked in changes.items() if liked and user not in has_row]
-            previews[key] = unflushed + [row.id for row in listed.rows if changes.get(row.id, True)]
+            saved = [row.id for row in listed.rows if changes.get(row.id, True)]
+            previews[name] = (unflushed + saved)[:limit]
         return previews
 
-    async def count_liked_by(self, user: Any) -> int:
+    async def count_liked_by(self, user: Any, kind: str | None = None) -> int:
         """Count a user's likes. SQL leaves out the changing items, so none is counted twice."""
         user_key = self._store.user_key(user)
         user_id = self._store.user_id(user_key)
-        search = partial(self._search_journals, user_key)  # Hints omit the unlikes.
+        search = partial(self._search_journals, user_key, kind)  # Hints omit the unlikes.
         changes = (await self._fallback.journal(self._io, search) or _NO_SEARCH).changes
-        if self._transaction is not None:
-            changes = changes | self._transaction.deferred_by(user_id)
-        changing: list[Any] = [*changes]
-        total = await self._count_rows(user_id, changing)
-        if changing:
-            statuses = await self._reader.status_many(changing, user, charge=False)
-            total += sum(status.liked for status in statuses.values())
-        return total
+        changing = [*(changes | self._deferred(user_id, kind))]
+        total = await self._count_rows(user_id, changing, kind)
+        return total + len(await self._liked_among(changing, user, kind))
 
-    async def _count_rows(self, user: Id, without: Sequence[Id]) -> int:
+    async def _count_rows(self, user: Id, without: Sequence[Id], kind: str | None) -> int:
         if count := self._shards.optional("count_liked_by"):
-            return int(await self._io.call(count, user, without))
+            return int(await self._io.call(count, user, without, *kind_argument(kind)))
         total = 0
         cursor = None
+        rest = () if kind is None else ((), kind)  # A like store gets no ``among`` here.
         while True:
-            rows = (await self._io.call(self._store.liked_by, user, lists.MAX_PAGE, cursor)).rows
+            listed = await self._io.call(self._store.liked_by, user, lists.MAX_PAGE, cursor, *rest)
+            rows = listed.rows
             total += len(await self._existing([*{row.id for row in rows}.difference(without)]))
             if len(rows) < lists.MAX_PAGE:
                 return total
             cursor = rows[-1]
 
+    async def reacted_by(self, user: Any, limit: int, after: str | None, kind: str) -> Page[Id]:
+        """Return a page of the items on which a user has a kind.
+
+        A reaction records no hint, because that would cost each click a round trip. The journals are
+        searched instead, under any version of the defaults.
+        """
+        options = self._shards.options
+        pending = options.list_pending is not False or options.hints
+        return await self.liked_by(user, limit, after, pending, kind)
+
     async def liked_by(
-        self, user: Any, limit: int, after: str | None, pending: bool | None
+        self,
+        user: Any,
+        limit: int,
+        after: str | None,
+        pending: bool | None,
+        kind: str | None = None,
     ) -> Page[Id]:
         """Return a page of the items that a user likes. Only items that are changing are counted."""
         io = self._io
@@ -151,45 +194,55 @@ class Lists:
         # The journals are read before the rows, for the reason given in `lists`.
         found = _NO_SEARCH
         if shows_new:
-            found = (
-                await self._fallback.journal(io, partial(self._search, user_key, wanted)) or found
-            )
-        changes = found.changes
-        if self._transaction is not None:
-            changes = changes | self._transaction.deferred_by(user_id)
+            search = partial(self._search, user_key, wanted, kind)
+            found = await self._fallback.journal(io, search) or found
+        changes = found.changes | self._deferred(user_id, kind)
         new = [item for item, liked in changes.items() if liked and shows_new]
-        listed = await io.call(store.liked_by, user_id, wanted, cursor, new)
+        listed = await io.call(store.liked_by, user_id, wanted, cursor, new, *kind_argument(kind))
         unflushed, rows, next_cursor = lists.split_page(new, listed, limit, start)
 
         saved = [row.id for row in rows]
         if saved and not found.complete:
-            read = partial(self._changes, [*map(store.item_key, saved)], user_key)
+            read = partial(self._changes, [*map(store.item_key, saved)], user_key, kind)
             changes = (await self._fallback.journal(io, read) or {}) | changes
             # An unlike may have left the journal after the rows were read.
-            saved = (await io.call(store.liked_by, user_id, 1, cursor, saved)).there
+            again = await io.call(store.liked_by, user_id, 1, cursor, saved, *kind_argument(kind))
+            saved = again.there
         shown = set(await self._existing([item for item in saved if item not in changes]))
         candidates: list[Any] = [*unflushed, *(row.id for row in rows)]
-        # A status also accounts for a deleted item, and for a journal of another database.
-        if changing := [item for item in candidates if item in changes]:
-            statuses = await self._reader.status_many(changing, user, charge=False)
-            shown.update(item for item, status in statuses.items() if status.liked)
+        changing = [item for item in candidates if item in changes]
+        shown.update(await self._liked_among(changing, user, kind))
         return Page([item for item in candidates if item in shown], next_cursor)
 
-    async def _search(self, user: str, limit: int) -> _Search:
+    async def _liked_among(self, items: list[Any], user: Any, kind: str | None) -> list[Id]:
+        """Ask the statuses, which also account for a deleted item and a journal of another database."""
+        statuses = await self._reader.status_many(items, user, charge=False) if items else {}
+        return [item for item, status in statuses.items() if has(state_in(status), kind)]
+
+    def _deferred(self, user: Id, kind: str | None) -> dict[Id, StateChange]:
+        """Return the user's changes that wait for the caller's commit."""
+        if self._transaction is None:
+            return {}
+        return for_kind(self._transaction.deferred_by(user), kind)
+
+    async def _search(self, user: str, limit: int, kind: str | None) -> _Search:
         """Find the user's pending changes among recently changed items."""
-        if not self._shards.options.hints:
-            return await self._search_journals(user)
+        if kind is not None or not self._shards.options.hints:
+            return await self._search_journals(user, kind)
         recent = await lists.hinted(self._io, self._shards.hint_key(user), limit)
-        return _Search(await self._changes(recent, user), complete=False)
+        return _Search(await self._changes(recent, user, kind), complete=False)
 
-    async def _search_journals(self, user: str) -> _Search:
+    async def _search_journals(self, user: str, kind: str | None) -> _Search:
         recent, complete = await lists.recently_dirty(self._io, self._shards)
-        return _Search(await self._changes(recent, user), complete)
+        return _Search(await self._changes(recent, user, kind), complete)
 
-    async def _changes(self, items: Sequence[str], user: str) -> dict[Id, StateChange]:
+    async def _changes(
+        self, items: Sequence[str], user: str, kind: str | None
+    ) -> dict[Id, StateChange]:
         await self._shards.check_format(self._io, items)
         found = await read_changes(self._io, self._shards.journal, [(item, user) for item in items])
-        return {self._store.item_id(item): change for (item, _), change in found.items()}
+        changes = {self._store.item_id(item): change for (item, _), change in found.items()}
+        return for_kind(changes, kind)
 
     async def _existing(self, items: list[Id]) -> Sequence[Id]:
         """Leave out deleted items, whose likes can remain if there is no foreign key."""

@@ -8,6 +8,8 @@ A like that was removed and added again between flushes keeps its row and its po
 for a page therefore also reports which pending likes have a row. With a separate, earlier query, a
 like flushed in between could appear on two pages.
 
+The reactions of one kind are listed as if they were likes. ``pending.for_kind`` converts their changes.
+
 A cursor holds the time and the id of a page's last row, so newer rows do not shift later pages.
 A page can also be full before its first row. Pending likes have no position yet, and a flush may
 give them any, so that cursor holds a checksum of each id that was shown. Later pages skip those ids.
@@ -133,16 +135,24 @@ async def likers(
     limit: int,
     after: Position | Cursor | None,
     changes: Mapping[Id, StateChange],
+    kind: str | None = None,
 ) -> Page[Id]:
     """List an item's likers. Pending likes precede the rows, and pending unlikes are hidden.
 
     ``changes`` is the item's part of ``overlays``.
     """
     start = Position.of(after)
+    changes = pending.for_kind(changes, kind)
     new = [user for user, liked in changes.items() if liked and start.row is None]
-    listed = await io.call(store.likers, store.item_id(item), start.to_read(limit), start.row, new)
+    request = store.item_id(item), start.to_read(limit), start.row, new, *kind_argument(kind)
+    listed = await io.call(store.likers, *request)
     unflushed, rows, cursor = split_page(new, listed, limit, start)
     return Page(unflushed + [row.id for row in rows if changes.get(row.id, True)], cursor)
+
+
+def kind_argument(kind: str | None) -> tuple[str, ...]:
+    """Return what follows the usual arguments of a store's list. A like store gets nothing."""
+    return () if kind is None else (kind,)
 
 
 def split_page(

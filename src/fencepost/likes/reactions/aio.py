@@ -13,6 +13,7 @@ from fencepost.likes.base import Durability, ItemT, require_kinds
 from fencepost.likes.engine.assembly import LikeEngine
 from fencepost.likes.kinds import Kind
 from fencepost.likes.options import LikeOptions
+from fencepost.likes.protocol.lists import Page
 from fencepost.likes.reactions.results import (
     ReactionDeadLetter,
     ReactionResult,
@@ -141,6 +142,80 @@ class AsyncReactions(AsyncLikesBase):
         """
         convert = partial(to_status, self._kinds)
         return await attach(self._engine, objects, user, to_attr, convert)
+
+    async def reactors(
+        self, item: Id, kind: Kind, limit: int = 50, after: str | None = None
+    ) -> Page[Id]:
+        """Return a page of the users who have one kind on an item, newest first.
+
+        Pending reactions come first, and pages follow each other as those of ``Likes.likers`` do. If the
+        item has more than 2,000 pending changes, only its rows are listed.
+
+        Args:
+            item: The item id.
+            kind: The kind to list, which need not be in ``kinds``.
+            limit: The size of a page, from 1 to 1,000.
+            after: The ``after`` cursor of the previous page, or None for the first page.
+
+        Raises:
+            Refused: The id, the kind, the limit or the cursor is invalid.
+            Unavailable: The database or the server could not be reached.
+        """
+        key = self._kinds.checked_key(kind)
+        return await self._engine.lists.likers(item, limit, after, key)
+
+    async def reactors_many(
+        self, items: Iterable[ItemT], limit: int = 3
+    ) -> dict[ItemT, dict[Any, list[Id]]]:
+        """Return each item's newest users of each kind that has any, including pending changes.
+
+        The kinds come from the items' statuses, and have their order. Up to 100 lists share one SQL
+        statement, and pending reactions need one more. An item that does not exist gets an empty dict.
+
+        Args:
+            items: The item ids.
+            limit: The maximum number of users per item and kind, from 1 to 1,000.
+
+        Raises:
+            Refused: An id or the limit is invalid.
+            Unavailable, OutcomeUnknown, Overloaded: The read failed. No reaction was changed.
+        """
+        found = await self._engine.lists.reactors_many(items, limit)
+        return {item: self._kinds.decoded(users) for item, users in found.items()}
+
+    async def reacted_by(
+        self, user: Id, kind: Kind, limit: int = 50, after: str | None = None
+    ) -> Page[Id]:
+        """Return a page of the items on which a user has one kind, newest first.
+
+        Pending reactions come first, in approximate order. They are found among about 2,000 recently
+        changed items at most, unless ``list_pending`` is False. A reaction that the user has removed is
+        never listed, so a page can be shorter than ``limit``.
+
+        Args:
+            user: The user id.
+            kind: The kind to list, which need not be in ``kinds``.
+            limit: The size of a page, from 1 to 1,000.
+            after: The ``after`` cursor of the previous page, or None for the first page.
+
+        Raises:
+            Refused: The id, the kind, the limit or the cursor is invalid.
+            Unavailable: The database or the server could not be reached.
+        """
+        key = self._kinds.checked_key(kind)
+        return await self._engine.lists.reacted_by(user, limit, after, key)
+
+    async def count_reacted_by(self, user: Id, kind: Kind) -> int:
+        """Return the number of items on which a user has one kind, including pending changes.
+
+        This counts the user's rows in SQL. It finds pending changes as ``reacted_by`` does.
+
+        Raises:
+            Refused: The id or the kind is invalid.
+            Unavailable: The database or the server could not be reached.
+        """
+        key = self._kinds.checked_key(kind)
+        return await self._engine.lists.count_liked_by(user, key)
 
     async def dead_letters(self, limit: int = 100) -> list[ReactionDeadLetter]:
         """Return up to ``limit`` changes that the database rejected, newest first.

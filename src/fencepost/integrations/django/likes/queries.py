@@ -8,31 +8,84 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, Final
 
 from django.conf import settings
-from django.db.models import Exists, F, OuterRef, Q
+from django.db.models import Exists, F, IntegerField, OuterRef, Q, Value
 
-from fencepost._core.iterables import batches
+from fencepost._core.iterables import batches, grouped
 from fencepost.integrations.django.like_models import LikeModels
 from fencepost.likes.sql.mapping.times import MICROSECONDS, UNIX_EPOCH, unix_time
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like, Listed
 
+_LISTS_PER_QUERY: Final = 100  # A list takes two parts of a UNION, and SQLite allows 500.
+
 
 def page(
-    schema: LikeModels, field: Any, owner: Id, limit: int, after: Cursor | None, among: Sequence[Id]
+    schema: LikeModels, field: Any, rows: Any, limit: int, after: Cursor | None, among: Sequence[Id]
 ) -> Listed:
-    """List ``field`` of a user's or an item's likes, with the order and cursors of ``SqlLikes``."""
-    rows = schema.likes(users=[owner]) if field is schema.item else schema.likes([owner])
+    """List ``field`` of a user's or an item's rows, with the order and cursors of ``SqlLikes``."""
     key = field.attname
-    ids = rows.filter((f"{key}__isnull", False)).values_list(key, flat=True)
-    ids = ids if schema.is_unique else ids.distinct()
+    ids = _ids(schema, key, rows)
     convert = (schema.target if field is schema.item else field).to_python
     there = [convert(each) for part in batches(among) for each in ids.filter((f"{key}__in", part))]
+    entries = _entries(schema, key, rows, after)
+    if schema.liked_at is None:
+        return Listed([Like(convert(each), NO_TIME) for each in entries[:limit]], there)
+    timed = entries.values_list(key, schema.liked_at.attname)
+    listed = [Like(convert(each), _microseconds(schema, time)) for each, time in timed[:limit]]
+    return Listed(listed, there)
+
+
+def first_pages(schema: LikeModels, lists: Sequence[tuple[Any, int, Sequence[Id]]]) -> list[Listed]:
+    """Return the first ``page`` of users for each (rows, limit, among), with one query per 100."""
+    convert = schema.user.to_python
+    pages: list[Listed] = []
+    for batch in batches(lists, _LISTS_PER_QUERY):
+        parts = [
+            part for number, each in enumerate(batch) for part in _parts(schema, number, *each)
+        ]
+        query = parts[0].union(*parts[1:], all=True) if parts[1:] else parts[0]
+        if parts[1:] or not query.ordered:
+            query = query.order_by(F("fencepost_at").desc(nulls_last=True), "-fencepost_user")
+        found = grouped((number, (convert(user), time)) for number, user, time in query)
+        for number in range(len(batch)):
+            rows = [Like(user, _microseconds(schema, at)) for user, at in found.get(2 * number, ())]
+            pages.append(Listed(rows, [user for user, _ in found.get(2 * number + 1, ())]))
+    return pages
+
+
+def _parts(
+    schema: LikeModels, number: int, rows: Any, limit: int, among: Sequence[Id]
+) -> list[Any]:
+    """Return the queries for a list's page, tagged with an even number, and for ``among``."""
+    key = schema.user.attname
+    time = Value(None, IntegerField()) if schema.liked_at is None else F(schema.liked_at.attname)
+    entries = _entries(schema, key, rows, None)
+
+    def tagged(query: Any, tag: int) -> Any:
+        columns = {"fencepost_tag": Value(tag), "fencepost_user": F(key), "fencepost_at": time}
+        return query.annotate(**columns).values_list(*columns)
+
+    first = tagged(entries, 2 * number)[:limit]
+    if not schema.connection.features.supports_slicing_ordering_in_compound:
+        first = tagged(entries.filter((f"{key}__in", entries[:limit])).order_by(), 2 * number)
+    if not among:
+        return [first]
+    return [first, tagged(rows.filter((f"{key}__in", among)), 2 * number + 1)]
+
+
+def _ids(schema: LikeModels, key: str, rows: Any) -> Any:
+    ids = rows.filter((f"{key}__isnull", False)).values_list(key, flat=True)
+    return ids if schema.is_unique else ids.distinct()
+
+
+def _entries(schema: LikeModels, key: str, rows: Any, after: Cursor | None) -> Any:
+    """Return the ids that follow a cursor, in the order of the list."""
+    ids = _ids(schema, key, rows)
     rest = Q() if after is None else Q((f"{key}__lt", after.id))
     if schema.liked_at is None:
-        untimed = ids.filter(rest).order_by(f"-{key}")[:limit]
-        return Listed([Like(convert(each), NO_TIME) for each in untimed], there)
+        return ids.filter(rest).order_by(f"-{key}")
     at = schema.liked_at.attname
     if after is not None and after.at_us == NO_TIME:
         rest &= Q((at, None))
@@ -42,9 +95,7 @@ def page(
     if not schema.is_unique:  # List duplicate rows once, at their latest time.
         later = rows.filter((key, OuterRef(key)), (f"{at}__gt", OuterRef(at)))
         ids = ids.exclude(Exists(later))
-    timed = ids.filter(rest).order_by(F(at).desc(nulls_last=True), f"-{key}").values_list(key, at)
-    listed = [Like(convert(each), _microseconds(schema, time)) for each, time in timed[:limit]]
-    return Listed(listed, there)
+    return ids.filter(rest).order_by(F(at).desc(nulls_last=True), f"-{key}")
 
 
 def _field_value(schema: LikeModels, microseconds: int) -> datetime | int:

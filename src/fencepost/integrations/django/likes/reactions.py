@@ -20,6 +20,7 @@ from fencepost.likes import (
     AsyncReactions,
     Durability,
     LikeOptions,
+    Page,
     ReactionResult,
     Reactions,
     ReactionStatus,
@@ -81,6 +82,29 @@ class ModelReactions(ModelCache, Reactions):
         user_id = self._ids.viewer(user)
         return by_argument(given, super().status_many([key for _, key in given], user_id))
 
+    def reactors(
+        self, item: Item, kind: Kind | models.Model, limit: int = 50, after: str | None = None
+    ) -> Page[Any]:
+        """Return a page with the ids of the users who have one kind on an item, newest first."""
+        return super().reactors(self._ids.item(item), self._ids.kind(kind), limit, after)
+
+    def reactors_many(self, items: Iterable[M], limit: int = 3) -> dict[M, dict[Any, list[Any]]]:
+        """Return each kind's newest user ids, keyed by the instances or ids in ``items``."""
+        given = self._ids.items(items)
+        return by_argument(given, super().reactors_many([key for _, key in given], limit))
+
+    def reacted_by(
+        self, user: User, kind: Kind | models.Model, limit: int = 50, after: str | None = None
+    ) -> Page[Any]:
+        """Return a page with the ids of the items on which a user has one kind, newest first."""
+        user_id = self._ids.user(user)
+        return super().reacted_by(user_id, self._ids.kind(kind), limit, after)
+
+    def count_reacted_by(self, user: User, kind: Kind | models.Model) -> int:
+        """Return the number of items on which a user has one kind, including pending changes."""
+        user_id = self._ids.user(user)
+        return super().count_reacted_by(user_id, self._ids.kind(kind))
+
     def attach(
         self, objects: Iterable[M], user: Any = None, *, to_attr: str = "reaction_status"
     ) -> list[M]:
@@ -138,6 +162,31 @@ class AsyncModelReactions(AsyncModelCache, AsyncReactions):
         given = await resolve(self._ids.items, items)
         user_id = await resolve(self._ids.viewer, user)
         return by_argument(given, await super().status_many([key for _, key in given], user_id))
+
+    async def reactors(
+        self, item: Item, kind: Kind | models.Model, limit: int = 50, after: str | None = None
+    ) -> Page[Any]:
+        """Return a page with the ids of the users who have one kind on an item, newest first."""
+        return await super().reactors(self._ids.item(item), self._ids.kind(kind), limit, after)
+
+    async def reactors_many(
+        self, items: Iterable[M], limit: int = 3
+    ) -> dict[M, dict[Any, list[Any]]]:
+        """Return each kind's newest user ids, keyed by the instances or ids in ``items``."""
+        given = await resolve(self._ids.items, items)
+        return by_argument(given, await super().reactors_many([key for _, key in given], limit))
+
+    async def reacted_by(
+        self, user: User, kind: Kind | models.Model, limit: int = 50, after: str | None = None
+    ) -> Page[Any]:
+        """Return a page with the ids of the items on which a user has one kind, newest first."""
+        user_id = await resolve(self._ids.user, user)
+        return await super().reacted_by(user_id, self._ids.kind(kind), limit, after)
+
+    async def count_reacted_by(self, user: User, kind: Kind | models.Model) -> int:
+        """Return the number of items on which a user has one kind, including pending changes."""
+        user_id = await resolve(self._ids.user, user)
+        return await super().count_reacted_by(user_id, self._ids.kind(kind))
 
     async def attach(
         self, objects: Iterable[M], user: Any = None, *, to_attr: str = "reaction_status"

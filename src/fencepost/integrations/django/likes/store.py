@@ -21,8 +21,9 @@ from fencepost.integrations.django.like_models import LikeModels, Pairs
 from fencepost.integrations.django.likes import orm, queries, tables, values
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import SqlLikes
+from fencepost.likes.base import require_kinds
 from fencepost.likes.sql.mapping.values import PerLike
-from fencepost.likes.store import Cursor, Id, LikersRequest, Listed
+from fencepost.likes.store import Cursor, Id, LikersRequest, Listed, ReactorsRequest, kind_in
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -99,34 +100,50 @@ class ModelStore(SqlLikes):
         return list(self.schema.items(items).values_list(self.schema.item_id.attname, flat=True))
 
     def likers(
-        self, item: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
+        self,
+        item: Id,
+        limit: int,
+        after: Cursor | None,
+        among: Sequence[Id] = (),
+        kind: str | None = None,
     ) -> Listed:
         """List an item's likers, newest first, and look up the users in ``among``."""
         if not (self.write_through or self.excluded()):
-            return super().likers(item, limit, after, among)
+            return super().likers(item, limit, after, among, kind)
         after = after and Cursor(self.user_id(self.user_key(after.id)), after.at_us)
-        return queries.page(self.schema, self.schema.user, item, limit, after, among)
+        return queries.page(
+            self.schema, self.schema.user, self._rows(kind, [item]), limit, after, among
+        )
 
     def liked_by(
-        self, user: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
+        self,
+        user: Id,
+        limit: int,
+        after: Cursor | None,
+        among: Sequence[Id] = (),
+        kind: str | None = None,
     ) -> Listed:
         """List a user's liked items, newest first, and look up the items in ``among``."""
         if not (self.write_through or self.excluded()):
-            return super().liked_by(user, limit, after, among)
+            return super().liked_by(user, limit, after, among, kind)
         after = after and Cursor(self.item_id(self.item_key(after.id)), after.at_us)
-        return queries.page(self.schema, self.schema.item, user, limit, after, among)
+        rows = self._rows(kind, users=[user])
+        return queries.page(self.schema, self.schema.item, rows, limit, after, among)
 
-    def likers_many(self, requests: Sequence[LikersRequest]) -> list[Listed]:
+    def likers_many(self, requests: Sequence[LikersRequest | ReactorsRequest]) -> list[Listed]:
         """Return the first page of ``likers`` for each ``(item, limit, among)``, in order."""
         if not (self.write_through or self.excluded()):
             return super().likers_many(requests)
-        return [self.likers(item, limit, None, among) for item, limit, among in requests]
+        if self._kinds is None:  # Applications' tests count these queries.
+            return [self.likers(request[0], request[1], None, request[2]) for request in requests]
+        lists = [(self._rows(kind_in(each), [each[0]]), each[1], each[2]) for each in requests]
+        return queries.first_pages(self.schema, lists)
 
-    def count_liked_by(self, user: Id, without: Sequence[Id]) -> int:
+    def count_liked_by(self, user: Id, without: Sequence[Id], kind: str | None = None) -> int:
         """Count the existing items that a user likes, apart from those in ``without``."""
         if not (self.write_through or self.excluded()):
-            return super().count_liked_by(user, without)
-        items = self.schema.item_ids(self.schema.likes(users=[user])).difference(without)
+            return super().count_liked_by(user, without, kind)
+        items = self.schema.item_ids(self._rows(kind, users=[user])).difference(without)
         return sum(len(self.existing(batch)) for batch in batches(items))
 
     def remove_item(self, place: ShardId, item: Id) -> int:
@@ -142,6 +159,16 @@ class ModelStore(SqlLikes):
             schema.call_hook([], removed)
             schema.objects(schema.item_model).filter((schema.target.attname, item)).delete()
         return int(deleted.get(schema.model._meta.label, 0))
+
+    def _rows(
+        self, kind: str | None, items: Sequence[Id] | None = None, users: Sequence[Id] | None = None
+    ) -> Any:
+        """Return the queryset of a list."""
+        schema = self.schema
+        rows = schema.likes(items, users)
+        if kind is None or schema.kinds is None:
+            return rows
+        return rows.filter(schema.holds(schema.kinds.field, require_kinds(self).value(kind)))
 
     def _write(self, work: Callable[[sa.Connection, *Args], T], *args: *Args) -> T:
         return orm.transact(self.engine, lambda connection: work(connection, *args))

@@ -7,9 +7,10 @@ change, because ``keys.escape`` always escapes ``%`` and ``~``, and never a char
 from __future__ import annotations
 
 import base64
+import contextlib
 import importlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
@@ -54,6 +55,18 @@ def unstorable(
     middle = len(characters) // 2
     first = unstorable(connection, column, characters[:middle])
     return first | unstorable(connection, column, characters[middle:])
+
+
+@contextlib.contextmanager
+def suppress_unstorable() -> Iterator[None]:
+    """Leave the block if a query compares with text that the column or the driver cannot represent."""
+    try:
+        yield
+    except UnicodeEncodeError:
+        pass
+    except DBAPIError as error:
+        if not failures.is_charset_mismatch(error):
+            raise
 
 
 def _survives(connection: Connection, column: ColumnElement[Any], text: str) -> bool:

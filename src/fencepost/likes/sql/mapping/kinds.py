@@ -7,7 +7,18 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 from typing import Any, TypeVar
 
-from sqlalchemy import CHAR, BigInteger, Column, ColumnElement, Dialect, Enum, Null, and_, func
+from sqlalchemy import (
+    CHAR,
+    BigInteger,
+    Column,
+    ColumnElement,
+    Dialect,
+    Enum,
+    Null,
+    and_,
+    false,
+    func,
+)
 
 from fencepost._core.iterables import grouped
 from fencepost._core.text import brief
@@ -78,6 +89,15 @@ class KindColumn(Kinds):
         return and_(
             self.column == given, as_bytes(dialect, self.column) == as_bytes(dialect, exact)
         )
+
+    def listing(self, given: ColumnElement[Any]) -> ColumnElement[bool]:
+        """Return the condition of ``equals`` for a query that should follow an index to its LIMIT.
+
+        PostgreSQL expects the exact comparison to drop nearly all rows, and would then sort them all.
+        """
+        if not (self.is_text and self._dialect.name == "postgresql"):
+            return self.equals(given)
+        return and_(self.column == given, func.coalesce(self.equals(given), false()))
 
     def by_owner(self, rows: Iterable[tuple[K, Any]]) -> KindsBy[K]:
         """Collect rows of an owner and a kind. Duplicate rows count once."""

@@ -424,7 +424,7 @@ class Keys(NamedTuple):
     """What the unique keys of a like table mean for a store.
 
     Attributes:
-        unique: Whether a key allows only one like per item and user.
+        unique: Whether a key allows only one like per item and user, or one reaction of each kind.
         on_pair: Whether a key has only those two columns and covers all rows.
         conflict: The condition that a row of the same item and user holds the key of a new like,
             or None if no row can.
@@ -520,11 +520,13 @@ class UniqueKeys:
         # None stands for an expression, such as lower(kind).
         with_kind = [key for key in keys if key[0] & {*self._kind, None}]
         without = [key for key in keys if key not in with_kind]
-        for_all = [
-            key for key in without if self._kind.isdisjoint(re.findall(r"\w+", key[1] or ""))
+        every_kind = [
+            key for key in keys if self._kind.isdisjoint(re.findall(r"\w+", key[1] or ""))
         ]
+        for_all = [key for key in without if key in every_kind]
+        fixed = self._pair | self._kind | {column.name for column in self._where}
         return Keys(
-            unique=False,
+            unique=any(names <= fixed for names, _ in every_kind),
             on_pair=False,
             conflict=self._conflict(without) if keys else self._reusable,
             conflict_in_kind=self._conflict(with_kind),

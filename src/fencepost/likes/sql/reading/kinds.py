@@ -12,13 +12,24 @@ from fencepost._core.iterables import grouped
 from fencepost.likes.pending import KindsBy, Tally
 from fencepost.likes.records import new_snapshot
 from fencepost.likes.sql.batches.postgres import Precompiled, array_literal, for_pairs, unnested
+from fencepost.likes.sql.mapping.charsets import suppress_unstorable
 from fencepost.likes.sql.mapping.ids import array_element_type
 from fencepost.likes.sql.mapping.kinds import KindColumn
 from fencepost.likes.sql.mapping.lookup import equals, rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.reading.reads import Reads
 from fencepost.likes.sql.schema.epochs import scope_of
-from fencepost.likes.store import Id, Ids, Snapshot, SnapshotRequest, Statuses, StatusRequest
+from fencepost.likes.store import (
+    Id,
+    Ids,
+    LikersRequest,
+    Listed,
+    ReactorsRequest,
+    Snapshot,
+    SnapshotRequest,
+    Statuses,
+    StatusRequest,
+)
 from fencepost.sql.fence import fences
 
 
@@ -82,6 +93,32 @@ class KindReads(Reads):
         page = later if last is None else later.where(user <= last)
         rows = connection.execute(page.add_columns(self._kinds.column)).all()
         return self._kinds.by_owner((owner, kind) for owner, kind in rows)
+
+    # A kind that the column or the connection cannot represent has no rows, but it can be pending.
+
+    def likers(self, *args: Any, **kwargs: Any) -> Listed:
+        with suppress_unstorable():
+            return super().likers(*args, **kwargs)
+        return Listed([], [])
+
+    def liked_by(self, *args: Any, **kwargs: Any) -> Listed:
+        with suppress_unstorable():
+            return super().liked_by(*args, **kwargs)
+        return Listed([], [])
+
+    def count_liked_by(self, *args: Any, **kwargs: Any) -> int:
+        with suppress_unstorable():
+            return super().count_liked_by(*args, **kwargs)
+        return 0
+
+    def likers_many(
+        self, connection: Connection, requests: Sequence[LikersRequest | ReactorsRequest]
+    ) -> list[Listed]:
+        with suppress_unstorable():
+            return super().likers_many(connection, requests)
+        return [
+            self.likers(connection, item, limit, None, *rest) for item, limit, *rest in requests
+        ]
 
 
 class KindStatusReads:

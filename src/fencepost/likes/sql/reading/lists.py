@@ -1,11 +1,11 @@
-"""Keyset pagination of likes, newest first."""
+"""Keyset pagination of likes, or of the reactions of one kind, newest first."""
 
 from __future__ import annotations
 
 import datetime
 import functools
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from sqlalchemy import (
     BigInteger,
@@ -32,7 +32,18 @@ from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.mapping.times import MICROSECONDS, UNIX_EPOCH, unix_time
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like
 
-_ITEMS_PER_QUERY: Final = 100  # An item can take two parts of a UNION, and SQLite allows 500.
+_LISTS_PER_QUERY: Final = 100  # A list can take two parts of a UNION, and SQLite allows 500.
+_PADDING: Final = 10
+_FirstPage: TypeAlias = tuple[Id, int, str | None]
+
+
+def of_kind(
+    tables: LikeTables, where: ColumnElement[bool], kind: str | None
+) -> ColumnElement[bool]:
+    """Limit a condition to the rows of the kind with this key. None stands for likes."""
+    if kind is None or (kinds := tables.kinds) is None:
+        return where
+    return and_(where, kinds.listing(literal(kinds.value(kind), kinds.column.type)))
 
 
 def page(
@@ -77,35 +88,52 @@ def page(
 
 
 def first_likers(
-    connection: Connection, tables: LikeTables, limits: Sequence[tuple[Id, int]]
+    connection: Connection, tables: LikeTables, lists: Sequence[_FirstPage]
 ) -> list[list[Like]]:
-    """Return the first ``page`` of each (item, limit), with one statement per 100 items.
+    """Return the first ``page`` of each (item, limit, kind), with one statement per 100 lists.
 
-    Each item has a subquery with its own LIMIT. A window function would read all likes of an item.
+    Each list has a subquery with its own LIMIT. A window function would read all likes of an item.
     """
     unique = tables.keys.read(connection).unique
     pages: list[list[Like]] = []
-    for batch in batches(limits, _ITEMS_PER_QUERY):
+    for batch in batches(lists, _LISTS_PER_QUERY):
         found: list[list[Like]] = [[] for _ in batch]
-        parameters = {f"fencepost_item_{n}": item for n, (item, _) in enumerate(batch)}
-        parameters |= {f"fencepost_limit_{n}": limit for n, (_, limit) in enumerate(batch)}
-        query = _first_likers_query(tables, len(batch), unique=unique)
-        for number, user, *times in connection.execute(query, parameters).all():
+        padded = _padded(batch)
+        query = _first_likers_query(tables, len(padded), unique=unique)
+        for number, user, *times in connection.execute(query, _parameters(tables, padded)).all():
             time = times[0] if times else None
             at_us = NO_TIME if time is None else _micros(time, tables.liked_at_unit)
             found[number].append(Like(user, at_us))
         pages += found
-    return [likes[:limit] for likes, (_, limit) in zip(pages, limits, strict=True)]
+    return [likes[:limit] for likes, (_, limit, _) in zip(pages, lists, strict=True)]
+
+
+def _padded(lists: Sequence[_FirstPage]) -> Sequence[_FirstPage]:
+    """Add empty lists of a kind. Their number differs on each page, which would need a new statement."""
+    item, _, kind = lists[-1]
+    if kind is None or len(lists) < _PADDING:
+        return lists
+    return [*lists, *[(item, 0, kind)] * (-len(lists) % _PADDING)]
+
+
+def _parameters(tables: LikeTables, lists: Sequence[_FirstPage]) -> dict[str, Any]:
+    parameters: dict[str, Any] = {}
+    for number, (item, limit, kind) in enumerate(lists):
+        parameters[f"fencepost_item_{number}"] = item
+        parameters[f"fencepost_limit_{number}"] = limit
+        if kind is not None and tables.kinds is not None:
+            parameters[f"fencepost_kind_{number}"] = tables.kinds.value(kind)
+    return parameters
 
 
 @functools.lru_cache(
     maxsize=64
 )  # Building the statement costs several times as much as running it.
-def _first_likers_query(tables: LikeTables, items: int, *, unique: bool) -> Any:
+def _first_likers_query(tables: LikeTables, lists: int, *, unique: bool) -> Any:
     parts = []
-    for number in range(items):
+    for number in range(lists):
         limit = bindparam(f"fencepost_limit_{number}", type_=Integer())
-        for query in _likers_queries(tables, f"fencepost_item_{number}", unique=unique):
+        for query in _likers_queries(tables, number, unique=unique):
             first = query.limit(limit).subquery()
             parts.append(select(literal_column(str(number)).label("fencepost_page"), first))
     rows = union_all(*parts).subquery()
@@ -114,9 +142,12 @@ def _first_likers_query(tables: LikeTables, items: int, *, unique: bool) -> Any:
     return select(rows).order_by(*order, user.desc())
 
 
-def _likers_queries(tables: LikeTables, parameter: str, *, unique: bool) -> list[Any]:
+def _likers_queries(tables: LikeTables, number: int, *, unique: bool) -> list[Any]:
     """Return ordered queries for an item's likers, with their times if the table has any."""
+    parameter = f"fencepost_item_{number}"
     of_item = equals_parameter(tables.dialect, tables.like_item, parameter, tables.item_ids.kind)
+    if (kinds := tables.kinds) is not None:
+        of_item &= kinds.listing(bindparam(f"fencepost_kind_{number}", type_=kinds.column.type))
     user, at, where = _entries(tables, tables.like_user, of_item, unique=unique)
     if tables.liked_at is None:
         return [_untimed(user, at, where)]

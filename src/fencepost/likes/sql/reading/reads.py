@@ -18,13 +18,13 @@ from sqlalchemy import (
 
 from fencepost._core.iterables import grouped
 from fencepost.journal.protocol import ShardId
-from fencepost.likes.pending import State, states_of
+from fencepost.likes.pending import State, has, states_of
 from fencepost.likes.sql.batches.postgres import PostgresBatches
 from fencepost.likes.sql.batches.sqlite import NotEncodable, SqliteBatches, is_supported
 from fencepost.likes.sql.mapping.ids import fits_array
 from fencepost.likes.sql.mapping.lookup import equals, ids_in, rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
-from fencepost.likes.sql.reading.lists import first_likers, page
+from fencepost.likes.sql.reading.lists import first_likers, of_kind, page
 from fencepost.likes.sql.reading.postgres_snapshots import PostgresSnapshots
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.schema.epochs import scope_of
@@ -34,8 +34,10 @@ from fencepost.likes.store import (
     Ids,
     LikersRequest,
     Listed,
+    ReactorsRequest,
     Snapshot,
     SnapshotRequest,
+    kind_in,
 )
 from fencepost.sql import fence as fencing
 
@@ -206,14 +208,15 @@ class Reads:
         limit: int,
         after: Cursor | None,
         among: Sequence[Id],
+        kind: str | None = None,
     ) -> Listed:
         tables = self._tables
         if after is not None:  # The cursor is caller input, so validate and convert its id.
             after = Cursor(self._ids.user_id(self._ids.user_key(after.id)), after.at_us)
-        column, of_item = tables.like_user, equals(connection, tables.like_item, item)
-        rows = page(connection, tables, column, of_item, limit, after)
-        liked = self.find_likes(connection, [(item, user) for user in among])
-        return Listed(rows, [user for user in among if (item, user) in liked])
+        of_item = of_kind(tables, equals(connection, tables.like_item, item), kind)
+        rows = page(connection, tables, tables.like_user, of_item, limit, after)
+        states = self.states(connection, [(item, user) for user in among])
+        return Listed(rows, [user for user in among if has(states.get((item, user)), kind)])
 
     def liked_by(
         self,
@@ -222,32 +225,38 @@ class Reads:
         limit: int,
         after: Cursor | None,
         among: Sequence[Id],
+        kind: str | None = None,
     ) -> Listed:
         tables = self._tables
         if after is not None:
             after = Cursor(self._ids.item_id(self._ids.item_key(after.id)), after.at_us)
-        column, of_user = tables.like_item, equals(connection, tables.like_user, user)
-        rows = page(connection, tables, column, of_user, limit, after)
-        liked = self.find_likes(connection, [(item, user) for item in among])
-        return Listed(rows, [item for item in among if (item, user) in liked])
+        of_user = of_kind(tables, equals(connection, tables.like_user, user), kind)
+        rows = page(connection, tables, tables.like_item, of_user, limit, after)
+        states = self.states(connection, [(item, user) for item in among])
+        return Listed(rows, [item for item in among if has(states.get((item, user)), kind)])
 
     def likers_many(
-        self, connection: Connection, requests: Sequence[LikersRequest]
+        self, connection: Connection, requests: Sequence[LikersRequest | ReactorsRequest]
     ) -> list[Listed]:
-        pages = first_likers(connection, self._tables, [request[:2] for request in requests])
-        pairs = [(item, user) for item, _, among in requests for user in among]
-        liked = self.find_likes(connection, pairs)
+        lists = [(request[0], request[1], kind_in(request)) for request in requests]
+        pages = first_likers(connection, self._tables, lists)
+        pairs = dict.fromkeys((request[0], user) for request in requests for user in request[2])
+        states = self.states(connection, [*pairs])
         return [
-            Listed(rows, [user for user in among if (item, user) in liked])
-            for rows, (item, _, among) in zip(pages, requests, strict=True)
+            Listed(rows, [user for user in request[2] if has(states.get((item, user)), kind)])
+            for rows, request, (item, _, kind) in zip(pages, requests, lists, strict=True)
         ]
 
-    def count_liked_by(self, connection: Connection, user: Id, without: Sequence[Id]) -> int:
+    def count_liked_by(
+        self, connection: Connection, user: Id, without: Sequence[Id], kind: str | None = None
+    ) -> int:
         tables = self._tables
         query = (
             select(func.count(tables.like_item.distinct()))
             .join_from(tables.likes, tables.items, tables.of_item)
-            .where(equals(connection, tables.like_user, user), tables.is_like)
+            .where(
+                of_kind(tables, equals(connection, tables.like_user, user), kind), tables.is_like
+            )
         )
         if without:
             query = query.where(tables.item.not_in(without))
