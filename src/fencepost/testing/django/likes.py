@@ -219,6 +219,8 @@ class _KindStore(_OrmStore):
         super().__init__(schema, is_async)
         self._kinds = self._real._kinds
         self.apply_defaults = self._real.apply_defaults
+        previews = self._real.likers_many
+        self.likers_many: Any = sync_to_async(previews) if is_async else previews
 
     def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         request = SnapshotRequest(place, item, user, full_max)
