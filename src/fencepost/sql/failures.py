@@ -178,6 +178,15 @@ def is_row_error(error: DBAPIError) -> bool:
     return sqlstate(error) == _INSUFFICIENT_PRIVILEGE and "row-level security" in str(error.orig)
 
 
+def is_duplicate_key(error: DBAPIError) -> bool:
+    """Return whether a unique key has rejected a row."""
+    return (
+        sqlstate(error) == "23505"
+        or mysql_code(error) in (1062, 1586)
+        or getattr(error.orig, "sqlite_errorcode", 0) in (1555, 2067)
+    )
+
+
 def is_charset_mismatch(error: DBAPIError) -> bool:
     """Return whether MySQL could not compare a value because the column cannot represent it."""
     return mysql_code(error) in _MYSQL_CHARSET_MISMATCHES

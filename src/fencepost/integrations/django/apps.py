@@ -20,6 +20,7 @@ from django.db.models.signals import post_migrate
 from fencepost.integrations.django import like_signals
 from fencepost.integrations.django.checks import (
     check_eviction,
+    check_like_tables,
     check_settings,
     check_shared_database,
 )
@@ -37,6 +38,7 @@ class FencepostConfig(AppConfig):
         """Register the system checks, the migration step and the receivers for deletions."""
         checks.register(check_settings)
         checks.register(check_shared_database, checks.Tags.caches)
+        checks.register(check_like_tables, checks.Tags.database)
         checks.register(check_eviction, deploy=True)
         post_migrate.connect(create_tables, sender=self)
         post_migrate.connect(forget_flushed_likes, sender=self)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from typing import Any
 
 from django.conf import settings
@@ -59,6 +60,29 @@ def _unprotected(schema: LikeModels, field: Any) -> Any:
         obj=field,
         id="fencepost.W001",
     )
+
+
+def check_like_tables(databases: Collection[str] | None = None, **_: object) -> list[Any]:
+    """Examine the like tables in ``databases``. ``migrate`` and ``check --database`` run this."""
+    if not databases:
+        return []
+    try:
+        schemas = [*map(LikeModels, project_settings().get("LIKES", ()))]
+        return [
+            # This is no warning, so that a deploy with --fail-level WARNING goes on.
+            checks.Info(warning, obj=schema.model, id="fencepost.I002")
+            for schema in schemas
+            if schema.using in databases
+            for warning in _table_warnings(schema)
+        ]
+    except (ImportError, ImproperlyConfigured, Refused):  # check_settings reports these.
+        return []
+
+
+def _table_warnings(schema: LikeModels) -> list[str]:
+    from fencepost.integrations.django.likes.store import ModelStore
+
+    return ModelStore(schema).setup_warnings()
 
 
 def check_shared_database(**_: object) -> list[Any]:

@@ -12,9 +12,11 @@ from typing import Any, TypeVar, TypeVarTuple
 from uuid import UUID
 
 import sqlalchemy as sa
-from django.db import transaction
+from django.db import Error, transaction
+from sqlalchemy.exc import SQLAlchemyError
 
 from fencepost._core.iterables import batches, grouped
+from fencepost.errors import FencepostError
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.database import check_destination, get_engine
 from fencepost.integrations.django.like_models import LikeModels, Pairs
@@ -22,8 +24,11 @@ from fencepost.integrations.django.likes import orm, queries, tables, values
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import SqlLikes
 from fencepost.likes.base import require_kinds
+from fencepost.likes.sql.checks import access
+from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.mapping.values import PerLike
 from fencepost.likes.store import Cursor, Id, LikersRequest, Listed, ReactorsRequest, kind_in
+from fencepost.sql.transactions import reading
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -78,6 +83,14 @@ class ModelStore(SqlLikes):
         """Return a user id as it appears in Redis keys. As in the ORM, "1" and 1 are the same."""
         ids = self._tables.user_ids
         return ids.key(user if type(user) is ids.kind else _converted(user, ids.kind))
+
+    def setup_warnings(self) -> list[str]:
+        """Return the warnings of ``check()`` about the tables, or none if they cannot be read."""
+        return self._examine(access.setup_warnings)
+
+    def drift_warnings(self) -> list[str]:
+        """Describe the item's fields that differ from their rows, if the tables can be read."""
+        return self._examine(access.drift_warnings)
 
     def in_transaction(self) -> bool:
         """Return whether the caller is in a transaction that this store does not take part in."""
@@ -159,6 +172,13 @@ class ModelStore(SqlLikes):
             schema.call_hook([], removed)
             schema.objects(schema.item_model).filter((schema.target.attname, item)).delete()
         return int(deleted.get(schema.model._meta.label, 0))
+
+    def _examine(self, find: Callable[[sa.Connection, LikeTables], list[str]]) -> list[str]:
+        try:
+            with reading(self.engine) as connection:
+                return find(connection, self._tables)
+        except (SQLAlchemyError, Error, FencepostError, OSError):
+            return []
 
     def _rows(
         self, kind: str | None, items: Sequence[Id] | None = None, users: Sequence[Id] | None = None

@@ -3,28 +3,30 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
-from sqlalchemy import Connection, Table, false, inspect, literal, select, text, union
+from sqlalchemy import Connection, Table, inspect, select, text
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
+from fencepost.likes.sql.checks import collations
 from fencepost.likes.sql.checks.audit import count_rows, wrong_columns
-from fencepost.likes.sql.mapping.charsets import unstorable
+from fencepost.likes.sql.mapping.charsets import unsendable
 from fencepost.likes.sql.mapping.ids import holds_uuids
 from fencepost.likes.sql.mapping.kinds import KindColumn
 from fencepost.likes.sql.mapping.lookup import rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.reading.kinds import count_kinds
-from fencepost.likes.sql.schema import SCHEMA, poisoned
+from fencepost.likes.sql.schema import SCHEMA
 from fencepost.likes.sql.schema.dead_letters import extra_schemas
 from fencepost.likes.store import Ids
 from fencepost.sql import controls, dialects, failures, fence
 from fencepost.sql.roles import Access, check_access, check_writable, schema_access
 from fencepost.sql.types import exact_collation
 
+_Examine: TypeAlias = Callable[[Connection, LikeTables], Iterable[str]]
 log = logging.getLogger("fencepost.likes")
 _UNDEFINED_OPERATOR: Final = "42883"
 _SAMPLE: Final = 10
@@ -37,11 +39,6 @@ _STORAGE_ENGINE = text(
     "SELECT engine FROM information_schema.tables JOIN information_schema.engines USING (engine) "
     "WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :table "
     "AND transactions = 'NO'"
-)
-_COLLATION = text(
-    "SELECT collation_name FROM information_schema.columns "
-    "WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :table "
-    "AND column_name = :column"
 )
 
 
@@ -75,34 +72,63 @@ def write_problems(connection: Connection, tables: LikeTables, ids: Ids) -> list
         connection.rollback()
         return [f"Its role could not be checked: {error.orig}"]
     if not problems:
-        try:  # These are only warnings, so a table that cannot be read yet is no error.
-            for examine in (_examine_join, _examine_tables, _examine_indexes, _examine_charset):
-                controls.attempt(connection, partial(examine, connection, tables))
-            if tables.kinds is not None:
-                for check in (_examine_totals, _examine_collation):
-                    controls.attempt(connection, partial(check, connection, tables, tables.kinds))
-        except controls.TransactionLost as lost:
-            raise lost.error from None
+        drift = drift_warnings(connection, tables)[:1]  # One repair corrects all columns.
+        for warning in (*_run(connection, tables, (_read_keys, *_SETUP)), *drift):
+            log.warning("%s", warning)
     return [f"{problem.text} {problem.fix}" for problem in problems]
 
 
-def _examine_join(connection: Connection, tables: LikeTables) -> None:
+def setup_warnings(connection: Connection, tables: LikeTables) -> list[str]:
+    """Return what ``check()`` and the opening of a shard log about the tables' definitions."""
+    connection.execute(select(*tables.identity).limit(0))  # A missing table has no faults.
+    tables.keys.read(connection, warn=False)
+    missing_key = [] if tables.keys.known else [tables.keys.missing_key_warning]
+    return missing_key + _run(connection, tables, (*_SETUP, _examine_user_collation))
+
+
+def drift_warnings(connection: Connection, tables: LikeTables) -> list[str]:
+    """Describe each of the item's columns that differs from the rows, among a few items."""
+    return _run(connection, tables, (_examine_count, _examine_totals))
+
+
+def _run(connection: Connection, tables: LikeTables, examinations: Sequence[_Examine]) -> list[str]:
+    """Collect warnings. A table that cannot be read yet is no error."""
+    warnings: list[str] = []
+
+    def collect(examine: _Examine) -> None:
+        for warning in examine(connection, tables):
+            warnings.append(warning)  # noqa: PERF402  # An error may follow a warning.
+
+    try:
+        for examine in examinations:
+            controls.attempt(connection, partial(collect, examine))
+    except controls.TransactionLost as lost:
+        raise lost.error from None
+    return warnings
+
+
+def _read_keys(connection: Connection, tables: LikeTables) -> Iterable[str]:
+    """Read the unique keys, which logs once if there is none."""
+    tables.keys.read(connection)
+    return ()
+
+
+def _examine_join(connection: Connection, tables: LikeTables) -> Iterator[str]:
     """Warn if the declared types of the item columns are not those in the database."""
     try:
         connection.execute(select(tables.item).where(tables.of_item).limit(0))
     except DBAPIError as error:
         if failures.sqlstate(error) == _UNDEFINED_OPERATOR:
-            log.warning(
-                "every read will fail, because the database cannot compare %s with %s; declare both "
-                "with the types that their columns have. %s",
-                *(tables.like_item, tables.item, failures.message(error)),
+            yield (
+                f"every read will fail, because the database cannot compare {tables.like_item} with "
+                f"{tables.item}; declare both with the types that their columns have. "
+                f"{failures.message(error)}"
             )
         raise
 
 
-def _examine_tables(connection: Connection, tables: LikeTables) -> None:
-    """Warn about a missing unique key, and about a wrong count among a few items."""
-    tables.keys.read(connection)
+def _examine_count(connection: Connection, tables: LikeTables) -> Iterator[str]:
+    """Warn about a wrong count among a few items."""
     if tables.count is None:
         return
     newest = select(tables.item).order_by(tables.item.desc()).limit(_SAMPLE)
@@ -113,17 +139,18 @@ def _examine_tables(connection: Connection, tables: LikeTables) -> None:
     counts = dict(rows_in(connection, small, tables.item, [*items]))
     for item, rows in count_rows(connection, tables, [*counts]).items():
         if rows != counts[item]:
-            log.warning(
-                "%s is %d for item %r, but the table %s has %d likes of it. If some of its rows "
-                "are not likes, give the store where=. If the count is wrong, call repair()",
-                *(tables.count, counts[item], item, tables.likes.name, rows),
+            yield (
+                f"{tables.count} is {counts[item]} for item {item!r}, but the table "
+                f"{tables.likes.name} has {rows} likes of it. If some of its rows are not likes, give "
+                "the store where=. If the count is wrong, call repair()"
             )
             return
 
 
-def _examine_totals(connection: Connection, tables: LikeTables, kinds: KindColumn) -> None:
-    """Warn about a wrong column among the newest items."""
-    if tables.totals is None or not tables.totals.columns:
+def _examine_totals(connection: Connection, tables: LikeTables) -> Iterator[str]:
+    """Warn about each wrong column among the newest items."""
+    kinds = tables.kinds
+    if kinds is None or tables.totals is None or not tables.totals.columns:
         return
     newest = select(tables.item, *tables.totals.columns).order_by(tables.item.desc()).limit(_SAMPLE)
     small = [
@@ -132,24 +159,26 @@ def _examine_totals(connection: Connection, tables: LikeTables, kinds: KindColum
         if all(abs(number or 0) <= _MAX_SAMPLED_COUNT for number in numbers)
     ]
     tallies = count_kinds(connection, tables, kinds, small)
+    examples: dict[str, tuple[Any, int, int]] = {}
     for item, columns in wrong_columns(connection, tables, tallies).items():
-        name, right, stored = columns[0]
-        log.warning(
-            "%s.%s is %s for item %r, but its rows in the table %s give %d. If some of them are not "
-            "reactions, give the store where=. If the column is wrong, call repair()",
-            *(tables.items.name, name, stored, item, tables.likes.name, right),
+        for name, right, stored in columns:
+            examples.setdefault(name, (item, right, stored))
+    for name, (item, right, stored) in examples.items():
+        yield (
+            f"{tables.items.name}.{name} is {stored} for item {item!r}, but its rows in the table "
+            f"{tables.likes.name} give {right}. If some of them are not reactions, give the store "
+            "where=. If the column is wrong, call repair()"
         )
-        return
 
 
-def _examine_charset(connection: Connection, tables: LikeTables) -> None:
+def _examine_charset(connection: Connection, tables: LikeTables) -> Iterator[str]:
     """Warn if the connection cannot carry every kind or user id that the store accepts."""
     samples: list[str] = []
     if tables.kinds is not None and tables.kinds.stored_type is str:
         samples += map(str, _sample_kinds(tables.kinds))
     if tables.user_ids.kind is str and not holds_uuids(tables.like_user):
         samples += _CONFUSABLE
-    if not (lost := unstorable(connection, poisoned.c.member, samples)):
+    if not (lost := unsendable(connection, samples)):
         return
     if dialects.is_mysql(connection.dialect):
         query = "SELECT @@character_set_client, @@character_set_connection, @@character_set_results"
@@ -159,10 +188,10 @@ def _examine_charset(connection: Connection, tables: LikeTables) -> None:
         fix = "use UTF8 as the database's encoding and as client_encoding"
     names = connection.exec_driver_sql(query).one()
     if narrow := [name for name in names if name not in _COMPLETE_CHARSETS]:
-        log.warning(
-            "the connection's character set is %s, which cannot store %a, so a change of the table "
-            "%s with such a character would be dead-lettered; %s",
-            *(narrow[0], min(lost), tables.likes.name, fix),
+        yield (
+            f"the connection's character set is {narrow[0]}, which cannot store {min(lost)!a}, so a "
+            f"change of the table {tables.likes.name} with such a character would be dead-lettered; "
+            f"{fix}"
         )
 
 
@@ -172,41 +201,45 @@ def _sample_kinds(kinds: KindColumn) -> Sequence[Any]:
     return kinds.samples()[:_MAX_SAMPLED_KINDS]
 
 
-def _examine_collation(connection: Connection, tables: LikeTables, kinds: KindColumn) -> None:
+def _examine_collation(connection: Connection, tables: LikeTables) -> Iterator[str]:
     """Warn if the kind column cannot store some kinds, or if a unique key takes two for equal."""
-    if not kinds.is_text:
+    kinds = tables.kinds
+    if kinds is None or not kinds.is_text:
         return
     column = kinds.column
     # A kind that the connection cannot carry shows nothing about the column.
-    unsent = unstorable(connection, poisoned.c.member, map(str, _sample_kinds(kinds)))
+    unsent = unsendable(connection, map(str, _sample_kinds(kinds)))
     samples = [kind for kind in _sample_kinds(kinds) if unsent.isdisjoint(str(kind))]
-    is_mysql = dialects.is_mysql(connection.dialect)
-    exact = exact_collation(connection.dialect) if is_mysql else "an exact one"
-    # The empty first part gives the column's collation to the others.
-    parts = [
-        select(column).where(false()),
-        *(select(literal(kind, column.type)) for kind in samples),
-    ]
     try:
-        distinct = connection.scalars(union(*parts)).all()
+        lost = collations.confused(connection, column, samples)
     except DBAPIError as error:
         if failures.is_charset_mismatch(error):
-            log.warning(
-                "the character set of %s cannot store every kind, so such reactions would be "
-                "dead-lettered; change its collation to %s",
-                *(column, exact),
+            yield (
+                f"the character set of {column} cannot store every kind, so such reactions would be "
+                f"dead-lettered; change its collation to {exact_collation(connection.dialect)}"
             )
         raise
-    lost = [kind for kind in samples if kind not in distinct]
     if lost and any(column.name in names for names, _ in tables.keys.known):
-        log.warning(
-            "the collation of %s takes %r for another kind, so the unique key cannot hold both for "
-            "one item and user. The second would be dead-lettered; change the collation to %s",
-            *(column, lost[0], exact),
+        yield (
+            f"the collation of {column} takes {lost[0]!r} for another kind, so the unique key cannot "
+            "hold both for one item and user. The second would be dead-lettered; "
+            f"{collations.remedy(connection, column)}"
         )
 
 
-def _examine_indexes(connection: Connection, tables: LikeTables) -> None:
+def _examine_user_collation(connection: Connection, tables: LikeTables) -> Iterator[str]:
+    """Warn if distinct user ids can collide on MySQL."""
+    user = tables.like_user
+    collation = dialects.is_mysql(connection.dialect) and collations.name_of(connection, user)
+    if collation and collation.endswith("_ci") and not holds_uuids(user):
+        yield (
+            f"{user} has the collation {collation}, so it cannot hold likes of both 'Ann' and 'ann' "
+            "for one item. The second would be dead-lettered. Pass each user id in one spelling, or "
+            f"use {exact_collation(connection.dialect)}"
+        )
+
+
+def _examine_indexes(connection: Connection, tables: LikeTables) -> Iterator[str]:
     """Warn if the database must scan the like table to find the likes of one item."""
     inspector, likes, item = inspect(connection), tables.likes, tables.like_item.name
     location = likes.name, connection.schema_for_object(likes)
@@ -219,11 +252,13 @@ def _examine_indexes(connection: Connection, tables: LikeTables) -> None:
         return
     indexes = inspector.get_indexes(*location, include_auto_indexes=True)
     if not any(finds_item(index["column_names"]) for index in indexes):
-        log.warning(
-            "the table %s has no index that starts with %s, so loading an item scans the whole "
-            "table; create an index on (%s, %s)",
-            *(likes.name, item, item, tables.like_user.name),
+        yield (
+            f"the table {likes.name} has no index that starts with {item}, so loading an item scans "
+            f"the whole table; create an index on ({item}, {tables.like_user.name})"
         )
+
+
+_SETUP: Final = (_examine_join, _examine_indexes, _examine_charset, _examine_collation)
 
 
 def check_kinds(connection: Connection, tables: LikeTables, ids: Ids) -> None:
@@ -268,18 +303,8 @@ def check_mysql_tables(connection: Connection, tables: LikeTables) -> None:
             raise Refused(
                 f"the table {table.name} uses {engine}, which has no transactions; convert it to InnoDB"
             )
-    user = tables.like_user
-    collation = connection.scalar(
-        _COLLATION, {**_location(connection, tables.likes), "column": user.name}
-    )
-    if collation and collation.endswith("_ci") and not holds_uuids(user):
-        log.warning(
-            "%s has the collation %s, so it cannot hold likes of both 'Ann' and 'ann' for one item. "
-            "The second would be dead-lettered. Pass each user id in one spelling, or use %s",
-            user,
-            collation,
-            exact_collation(connection.dialect),
-        )
+    for warning in _examine_user_collation(connection, tables):
+        log.warning("%s", warning)
 
 
 def _location(connection: Connection, table: Table) -> dict[str, Any]:

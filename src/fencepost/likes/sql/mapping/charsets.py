@@ -7,10 +7,9 @@ change, because ``keys.escape`` always escapes ``%`` and ``~``, and never a char
 from __future__ import annotations
 
 import base64
-import contextlib
 import importlib
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
@@ -22,6 +21,7 @@ from sqlalchemy import (
     false,
     func,
     literal,
+    literal_column,
     select,
     union,
 )
@@ -57,16 +57,22 @@ def unstorable(
     return first | unstorable(connection, column, characters[middle:])
 
 
-@contextlib.contextmanager
-def suppress_unstorable() -> Iterator[None]:
-    """Leave the block if a query compares with text that the column or the driver cannot represent."""
-    try:
-        yield
-    except UnicodeEncodeError:
+def unsendable(connection: Connection, texts: Iterable[str]) -> set[str]:
+    """Return the characters of ``texts`` that the connection cannot store in any column."""
+    # Only the experiment for MySQL uses the column.
+    return unstorable(connection, literal_column("CONVERT('' USING utf8mb4)"), texts)
+
+
+class SuppressUnstorable:
+    """Leaves its block if a query compares with text that the column or the driver cannot represent."""
+
+    def __enter__(self) -> None:
         pass
-    except DBAPIError as error:
-        if not failures.is_charset_mismatch(error):
-            raise
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        if isinstance(error, DBAPIError):
+            return failures.is_charset_mismatch(error)
+        return isinstance(error, UnicodeEncodeError)
 
 
 def _survives(connection: Connection, column: ColumnElement[Any], text: str) -> bool:

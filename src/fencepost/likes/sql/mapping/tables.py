@@ -484,7 +484,15 @@ class UniqueKeys:
         self.known = self._of_likes([({c.name for c in key.columns}, None) for key in declared])
         self._keys = Keys() if self.is_declared and not where and kind is None else None
 
-    def read(self, connection: Connection) -> Keys:
+    @property
+    def missing_key_warning(self) -> str:
+        """What it means that the table has no such key."""
+        return (
+            f"the table {self._table.name} has no unique key on its item and user, so other code can "
+            "store a like twice; such rows count once, and an unlike removes them all"
+        ) + (_NO_CONVERSION if self._where and not self._kind else "")
+
+    def read(self, connection: Connection, *, warn: bool = True) -> Keys:
         """Return what the keys mean. The first call may query the database's catalogue."""
         if self._keys is not None:
             return self._keys
@@ -503,13 +511,8 @@ class UniqueKeys:
             if index["unique"]
         ]
         found = self.known = self._of_likes(found)
-        if not found and self._keys is None:
-            log.warning(
-                "the table %s has no unique key on its item and user, so other code can store a "
-                "like twice; such rows count once, and an unlike removes them all%s",
-                table.name,
-                _NO_CONVERSION if self._where and not self._kind else "",
-            )
+        if warn and not found and self._keys is None:
+            log.warning("%s", self.missing_key_warning)
         if self._kind:
             self._keys = self._for_kinds(found)
         else:

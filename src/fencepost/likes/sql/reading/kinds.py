@@ -12,7 +12,7 @@ from fencepost._core.iterables import grouped
 from fencepost.likes.pending import KindsBy, Tally
 from fencepost.likes.records import new_snapshot
 from fencepost.likes.sql.batches.postgres import Precompiled, array_literal, for_pairs, unnested
-from fencepost.likes.sql.mapping.charsets import suppress_unstorable
+from fencepost.likes.sql.mapping.charsets import SuppressUnstorable
 from fencepost.likes.sql.mapping.ids import array_element_type
 from fencepost.likes.sql.mapping.kinds import KindColumn
 from fencepost.likes.sql.mapping.lookup import equals, rows_in
@@ -97,24 +97,24 @@ class KindReads(Reads):
     # A kind that the column or the connection cannot represent has no rows, but it can be pending.
 
     def likers(self, *args: Any, **kwargs: Any) -> Listed:
-        with suppress_unstorable():
+        with SuppressUnstorable():
             return super().likers(*args, **kwargs)
         return Listed([], [])
 
     def liked_by(self, *args: Any, **kwargs: Any) -> Listed:
-        with suppress_unstorable():
+        with SuppressUnstorable():
             return super().liked_by(*args, **kwargs)
         return Listed([], [])
 
     def count_liked_by(self, *args: Any, **kwargs: Any) -> int:
-        with suppress_unstorable():
+        with SuppressUnstorable():
             return super().count_liked_by(*args, **kwargs)
         return 0
 
     def likers_many(
         self, connection: Connection, requests: Sequence[LikersRequest | ReactorsRequest]
     ) -> list[Listed]:
-        with suppress_unstorable():
+        with SuppressUnstorable():
             return super().likers_many(connection, requests)
         return [
             self.likers(connection, item, limit, None, *rest) for item, limit, *rest in requests

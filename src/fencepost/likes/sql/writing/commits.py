@@ -32,6 +32,7 @@ from fencepost.journal.policy import (
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.pending import StateChange, only_adds, write_change
 from fencepost.likes.records import change_in, new_change, new_dead_letter
+from fencepost.likes.sql.checks import collations
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.schema import dead_letters
 from fencepost.likes.sql.schema.epochs import scope_of
@@ -242,7 +243,10 @@ class Commits:
         dead: list[DeadLetter] = []
         retried: list[DeadLetter] = []
         for failure, decision in zip(result.failed, decisions, strict=True):
-            (dead if decision is Decision.DEAD_LETTER else retried).append(_rejection(*failure))
+            if decision is Decision.DEAD_LETTER:
+                dead.append(self._explained(connection, *failure))
+            else:
+                retried.append(_rejection(*failure))
         retried += [_rejection(change, result.failed[-1][1]) for change in result.untried]
         recorded = dead_letters.record(connection, self._ids, shard.scope, dead)
         done = Committed(changed=isolation.changed, poison=(*recorded, *retried))
@@ -271,10 +275,20 @@ class Commits:
         isolation.try_all(current)
         saved = by_item(isolation.result.saved)
         dead_letters.supersede(connection, ids, shard.scope, {**saved, **orphans})
-        rejected = tuple(_rejection(*failure) for failure in isolation.result.failed)
+        rejected = tuple(self._explained(connection, *each) for each in isolation.result.failed)
         dead_letters.record(connection, ids, shard.scope, rejected)  # Store the current reason.
         skipped = sum(map(len, requested.values())) - len(current)
         return Committed("", isolation.changed, skipped, tuple(orphans), rejected)
+
+    def _explained(
+        self, connection: Connection, rejected: ItemChange, error: Exception
+    ) -> DeadLetter:
+        """Return a dead letter. Its reason names a cause that the database's message omits."""
+        letter = _rejection(rejected, error)
+        cause = collations.explain_rejection(connection, self._tables, *rejected, error)
+        if cause is None:
+            return letter
+        return replace(letter, reason=one_line(f"{one_line(letter.reason, 120)}; {cause}", 300))
 
 
 def _may_concern_a_change(error: Exception) -> bool:

@@ -35,7 +35,7 @@ class Command(BaseCommand):
     """Runs one maintenance call on each selected like cache."""
 
     help = (
-        "Show pending likes (status), save them now (drain), compare or fix counts (audit, "
+        "Show pending likes and drifted counts (status), save them now (drain), compare or fix counts (audit, "
         "repair), list, save or delete the changes that the database rejected (dead-letters, replay, "
         "discard), move the journal to this database (adopt), delete it after a database reset "
         "(discard-journal), change its shards (reshard), or start "
@@ -90,6 +90,7 @@ class Command(BaseCommand):
     def _run(self, action: str, likes: Likes | Reactions, options: dict[str, Any]) -> bool:
         """Print the outcome of an action, and return whether no problem remains."""
         problems: list[str] = []
+        notes: list[str] = []
         if action == "adopt":
             likes.adopt_database()
             summary = f"adopted the database; {likes.backlog().items} items are pending"
@@ -105,12 +106,14 @@ class Command(BaseCommand):
         elif action == "finish-upgrade":
             summary = _finish_upgrade(likes, options["undo"])
         elif action == "status":
+            from fencepost.integrations.django.likes import store_of
             from fencepost.likes.protocol.upgrade import UNFINISHED
 
             backlog = likes.backlog()
             summary = f"{backlog.items} items are pending, the oldest for {backlog.oldest:.1f} s"
             summary += f"; {UNFINISHED}" if backlog.needs_upgrade else f"; {likes.usage()}"
             problems = [f"changes are waiting: {backlog.failure}"] if backlog.failure else []
+            notes = store_of(likes.name).drift_warnings()
         elif action == "preload":
             summary = self._preload(likes)
         elif action == "drain":
@@ -128,7 +131,7 @@ class Command(BaseCommand):
             saved = f"{likes.replay_dead_letters()} saved, " if action == "replay" else ""
             problems = [*map(_describe, likes.dead_letters(10_000))]
             summary = f"{saved}{len(problems)} dead letters"
-        for line in (summary, *problems):
+        for line in (summary, *problems, *notes):
             self.stdout.write(f"{likes.name}: {printable(line)}")
         return action == "repair" or not problems
 
