@@ -29,6 +29,7 @@ def test_status_drain_audit_and_repair():
     assert "posts: 1 items are pending" in run("status")
     assert run("drain") == "posts: 0 items are left\nphotos: 0 items are left\n"
     Post.objects.update(like_count=7)
+    assert "like_count is 7" in run("status")
     assert "expected 2, found 7" in run("audit", fails=True)
     assert "differences repaired" in run("repair", "posts")
     assert "0 differences found" in run("audit", "posts")

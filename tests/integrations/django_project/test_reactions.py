@@ -2,12 +2,14 @@
 
 import io
 from collections import Counter
+from uuid import UUID
 
 import django
 import pytest
 from asgiref.sync import async_to_sync
 from django.apps import apps
 from django.conf import settings
+from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import connections, transaction
@@ -16,7 +18,7 @@ from django.template import Context, Template
 from django.test.utils import CaptureQueriesContext
 
 from fencepost import Refused
-from fencepost.integrations.django.checks import check_settings
+from fencepost.integrations.django.checks import check_like_tables, check_settings
 from fencepost.integrations.django.likes import get_async_reactions, get_likes, get_reactions
 from fencepost.testing.django import Isolation, keep_likes_pending
 from integrations.django_project.like_site import on_every_database, on_sqlite
@@ -115,7 +117,8 @@ class Site:
         cache = get_reactions("qa")
         assert self.shown(cache.status(self.answer)) == (ups, downs, ups + downs)
         assert cache.drain(60) == 0
-        score = ups * self.up + downs * self.down if "SCORE" in self.config else 0
+        weights = self.config.get("WEIGHTS", {self.up: self.up, self.down: self.down})
+        score = ups * weights[self.up] + downs * weights[self.down] if "SCORE" in self.config else 0
         assert self.columns() == (ups, downs, ups + downs, score)
         cache.preload([self.answer])
 
@@ -195,6 +198,110 @@ def test_helper_saves_reactions_in_the_transaction_of_a_test(site, shape):
         transaction.set_rollback(True)
     assert not site.rows.exists()
     site.expect(0, 0)
+
+
+@on_every_database
+@pytest.mark.parametrize("shape", ["thumbs", "emoji"])
+def test_weights_apply_to_clicks_edits_and_deletions(site, shape):
+    up, down = KINDS[shape]
+    cache, answer, (ann, bob, cy) = site.start(shape, SCORE="score", WEIGHTS={up: 2, down: -3})
+    assert cache.react(answer, ann, down).score == -3
+    site.expect(0, 1)
+    site.create(bob, up)
+    site.create(cy, down)
+    site.expect(1, 2)
+    with transaction.atomic():
+        assert cache.attach([answer])[0].reaction_status.score == -4
+    cy.delete()
+    site.expect(1, 1)
+    assert cache.audit().differences == ()
+
+
+@on_sqlite
+def test_unsigned_score_takes_negative_kinds_without_negative_weights(site):
+    site.declare("votes", COUNTS=..., SCORE="ups", WEIGHTS={1: 1})
+    assert check_settings() == []
+
+
+@on_every_database
+@pytest.mark.parametrize(("shape", "liked_at"), [("emoji", "changed"), ("stars", None)])
+def test_lists_work_under_the_helper_with_one_query_for_previews(site, shape, liked_at):
+    cache, answer, _ = site.start(shape, LIKED_AT=liked_at)
+    ann, bob, cy = (model("Reader").objects.create(id=UUID(int=n)).pk for n in (1, 2, 3))
+    up, down = KINDS[shape]
+    with Isolation(), transaction.atomic():
+        other = model("Answer").objects.create()
+        for reader in (ann, ann, bob, cy):  # These models allow a duplicate.
+            site.create(model("Reader")(pk=reader), up)
+        cache.react(other, ann, down)
+        with CaptureQueriesContext(connections["default"]) as queries:
+            previews = cache.reactors_many([answer, other], 2)
+        assert previews == {answer: {up: [cy, bob]}, other: {down: [ann]}}
+        assert len(queries) == 1
+        assert cache.reactors_many([other]) == {other: {down: [ann]}}
+
+        with keep_likes_pending():
+            cache.react(answer, bob, down)
+            expected = {answer: {up: [cy, ann], down: [bob]}}
+            assert cache.reactors_many([answer]) == expected
+            assert async_to_sync(get_async_reactions("qa").reactors_many)([answer]) == expected
+            assert cache.reactors(answer, down).items == [bob]
+            assert cache.reacted_by(bob, down).items == [answer.pk]
+            assert [cache.count_reacted_by(bob, kind) for kind in (up, down)] == [0, 1]
+            assert cache.count_reacted_by(ann, up) == 1
+        transaction.set_rollback(True)
+
+
+def table_notes(databases=("default",)):
+    found = checks.run_checks(tags=[checks.Tags.database], databases=databases)
+    return [each for each in found if each.id.startswith("fencepost")]
+
+
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+def test_database_check_names_a_collation_that_confuses_emoji(site, configure):
+    site.declare("emoji", MULTIPLE=True)
+    configure(FENCEPOST=settings.FENCEPOST | {"LOCATION": "unix:///missing"})
+    assert table_notes() == []  # The tables do not exist yet.
+    with connections["default"].schema_editor() as editor:  # Neither do those of fencepost below.
+        for name in ("Reader", "Answer", "Emoji"):
+            editor.create_model(model(name))
+    run = connections["default"].cursor().execute
+    run("ALTER TABLE qa_emoji MODIFY name VARCHAR(20) COLLATE utf8mb4_general_ci")
+    run("ALTER TABLE qa_emoji ADD UNIQUE (answer_id, user_id, name)")
+    (note,) = table_notes()
+    assert (note.id, note.level) == ("fencepost.I002", checks.INFO)
+    assert "utf8mb4_general_ci" in note.msg
+    assert table_notes(None) == []
+    assert check_like_tables(["other"]) == []
+    run("ALTER TABLE qa_emoji MODIFY name VARCHAR(20) COLLATE utf8mb4_bin")
+    assert table_notes() == []
+
+
+@on_sqlite
+def test_database_check_names_a_missing_key_and_ignores_errors(site, connect_database, caplog):
+    site.start("emoji")
+    (note,) = table_notes()
+    assert "has no unique key" in note.msg
+    assert "unique key" not in caplog.text
+    connect_database("sqlite:////missing/site.db")
+    assert check_like_tables(["default"]) == []
+
+
+@on_sqlite
+def test_status_reports_drifted_columns_and_succeeds(site):
+    def status():
+        output = io.StringIO()
+        call_command("fencepost_likes", "status", stdout=output)
+        return output.getvalue().splitlines()[1:]
+
+    site.start("votes")
+    site.create(site.readers[0], 1)
+    assert status() == []
+    model("Answer").objects.update(ups=4, score=7)
+    assert [line.split(" for ")[0] for line in status()] == [
+        "qa: qa_answer.score is 7",
+        "qa: qa_answer.ups is 4",
+    ]
 
 
 @on_sqlite
@@ -300,6 +407,13 @@ def test_kind_can_be_a_foreign_key(site):
     awards, answer, (ann, *_) = site.start("emoji", MODEL="qa.Award", KIND="badge", COUNTS=...)
     badge = model("Badge").objects.create()
     assert awards.react(answer, ann, badge, durability="committed").counts == {badge.pk: 1}
+    with transaction.atomic():
+        assert awards.reactors(answer, badge).items == [ann.pk]
+        assert awards.reactors_many([answer]) == {answer: {badge.pk: [ann.pk]}}
+        model("Reader").objects.create()  # This defers the click.
+        awards.unreact(answer, ann, badge)
+        assert (awards.reacted_by(ann, badge).items, awards.count_reacted_by(ann, badge)) == ([], 0)
+        transaction.set_rollback(True)
     badge.delete()
     site.expect(0, 0)
 
@@ -336,6 +450,9 @@ def test_command_lists_and_replays_dead_letters(site):
         ({"COUNTS": ["ups"]}, "E001", "COUNTS must be a dict"),
         ({"COUNTS": {1: "total"}}, "E001", "different columns"),
         ({"COUNTS": ..., "SCORE": "ups"}, "E001", "cannot be negative"),
+        ({"COUNTS": ..., "SCORE": "ups", "KINDS": None, "WEIGHTS": {2: -1}}, "E001", "be negative"),
+        ({"WEIGHTS": {1: "1"}}, "E001", "WEIGHTS must be a dict"),
+        ({"WEIGHTS": {"up": 1}}, "E001", "kind must be int"),
         ({"SCORE": "like_count"}, "W001", "ScoreField"),
         ({"COUNTS": {1: "like_count"}}, "W001", "LikeCountField"),
     ],

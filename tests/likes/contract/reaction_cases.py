@@ -3,10 +3,12 @@
 The comments speak of votes. Where a vote is switched, an emoji is added to the user's others.
 """
 
+from functools import partial
+
 import pytest
 
 from fencepost import Refused, Unavailable, UnknownItem
-from likes.contract.checker import PAGE, Checker, expect
+from likes.contract.checker import PAGE, Checker, all_pages, expect
 from likes.contract.contract import Contract
 from likes.contract.reaction_model import ReactionModel
 from likes.contract.tables import ANN, BOB, CY, DEE, ITEMS, NO_ITEM, REACTION_TABLES, Row
@@ -207,3 +209,35 @@ def administration(check):
 
     check.do("react", 2, BOB, check.up)  # The next call must keep this pending switch.
     cache.adopt_database()
+
+
+def compare_lists(check, cache, situation):
+    model = check.model
+    check.compare(cache, situation, "reactors_many", PAGE, 2)
+    for kind in (check.up, check.down, check.table.rare):
+        for item in (1, 2, 3):
+            users = all_pages(partial(cache.reactors, item, kind))
+            expect(f"reactors({item}, {kind}) {situation}", users, model.reactors(item, kind))
+        for user in (ANN, BOB, DEE):
+            items = all_pages(partial(cache.reacted_by, user, kind))
+            expect(f"reacted_by({user}, {kind}) {situation}", items, model.reacted_by(user, kind))
+            check.compare(cache, situation, "count_reacted_by", user, kind)
+
+
+@REACTIONS.case("reactors", "reactors_many", "reacted_by", "count_reacted_by")
+def lists(check):
+    compare_lists(check, check.offline, "in an outage")
+    check.preload()
+    check.do("react", 1, DEE, check.up)  # A switch moves to the top of the other list.
+    check.do("unreact", 1, CY, check.down)  # This leaves the list of upvotes as it is.
+    check.do("unreact", 1, ANN)
+    check.do("react", 2, ANN, check.down)
+    check.do("react", 2, DEE, check.down)
+    check.do("react", 3, BOB, check.down)
+    check.do("react", 3, BOB, check.up)  # His upvote keeps its row and its position.
+    check.do("unreact", 3, DEE, check.table.rare)
+    compare_lists(check, check.cache, "with pending changes")
+    check.saved()
+    compare_lists(check, check.cache, "after the flush")
+    with pytest.raises(Refused):
+        check.cache.reactors(1, None)

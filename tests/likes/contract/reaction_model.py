@@ -60,3 +60,26 @@ class ReactionModel(Model):
     def _report(self, row, step):
         if self.table.has_hook:
             self.reported[row.item, row.user, step, str(row.kind)] += 1
+
+    def reactions(self, kind):
+        """Return the (item, user) pairs that a reader sees with one kind, in the order of lists."""
+        saved = [(row.item, row.user) for row in self.rows if row.kind == kind]
+        new = [pair for pair in self.pending if pair not in saved]
+        ordered = (saved if self.table.has_time else sorted(saved)) + new
+        return [pair for pair in reversed(ordered) if kind in self.kinds(*pair)]
+
+    def reactors(self, item, kind):
+        return [user for each, user in self.reactions(kind) if each == item]
+
+    def reactors_many(self, items, limit):
+        def of_item(item):
+            counts = self.status(item).counts
+            return {kind: self.reactors(item, kind)[:limit] for kind in counts if counts[kind]}
+
+        return {item: of_item(item) for item in items}
+
+    def reacted_by(self, user, kind):
+        return [item for item, each in self.reactions(kind) if each == user]
+
+    def count_reacted_by(self, user, kind):
+        return len(self.reacted_by(user, kind))

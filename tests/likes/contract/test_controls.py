@@ -60,6 +60,9 @@ BUGS = {
     "an audit counts downvotes": Bug(
         "GROUP BY", ignore("value"), VOTE, cases.writes_by_other_code, "audit"
     ),
+    "a list of upvotes shows downvotes": Bug(
+        "ORDER BY.*liked_at", ignore("value"), BALLOT, reaction_cases.lists, "reactors"
+    ),
     "a score stops at zero": Bug(
         "UPDATE contract_post",
         replace(r"score=\(", "score=max(0, "),

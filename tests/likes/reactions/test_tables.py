@@ -54,6 +54,8 @@ def test_type_of_kind(make_site, database_url, name):
     missed = cache.status(1, 7)
     assert cache.preload([1]) == 1
     assert missed == cache.status(1, 7) == ReactionStatus({first: 1, second: 1}, {second})
+    assert cache.reactors_many([1])[1][second] == cache.reactors(1, second).items == [7]
+    assert (cache.reacted_by(7, first).items, cache.count_reacted_by(7, second)) == ([], 1)
     cache.unreact(1, 7, second)
     assert site.rows() == {(1, 8, first)}
 
@@ -193,6 +195,18 @@ def test_kinds_that_the_collation_takes_for_equal(
         cache.react(1, 7, second)
     assert cache.status(1, 7) == ReactionStatus({first: 1, second: 1}, {first})
     assert cache.dead_letters()[0].added == {second}
+    (rejection,) = [line for line in caplog.messages if "the database rejected" in line]
+    assert f"(it is {collation})" in rejection
+
+
+def test_other_duplicate_key_is_not_blamed_on_the_collation(make_site):
+    site = make_site(**EMOJI, extra=[sa.UniqueConstraint("item", "kind")])
+    cache = site.open(durability="committed")
+    cache.react(1, 7, "a")
+    cache.react(1, 8, "b")
+    with pytest.raises(Refused, match="dead-lettered"):
+        cache.react(1, 8, "a")
+    assert "collation" not in cache.dead_letters()[0].reason
 
 
 def test_check_names_a_character_set_without_emoji(make_site, mariadb_url, caplog):

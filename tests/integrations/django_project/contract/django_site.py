@@ -76,6 +76,7 @@ SETTINGS = {
 IN_VIEWS = {
     *("like", "unlike", "set", "react", "unreact", "forget_item", "forget_user", "invalidate"),
     *("status", "status_many", "attach", "likers", "likers_many", "liked_by", "count_liked_by"),
+    *("reactors", "reactors_many", "reacted_by", "count_reacted_by"),
 }
 
 
