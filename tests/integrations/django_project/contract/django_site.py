@@ -80,6 +80,7 @@ SETTINGS["generic_ballot"] = SETTINGS["ballot"] | {"MODEL": "contract.GenericBal
 IN_VIEWS = {
     *("like", "unlike", "set", "react", "unreact", "forget_item", "forget_user", "invalidate"),
     *("status", "status_many", "attach", "likers", "likers_many", "liked_by", "count_liked_by"),
+    *("reactors", "reactors_many", "reacted_by", "count_reacted_by"),
 }
 
 

@@ -21,6 +21,7 @@ from sqlalchemy import (
     false,
     func,
     literal,
+    literal_column,
     select,
     union,
 )
@@ -54,6 +55,24 @@ def unstorable(
     middle = len(characters) // 2
     first = unstorable(connection, column, characters[:middle])
     return first | unstorable(connection, column, characters[middle:])
+
+
+def unsendable(connection: Connection, texts: Iterable[str]) -> set[str]:
+    """Return the characters of ``texts`` that the connection cannot store in any column."""
+    # Only the experiment for MySQL uses the column.
+    return unstorable(connection, literal_column("CONVERT('' USING utf8mb4)"), texts)
+
+
+class SuppressUnstorable:
+    """Leaves its block if a query compares with text that the column or the driver cannot represent."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        if isinstance(error, DBAPIError):
+            return failures.is_charset_mismatch(error)
+        return isinstance(error, UnicodeEncodeError)
 
 
 def _survives(connection: Connection, column: ColumnElement[Any], text: str) -> bool:

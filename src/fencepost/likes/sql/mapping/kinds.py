@@ -7,7 +7,18 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 from typing import Any, TypeVar
 
-from sqlalchemy import CHAR, BigInteger, Column, ColumnElement, Dialect, Enum, Null, and_, func
+from sqlalchemy import (
+    CHAR,
+    BigInteger,
+    Column,
+    ColumnElement,
+    Dialect,
+    Enum,
+    Null,
+    and_,
+    false,
+    func,
+)
 
 from fencepost._core.iterables import grouped
 from fencepost._core.text import brief
@@ -41,6 +52,7 @@ class KindColumn(Kinds):
         listed: Collection[Any] | None,
         multiple: bool,
         removed: Any,
+        weights: Mapping[Any, int] | None = None,
     ) -> None:
         self.column = column
         self._dialect = dialect
@@ -65,7 +77,7 @@ class KindColumn(Kinds):
                 raise Refused(f"on_unlike= needs one fixed value for {column.key!r}")
             self.removed = self._to_stored(removed)
             self.is_set &= ~has_value(dialect, column, removed)
-        super().__init__(stored_type, listed, multiple)
+        super().__init__(stored_type, listed, multiple, weights)
 
     def equals(self, given: ColumnElement[Any]) -> ColumnElement[bool]:
         """Return the condition that a row has exactly this kind."""
@@ -77,6 +89,15 @@ class KindColumn(Kinds):
         return and_(
             self.column == given, as_bytes(dialect, self.column) == as_bytes(dialect, exact)
         )
+
+    def listing(self, given: ColumnElement[Any]) -> ColumnElement[bool]:
+        """Return the condition of ``equals`` for a query that should follow an index to its LIMIT.
+
+        PostgreSQL expects the exact comparison to drop nearly all rows, and would then sort them all.
+        """
+        if not (self.is_text and self._dialect.name == "postgresql"):
+            return self.equals(given)
+        return and_(self.column == given, func.coalesce(self.equals(given), false()))
 
     def by_owner(self, rows: Iterable[tuple[K, Any]]) -> KindsBy[K]:
         """Collect rows of an owner and a kind. Duplicate rows count once."""
@@ -154,8 +175,12 @@ class Totals:
         self.columns = [column for column in named if column is not None]
         if len({*self.columns}) < len(self.columns):
             raise Refused("count=, counts= and score= must name different columns")
-        if score is not None and not all(isinstance(kind, int) for kind in kinds.samples()):
-            raise Refused("score= is the sum of the kinds, so they must be integers")
+        sums_kinds = score is not None and kinds.weights is None
+        if sums_kinds and not all(isinstance(kind, int) for kind in kinds.samples()):
+            raise Refused(
+                "score= is the sum of the kinds, so they must be integers; for other kinds, set "
+                "weights="
+            )
 
     def of(self, numbers: Mapping[str, int]) -> list[int]:
         """Return what each column holds for these numbers of reactions, which are given by key."""
@@ -167,5 +192,5 @@ class Totals:
 
     def _find_weights(self, key: str) -> list[tuple[int, int]]:
         """Return the position of each column that one reaction changes, and by how much."""
-        weights = {self._total: 1, self._counts.get(key): 1, self.score: self._kinds.value(key)}
+        weights = {self._total: 1, self._counts.get(key): 1, self.score: self._kinds.weight(key)}
         return [(n, weights[column]) for n, column in enumerate(self.columns) if column in weights]

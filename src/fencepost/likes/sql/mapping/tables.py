@@ -90,6 +90,7 @@ class TableOptions(TypedDict):
     multiple: NotRequired[bool]
     counts: NotRequired[Mapping[Any, ColumnRef] | None]
     score: NotRequired[ColumnRef | None]
+    weights: NotRequired[Mapping[Any, int] | None]
 
 
 class LikeTables:
@@ -133,6 +134,7 @@ class LikeTables:
         multiple: bool = False,
         counts: Any = None,
         score: Any = None,
+        weights: Any = None,
     ) -> None:
         dialects.require_supported(dialect)
         if preserve_onupdate is not None and not isinstance(preserve_onupdate, bool):
@@ -157,10 +159,12 @@ class LikeTables:
         self.totals: Totals | None = None
         self.counts: Counts | None = None
         if kind_column is not None:
-            self.kinds = self._resolve_kinds(kind_column, kinds, multiple)
+            self.kinds = self._resolve_kinds(kind_column, kinds, multiple, weights)
             self._resolve_totals(self.kinds, counts, score, preserve_onupdate)
         elif kinds or multiple or counts or score is not None:
             raise Refused("kinds=, multiple=, counts= and score= need the kind column; set kind=")
+        elif weights is not None:
+            raise Refused("weights= needs the kind column; set kind=")
         elif self.count is not None:
             self.counts = Counts(self.item, [self.count], preserve_onupdate)
         self.keys = UniqueKeys(
@@ -311,10 +315,13 @@ class LikeTables:
             marks[self.kinds.column] = null()  # Any other value would be read as a kind.
         self.on_unlike = self.on_unlike | marks
 
-    def _resolve_kinds(self, column: Column[Any], listed: Any, multiple: bool) -> KindColumn:
+    def _resolve_kinds(
+        self, column: Column[Any], listed: Any, multiple: bool, weights: Any
+    ) -> KindColumn:
         if column in {*self.written, *self.values}:
             raise Refused(f"{column.key!r} holds the kind, so remove it from the other options")
-        kinds = KindColumn(column, self.dialect, listed, multiple, self.on_unlike.get(column))
+        removed = self.on_unlike.get(column)
+        kinds = KindColumn(column, self.dialect, listed, multiple, removed, weights)
         self.is_like &= kinds.is_set
         self.written.insert(len(self.identity), column)
         self.identity.append(column)
@@ -417,7 +424,7 @@ class Keys(NamedTuple):
     """What the unique keys of a like table mean for a store.
 
     Attributes:
-        unique: Whether a key allows only one like per item and user.
+        unique: Whether a key allows only one like per item and user, or one reaction of each kind.
         on_pair: Whether a key has only those two columns and covers all rows.
         conflict: The condition that a row of the same item and user holds the key of a new like,
             or None if no row can.
@@ -477,7 +484,15 @@ class UniqueKeys:
         self.known = self._of_likes([({c.name for c in key.columns}, None) for key in declared])
         self._keys = Keys() if self.is_declared and not where and kind is None else None
 
-    def read(self, connection: Connection) -> Keys:
+    @property
+    def missing_key_warning(self) -> str:
+        """What it means that the table has no such key."""
+        return (
+            f"the table {self._table.name} has no unique key on its item and user, so other code can "
+            "store a like twice; such rows count once, and an unlike removes them all"
+        ) + (_NO_CONVERSION if self._where and not self._kind else "")
+
+    def read(self, connection: Connection, *, warn: bool = True) -> Keys:
         """Return what the keys mean. The first call may query the database's catalogue."""
         if self._keys is not None:
             return self._keys
@@ -496,13 +511,8 @@ class UniqueKeys:
             if index["unique"]
         ]
         found = self.known = self._of_likes(found)
-        if not found and self._keys is None:
-            log.warning(
-                "the table %s has no unique key on its item and user, so other code can store a "
-                "like twice; such rows count once, and an unlike removes them all%s",
-                table.name,
-                _NO_CONVERSION if self._where and not self._kind else "",
-            )
+        if warn and not found and self._keys is None:
+            log.warning("%s", self.missing_key_warning)
         if self._kind:
             self._keys = self._for_kinds(found)
         else:
@@ -513,11 +523,13 @@ class UniqueKeys:
         # None stands for an expression, such as lower(kind).
         with_kind = [key for key in keys if key[0] & {*self._kind, None}]
         without = [key for key in keys if key not in with_kind]
-        for_all = [
-            key for key in without if self._kind.isdisjoint(re.findall(r"\w+", key[1] or ""))
+        every_kind = [
+            key for key in keys if self._kind.isdisjoint(re.findall(r"\w+", key[1] or ""))
         ]
+        for_all = [key for key in without if key in every_kind]
+        fixed = self._pair | self._kind | {column.name for column in self._where}
         return Keys(
-            unique=False,
+            unique=any(names <= fixed for names, _ in every_kind),
             on_pair=False,
             conflict=self._conflict(without) if keys else self._reusable,
             conflict_in_kind=self._conflict(with_kind),
