@@ -63,6 +63,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "0.11.2"
+__version__ = "0.12.0"
 
 _moved.install()
