@@ -261,11 +261,11 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
     if pending.distance(cached.count, true_count) > cached.size - len(cached.journal):
         report("count", true_count, cached.count, cause)
     for user, shown in sorted(cached.states.items()):
-        right = pending.after(changes.get(user), saved.get(user))
-        if shown != right:
+        expected = pending.after(changes.get(user), saved.get(user))
+        if shown != expected:
             report(
                 "heart",
-                f"{store.user_id(user)}: {_shown(shard, right)}",
+                f"{store.user_id(user)}: {_shown(shard, expected)}",
                 _shown(shard, shown),
                 cause,
             )
