@@ -1,7 +1,6 @@
 """``track_changes()`` follows the INSERT, UPDATE and DELETE statements that name their items."""
 
 import contextlib
-import gc
 
 import pytest
 import sqlalchemy as sa
@@ -304,53 +303,21 @@ def test_own_statements_neither_invalidate_nor_warn(site, client, session, inval
         )
 
 
-def test_connection_invalidates_after_its_commit(site, likes, invalidated):
-    with site.engine.begin() as connection:
-        sa.event.listen(connection, "commit", lambda _: likes.preload(POSTS))
-        connection.execute(add(site, 1, 1))
-    assert shown(likes) == {(1, 1)}
-    with site.engine.connect() as connection:
-        connection.execute(add(site, 1, 2))
-        connection.rollback()
-        connection.execute(add(site, 2, 2))
-        connection.commit()
-        connection.execute(add(site, 1, 3))
-        assert invalidated == [{1}, {2}]
-    assert (invalidated, shown(likes)) == ([{1}, {2}], {(1, 1), (2, 2)})
-
-
-@on_sqlite
-def test_connection_that_is_lost_in_its_commit_invalidates(site, likes):
-    with site.engine.connect() as connection:
-        connection.execute(add(site, 1, 1))
-        connection.commit()
-        connection.invalidate()
-    assert shown(likes) == {(1, 1)}
-
-
-@on_sqlite
-def test_connection_that_is_never_closed_warns(site, likes, warnings):
-    connection = site.engine.connect()
-    connection.execute(add(site, 1, 1))
-    connection.commit()
-    del connection
-    gc.collect()
-    assert "never closed" in warnings()[0]
-
-
-@on_sqlite
-def test_connection_is_followed_after_a_session_has_left_it(site, likes):
+def test_connection_without_a_session_warns_and_never_waits_for_redis(
+    site, likes, warnings, invalidated
+):
     with site.engine.begin() as connection:
         with Session(connection) as session:
             session.get(site.Post, 1)
-        connection.execute(add(site, 1, 1))
-    assert shown(likes) == {(1, 1)}
+        for user in (1, 2):
+            connection.execute(add(site, 1, user))
+    assert ["in a session" in each for each in warnings()] == [True]
+    assert invalidated == []
 
 
-@pytest.mark.parametrize("connect", [Session, sa.Engine.connect])
-def test_autocommit_invalidates_at_once(site, likes, connect):
-    with connect(site.engine.execution_options(isolation_level="AUTOCOMMIT")) as writer:
-        writer.execute(add(site, 1, 1))
+def test_autocommit_invalidates_at_once(site, likes):
+    with Session(site.engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
+        session.execute(add(site, 1, 1))
         assert shown(likes) == {(1, 1)}
 
 
@@ -384,9 +351,6 @@ async def test_async_code(
         async with AsyncSession(engine) as session, session.begin():
             await session.execute(add(site, 1, 1))
         assert shown(likes) == {(1, 1)}
-        async with engine.begin() as connection:
-            await connection.execute(add(site, 2, 1))
-        assert shown(likes) == {(1, 1), (2, 1)}
-        async with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
-            await connection.execute(sa.delete(site.Like).filter_by(post_id=1))
-            assert shown(likes) == {(2, 1)}
+        async with AsyncSession(engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
+            await session.execute(sa.delete(site.Like).filter_by(post_id=1))
+            assert shown(likes) == set()

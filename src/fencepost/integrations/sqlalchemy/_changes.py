@@ -1,4 +1,4 @@
-"""Finds the items whose like rows the application writes, and invalidates them after the commit.
+"""Finds the items whose like rows a session writes, and invalidates them after the commit.
 
 A like can move to another item, so its item is read both before and after the flush. Every write
 counts, whatever its columns and the store's ``where`` are. An unnecessary invalidation costs one load,
@@ -28,7 +28,6 @@ from sqlalchemy.orm.attributes import get_history, instance_state
 
 from fencepost._core import sql_limits, undocumented
 from fencepost.cache.sessions.sqlalchemy import autocommits, session_of
-from fencepost.integrations.sqlalchemy import _connections
 from fencepost.integrations.sqlalchemy._deletions import (
     _Tracker,
     followers_of,
@@ -52,6 +51,7 @@ log = logging.getLogger("fencepost.likes")
 _INFO_KEY: Final = "fencepost.written_likes"
 _WITHOUT_LOADING: Final = PassiveFlag.PASSIVE_NO_INITIALIZE | PassiveFlag.INCLUDE_PENDING_MUTATIONS
 _NAME_ITEMS: Final = "name them in the values or criteria of a plain INSERT, UPDATE or DELETE"
+_USE_SESSION: Final = "run it in a session"
 _USE_ASYNC: Final = "run it in an AsyncSession, because the like cache is async"
 # All flushes of one transaction or savepoint share an invalidation.
 _changed: Final = WeakKeyDictionary[SessionTransaction, dict[_Tracker, set[Id]]]()
@@ -75,10 +75,9 @@ def track_changes(
     because a pending change would be saved over your write.
 
     ``Query.delete()``, ``insert()``, ``update()``, ``delete()`` and upserts are followed if their values
-    or criteria name the items, as in ``filter_by(post_id=1)``. Any other such statement logs a warning
-    once, and needs ``invalidate`` after its commit. So do, without a warning, SQL text and a session that
-    has joined the transaction of a connection, which commits later. A ``Connection`` without a session
-    invalidates when it is closed or begins its next transaction.
+    or criteria name the items, as in ``filter_by(post_id=1)``. Any other such statement, and one that
+    runs without a session, logs a warning once and needs ``invalidate`` after its commit. So do, without a
+    warning, SQL text and a session whose connection commits by itself.
 
     Args:
         likes: A like cache or reaction cache on ``SqlLikes`` or ``AsyncSqlLikes``. An async one needs
@@ -104,7 +103,6 @@ def _listen() -> None:
     event.listen(Session, "after_flush_postexec", _after_flush_postexec)
     # A listener of do_orm_execute would break yield_per with selectinload in SQLAlchemy 2.0.
     event.listen(Engine, "after_execute", _after_execute)
-    _connections.listen()
 
 
 def _before_flush(session: Session, *_: object) -> None:
@@ -270,9 +268,12 @@ def _follow(
     """Invalidate the items that a statement names once it is committed, and warn about others."""
     sql = str(result.context.compiled)
     session = session_of(connection)
-    is_async = (
-        connection.dialect.is_async if session is None else async_session(session) is not None
-    )
+    if session is None:
+        # No event follows a connection's COMMIT. Later ones must not wait for Redis: an interruption
+        # in "begin" breaks the connection's later commits, and "reset" holds up the pool.
+        _warn_about_statement(tracker.likes.name, sql, _USE_SESSION)
+        return
+    is_async = async_session(session) is not None
     if tracker.is_async and not is_async:
         _warn_about_statement(tracker.likes.name, sql, _USE_ASYNC)
         return
@@ -283,12 +284,9 @@ def _follow(
     if items := tracker.item_ids(value for value in values if value is not UNKNOWN):
         if autocommits(connection):
             tracker.invalidate(items, is_async=is_async)
-            if result.returns_rows and connection.dialect.name == "sqlite":
-                # SQLite commits only when the last row has been fetched.
-                _connections.invalidate_later(connection, tracker, items, autocommits=True)
-        elif session is None:
-            _connections.invalidate_later(connection, tracker, items)
-        else:
+        # Even in autocommit mode, SQLite commits only when the last row has been fetched.
+        is_open = result.returns_rows and connection.dialect.name == "sqlite"
+        if is_open or not autocommits(connection):
             _note(session, tracker, *items)
     if is_incomplete(values):
         _warn_about_statement(tracker.likes.name, sql, _NAME_ITEMS)
