@@ -1,6 +1,7 @@
 """Processes take turns to commit the concurrent likes of all of them."""
 
 import asyncio
+import contextlib
 import threading
 
 import pytest
@@ -8,9 +9,10 @@ import redis
 from sqlalchemy import text
 
 from fencepost import OutcomeUnknown, Refused
-from fencepost.likes import SqlLikes
+from fencepost.likes import SqlLikes, scripts
 from fencepost.likes.engine import writer
 from fencepost.likes.protocol import committer, flush
+from support.servers.valkey import ServerProcess
 from support.until import until
 from support.worlds.likes import TABLES, add_item, drifted, rows_of
 
@@ -223,3 +225,14 @@ async def test_processes_take_turns_on_a_cluster(open_likes, store, engine, clus
     )
     assert store.shared
     assert drifted(engine) == []
+
+
+@pytest.mark.parametrize("call", ["pcall", pytest.param("call", id="control")])
+def test_turn_ends_on_a_server_that_has_no_room_for_receipts(call):
+    script = scripts.END_TURN.plain.replace("pcall('HSET'", f"{call}('HSET'")
+    with ServerProcess() as server, redis.Redis.from_url(server.url) as raw:
+        raw.set("turn", "mine")
+        raw.config_set("maxmemory", 1)
+        with contextlib.suppress(redis.OutOfMemoryError):
+            raw.eval(script, 3, "turn", "queue", "receipts", "mine", 1000, "other", "saved")
+        assert raw.keys() == ([] if call == "pcall" else [b"turn"])

@@ -10,7 +10,7 @@ local notify = #ARGV > 2
 if notify then
   -- A process that has stopped waiting leaves its receipt behind. Losing one only causes a retry.
   if redis.call('HLEN', receipts) > 1000 then redis.call('UNLINK', receipts) end
-  redis.call('HSET', receipts, unpack(ARGV, 3, #ARGV))
+  redis.pcall('HSET', receipts, unpack(ARGV, 3, #ARGV)) -- A full server must still end the turn.
   redis.call('PEXPIRE', receipts, turn_ms)
 end
 if redis.call('GET', turn) == token then
