@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from functools import lru_cache
 from itertools import islice
 from zoneinfo import ZoneInfo
@@ -396,6 +396,15 @@ def test_unknown_zones_are_refused(tz: str) -> None:
 @pytest.mark.parametrize("tz", [UTC, timezone(timedelta(0), "Z"), ZoneInfo("UTC")])
 def test_utc_object_gives_the_same_schedule_as_its_name(tz):
     assert Cron("30 2 * * *", tz).key == Cron("30 2 * * *", "UTC").key
+
+
+def test_zone_that_only_starts_from_utc_is_refused():
+    class London(tzinfo):
+        def utcoffset(self, moment):
+            return timedelta(hours=bool(moment and 3 < moment.month < 11))
+
+    with pytest.raises(Refused, match="use an IANA name"):
+        Cron("30 2 * * *", London())
 
 
 def test_other_fixed_offsets_are_refused():

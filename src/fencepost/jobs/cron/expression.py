@@ -385,7 +385,7 @@ def zone_of(tz: str | tzinfo) -> ZoneInfo:
     if isinstance(tz, ZoneInfo) and tz.key:
         return tz
     if isinstance(tz, tzinfo):
-        if tz.utcoffset(None) != timedelta(0):  # Workers share a schedule by its zone's name.
+        if tz != UTC:  # Workers share a schedule by its zone's name.
             raise Refused(
                 f"the time zone has no name in the tz database, got {tz!r}; "
                 "use an IANA name such as Europe/Berlin"
