@@ -41,3 +41,11 @@ def test_late_reply_does_not_restore_a_removed_hot_key_reader(cache):
     local = cache._local
     local.keep_header("a", CopyReader(local.header("a").call, ()))
     assert local.header("a").direct
+
+
+def test_tagged_entries_leave_room_for_others(cache, monkeypatch):
+    monkeypatch.setattr(local_state, "_MAX_TAGGED_HEADERS", 1)
+    for key in "xxyy":
+        assert cache.get(key, key.upper, tags=["t"]) == key.upper()
+    assert read(cache, "a") == "A"
+    assert set(cache._local.headers) == {"x", "a"}

@@ -85,7 +85,7 @@ async def test_tagged_read_replaces_a_key_of_another_type(make):
 @only_async
 async def test_header_with_many_tags_is_not_remembered(make):
     api = make(beta=0)
-    tags = [str(number) for number in range(lookup._MAX_SNAPSHOT_TAGS + 1)]
+    tags = [str(number) for number in range(lookup.MAX_SNAPSHOT_TAGS + 1)]
     await read(api, False, tags, Loaded("old"))
     assert await read(api, False, tags) == "old"
-    assert api.cache._local.headers["k"].snapshot is lookup.NO_SNAPSHOT
+    assert "k" not in api.cache._local.headers

@@ -25,6 +25,7 @@ from fencepost.errors import ClientClosed
 from fencepost.observe import HotHeld, HotRead
 
 _MAX_HEADERS: Final = 8192
+_MAX_TAGGED_HEADERS: Final = 1024  # They are larger, and must leave room for the others.
 _OVERFLOWS_PER_RESET: Final = 8 * _MAX_HEADERS
 _EARLY_WINDOW_SHARE: Final = 0.25
 
@@ -55,6 +56,7 @@ class LocalState:
         self._redis_key = partial(keys.cache_entry, prefix, shards=options.shards)
         self._stop_tracker: Callable[[], None] | None = None
         self.headers: dict[str, CachedHeader] = {}
+        self._tagged_headers = 0
         self._overflows = 0
         self.near: NearCache | None = None
         self.router: HotRouter | None = None
@@ -106,13 +108,17 @@ class LocalState:
         """
         if not header.direct or key in self.headers:
             return  # Only the router installs hot-key readers. It may just have removed this one.
-        if len(self.headers) >= _MAX_HEADERS:
+        is_tagged = header.snapshot.tag_versions is not None
+        has_no_share = is_tagged and self._tagged_headers >= _MAX_TAGGED_HEADERS
+        if has_no_share or len(self.headers) >= _MAX_HEADERS:
             self._overflows += 1
             if self._overflows >= _OVERFLOWS_PER_RESET:
                 self._overflows = 0
+                self._tagged_headers = 0
                 self.headers.clear()
             elif not header.large:  # The header keeps large replies out of shared batches.
                 return
+        self._tagged_headers += is_tagged
         self.headers.setdefault(key, header)
 
     def reserve(self, key: str, read: ReadOptions) -> object | None:

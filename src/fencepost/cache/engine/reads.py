@@ -32,6 +32,7 @@ from fencepost.cache.protocol.lookup import (
     EARLY,
     FRESH,
     GONE,
+    MAX_SNAPSHOT_TAGS,
     NOT_FOUND,
     CachedHeader,
     Lookup,
@@ -142,6 +143,8 @@ class Reads(CacheBase[T]):
         """
         snapshot = header.snapshot
         if not raw.startswith(snapshot.prefix):
+            if versions is not None and len(versions) > MAX_SNAPSHOT_TAGS:
+                return None
             snapshot = header.update(key, raw, self.options.beta)
             self._local.keep_header(key, header)
         if now_ms >= snapshot.early_refresh_start or snapshot.tag_versions != versions:

@@ -256,7 +256,7 @@ Fetch = Callable[[Call[Any], bool], Awaitable[bytes | None]]
 """Runs a ``GET``. The second argument states whether a large reply is expected."""
 
 _LARGE_BYTES: Final = 64 * 1024
-_MAX_SNAPSHOT_TAGS: Final = 16  # This bounds the memory of the headers that a process keeps.
+MAX_SNAPSHOT_TAGS: Final = 16  # This bounds the memory of the headers that a process keeps.
 
 
 class Snapshot(Struct, frozen=True, gc=False):
@@ -300,7 +300,7 @@ class CachedHeader:
             pass
         else:
             header = stored.header
-            has_few_tags = len(header.tag_versions) <= _MAX_SNAPSHOT_TAGS
+            has_few_tags = len(header.tag_versions) <= MAX_SNAPSHOT_TAGS
             if header.key == key and has_few_tags and not header.negative:
                 refresh_start = early_refresh_start(stored, beta)
                 snapshot = Snapshot(
