@@ -66,6 +66,7 @@ def test_weights_survive_copies_and_caches(make_site, kind_type, up, down):
     votes.status(1).weights.clear()  # The dict belongs to the caller.
     status = votes.status(1, 1)
     assert (type(status), type(result)) == (WeightedStatus, WeightedResult)
+    assert isinstance(result, WeightedStatus)
     for value in (status, result):
         assert pickle.loads(pickle.dumps(value)) == value
         assert dataclasses.replace(value, counts={down: 4}).score == -4

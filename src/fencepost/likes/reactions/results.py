@@ -57,21 +57,8 @@ class ReactionResult(ReactionStatus):
     changed: bool
 
 
-class _Weighted:
-    """Replaces the score. It has no slots, so that it can be combined with either class above."""
-
-    __slots__ = ()
-    counts: dict[Any, int]
-    weights: dict[Any, int]
-
-    @property
-    def score(self) -> int:
-        """The sum of the reactions' weights. A kind without a weight adds 0."""
-        return sum(self.weights.get(kind, 0) * number for kind, number in self.counts.items())
-
-
-@dataclass(slots=True)
-class WeightedStatus(_Weighted, ReactionStatus):
+@dataclass  # With slots, it could not be combined with ReactionResult.
+class WeightedStatus(ReactionStatus):
     """The status of a store with ``weights``. Its ``score`` and ``average`` use them.
 
     Attributes:
@@ -80,16 +67,15 @@ class WeightedStatus(_Weighted, ReactionStatus):
 
     weights: dict[Any, int]
 
+    @property
+    def score(self) -> int:
+        """The sum of the reactions' weights. A kind without a weight adds 0."""
+        return sum(self.weights.get(kind, 0) * number for kind, number in self.counts.items())
 
-@dataclass(slots=True)
-class WeightedResult(_Weighted, ReactionResult):
-    """The result of a store with ``weights``. Its ``score`` and ``average`` use them.
 
-    Attributes:
-        weights: A copy of the store's weights.
-    """
-
-    weights: dict[Any, int]
+@dataclass
+class WeightedResult(WeightedStatus, ReactionResult):
+    """The result of a store with ``weights``. Its ``score`` and ``average`` use them."""
 
 
 @dataclass(frozen=True, slots=True)
