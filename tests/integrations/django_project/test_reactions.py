@@ -19,9 +19,10 @@ from django.test.utils import CaptureQueriesContext
 
 from fencepost import Refused
 from fencepost.integrations.django.checks import check_like_tables, check_settings
+from fencepost.integrations.django.database import get_engine
 from fencepost.integrations.django.likes import get_async_reactions, get_likes, get_reactions
 from fencepost.testing.django import Isolation, keep_likes_pending
-from integrations.django_project.like_site import on_every_database, on_sqlite
+from integrations.django_project.like_site import on_every_database, on_servers, on_sqlite
 
 APPS = [
     "fencepost.integrations.django",
@@ -283,6 +284,18 @@ def test_database_check_names_a_missing_key_and_ignores_errors(site, connect_dat
     assert "unique key" not in caplog.text
     connect_database("sqlite:////missing/site.db")
     assert check_like_tables(["default"]) == []
+
+
+@on_servers
+def test_check_and_status_do_not_wait_for_a_migration(site):
+    site.start("emoji")
+    assert len(table_notes()) == 1
+    with get_engine().connect() as migration:
+        is_postgres = migration.dialect.name == "postgresql"
+        migration.exec_driver_sql(f"LOCK TABLE qa_emoji {'' if is_postgres else 'WRITE'}")
+        assert table_notes() == []
+        call_command("fencepost_likes", "status", stdout=io.StringIO())
+        migration.invalidate()
 
 
 @on_sqlite

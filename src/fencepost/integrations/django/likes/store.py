@@ -28,7 +28,7 @@ from fencepost.likes.sql.checks import access
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.mapping.values import PerLike
 from fencepost.likes.store import Cursor, Id, LikersRequest, Listed, ReactorsRequest, kind_in
-from fencepost.sql.transactions import reading
+from fencepost.sql.transactions import reading, transact
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -175,6 +175,9 @@ class ModelStore(SqlLikes):
 
     def _examine(self, find: Callable[[sa.Connection, LikeTables], list[str]]) -> list[str]:
         try:
+            if self.engine.dialect.name != "sqlite":
+                probe = partial(access.require_unlocked, tables=self._tables)
+                transact(self.engine, probe, write=True)
             with reading(self.engine) as connection:
                 return find(connection, self._tables)
         except (SQLAlchemyError, Error, FencepostError, OSError):

@@ -78,6 +78,13 @@ def write_problems(connection: Connection, tables: LikeTables, ids: Ids) -> list
     return [f"{problem.text} {problem.fix}" for problem in problems]
 
 
+def require_unlocked(connection: Connection, tables: LikeTables) -> None:
+    """Fail after a second if a migration holds one of the tables. This needs a write transaction."""
+    dialects.limit_lock_waits(connection, 1.0, mysql_tables=True)
+    for column in (tables.item, tables.like_item):
+        connection.execute(select(column).limit(0))
+
+
 def setup_warnings(connection: Connection, tables: LikeTables) -> list[str]:
     """Return what ``check()`` and the opening of a shard log about the tables' definitions."""
     connection.execute(select(*tables.identity).limit(0))  # A missing table has no faults.
