@@ -85,8 +85,8 @@ assert callable(fencepost.testing.explore)
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_moved_class_keeps_the_path_of_its_pickles_and_its_annotations():
-    assert b"fencepost.likes.sweep.record" in pickle.dumps(CacheUsage)
+def test_moved_class_has_a_released_path_in_pickles_and_keeps_its_annotations():
+    assert pickle.dumps(CacheUsage, 0).startswith(b"cfencepost.likes\nCacheUsage\n")
     assert typing.get_type_hints(CacheUsage)["items"] is int
 
 

@@ -1,8 +1,5 @@
 """Stores the sweep's lease and progress in Redis, and reports the cache's memory use."""
 
-from __future__ import annotations
-
-import importlib
 from dataclasses import dataclass
 from typing import Final, Literal
 
@@ -130,6 +127,9 @@ class CacheUsage:
         server_full: Whether a running sweep is waiting for the server to have room.
     """
 
+    # Every release finds the class of a pickle there. Its annotations must therefore not be strings.
+    __module__ = "fencepost.likes"
+
     items: int
     memory: int
     memory_limit: int
@@ -151,11 +151,6 @@ class CacheUsage:
             sweep += ", and waits because the server is full"
         memory = f"{self.memory / 1e6:,.1f}{limit} MB"
         return f"About {self.items:,} items are cached in {memory}; {sweep}"
-
-
-# Earlier releases must find the class of a pickle. Its annotations then need that path to be imported.
-CacheUsage.__module__ = "fencepost.likes.sweep.record"
-importlib.import_module(CacheUsage.__module__)
 
 
 async def read_usage(io: Port, keys: LikeShard, limit: int = 0) -> CacheUsage:
