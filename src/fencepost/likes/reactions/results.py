@@ -57,13 +57,16 @@ class ReactionResult(ReactionStatus):
     changed: bool
 
 
-@dataclass  # With slots, it could not be combined with ReactionResult.
+@dataclass
 class WeightedStatus(ReactionStatus):
     """The status of a store with ``weights``. Its ``score`` and ``average`` use them.
 
     Attributes:
         weights: A copy of the store's weights.
     """
+
+    # A slot for the field would conflict with ReactionResult's. Without any, orjson omits the others.
+    __slots__ = ("__dict__",)
 
     weights: dict[Any, int]
 
@@ -76,6 +79,8 @@ class WeightedStatus(ReactionStatus):
 @dataclass
 class WeightedResult(WeightedStatus, ReactionResult):
     """The result of a store with ``weights``. Its ``score`` and ``average`` use them."""
+
+    __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
