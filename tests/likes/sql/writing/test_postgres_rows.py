@@ -40,6 +40,9 @@ MIGRATIONS = {
         {NOTE} {TRIGGER.format("part")}""",
     "rule": NOTE
     + "CREATE RULE note AS ON INSERT TO likes DO ALSO INSERT INTO seen SELECT count(*) FROM likes",
+    "timestamp": """
+        ALTER TABLE likes ADD at timestamptz DEFAULT statement_timestamp();
+        CREATE VIEW seen AS SELECT rank() OVER (ORDER BY at) AS n FROM likes""",
     "default": f"""
         {NEXT} ALTER TABLE likes ALTER number SET DEFAULT next();
         CREATE VIEW seen AS SELECT number AS n FROM likes""",

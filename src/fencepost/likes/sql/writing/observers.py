@@ -14,8 +14,7 @@ from sqlalchemy import (
     ColumnClause,
     Connection,
     FunctionElement,
-    Table,
-    TableClause,
+    ScalarSelect,
     TextClause,
     text,
 )
@@ -41,6 +40,10 @@ _IS_ORDINARY_TABLE: Final = text("""
         AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = t.oid AND NOT tgisinternal)
         AND NOT EXISTS (SELECT FROM pg_constraint WHERE confrelid = t.oid)
         AND NOT EXISTS (
+            SELECT FROM pg_attrdef
+            WHERE adrelid = t.oid AND pg_get_expr(adbin, adrelid) ~ 'statement_timestamp'
+        )
+        AND NOT EXISTS (
             SELECT FROM pg_depend JOIN pg_proc p ON p.oid = refobjid
             WHERE refclassid = CAST('pg_proc' AS regclass) AND provolatile <> 'v'
             AND (classid, objid) IN (
@@ -57,7 +60,7 @@ class Observers:
 
     def __init__(self, tables: LikeTables) -> None:
         self._likes = tables.likes
-        varies = any(_may_vary(value, tables.likes) for value in _sql_values(tables))
+        varies = any(map(_may_vary, _sql_values(tables)))
         self._in_definition = varies or _has_own_time_type(tables)
         self._can_read_catalogue: bool | None = None
 
@@ -84,16 +87,16 @@ def _has_own_time_type(tables: LikeTables) -> bool:
 
 
 def _sql_values(tables: LikeTables) -> list[Any]:
-    """Return the options' values and the columns' SQL defaults."""
+    """Return the options' values and the columns' SQL defaults. Those of ``where`` are fixed."""
     defaults = [each for column in tables.likes.c for each in (column.default, column.onupdate)]
     return [
-        *tables.values.values(),
+        *(value for column, value in tables.values.items() if column not in tables.where),
         *tables.on_unlike.values(),
         *(getattr(default, "arg", None) for default in defaults),
     ]
 
 
-def _may_vary(value: Any, likes: Table) -> bool:
+def _may_vary(value: Any) -> bool:
     """Return whether a value may depend on the rows that the batch has already written."""
     expression = value.__clause_element__() if hasattr(value, "__clause_element__") else value
     if not isinstance(expression, ClauseElement):
@@ -102,10 +105,8 @@ def _may_vary(value: Any, likes: Table) -> bool:
         match part:
             case functions.now() | functions.current_timestamp():
                 pass
-            case FunctionElement() | TextClause() | ColumnClause(is_literal=True):
+            case FunctionElement() | ScalarSelect() | TextClause() | ColumnClause(is_literal=True):
                 return True
             case BindParameter() if part.callable:
-                return True
-            case TableClause() if part.name == likes.name:
                 return True
     return False
