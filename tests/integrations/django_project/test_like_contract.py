@@ -98,4 +98,5 @@ def test_writer(table, vendor, open_site):
 @pytest.mark.parametrize("vendor", ["sqlite", "postgres"])
 def test_control_a_case_fails_without_each_condition(open_site):
     contracts = [EDITS, LIKES, REACTIONS]
-    assert conditions.untested(contracts, partial(open_site, api="atomic")) == []
+    untested = conditions.untested(contracts, partial(open_site, api="atomic"))
+    assert not untested, "\n".join(untested)

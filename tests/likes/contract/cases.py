@@ -95,6 +95,10 @@ def committed_and_failed_clicks(check):
         check.do("like", 3, CY)
         check.do("unlike", 3, CY)
         check.saved()
+    for liked, users in ((True, (ANN, BOB, CY)), (False, (ANN, BOB))):  # A batch leaves one liker.
+        for user in users:
+            check.do("set", 1, user, liked=liked)
+        check.saved()
     with pytest.raises(UnknownItem):
         check.cache.like(NO_ITEM, ANN)
     with pytest.raises(Refused):

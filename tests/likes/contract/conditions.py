@@ -30,6 +30,9 @@ REDUNDANT = {
     r"^likes\.content_type_id = .*user_id.* sent by .*_delete_likes": (
         "a cascade deletes the user's likes of photos anyway"
     ),
+    r"^django_content_type\..* sent by Precompiled": (
+        "the single statement then fails, and the flush falls back to others with the same subquery"
+    ),
     r"sent by lock_liked_items": "this takes SQLite's lock by assigning a column to itself",
 }
 

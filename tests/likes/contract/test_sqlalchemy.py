@@ -60,4 +60,5 @@ def test_writer(table, vendor, open_site):
 @pytest.mark.explore
 @pytest.mark.parametrize("vendor", ["sqlite", "postgres", "mariadb"])
 def test_control_a_case_fails_without_each_condition(open_site):
-    assert conditions.untested([LIKES, REACTIONS], open_site) == []
+    untested = conditions.untested([LIKES, REACTIONS], open_site)
+    assert not untested, "\n".join(untested)
