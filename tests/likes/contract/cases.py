@@ -95,9 +95,9 @@ def committed_and_failed_clicks(check):
         check.do("like", 3, CY)
         check.do("unlike", 3, CY)
         check.saved()
-    for liked, users in ((True, (ANN, BOB, CY)), (False, (ANN, BOB))):  # A batch leaves one liker.
-        for user in users:
-            check.do("set", 1, user, liked=liked)
+    for liked in (True, False):  # These batches span items, and the other likers stay.
+        for item in ITEMS:
+            check.do("set", item, CY, liked=liked)
         check.saved()
     with pytest.raises(UnknownItem):
         check.cache.like(NO_ITEM, ANN)
