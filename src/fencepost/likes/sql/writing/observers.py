@@ -83,7 +83,7 @@ def _has_own_time_type(tables: LikeTables) -> bool:
     if tables.liked_at is None:
         return False
     stored = tables.liked_at.type.dialect_impl(tables.dialect)
-    return not type(stored).__module__.startswith("sqlalchemy.")
+    return not type(stored).__module__.startswith(("sqlalchemy.", "fencepost."))
 
 
 def _sql_values(tables: LikeTables) -> list[Any]:
