@@ -83,6 +83,8 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if item.path.suffix == ".md":
             item.add_marker(pytest.mark.example)
+        if item.path.name == "README.md":
+            item.add_marker(pytest.mark.essential)
     if not config.option.keyword:
         mark_variants(items)
         mark_extended([item for item in items if not any(map(item.get_closest_marker, NOT_IN_CI))])

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 FILE = Path(__file__).with_suffix(".json")
-QUICK = 0.2
+QUICK = 0.15
 """The seconds from which a case is not quick, and is therefore in the file."""
 QUICKEST_OF_FILE = 1.0
 

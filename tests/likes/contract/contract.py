@@ -2,7 +2,14 @@
 
 import pytest
 
-ESSENTIAL = ("committed_and_failed_clicks", "postgres")
+
+def _marks(case, table, database):
+    """``make test`` runs the full tables on SQLite, and the clicks that have statements of their own."""
+    if database == "postgres":
+        is_essential = case.__name__ == "committed_and_failed_clicks"
+    else:
+        is_essential = database == "sqlite" and not table.only_cases
+    return pytest.mark.essential if is_essential else ()
 
 
 class Contract:
@@ -40,7 +47,6 @@ class Contract:
     def parametrize(self, *apis):
         """Run each case on each table.
 
-        Committed clicks on PostgreSQL have their own statements, so they are ``essential``.
         To save time, the APIs take turns, and MariaDB runs each case on half of the tables.
         """
         params = [
@@ -49,7 +55,7 @@ class Contract:
                 table,
                 database,
                 apis[(i + j + k) % len(apis)],
-                marks=pytest.mark.essential if (case.__name__, database) == ESSENTIAL else (),
+                marks=_marks(case, table, database),
             )
             for i, case in enumerate(self._cases)
             for j, table in enumerate(self.tables)
