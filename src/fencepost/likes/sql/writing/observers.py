@@ -56,7 +56,7 @@ _IS_ORDINARY_TABLE: Final = text("""
 
 
 class Observers:
-    """Whatever observes the statements that write one like table on PostgreSQL."""
+    """The listeners, triggers and expressions that can observe the writes to one like table."""
 
     def __init__(self, tables: LikeTables) -> None:
         self._likes = tables.likes
