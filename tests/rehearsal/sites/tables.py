@@ -52,12 +52,12 @@ class Vote(Base):
     code: Mapped[int | None] = mapped_column(sa.SmallInteger)
 
 
+STORE = {"item": Post.id, "count": Post.like_count, "likes": Like, "liked_at": None}
+
+
 def like_store():
     """Return the arguments of the store. Without a count and a hook, a flush uses other SQL."""
-    plain = {"item": Post.id, "count": None, "likes": Like, "liked_at": None}
-    if CONFIG.get("plain_likes"):
-        return plain
-    return plain | {"count": Post.like_count, "on_flush": on_flush}
+    return STORE | ({"count": None} if CONFIG.get("plain_likes") else {"on_flush": on_flush})
 
 
 def vote_store(column, kinds):
