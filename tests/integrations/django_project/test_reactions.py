@@ -251,8 +251,8 @@ def test_lists_work_under_the_helper_with_one_query_for_previews(site, shape, li
         transaction.set_rollback(True)
 
 
-def table_notes(databases=("default",)):
-    found = checks.run_checks(tags=[checks.Tags.database], databases=databases)
+def table_notes():
+    found = checks.run_checks(tags=[checks.Tags.database], databases=["default"])
     return [each for each in found if each.id.startswith("fencepost")]
 
 
@@ -270,7 +270,7 @@ def test_database_check_names_a_collation_that_confuses_emoji(site, configure):
     (note,) = table_notes()
     assert (note.id, note.level) == ("fencepost.I002", checks.INFO)
     assert "utf8mb4_general_ci" in note.msg
-    assert table_notes(None) == []
+    assert "fencepost.I002" not in {each.id for each in checks.run_checks()}
     assert check_like_tables(["other"]) == []
     run("ALTER TABLE qa_emoji MODIFY name VARCHAR(20) COLLATE utf8mb4_bin")
     assert table_notes() == []
