@@ -4,10 +4,12 @@ import pytest
 from django.apps import apps
 from django.conf import settings
 from django.core.management import call_command
-from django.db import transaction
+from django.db import OperationalError, transaction
+from django.db.models import F
 from django.db.models.signals import post_delete, pre_delete
 
 from fencepost.integrations.django import deletion_batches, like_signals
+from fencepost.integrations.django.like_models import LikeModels
 from fencepost.integrations.django.likes import get_reactions
 from integrations.django_project.like_site import on_sqlite
 from integrations.own_view import OPTIONS
@@ -109,13 +111,44 @@ def test_recount_waits_for_likes_that_django_deletes_last(chat, monkeypatch, wai
 
     chat.start()
     if not waits:
-        monkeypatch.setattr(deletion_batches, "after_rows_of", lambda *args: args[-1]())
+        monkeypatch.setattr(deletion_batches, "postpone", lambda callback: callback())
     post_delete.connect(receiver, chat.Reaction)
     try:
         chat.Membership.objects.get(pk=1).delete()
     finally:
         post_delete.disconnect(receiver, chat.Reaction)
     assert chat.totals() == ([1, 1], [1, 1] if waits else [2, 2])
+
+
+@on_sqlite
+@pytest.mark.parametrize("waits", [True, pytest.param(False, id="control")])
+def test_receiver_that_subtracts_the_likes_keeps_working(chat, monkeypatch, waits):
+    def subtract(**_):
+        chat.Message.objects.update(total=F("total") - 1)
+
+    chat.start()
+    if not waits:
+        monkeypatch.setattr(deletion_batches, "postpone", lambda callback: callback())
+    post_delete.connect(subtract, chat.Sticker)
+    try:
+        chat.Sticker.objects.get(pk=1).delete()
+    finally:
+        post_delete.disconnect(subtract, chat.Sticker)
+    assert chat.totals()[1] == ([1, 1] if waits else [0, 0])
+
+
+@on_sqlite
+def test_failed_recount_rolls_the_deletion_back(chat, monkeypatch):
+    def fail(*_):
+        raise OperationalError("the recount failed")
+
+    chat.start()
+    with monkeypatch.context() as patch:
+        patch.setattr(LikeModels, "recount", fail)
+        with pytest.raises(OperationalError):
+            chat.Membership.objects.get(pk=1).delete()
+    assert chat.Reaction.objects.count() == 4
+    assert chat.totals() == ([2, 2], [2, 2])
 
 
 @on_sqlite

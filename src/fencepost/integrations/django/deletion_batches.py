@@ -6,11 +6,13 @@ Only its ``Collector`` has them, so a wrapper records which collector is at work
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any, Final
 
+from django.db import transaction
 from django.db.models.deletion import Collector
 
 from fencepost.integrations.django import undocumented
@@ -18,6 +20,8 @@ from fencepost.integrations.django import undocumented
 # Each collected object's id() leads to its collector and to the model under which it is listed.
 _collected: Final[ContextVar[dict[int, tuple[Any, Any]]]] = ContextVar("fencepost_deletion")
 _postponed: Final[ContextVar[list[Callable[[], None]]]] = ContextVar("fencepost_after_deletion")
+postponing_models: Final[list[Any]] = []
+"""The concrete models whose receivers may call ``postpone``."""
 
 
 @cache
@@ -30,19 +34,32 @@ def install() -> None:
         collected: dict[int, tuple[Any, Any]] = {}
         for model, instances in undocumented.collected_objects(collector).items():
             collected.update(dict.fromkeys(map(id, instances), (collector, model)))
-        postponed: list[Callable[[], None]] = []
-        collected_token = _collected.set(collected)
-        postponed_token = _postponed.set(postponed)
+        token = _collected.set(collected)
         try:
-            result = delete(collector, *args, **kwargs)
+            with _postponing(collector):
+                return delete(collector, *args, **kwargs)
         finally:
-            _collected.reset(collected_token)
-            _postponed.reset(postponed_token)
-        for callback in postponed:
-            callback()
-        return result
+            _collected.reset(token)
 
     Collector.delete = recording
+
+
+@contextlib.contextmanager
+def _postponing(collector: Any) -> Iterator[None]:
+    """Keep a deletion's transaction open for its postponed callbacks, if it can have any."""
+    models = undocumented.collected_objects(collector)
+    if not any(model._meta.concrete_model in postponing_models for model in models):  # noqa: SLF001
+        yield
+        return
+    callbacks: list[Callable[[], None]] = []
+    with transaction.atomic(undocumented.collector_alias(collector), savepoint=False):
+        token = _postponed.set(callbacks)
+        try:
+            yield
+        finally:
+            _postponed.reset(token)
+        for callback in callbacks:
+            callback()
 
 
 def batch_ending_with(instance: Any) -> list[Any]:
@@ -58,15 +75,9 @@ def batch_ending_with(instance: Any) -> list[Any]:
     return instances if instances[-1] is instance else []
 
 
-def after_rows_of(model: Any, instance: Any, callback: Callable[[], None]) -> None:
-    """Run a callback once the deletion that has just removed ``instance`` is done with a model.
-
-    That is usually now. Across a nullable key, Django may delete the dependent objects last.
-    """
-    if (found := _collected.get({}).get(id(instance))) is not None:
-        collector, current = found
-        order = [*undocumented.collected_objects(collector)]
-        if any(issubclass(each, model) for each in order[order.index(current) + 1 :]):
-            _postponed.get().append(callback)
-            return
-    callback()
+def postpone(callback: Callable[[], None]) -> None:
+    """Run a callback when the current deletion has removed all rows and sent all signals."""
+    if (callbacks := _postponed.get(None)) is None:  # No collector has sent this signal.
+        callback()
+    else:
+        callbacks.append(callback)

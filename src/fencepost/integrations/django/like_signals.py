@@ -50,6 +50,7 @@ def connect(setting: str = "FENCEPOST", **_: object) -> None:
         return
     _receivers.close()
     _schemas.clear()
+    deletion_batches.postponing_models.clear()
     with contextlib.suppress(ImproperlyConfigured):  # The system check reports it.
         for schema in map(LikeModels, project_settings().get("LIKES", ())):
             _schemas.append(schema)
@@ -80,6 +81,7 @@ def _watch_like_rows(schema: LikeModels) -> None:
             _listen(schema, model, pre_delete, _batched(_before_like_delete))
             _listen(schema, model, post_delete, _after_like_delete)
         for key in _third_keys(schema):
+            deletion_batches.postponing_models.append(key.related_model._meta.concrete_model)
             _listen(schema, key.related_model, pre_delete, _batched(partial(_before_cascade, key)))
             _listen(schema, key.related_model, post_delete, _batched(partial(_after_cascade, key)))
         return
@@ -217,10 +219,14 @@ def _before_cascade(key: Any, schema: LikeModels, instances: list[Any]) -> None:
 
 
 def _after_cascade(key: Any, schema: LikeModels, instances: list[Any]) -> None:
-    """Recount instead of subtracting, because the deletion may also reach a like through its user."""
+    """Recount instead of subtracting, because the deletion may also reach a like through its user.
+
+    The recount comes last. Across a nullable key, Django may delete the likes after this signal, and a
+    later receiver of the project may subtract them.
+    """
     name = f"_liked_{schema.name}_{key.name}"
     items = {item for each in instances for item in vars(each).pop(name, ())}
-    deletion_batches.after_rows_of(schema.model, instances[0], partial(_changed, schema, items))
+    deletion_batches.postpone(partial(_changed, schema, items))
 
 
 def _before_like_save(schema: LikeModels, like: Any, raw: bool, **_: object) -> None:

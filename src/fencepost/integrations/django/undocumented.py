@@ -126,6 +126,11 @@ def collected_objects(collector: Any) -> Mapping[Any, Any]:
     return getattr(collector, "data", {})
 
 
+def collector_alias(collector: Any) -> str | None:
+    """Return the database of a deletion, or else None for the default one."""
+    return getattr(collector, "using", None)
+
+
 def exclude_from_deletion(collector: Any, model: Any, objects: Sequence[Any]) -> None:
     """Make a collector delete only what depends on ``objects``, or else raise."""
     _require(collector, "data")
