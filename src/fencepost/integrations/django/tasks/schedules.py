@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from datetime import tzinfo
 from typing import Any, TypeVar
 
 from django.conf import settings
@@ -20,7 +21,7 @@ T = TypeVar("T")
 def cron(
     expression: str,
     *,
-    tz: str | None = None,
+    tz: str | tzinfo | None = None,
     missed: Missed = "one",
     overlap: Overlap | None = None,
     args: Sequence[Any] = (),
@@ -33,7 +34,8 @@ def cron(
 
     Args:
         expression: Minute, hour, day of month, month and weekday, or an alias like ``@daily``.
-        tz: IANA name of the expression's time zone. The default is ``TIME_ZONE``.
+        tz: The expression's time zone, as an IANA name, a ``ZoneInfo`` or ``datetime.UTC``. The
+            default is ``TIME_ZONE``.
         missed: Runs to catch up on after an outage: ``"one"``, ``"all"`` or ``"skip"``.
         overlap: Whether to ``"skip"`` or ``"allow"`` a run while the previous one is unfinished.
             The default is ``"skip"``, or ``"allow"`` with ``missed="all"``.
