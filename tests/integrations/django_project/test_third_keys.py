@@ -138,6 +138,16 @@ def test_receiver_that_subtracts_the_likes_keeps_working(chat, monkeypatch, wait
 
 
 @on_sqlite
+def test_view_subtracts_the_likes_itself_without_recount(chat):
+    chat.start()
+    chat.declare(**settings.FENCEPOST["LIKES"]["chat"], RECOUNT=False)
+    with transaction.atomic():
+        chat.Sticker.objects.get(pk=1).delete()
+        chat.Message.objects.update(total=F("total") - 1)
+    assert chat.totals() == ([1, 1], [1, 1])
+
+
+@on_sqlite
 def test_failed_recount_rolls_the_deletion_back(chat, monkeypatch):
     def fail(*_):
         raise OperationalError("the recount failed")

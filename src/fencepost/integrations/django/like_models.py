@@ -100,6 +100,7 @@ class LikeModels:
         ]
         defaults = Defaults(project_settings().get("DEFAULTS")).of("django_likes")
         self.recounts_edits = config.get("RECOUNT", defaults.get("recount") or bool(self.kinds))
+        self.recounts_cascades = config.get("RECOUNT", True)
         if not isinstance(self.recounts_edits, bool):
             raise ImproperlyConfigured(
                 f"RECOUNT must be True or False, got {self.recounts_edits!r}"

@@ -226,7 +226,7 @@ def _after_cascade(key: Any, schema: LikeModels, instances: list[Any]) -> None:
     """
     name = f"_liked_{schema.name}_{key.name}"
     items = {item for each in instances for item in vars(each).pop(name, ())}
-    deletion_batches.postpone(partial(_changed, schema, items))
+    deletion_batches.postpone(partial(_changed, schema, items, schema.recounts_cascades))
 
 
 def _before_like_save(schema: LikeModels, like: Any, raw: bool, **_: object) -> None:
