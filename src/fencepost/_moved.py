@@ -133,11 +133,24 @@ MOVED_MODULES: Final = {
 }
 
 
+def _under_new_parents() -> dict[str, str]:
+    """Return the paths that ``from old_package import module`` tries. They have the new package."""
+    paths = {}
+    for old, new in MOVED_MODULES.items():
+        parent, _, child = old.rpartition(".")
+        if parent in MOVED_MODULES:
+            paths[f"{MOVED_MODULES[parent]}.{child}"] = new
+    return {tried: new for tried, new in paths.items() if tried != new}
+
+
+_ALIASES: Final = MOVED_MODULES | _under_new_parents()
+
+
 class _MovedModuleImporter:
     """Import hook that resolves an old path to the module object at its new path."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name not in MOVED_MODULES:
+        if name not in _ALIASES:
             return None
         return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc is slow to import
 
@@ -146,7 +159,7 @@ class _MovedModuleImporter:
 
     def exec_module(self, module: ModuleType) -> None:
         # The import system returns whatever is in sys.modules after this call.
-        sys.modules[module.__name__] = importlib.import_module(MOVED_MODULES[module.__name__])
+        sys.modules[module.__name__] = importlib.import_module(_ALIASES[module.__name__])
 
 
 def install() -> None:

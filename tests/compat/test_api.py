@@ -79,6 +79,8 @@ def test_old_module_paths_give_the_moved_modules_in_a_fresh_process():
 from importlib import import_module
 import fencepost._moved
 for old, new in fencepost._moved.MOVED_MODULES.items():
+    parent, _, child = old.rpartition(".")
+    assert hasattr(__import__(parent, fromlist=[child]), child), old
     assert import_module(old) is import_module(new), old
 assert callable(fencepost.testing.explore)
 """
