@@ -357,9 +357,11 @@ async def test_control_random_cancels_leave_keys_without_cleanup(
     holder: LockAdapter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(AsyncLock, "_undo", lambda *args: None)
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(3):  # The tasks soon block on leaked locks.
-            await cancelled_at_random(holder, 300, seed=1)
+    for seed in range(200):  # Only a cancellation during a request leaves a key.
+        await cancelled_at_random(holder, 10, seed)
+        await holder.settled()
+        if await holder.keys():
+            break
     assert await holder.keys() != set()
 
 

@@ -15,6 +15,7 @@ from fencepost.lock.protocol import LockTarget
 from fencepost.lock.scripts import SCRIPTS, Scripts
 from fencepost.testing.linearizability import History, Model, check
 from support.explore import mutate
+from support.histories import find_violation
 from support.worlds.election import ElectionAdapter
 
 OpenAdapter = Callable[..., ElectionAdapter]
@@ -42,10 +43,10 @@ MODEL: Model[State] = Model(("", 0), step)
 
 
 async def campaign(
-    api: ElectionAdapter, history: History, rng: random.Random, identity: str
+    api: ElectionAdapter, history: History, rng: random.Random, name: str, identity: str
 ) -> None:
     """Run one candidate's random operations and record them."""
-    election = api.election(identity=identity, ttl=600, renew_deadline=400, retry=100)
+    election = api.election(name, identity=identity, ttl=600, renew_deadline=400, retry=100)
     make, scripts = election._lock, api.scripts  # type: ignore[attr-defined]
 
     def lock() -> Any:
@@ -90,7 +91,9 @@ async def record(open_adapter: OpenAdapter, seed: int, scripts: Scripts = SCRIPT
             api.scripts = scripts  # type: ignore[attr-defined]
             for index in range(2):
                 candidate_rng = random.Random(rng.random())
-                group.create_task(campaign(api, history, candidate_rng, f"{number}{index}"))
+                group.create_task(
+                    campaign(api, history, candidate_rng, f"x{seed}", f"{number}{index}")
+                )
     return history
 
 
@@ -116,5 +119,5 @@ CONSTANT_FENCE = mutate(SCRIPTS, "acquire", "tonumber(last) + 1, clock_us or now
 async def test_control_mutant_history_is_not_linearizable(
     open_adapter: OpenAdapter, scripts: Scripts
 ) -> None:
-    history = await record(open_adapter, 1, scripts)
-    assert check(history.calls, MODEL) is not None
+    violation = await find_violation(lambda seed: record(open_adapter, seed, scripts), MODEL)
+    assert violation is not None

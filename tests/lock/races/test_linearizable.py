@@ -16,6 +16,7 @@ from fencepost.lock.scripts import SCRIPTS, Scripts
 from fencepost.testing.linearizability import UNKNOWN, History, Model, check
 from support.adapters.lock import LockAdapter
 from support.explore import mutate
+from support.histories import find_violation
 
 OpenAdapter = Callable[..., LockAdapter]
 State = tuple[str, int]
@@ -97,7 +98,7 @@ async def record(open_adapter: OpenAdapter, seed: int, scripts: Scripts = SCRIPT
     apis = [open_adapter(kind) for kind in ("async", "threads", "async")]
     async with asyncio.TaskGroup() as group:
         for number, api in enumerate(apis):
-            lock = api.lock()
+            lock = api.lock(f"x{seed}")
             api.target = LockTarget("x", lock._target.keys, scripts)  # type: ignore[attr-defined]
             for task_number in range(2):
                 worker_rng = random.Random(rng.random())
@@ -127,5 +128,5 @@ CONSTANT_FENCE = mutate(SCRIPTS, "acquire", "tonumber(last) + 1, clock_us or now
 async def test_control_mutant_history_is_not_linearizable(
     open_adapter: OpenAdapter, scripts: Scripts
 ) -> None:
-    history = await record(open_adapter, 1, scripts)
-    assert check(history.calls, MODEL) is not None
+    violation = await find_violation(lambda seed: record(open_adapter, seed, scripts), MODEL)
+    assert violation is not None

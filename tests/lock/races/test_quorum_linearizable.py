@@ -17,6 +17,7 @@ from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, VoteScripts
 from fencepost.testing.linearizability import UNKNOWN, History, Model, check
 from support.adapters.lock import QuorumAdapter
 from support.explore import mutate
+from support.histories import find_violation
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 
@@ -126,5 +127,7 @@ NO_HOLDER_CHECK = mutate(VOTE_SCRIPTS, "vote", "if holder or overtaken", "if ove
 async def test_control_mutant_history_is_not_linearizable(
     servers: list[ServerProcess], namespace: str
 ) -> None:
-    history = await record(servers, namespace, 1, NO_HOLDER_CHECK)
-    assert check(history.calls, MODEL) is not None
+    violation = await find_violation(
+        lambda seed: record(servers, f"{namespace}-{seed}", seed, NO_HOLDER_CHECK), MODEL
+    )
+    assert violation is not None

@@ -14,6 +14,7 @@ from fencepost.lock.scripts import SHARED_SCRIPTS, Scripts
 from fencepost.testing.linearizability import UNKNOWN, History, Model, check
 from support.adapters.lock import LockAdapter
 from support.explore import mutate
+from support.histories import find_violation
 
 OpenAdapter = Callable[..., LockAdapter]
 PERMITS = 4
@@ -85,9 +86,9 @@ async def use(
             call.answered(await api.call(lease.release))
 
 
-def semaphore_operations(scripts: Scripts) -> Callable[..., Any]:
+def semaphore_operations(name: str, scripts: Scripts) -> Callable[..., Any]:
     def choose_operation(api: LockAdapter, rng: random.Random) -> Any:
-        semaphore = api.client.semaphore("x", permits=PERMITS, ttl=600)
+        semaphore = api.client.semaphore(name, permits=PERMITS, ttl=600)
         semaphore._target = replace(semaphore._target, scripts=scripts)
         weight = rng.choice((1, 1, 2, 3, 4))
 
@@ -102,11 +103,11 @@ def semaphore_operations(scripts: Scripts) -> Callable[..., Any]:
     return choose_operation
 
 
-def rwlock_operations(scripts: Scripts) -> Callable[..., Any]:
+def rwlock_operations(name: str, scripts: Scripts) -> Callable[..., Any]:
     """Model a reader as one permit and a writer as all. There are only ``PERMITS`` clients."""
 
     def choose_operation(api: LockAdapter, rng: random.Random) -> Any:
-        lock = api.client.rwlock("x", ttl=600)
+        lock = api.client.rwlock(name, ttl=600)
         lock._read_target = replace(lock._read_target, scripts=scripts)
         lock._write_target = replace(lock._write_target, scripts=scripts)
         side = rng.choice(("read", "read", "write"))
@@ -127,7 +128,7 @@ async def record(
     async with asyncio.TaskGroup() as group:
         for number, api in enumerate(apis):
             worker_rng = random.Random(rng.random())
-            group.create_task(use(api, history, worker_rng, str(number), kind(scripts)))
+            group.create_task(use(api, history, worker_rng, str(number), kind(f"x{seed}", scripts)))
     return history
 
 
@@ -156,5 +157,5 @@ CONSTANT_FENCE = mutate(SHARED_SCRIPTS, "acquire", "tonumber(last) + 1, now_us",
 async def test_control_mutant_history_is_not_linearizable(
     open_adapter: OpenAdapter, kind: Any, scripts: Scripts
 ) -> None:
-    history = await record(open_adapter, 1, kind, scripts)
-    assert check(history.calls, MODEL) is not None
+    violation = await find_violation(lambda seed: record(open_adapter, seed, kind, scripts), MODEL)
+    assert violation is not None
