@@ -54,6 +54,7 @@ from support.require import require
 from support.servers.databases import async_url, wait_for_lock
 from support.servers.mariadb import MariaDbProcess, has_mariadb
 from support.servers.postgres import CommitCutter, PostgresProcess, has_postgres
+from support.until import until_sync
 from support.worlds.likes import (
     TABLES,
     Lab,
@@ -439,36 +440,52 @@ def test_control_separate_reads_disagree(engine: Engine, monkeypatch: pytest.Mon
 
 
 @pytest.fixture
-def impatient(postgres_url: str, engine: Engine) -> Iterator[Engine]:
-    """An engine whose sessions check for deadlocks first and so become the victims.
-
-    PostgreSQL checks once per wait, so the delay must let the other session block first.
-    """
-    impatient = create_engine(postgres_url, connect_args={"options": "-c deadlock_timeout=2s"})
+def impatient(
+    postgres_url: str, engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Engine]:
+    """An engine whose sessions check for deadlocks first and so become the victims."""
+    monkeypatch.setattr(dialects, "LOCK_WAIT", "60s")
+    impatient = create_engine(postgres_url, connect_args={"options": "-c deadlock_timeout=10ms"})
     yield impatient
     impatient.dispose()
 
 
 def provoke_a_deadlock(engine: Engine, victim: SqlLikes) -> Committed:
-    """Lock items 2 and 1 while a flush locks them in the opposite order."""
-    with ThreadPoolExecutor(1) as pool, engine.connect() as other:
+    """Lock items 3 and 1 while a flush locks them in the opposite order.
+
+    PostgreSQL checks once per wait, so the flush must be the last to block. A third session
+    stops it at item 2 until the other session waits for item 1.
+    """
+
+    def lock(connection: Any, item: int) -> None:
+        connection.execute(select(activities.c.id).where(activities.c.id == item).with_for_update())
+
+    def lock_item_1() -> None:
+        try:
+            lock(other, 1)
+        finally:
+            other.rollback()
+
+    changes = [batch(3, ("u", True, 1)), batch(2, ("u", True, 2)), batch(1, ("u", True, 3))]
+    with engine.connect() as other, ThreadPoolExecutor(2) as pool:
         other.execute(text("SET deadlock_timeout = '60s'"))
-        lock = select(activities.c.id).with_for_update()
-        other.execute(lock.where(activities.c.id == 2))
-        flush = pool.submit(
-            victim.commit, SHARD, 1, 1, [batch(2, ("u", True, 1)), batch(1, ("u", True, 2))]
-        )
-        wait_for_lock(engine, flush)
-        other.execute(lock.where(activities.c.id == 1))
-        other.rollback()
+        blockers = select(func.pg_blocking_pids(other.scalar(select(func.pg_backend_pid()))))
+        lock(other, 3)
+        with engine.begin() as third:
+            lock(third, 2)
+            flush = pool.submit(victim.commit, SHARD, 1, 1, changes)
+            wait_for_lock(engine, flush)
+            locking = pool.submit(lock_item_1)
+            until_sync(lambda: third.scalar(blockers), "the other session waits", interval=0.01)
+        locking.result()
         return flush.result()
 
 
 def test_the_victim_of_a_deadlock_tries_again(engine: Engine, impatient: Engine) -> None:
     opened(engine)
-    add_item(engine, 1)
-    add_item(engine, 2)
-    assert provoke_a_deadlock(engine, SqlLikes(impatient, **TABLES)).changed == 2
+    for item in (1, 2, 3):
+        add_item(engine, item)
+    assert provoke_a_deadlock(engine, SqlLikes(impatient, **TABLES)).changed == 3
     assert not drifted(engine)
 
 
@@ -480,11 +497,11 @@ def test_control_without_retries_a_deadlock_is_unavailable(
         "fencepost.likes.sql.writing.commits._may_concern_a_change", lambda _: False
     )
     opened(engine)
-    add_item(engine, 1)
-    add_item(engine, 2)
+    for item in (1, 2, 3):
+        add_item(engine, item)
     with pytest.raises(Unavailable, match="deadlock"):
         provoke_a_deadlock(engine, SqlLikes(impatient, **TABLES))
-    assert rows_of(engine, 1) == rows_of(engine, 2) == set()
+    assert rows_of(engine, 1) == rows_of(engine, 2) == rows_of(engine, 3) == set()
 
 
 def test_serialization_failure_is_retried(engine: Engine) -> None:
