@@ -704,13 +704,17 @@ def stale_reads(
         cache = client.cache("products", near=NearOptions(ttl=ttl, values="shared"))
         other = open_client(server.url).cache("products")
         reader = cache.reader(lambda key: source[key])
+        near = near_of(cache)
 
         def get(key: str) -> Any:
             return cache.get(key, lambda: source[key])
 
         def write() -> None:
             rng = random.Random(1)
-            for number in range(1, writes + 1):
+            for number in range(1, 10 * writes):
+                # On a busy machine, all writes so far may have missed the tracking connection.
+                if number > writes and near.drops and near.losses:
+                    break
                 key = rng.choice(keys)
                 source[key] = number
                 other.set(key, number)
@@ -738,7 +742,6 @@ def stale_reads(
                 reads += seen
                 outdated += stale
             writing.result()
-        near = near_of(cache)
         until_sync(lambda: near.listening)
         until_sync(lambda: all(cache.get(key, lambda: -1) == source[key] for key in keys))
         return reads, outdated, near.stats()

@@ -83,10 +83,13 @@ async def test_waiter_does_not_poll_busily(make: Make, kind: str) -> None:
     owning = asyncio.ensure_future(owner.get("k", loader.load))
     await loader.wait_began()
     waiter = make(wait=1.0)
-    before = await calls_of_scripts(owner)
-    with pytest.raises(WaitTimeout, match="another caller"):
-        await waiter.get("k", loader.load)
-    scripts_run = await calls_of_scripts(owner) - before
+    for _ in range(10):  # A waiter that is paused for its whole wait has no time to poll.
+        before = await calls_of_scripts(owner)
+        with pytest.raises(WaitTimeout, match="another caller"):
+            await waiter.get("k", loader.load)
+        scripts_run = await calls_of_scripts(owner) - before
+        if scripts_run >= 3:
+            break
     # Two quick polls, one after subscribing, one per second, and a final one. The waiter also
     # polls every 0.1 s until the subscription is confirmed.
     assert 3 <= scripts_run <= 20

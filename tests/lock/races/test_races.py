@@ -170,7 +170,7 @@ async def test_frozen_connection_expires_the_lease_locally_first(
     acts: list[float] = []
     trusting: list[float] = []
     acquired_at = 0.0
-    while clock() < began + 4 * ttl or not taking.done():
+    while clock() < began + 4 * ttl or not acquired_at or trusting[-1] <= acquired_at:
         if lease.remaining() > 0:
             acts.append(clock())
         trusting.append(clock())
