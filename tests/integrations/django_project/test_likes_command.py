@@ -8,6 +8,7 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 
 from fencepost.integrations.django.likes import get_likes
+from fencepost.integrations.django.management.commands import fencepost_likes
 from integrations.django_project.forum.models import Post
 from integrations.django_project.like_site import counts, liked_post, members, on_sqlite
 
@@ -24,7 +25,8 @@ def run(*args, fails=False):
     return output.getvalue()
 
 
-def test_status_drain_audit_and_repair():
+def test_status_drain_audit_and_repair(monkeypatch):
+    monkeypatch.setattr(fencepost_likes, "_DRIFT_WAIT", 120)
     post = liked_post(pending=members(2))
     assert "posts: 1 items are pending" in run("status")
     assert run("drain") == "posts: 0 items are left\nphotos: 0 items are left\n"

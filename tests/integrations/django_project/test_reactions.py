@@ -1,6 +1,7 @@
 """What Django adds to reactions. ``test_like_contract.py`` covers their operations."""
 
 import io
+import threading
 from collections import Counter
 from uuid import UUID
 
@@ -21,6 +22,8 @@ from fencepost import Refused
 from fencepost.integrations.django.checks import check_like_tables, check_settings
 from fencepost.integrations.django.database import get_engine
 from fencepost.integrations.django.likes import get_async_reactions, get_likes, get_reactions
+from fencepost.integrations.django.likes.store import ModelStore
+from fencepost.integrations.django.management.commands import fencepost_likes
 from fencepost.testing.django import Isolation, keep_likes_pending
 from integrations.django_project.like_site import on_every_database, on_servers, on_sqlite
 
@@ -299,7 +302,9 @@ def test_check_and_status_do_not_wait_for_a_migration(site):
 
 
 @on_sqlite
-def test_status_reports_drifted_columns_and_succeeds(site):
+def test_status_reports_drifted_columns_and_succeeds(site, monkeypatch):
+    monkeypatch.setattr(fencepost_likes, "_DRIFT_WAIT", 120)
+
     def status():
         output = io.StringIO()
         call_command("fencepost_likes", "status", stdout=output)
@@ -313,6 +318,22 @@ def test_status_reports_drifted_columns_and_succeeds(site):
         "qa: qa_answer.score is 7",
         "qa: qa_answer.ups is 4",
     ]
+
+
+@on_sqlite
+def test_status_does_not_wait_for_a_frozen_database(site, monkeypatch):
+    site.start("votes")
+    thawed = threading.Event()
+    monkeypatch.setattr(fencepost_likes, "_DRIFT_WAIT", 0.01)
+    monkeypatch.setattr(ModelStore, "_examine", lambda *_: thawed.wait() and [])
+    output = io.StringIO()
+    try:
+        call_command("fencepost_likes", "status", stdout=output)
+    finally:
+        thawed.set()
+    summary, note = output.getvalue().splitlines()
+    assert summary.startswith("qa: 0 items are pending")
+    assert note == "qa: the database did not answer, so no count was compared"
 
 
 @on_sqlite

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 from argparse import ArgumentParser
 from typing import Any, Final
 
@@ -24,6 +25,7 @@ _ACTIONS: Final = (
     "replay",
     "finish-upgrade",
 )
+_DRIFT_WAIT: Final = 3.0  # Seconds.
 _CONFIRMED: Final = {
     "discard": "Delete all dead letters permanently?",
     "discard-journal": "Delete all pending likes permanently?",
@@ -72,8 +74,29 @@ class Command(BaseCommand):
             failed = [name for name in names if not self._run(action, cache_of(name), options)]
         except (FencepostError, ImproperlyConfigured) as error:
             raise CommandError(str(error)) from error
+        if action == "status":
+            self._report_drift(names)
         if failed:
             raise CommandError(f"problems remain in {', '.join(failed)}")
+
+    def _report_drift(self, names: list[str]) -> None:
+        """Print the drifted columns. The rest of a status needs no database, so this wait is short."""
+        from fencepost.integrations.django.likes import store_of
+
+        stores = {name: store_of(name) for name in names}
+        found: dict[str, list[str]] = {}
+
+        def examine() -> None:
+            for name, store in stores.items():
+                found[name] = store.drift_warnings()
+
+        self.stdout.flush()
+        thread = threading.Thread(target=examine, name="fencepost-drift", daemon=True)
+        thread.start()
+        thread.join(_DRIFT_WAIT)
+        for name in names:
+            for line in found.get(name, ["the database did not answer, so no count was compared"]):
+                self.stdout.write(f"{name}: {printable(line)}")
 
     def _preload(self, likes: Likes | Reactions) -> str:
         def show(line: str) -> None:
@@ -90,7 +113,6 @@ class Command(BaseCommand):
     def _run(self, action: str, likes: Likes | Reactions, options: dict[str, Any]) -> bool:
         """Print the outcome of an action, and return whether no problem remains."""
         problems: list[str] = []
-        notes: list[str] = []
         if action == "adopt":
             likes.adopt_database()
             summary = f"adopted the database; {likes.backlog().items} items are pending"
@@ -106,14 +128,12 @@ class Command(BaseCommand):
         elif action == "finish-upgrade":
             summary = _finish_upgrade(likes, options["undo"])
         elif action == "status":
-            from fencepost.integrations.django.likes import store_of
             from fencepost.likes.protocol.upgrade import UNFINISHED
 
             backlog = likes.backlog()
             summary = f"{backlog.items} items are pending, the oldest for {backlog.oldest:.1f} s"
             summary += f"; {UNFINISHED}" if backlog.needs_upgrade else f"; {likes.usage()}"
             problems = [f"changes are waiting: {backlog.failure}"] if backlog.failure else []
-            notes = store_of(likes.name).drift_warnings()
         elif action == "preload":
             summary = self._preload(likes)
         elif action == "drain":
@@ -131,7 +151,7 @@ class Command(BaseCommand):
             saved = f"{likes.replay_dead_letters()} saved, " if action == "replay" else ""
             problems = [*map(_describe, likes.dead_letters(10_000))]
             summary = f"{saved}{len(problems)} dead letters"
-        for line in (summary, *problems, *notes):
+        for line in (summary, *problems):
             self.stdout.write(f"{likes.name}: {printable(line)}")
         return action == "repair" or not problems
 
