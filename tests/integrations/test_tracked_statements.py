@@ -154,7 +154,9 @@ def test_query_delete_shows_without_another_statement(site, client, session, tra
 
 
 @on_sqlite
-def test_other_spellings_of_a_statement(site, likes, session, invalidated):
+def test_other_spellings_of_a_statement(client, site, session, invalidated):
+    tracked(client, site.store(where={"value": 1}))
+
     class Base(DeclarativeBase): ...
 
     class Post(Base):
@@ -285,7 +287,7 @@ def test_flush_invalidates_once_with_the_statements_of_its_listeners(
 
 def test_own_statements_neither_invalidate_nor_warn(site, client, session, invalidated):
     def hook(connection, added, removed):
-        connection.execute(sa.update(site.Like).values(value=2))
+        connection.execute(sa.update(site.Like).values(user_id=site.Like.user_id))
 
     likes = tracked(client, site.store(on_flush=hook, count=site.Post.count))
     for post, user in [(1, 1), (1, 2), (1, 3), (2, 1)]:
@@ -354,3 +356,17 @@ async def test_async_code(
         async with AsyncSession(engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
             await session.execute(sa.delete(site.Like).filter_by(post_id=1))
             assert shown(likes) == set()
+
+
+@on_sqlite
+@pytest.mark.parametrize("where", [None, {"value": 1}], ids=["unread column", "control"])
+def test_update_of_a_column_that_no_page_shows_keeps_the_cache(
+    client, site, session, invalidated, where
+):
+    site.click(1, 1)
+    likes = tracked(client, site.store(where=where))
+    session.execute(sa.update(site.Like).filter_by(post_id=1).values(value=2))
+    session.execute(site.Like.__table__.update().filter_by(post_id=2), {"value": 2})
+    session.commit()
+    assert invalidated == ([{1, 2}] if where else [])
+    assert shown(likes) == (set() if where else {(1, 1)})

@@ -1,8 +1,8 @@
 """Finds the items whose like rows a session writes, and invalidates them after the commit.
 
-A like can move to another item, so its item is read both before and after the flush. Every write
-counts, whatever its columns and the store's ``where`` are. An unnecessary invalidation costs one load,
-but a missing one hides a click.
+A like can move to another item, so its item is read both before and after the flush. Every write of
+an object counts, whatever its columns and the store's ``where`` are. An unnecessary invalidation costs
+one load, but a missing one hides a click.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from functools import cache, lru_cache
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Column, Connection, Engine, event, inspect, select
+from sqlalchemy import ClauseElement, Column, Connection, Engine, event, inspect, select
 from sqlalchemy.ext.asyncio import AsyncEngine, async_session
 from sqlalchemy.orm import (
     Mapper,
@@ -39,6 +39,7 @@ from fencepost.integrations.sqlalchemy._deletions import (
 from fencepost.integrations.sqlalchemy._statements import (
     UNKNOWN,
     is_incomplete,
+    keeps_columns,
     table_names,
     written_values,
 )
@@ -215,7 +216,8 @@ def _after_execute(
         statement = getattr(statement, "element", statement)  # That of from_statement().
         if getattr(statement, "is_dml", False):
             for tracker in _followers(connection, statement, options):
-                _follow(tracker, connection, statement, many or [one], result)
+                if not _keeps_likes(tracker, statement, many or [one]):
+                    _follow(tracker, connection, statement, many or [one], result)
         for cte in getattr(compiled, "ctes", None) or ():
             # These are the clauses of a cached statement, so their values may be those of another call.
             if cte.element.is_dml:
@@ -256,6 +258,19 @@ def _may_write_likes(tracker: _Tracker, statement: Any) -> bool:
     except (AttributeError, KeyError):  # Its target is a table, or a join.
         return True
     return any(_maps_likes(tracker, each) for each in mapper.self_and_descendants)
+
+
+def _keeps_likes(
+    tracker: _Tracker, statement: Any, parameters: Sequence[Mapping[str, Any]]
+) -> bool:
+    """Return whether a statement only updates columns that no page shows, such as ``seen``."""
+    tables = tracker.tables
+    if any(isinstance(value, ClauseElement) for value in tables.where.values()):
+        return False  # It may read any column.
+    try:
+        return keeps_columns(statement, parameters, [*tables.written, *tables.where])
+    except (AttributeError, LookupError, TypeError):  # A dialect or a version has other clauses.
+        return False
 
 
 def _follow(

@@ -24,6 +24,7 @@ from sqlalchemy import (
     Join,
     Null,
     PrimaryKeyConstraint,
+    Table,
     Tuple,
     UniqueConstraint,
     Update,
@@ -67,6 +68,23 @@ def written_values(
         return reader.inserted() + reader.overwritten(sql)
     before = reader.allowed(statement.whereclause)
     return before + reader.updated() if isinstance(statement, Update) else before
+
+
+def keeps_columns(
+    statement: Any, parameters: Sequence[Mapping[str, Any]], columns: Iterable[Any]
+) -> bool:
+    """Return whether a statement that has just run is an UPDATE that changes none of the columns."""
+    if not isinstance(statement, Update) or not isinstance(statement.table, Table):
+        return False
+    (row,) = undocumented.assigned_rows(statement)
+    assigned = {*map(_key, row), *(key for given in parameters for key in given)}
+    by_name = {each.name: each for each in statement.table.c}
+    for column in columns:
+        own = by_name.get(column.name, column)
+        has_onupdate = any(each.onupdate or each.server_onupdate for each in (column, own))
+        if has_onupdate or assigned & {own.key, own.name}:
+            return False
+    return True
 
 
 class _Reader:
