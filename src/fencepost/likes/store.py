@@ -20,6 +20,8 @@ from uuid import UUID
 from fencepost.journal.protocol import NewEpoch, ShardId, ShardState
 
 Id = int | str | UUID
+Liked = bool
+"""An earlier name for the type of ``Change.liked``."""
 NO_TIME: Final = -62_135_596_800_000_000
 """The start of year 1 in Unix microseconds. Rows without a timestamp use it, so they sort last."""
 MAX_DEAD_LETTERS: Final = 10_000
