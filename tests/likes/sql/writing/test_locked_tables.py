@@ -19,6 +19,7 @@ from fencepost._core import sql_limits
 from fencepost.likes import AsyncSqlLikes, SqlLikes
 from fencepost.likes.engine import writer
 from fencepost.likes.sql.writing import overdue
+from fencepost.likes.sql.writing.table_locks import TableLocks
 from fencepost.likes.store import Change, ItemBatch, ShardId
 from fencepost.sql.connections import watchdog
 from likes.conftest import AwaitableLikes
@@ -204,6 +205,64 @@ async def test_click_that_another_process_cancels_uses_transactions(engine, stor
         migration.execute(overdue._CANCEL)
         assert (await asyncio.wait_for(first, TIMEOUT)).locked == (1,)
         assert click(store, 2, 0).locked == (1,)
+
+
+@pytest.fixture(params=["asyncpg", "psycopg_async"])
+async def async_store(request, engine, store):
+    own = create_async_engine(engine.url.set(drivername=f"postgresql+{request.param}"))
+    yield AsyncSqlLikes(own, **TABLES)
+    await own.dispose()
+
+
+def flush(store, user):
+    """Commit a like as a flusher does."""
+    batch = ItemBatch(1, True, (Change(user, True, (1, user)),))
+    return store.commit_unlocked(SHARD, 1, user, [batch])
+
+
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+async def test_small_async_flush_holds_no_row_while_its_loop_is_blocked(
+    engine, async_store, control
+):
+    async_store._commits._table_locks.are_visible = not control
+    free = []
+
+    @sa.event.listens_for(async_store.engine.sync_engine, "after_cursor_execute")
+    def block_the_loop(*_):
+        with engine.begin() as connection:
+            free.append(connection.scalar(posts.select().with_for_update(skip_locked=True)))
+
+    assert (await flush(async_store, 1)).changed == 1
+    assert all(free) != control
+
+
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+async def test_small_async_flush_gives_way_to_a_migration(
+    engine, async_store, control, monkeypatch
+):
+    if control:
+        monkeypatch.setattr(TableLocks, "may_block", lambda *_: False)
+    with building_an_index(engine) as migration:
+        done = asyncio.ensure_future(flush(async_store, 1))
+        if control:
+            await until(lambda: waiting(migration))
+        else:
+            assert (await asyncio.wait_for(done, TIMEOUT)).locked == (1,)
+    assert (await done).changed == control
+
+
+async def test_small_async_flush_uses_a_transaction_if_the_locks_are_hidden(engine, async_store):
+    def hide(_connection, _cursor, statement, parameters, *_):
+        if "pg_locks" in statement:
+            asked.append(statement)
+            return "DO 'BEGIN RAISE insufficient_privilege; END'", ()
+        return statement, parameters
+
+    asked = []
+    sa.event.listen(async_store.engine.sync_engine, "before_cursor_execute", hide, retval=True)
+    for user in (1, 2):
+        await flush(async_store, user)
+    assert (likers(engine), len(asked)) == ({1, 2}, 1)
 
 
 def test_work_that_a_click_has_started_does_not_remain_a_click():

@@ -46,6 +46,7 @@ from fencepost.likes.sql.writing.row_locks import (
     lock_conflict,
 )
 from fencepost.likes.sql.writing.rows import AFTER_COMMIT, Changes, HookFailed
+from fencepost.likes.sql.writing.table_locks import TableLocks
 from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, Id, Ids, ItemBatch
 from fencepost.sql import dialects, failures
 from fencepost.sql import fence as fencing
@@ -73,6 +74,7 @@ class Commits:
         self._policy = FailurePolicy()
         self._groups = GroupWriter(tables, writer, ids)
         self._locked = LockedItems(tables.items.name)
+        self._table_locks = TableLocks(tables)
         # An abandoned statement that could not be cancelled keeps its connection on the server.
         # No other may queue behind it, until a changed row shows that the tables are free.
         self._has_abandoned = False
@@ -122,8 +124,11 @@ class Commits:
         if lock_wait not in (None, BRIEF_WAIT):  # The item is known to be blocked.
             return None
         # A statement takes its table locks before it can set its own lock timeout, so only a
-        # transaction gives way to a migration.
+        # transaction gives way to a migration. But an async transaction keeps the item locked while
+        # its event loop is blocked, possibly by a write to that item. It looks for a migration instead.
         deadline = sql_limits.commit_deadline()
+        looks_first = self._tables.dialect.is_async and self._table_locks.are_visible
+        can_be_alone = deadline is not None or looks_first
         needs_transaction = self._tables.on_flush is not None or self._has_abandoned
 
         def save(connection: Connection) -> Committed | None:
@@ -134,7 +139,7 @@ class Commits:
 
         try:
             with nullcontext() if lock_wait is None else dialects.brief_lock_waits(lock_wait):
-                if deadline is None or needs_transaction:
+                if needs_transaction or not can_be_alone:
                     return await self.transact(request.place, save)
                 return await self._save_alone(request, deadline)
         except (Unavailable, DBAPIError) as error:
@@ -144,11 +149,15 @@ class Commits:
                 raise
             return None
 
-    async def _save_alone(self, request: CommitRequest, deadline: float) -> Committed | None:
-        """Send only the single statement, and abandon it after the deadline."""
-        save = overdue.limited(partial(self._writer.save_single, request, alone=True), deadline)
+    async def _save_alone(self, request: CommitRequest, deadline: float | None) -> Committed | None:
+        """Send the single statement until the deadline. Without one, the tables must be free."""
+        save: Work[Committed | None] = partial(self._writer.save_single, request, alone=True)
+        if deadline is not None:
+            save = overdue.limited(save, deadline)
 
         def save_and_commit(connection: Connection) -> Committed | None:
+            if deadline is None and self._table_locks.may_block(connection):
+                return None
             if not self._writer.must_serve_listeners(connection, "before_cursor_execute"):
                 return save(connection)
             return in_bare_transaction(connection, save)  # A listener may use SET LOCAL.
