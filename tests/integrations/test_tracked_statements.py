@@ -155,7 +155,7 @@ def test_query_delete_shows_without_another_statement(site, client, session, tra
 
 @on_sqlite
 def test_other_spellings_of_a_statement(client, site, session, invalidated):
-    tracked(client, site.store(where={"value": 1}))
+    likes = tracked(client, site.store(liked_at="value", liked_at_unit="s"))
 
     class Base(DeclarativeBase): ...
 
