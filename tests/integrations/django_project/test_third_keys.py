@@ -148,6 +148,22 @@ def test_view_subtracts_the_likes_itself_without_recount(chat):
 
 
 @on_sqlite
+def test_deleted_object_keeps_its_key_until_the_commit(chat):
+    def unindex(instance, **_):
+        transaction.on_commit(lambda: seen.append(instance.pk))
+
+    seen = []
+    chat.start()
+    sticker = chat.Sticker.objects.get(pk=1)
+    post_delete.connect(unindex, chat.Sticker)
+    try:
+        sticker.delete()
+    finally:
+        post_delete.disconnect(unindex, chat.Sticker)
+    assert (seen, sticker.pk) == ([1], None)
+
+
+@on_sqlite
 def test_failed_recount_rolls_the_deletion_back(chat, monkeypatch):
     def fail(*_):
         raise OperationalError("the recount failed")

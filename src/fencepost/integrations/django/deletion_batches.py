@@ -4,6 +4,9 @@ Django sends ``pre_delete`` and ``post_delete`` for each object, and neither sig
 Only its ``Collector`` has them, so a wrapper records which collector is at work.
 """
 
+# Django documents Model._meta as public API.
+# ruff: noqa: SLF001
+
 from __future__ import annotations
 
 import contextlib
@@ -48,9 +51,14 @@ def install() -> None:
 def _postponing(collector: Any) -> Iterator[None]:
     """Keep a deletion's transaction open for its postponed callbacks, if it can have any."""
     models = undocumented.collected_objects(collector)
-    if not any(model._meta.concrete_model in postponing_models for model in models):  # noqa: SLF001
+    if not any(model._meta.concrete_model in postponing_models for model in models):
         yield
         return
+    keys = [
+        (instance, model._meta.pk.attname, getattr(instance, model._meta.pk.attname))
+        for model, instances in models.items()
+        for instance in instances
+    ]
     callbacks: list[Callable[[], None]] = []
     with transaction.atomic(undocumented.collector_alias(collector), savepoint=False):
         token = _postponed.set(callbacks)
@@ -58,8 +66,13 @@ def _postponing(collector: Any) -> Iterator[None]:
             yield
         finally:
             _postponed.reset(token)
+        # Django clears the keys only after its commit, so on_commit() callbacks may read them.
+        for instance, name, key in keys:
+            setattr(instance, name, key)
         for callback in callbacks:
             callback()
+    for instance, name, _ in keys:
+        setattr(instance, name, None)
 
 
 def batch_ending_with(instance: Any) -> list[Any]:
