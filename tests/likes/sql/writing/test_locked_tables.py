@@ -251,6 +251,18 @@ async def test_small_async_flush_gives_way_to_a_migration(
     assert (await done).changed == control
 
 
+def test_queue_for_a_row_is_no_migration(engine, store):
+    def lock_the_post():
+        with engine.begin() as connection:
+            connection.execute(posts.select().with_for_update())
+
+    with ThreadPoolExecutor(1) as threads, engine.begin() as holder:
+        holder.execute(posts.select().with_for_update())
+        threads.submit(lock_the_post)
+        until_sync(lambda: waiting(holder))
+        assert not store._commits._table_locks.may_block(holder)
+
+
 async def test_small_async_flush_uses_a_transaction_if_the_locks_are_hidden(engine, async_store):
     def hide(_connection, _cursor, statement, parameters, *_):
         if "pg_locks" in statement:

@@ -15,7 +15,8 @@ from fencepost.sql.fence import fences
 # The names have no schema, because a listener may choose one. A namesake costs only a transaction.
 _IS_LOCKED: Final = text(
     "SELECT EXISTS (SELECT FROM pg_locks JOIN pg_class ON pg_class.oid = relation "
-    "WHERE mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock') "
+    "WHERE locktype = 'relation' "
+    "AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock') "
     "AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) "
     "AND relname = ANY (CAST(:names AS text[])))"
 )
