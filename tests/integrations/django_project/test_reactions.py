@@ -297,7 +297,9 @@ def test_check_and_status_do_not_wait_for_a_migration(site):
         is_postgres = migration.dialect.name == "postgresql"
         migration.exec_driver_sql(f"LOCK TABLE qa_emoji {'' if is_postgres else 'WRITE'}")
         assert table_notes() == []
-        call_command("fencepost_likes", "status", stdout=io.StringIO())
+        output = io.StringIO()
+        call_command("fencepost_likes", "status", stdout=output)
+        assert "no count was compared" in output.getvalue()
         migration.invalidate()
 
 
@@ -333,7 +335,7 @@ def test_status_does_not_wait_for_a_frozen_database(site, monkeypatch):
         thawed.set()
     summary, note = output.getvalue().splitlines()
     assert summary.startswith("qa: 0 items are pending")
-    assert note == "qa: the database did not answer, so no count was compared"
+    assert note == "qa: the tables could not be read, so no count was compared"
 
 
 @on_sqlite

@@ -86,10 +86,10 @@ class ModelStore(SqlLikes):
 
     def setup_warnings(self) -> list[str]:
         """Return the warnings of ``check()`` about the tables, or none if they cannot be read."""
-        return self._examine(access.setup_warnings)
+        return self._examine(access.setup_warnings) or []
 
-    def drift_warnings(self) -> list[str]:
-        """Describe the item's fields that differ from their rows, if the tables can be read."""
+    def drift_warnings(self) -> list[str] | None:
+        """Describe the item's fields that differ from their rows. None means that they are unread."""
         return self._examine(access.drift_warnings)
 
     def in_transaction(self) -> bool:
@@ -173,7 +173,7 @@ class ModelStore(SqlLikes):
             schema.objects(schema.item_model).filter((schema.target.attname, item)).delete()
         return int(deleted.get(schema.model._meta.label, 0))
 
-    def _examine(self, find: Callable[[sa.Connection, LikeTables], list[str]]) -> list[str]:
+    def _examine(self, find: Callable[[sa.Connection, LikeTables], list[str]]) -> list[str] | None:
         try:
             if self.engine.dialect.name != "sqlite":
                 probe = partial(access.require_unlocked, tables=self._tables)
@@ -181,7 +181,7 @@ class ModelStore(SqlLikes):
             with reading(self.engine) as connection:
                 return find(connection, self._tables)
         except (SQLAlchemyError, Error, FencepostError, OSError):
-            return []
+            return None
 
     def _rows(
         self, kind: str | None, items: Sequence[Id] | None = None, users: Sequence[Id] | None = None

@@ -88,14 +88,15 @@ class Command(BaseCommand):
 
         def examine() -> None:
             for name, store in stores.items():
-                found[name] = store.drift_warnings()
+                if (warnings := store.drift_warnings()) is not None:
+                    found[name] = warnings
 
         self.stdout.flush()
         thread = threading.Thread(target=examine, name="fencepost-drift", daemon=True)
         thread.start()
         thread.join(_DRIFT_WAIT)
         for name in names:
-            for line in found.get(name, ["the database did not answer, so no count was compared"]):
+            for line in found.get(name, ["the tables could not be read, so no count was compared"]):
                 self.stdout.write(f"{name}: {printable(line)}")
 
     def _preload(self, likes: Likes | Reactions) -> str:
