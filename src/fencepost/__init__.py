@@ -63,6 +63,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "0.12.0"
+__version__ = "1.0.0rc1"
 
 _moved.install()
