@@ -150,17 +150,21 @@ def test_view_subtracts_the_likes_itself_without_recount(chat):
 @on_sqlite
 def test_deleted_object_keeps_its_key_until_the_commit(chat):
     def unindex(instance, **_):
-        transaction.on_commit(lambda: seen.append(instance.pk))
+        account = instance.account
+        deleted.append(instance)
+        transaction.on_commit(lambda: seen.append((instance.pk, instance.account is account)))
 
+    deleted = []
     seen = []
     chat.start()
-    sticker = chat.Sticker.objects.get(pk=1)
-    post_delete.connect(unindex, chat.Sticker)
+    chat.Profile.objects.create(account_id=1)
+    pre_delete.connect(unindex, chat.Profile)
     try:
-        sticker.delete()
+        chat.Account.objects.get(pk=1).delete()
     finally:
-        post_delete.disconnect(unindex, chat.Sticker)
-    assert (seen, sticker.pk) == ([1], None)
+        pre_delete.disconnect(unindex, chat.Profile)
+    assert seen == [(1, True)]
+    assert [profile.pk for profile in deleted] == [None]
 
 
 @on_sqlite

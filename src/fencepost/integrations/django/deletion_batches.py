@@ -20,9 +20,47 @@ from django.db.models.deletion import Collector
 
 from fencepost.integrations.django import undocumented
 
+
+class _Postponed:
+    """The callbacks for the end of one deletion.
+
+    Django clears the primary keys after its own commit, so ``on_commit()`` callbacks may read them.
+    The commit now comes later, so the keys are put back until then.
+    """
+
+    def __init__(self, collector: Any) -> None:
+        self._collector = collector
+        self._callbacks: list[Callable[[], None]] = []
+        self._keys: list[tuple[Any, Any, Any, Any]] = []
+
+    def add(self, callback: Callable[[], None]) -> None:
+        self._callbacks.append(callback)
+        self._keys = self._keys or [*self._read_keys()]
+
+    def _read_keys(self) -> Iterator[tuple[Any, Any, Any, Any]]:
+        """Yield each object, its key's field, the key, and the object that a relation has loaded."""
+        for model, instances in undocumented.collected_objects(self._collector).items():
+            field = model._meta.pk
+            for instance in instances:
+                related = undocumented.loaded_relation(instance, field)
+                yield instance, field, getattr(instance, field.attname), related
+
+    def run(self) -> None:
+        for instance, field, key, related in self._keys:
+            setattr(instance, field.attname, key)
+            if related is not None:
+                undocumented.set_loaded_relation(instance, field, related)
+        for callback in self._callbacks:
+            callback()
+
+    def clear_keys(self) -> None:
+        for instance, field, *_ in self._keys:
+            setattr(instance, field.attname, None)
+
+
 # Each collected object's id() leads to its collector and to the model under which it is listed.
 _collected: Final[ContextVar[dict[int, tuple[Any, Any]]]] = ContextVar("fencepost_deletion")
-_postponed: Final[ContextVar[list[Callable[[], None]]]] = ContextVar("fencepost_after_deletion")
+_postponed: Final[ContextVar[_Postponed]] = ContextVar("fencepost_after_deletion")
 postponing_models: Final[list[Any]] = []
 """The concrete models whose receivers may call ``postpone``."""
 
@@ -54,25 +92,15 @@ def _postponing(collector: Any) -> Iterator[None]:
     if not any(model._meta.concrete_model in postponing_models for model in models):
         yield
         return
-    keys = [
-        (instance, model._meta.pk.attname, getattr(instance, model._meta.pk.attname))
-        for model, instances in models.items()
-        for instance in instances
-    ]
-    callbacks: list[Callable[[], None]] = []
+    postponed = _Postponed(collector)
     with transaction.atomic(undocumented.collector_alias(collector), savepoint=False):
-        token = _postponed.set(callbacks)
+        token = _postponed.set(postponed)
         try:
             yield
         finally:
             _postponed.reset(token)
-        # Django clears the keys only after its commit, so on_commit() callbacks may read them.
-        for instance, name, key in keys:
-            setattr(instance, name, key)
-        for callback in callbacks:
-            callback()
-    for instance, name, _ in keys:
-        setattr(instance, name, None)
+        postponed.run()
+    postponed.clear_keys()
 
 
 def batch_ending_with(instance: Any) -> list[Any]:
@@ -90,7 +118,7 @@ def batch_ending_with(instance: Any) -> list[Any]:
 
 def postpone(callback: Callable[[], None]) -> None:
     """Run a callback when the current deletion has removed all rows and sent all signals."""
-    if (callbacks := _postponed.get(None)) is None:  # No collector has sent this signal.
+    if (postponed := _postponed.get(None)) is None:  # No collector has sent this signal.
         callback()
     else:
-        callbacks.append(callback)
+        postponed.add(callback)

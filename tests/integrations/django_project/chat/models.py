@@ -10,6 +10,10 @@ class Account(models.Model):
     pass
 
 
+class Profile(models.Model):
+    account = models.OneToOneField(Account, models.CASCADE, primary_key=True)
+
+
 class Membership(models.Model):
     account = models.ForeignKey(Account, models.CASCADE)
 
