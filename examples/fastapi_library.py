@@ -34,9 +34,9 @@ DATA = Path("library-data").absolute()
 DATA.mkdir(exist_ok=True)
 engine = create_async_engine(os.getenv("DATABASE_URL", f"sqlite+aiosqlite:///{DATA}/library.db"))
 client = (
-    AsyncClient.from_env(defaults="0.8")
+    AsyncClient.from_env(defaults="1.0")
     if os.getenv("FENCEPOST_URL")
-    else AsyncClient.embedded(DATA / "server", defaults="0.8")
+    else AsyncClient.embedded(DATA / "server", defaults="1.0")
 )
 cache = client.cache("library", ttl=3600)
 

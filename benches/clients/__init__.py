@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-DEFAULTS = "0.8"
+DEFAULTS = "1.0"
 """The version of fencepost's defaults in every benchmark."""
 
 

@@ -106,7 +106,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
             urls: At least three independent servers, which are neither replicas nor cluster nodes.
                 Three tolerate one failure, and five tolerate two.
             namespace: Prefix of every key.
-            defaults: ``"0.8"`` selects the recommended defaults of locks and elections.
+            defaults: ``"1.0"`` selects the recommended defaults of locks and elections.
             max_ttl: The longest ``ttl`` of any lock. A new or restarted server does not vote for
                 this long, unless you call ``init()``. Use the same value in every process.
             timeout: Seconds to wait for each server's reply.
@@ -155,7 +155,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
             reentrant: Allow the holder to enter this lock object again.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
             counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
-                or ten minutes with ``defaults="0.8"``.
+                or ten minutes with ``defaults="1.0"``.
 
         Raises:
             Refused: The name or an option is invalid.

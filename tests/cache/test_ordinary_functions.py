@@ -37,7 +37,7 @@ def test_function_without_an_annotation_keeps_its_types(server_url, namespace):
 @original_defaults
 def test_warning_without_the_defaults_names_them(client, caplog):
     assert miss_and_hit(client.cache("c"), Decimal("1.50")) == ("1.50", "1.50")
-    assert 'defaults="0.8"' in caplog.text
+    assert 'defaults="1.0"' in caplog.text
 
 
 @pytest.mark.parametrize("annotation", [float, object, None])

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 
 from fencepost import AsyncClient, Client, Refused
-from fencepost._core.defaults import VERSIONS, Defaults
+from fencepost._core.defaults import ALIASES, VERSIONS, Defaults, Feature
 
 URL = "redis://127.0.0.1:1"  # No test here connects.
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
@@ -24,7 +24,7 @@ def test_version_applies_below_explicit_options(kind: type[Client]) -> None:
 
 
 @both_clients
-@pytest.mark.parametrize("version", ["0.4", "0.5.0", "", 0.5, True, ["0.5"]])
+@pytest.mark.parametrize("version", ["0.4", "0.5.0", "", 0.5, 1.0, "1", True, ["0.5"]])
 def test_unknown_version_is_rejected(kind: type[Client], version: Any) -> None:
     with pytest.raises(Refused, match=r"defaults must be the string '0\.5'"):
         kind.from_url(URL, defaults=version)
@@ -71,6 +71,14 @@ def test_token_that_is_ahead_of_the_clock_outlasts_it(server_url: str, namespace
         assert client.command("TTL", counter) > 3600
 
 
+def test_second_name_selects_the_same_values() -> None:
+    def values(version):
+        return [Defaults(version).of(feature) for feature in get_args(Feature)]
+
+    assert values("1.0") == values("0.8") != values("0.5")
+    assert Client.from_url(URL, defaults="1.0").defaults.version == "1.0"
+
+
 def test_version_includes_earlier_versions_but_not_later_ones(monkeypatch) -> None:
     monkeypatch.setitem(VERSIONS, "0.8", {"task": {"retries": 5}})
     assert Defaults("0.8").of("task") == {"retries": 5, "hold_on_timeout": True}
@@ -80,7 +88,8 @@ def test_version_includes_earlier_versions_but_not_later_ones(monkeypatch) -> No
 @pytest.mark.parametrize("version", VERSIONS)
 def test_manual_lists_every_row_of_the_table(version: str) -> None:
     page = (Path(__file__).parents[2] / "docs" / "defaults.md").read_text()
-    section = page.partition(f'## What `"{version}"` selects')[2].partition("\n## ")[0]
+    title = next((alias for alias, name in ALIASES.items() if name == version), version)
+    section = page.partition(f'## What `"{title}"` selects')[2].partition("\n## ")[0]
     listed = re.findall(r"^\|[^|]+\| `(.+?)` \|", section, re.MULTILINE)
     rows = [row for options in VERSIONS[version].values() for row in options.items()]
     assert sorted(listed) == sorted(f"{name}={value!r}".replace("'", '"') for name, value in rows)

@@ -135,6 +135,15 @@ def test_defaults_are_chosen_before_any_cache_exists(server_url: str) -> None:
         client.init_app(app)
 
 
+@pytest.mark.parametrize(("given", "configured"), [("0.8", "1.0"), ("1.0", "0.8")])
+def test_both_names_of_the_defaults_match(server_url, given, configured):
+    with FlaskClient(defaults=given) as client:
+        with pytest.raises(Refused, match="pass defaults= to FlaskClient"):
+            client.init_app(application(server_url, FENCEPOST_DEFAULTS="0.5"))
+        client.init_app(application(server_url, FENCEPOST_DEFAULTS=configured))
+        assert client.command("PING") == b"PONG"
+
+
 def test_hot_key_reports_outlast_init_app(client, server_url):
     client.hotkeys.start()
     client.init_app(application(server_url))

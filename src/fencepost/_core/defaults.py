@@ -18,7 +18,7 @@ from typing import Any, Final, Literal
 from fencepost._core.text import brief
 from fencepost.errors import Refused
 
-Version = Literal["0.5", "0.8"]
+Version = Literal["0.5", "0.8", "1.0"]
 Feature = Literal[
     "cache",
     "django_cache",
@@ -58,6 +58,13 @@ VERSIONS: Final[Mapping[str, Mapping[Feature, Mapping[str, Any]]]] = {
         "schedule": {**_FAILING_JOBS, "overlap_by_arguments": True},
     },
 }
+ALIASES: Final = {"1.0": "0.8"}
+"""Second names of versions. Compare two versions only by ``first_name``."""
+
+
+def first_name(version: Any) -> Any:
+    """Return the version for which an alias stands, and any other value unchanged."""
+    return ALIASES.get(version, version) if isinstance(version, str) else version
 
 
 def _options_of(version: str) -> dict[Feature, dict[str, Any]]:
@@ -74,11 +81,12 @@ class Defaults:
     """The option values of one version. Without a version, every option keeps its own default."""
 
     def __init__(self, version: str | None = None) -> None:
-        if version is not None and not (isinstance(version, str) and version in VERSIONS):
-            known = " or ".join(repr(name) for name in VERSIONS)
+        names = [*VERSIONS, *ALIASES]
+        if version is not None and version not in names:
+            known = " or ".join(map(repr, names))
             raise Refused(f"defaults must be the string {known}, or None, got {brief(version)}")
         self.version = version
-        self._features = _options_of(version) if version else {}
+        self._features = _options_of(first_name(version)) if version else {}
 
     def of(self, feature: Feature) -> Mapping[str, Any]:
         """Return the options that this version sets for ``feature``."""

@@ -323,7 +323,7 @@ class BehindOptions:
             stay in the journal.
         pause_when_idle: Whether the lease that pairs Redis with the database may end while there are no
             calls and nothing is pending, so that an idle site sends no SQL. The default is False, or
-            True with ``defaults="0.8"``.
+            True with ``defaults="1.0"``.
         max_aside: The earlier name of ``max_dead_letters``. It applies if that option is None.
         rounds: Attempts to open a shard before a call raises ``Overloaded``.
 

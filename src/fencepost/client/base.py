@@ -143,7 +143,7 @@ class BaseClient(ABC):
                 Use ``redis+sentinel://host,host/service`` for Sentinel and
                 ``redis+cluster://host,host`` for Cluster. The URL forms of redis-py and Celery
                 are accepted, as are pydantic DSNs.
-            **options: ``defaults="0.8"`` selects the recommended defaults of every feature.
+            **options: ``defaults="1.0"`` selects the recommended defaults of every feature.
                 ``namespace`` is the prefix of every key (default ``fp``). ``timeout`` limits
                 each call (default 2 seconds). ``observe`` is an event listener.
                 ``username``, ``password``, ``credential_provider`` and ``ssl_context`` override the

@@ -86,7 +86,7 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
             fair: Serve waiters in order of arrival. A quorum does not support this.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
             counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
-                or ten minutes with ``defaults="0.8"``.
+                or ten minutes with ``defaults="1.0"``.
 
         Raises:
             Refused: ``names`` is empty or has a duplicate, or an option is invalid.
@@ -130,7 +130,7 @@ class MutexMethods(Generic[LockT, LocksT, ElectionT]):
             metadata: Strings to publish while leading, such as an address or a version.
             on_error: What ``run()`` does when the work raises an error, such as a database's.
                 ``"raise"`` leaves the election, and is the default. ``"retry"`` logs the error,
-                backs off and campaigns again, and is the default with ``defaults="0.8"``.
+                backs off and campaigns again, and is the default with ``defaults="1.0"``.
 
         Raises:
             Refused: The name or an option is invalid.
@@ -189,7 +189,7 @@ class _ClientMethods(
             reentrant: Allow the holder to enter this lock object again.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
             counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
-                or ten minutes with ``defaults="0.8"``.
+                or ten minutes with ``defaults="1.0"``.
             after_restart: With ``"wait"``, a new or restarted server grants no lock for
                 ``max_ttl``, so that any lease it lost has expired. ``"trust"`` grants at once.
             max_ttl: The longest ``ttl`` of any lock with ``after_restart="wait"``. Use the same
@@ -237,7 +237,7 @@ class _ClientMethods(
             fair: Serve waiters in order of arrival.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
             counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
-                or ten minutes with ``defaults="0.8"``.
+                or ten minutes with ``defaults="1.0"``.
 
         Raises:
             Refused: The name or an option is invalid.
@@ -275,7 +275,7 @@ class _ClientMethods(
                 hour, or ``ttl`` if that is longer.
             owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
             counter_ttl: Seconds that the server keeps the last fencing token. The default is one day,
-                or ten minutes with ``defaults="0.8"``.
+                or ten minutes with ``defaults="1.0"``.
 
         Raises:
             Refused: The name or an option is invalid.

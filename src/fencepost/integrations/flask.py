@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NoReturn, Unpack
 
-from fencepost._core.defaults import Version
+from fencepost._core.defaults import Version, first_name
 from fencepost.client import Client
 from fencepost.errors import Refused
 from fencepost.wire.config import configure, url_text
@@ -34,7 +34,7 @@ class FlaskClient(Client):
         app: The application, if it exists already.
         namespace: The prefix of every key. Caches and queues use it from their creation, so it cannot
             come from the configuration.
-        defaults: The version of the defaults, such as ``"0.8"``. Caches and queues use it from their
+        defaults: The version of the defaults, such as ``"1.0"``. Caches and queues use it from their
             creation too. ``FENCEPOST_DEFAULTS`` can supply it only if ``app`` is passed here.
         observe: An event listener.
     """
@@ -71,13 +71,12 @@ class FlaskClient(Client):
         Raises:
             Refused: A setting is missing or invalid, or the client already uses another server.
         """
-        for option, value in ("namespace", self.namespace), ("defaults", self.defaults.version):
-            setting = f"FENCEPOST_{option.upper()}"
-            if (configured := app.config.get(setting, value)) != value:
-                raise Refused(
-                    f"{setting} is {configured!r}, but the client was created with the "
-                    f"{option} {value!r}; pass {option}= to FlaskClient()"
-                )
+        namespace = app.config.get("FENCEPOST_NAMESPACE", self.namespace)
+        if namespace != self.namespace:
+            raise _mismatch("namespace", namespace, self.namespace)
+        version = app.config.get("FENCEPOST_DEFAULTS", self.defaults.version)
+        if first_name(version) != first_name(self.defaults.version):
+            raise _mismatch("defaults", version, self.defaults.version)
         if self._address is self._configured:  # Otherwise a test fixture has chosen the server.
             self._configure(app)
         self._app = app
@@ -129,3 +128,10 @@ class FlaskClient(Client):
     def _start_embedded(self) -> NoReturn:
         """Reject calls that are made before ``init_app()``, while the client has no address."""
         raise Refused(_NOT_CONFIGURED)
+
+
+def _mismatch(option: str, configured: object, own: object) -> Refused:
+    return Refused(
+        f"FENCEPOST_{option.upper()} is {configured!r}, but the client was created with the "
+        f"{option} {own!r}; pass {option}= to FlaskClient()"
+    )

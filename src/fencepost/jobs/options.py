@@ -90,7 +90,7 @@ class TaskOptions:
     Args:
         name: Name stored with each job; the default is the function's name. Keep it when you rename
             the function, so that waiting jobs still find their task.
-        retries: Number of retries after the first failed attempt. With ``defaults="0.8"``, the
+        retries: Number of retries after the first failed attempt. With ``defaults="1.0"``, the
             default is 60, which lasts for one to two days, or 10 for a schedule.
         backoff: Delay before each retry.
         retry_on: Exception types that cause a retry. Any other type dead-letters the job at once.
@@ -101,15 +101,15 @@ class TaskOptions:
             coroutine is cancelled, and a thread is abandoned. With ``--processes``, the handler is
             interrupted and its process is replaced.
         hold_on_timeout: Whether a thread that exceeds ``time_limit`` counts towards ``concurrency``
-            until it ends. It is True with ``defaults="0.8"``.
+            until it ends. It is True with ``defaults="1.0"``.
         expires: Cancel the job if an attempt cannot start within this time after it became due.
         fixed_deadline: Whether ``expires`` counts from the first due time only. Otherwise a retry or
-            a snooze starts it again. It is True with ``defaults="0.8"``.
+            a snooze starts it again. It is True with ``defaults="1.0"``.
         wait_on_timeout: Whether a handler that cannot be stopped at ``time_limit`` keeps its claim
-            and its slot, so that its own outcome counts. It is True with ``defaults="0.8"``.
+            and its slot, so that its own outcome counts. It is True with ``defaults="1.0"``.
         replace_retries: Whether a job that waits for a retry is cancelled in favour of a newer job
             of its key or schedule. A send with the same arguments is a duplicate instead, and only
-            extends the deadline. It is True with ``defaults="0.8"``.
+            extends the deadline. It is True with ``defaults="1.0"``.
         crashes: Number of crashes after which a job that kills its process is dead-lettered.
         priority: From 0 (runs first) to 9 (runs last).
         unique: How long a job's ``key`` blocks duplicates: ``"pending"`` (until it starts),
@@ -204,7 +204,7 @@ class ScheduleKwargs(_WorkerKwargs, total=False):
     """The ``TaskOptions`` that ``cron()`` and ``every()`` accept, and one further option."""
 
     overlap_by_arguments: bool
-    """Whether only jobs with equal arguments overlap. It is True with ``defaults="0.8"``."""
+    """Whether only jobs with equal arguments overlap. It is True with ``defaults="1.0"``."""
 
 
 class TaskKwargs(_WorkerKwargs, SenderKwargs, total=False):

@@ -54,7 +54,7 @@ class LikeOptions:
         durability: Where a like or unlike is stored before its call returns, unless the call says
             otherwise. Choose ``"committed"`` if your own queries read the like table.
         list_pending: Whether ``liked_by`` includes likes that are not in SQL yet. The default is False,
-            or True with ``defaults="0.8"``. ``reacted_by`` includes them unless you pass False.
+            or True with ``defaults="1.0"``. ``reacted_by`` includes them unless you pass False.
         shards: The number of hash slots that items are spread over. It is fixed at first use.
         ttl: How long an item stays cached after its last load or like.
         max_age: The age at which an item is loaded again, however often it changes. It is at least
@@ -74,14 +74,14 @@ class LikeOptions:
             are not cached.
         trust_count: Whether an item shows its count column. Otherwise the rows of an item up
             to ``full_max`` are counted, which hides a column that has drifted but costs the database
-            more. The default is False, or True with ``defaults="0.8"``.
+            more. The default is False, or True with ``defaults="1.0"``.
         auto_flush: Whether a process that likes or reads starts a flusher by itself. That flusher
             stands by while another one works, and flushes once more when the client closes or the
             process exits. In a process that has only read, it saves only abandoned changes. The
-            default is False, or True with ``defaults="0.8"``.
+            default is False, or True with ``defaults="1.0"``.
         pause_when_idle: Whether the lease that pairs Redis with the database may end while there are no
             calls and nothing is pending, so that an idle site sends no SQL. The default is False, or
-            True with ``defaults="0.8"``.
+            True with ``defaults="1.0"``.
         flush_delay: The delay from an item's first pending change to its flush.
         claim_time: How long a crashed flusher delays the items that it claimed.
         dead_letter_after: How long a change that a working database rejects is retried before it
@@ -92,9 +92,9 @@ class LikeOptions:
             unresponsive database.
         on_down: The behaviour of reads while Redis is unreachable. ``"raise"`` raises
             ``Unavailable``. ``"load"`` answers from SQL, without the changes that are still pending.
-            Likes always raise. ``defaults="0.8"`` selects ``"load"``.
+            Likes always raise. ``defaults="1.0"`` selects ``"load"``.
         retry_invalidations: Whether ``invalidate`` succeeds while Redis is unreachable, and is applied
-            when it returns. The default is False, or True with ``defaults="0.8"``.
+            when it returns. The default is False, or True with ``defaults="1.0"``.
         max_loads: The maximum number of concurrent reads of SQL for cache misses, per process. Callers
             that arrive during a read share the next one.
         missing_ttl: Has no effect. A like of a nonexistent item leaves nothing in Redis.

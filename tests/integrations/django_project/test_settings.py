@@ -40,6 +40,14 @@ def test_server_defaults_to_the_environment(configure, monkeypatch, server_url):
     assert get_client().command("ECHO", "hello") == b"hello"
 
 
+def test_both_names_of_the_defaults_share_a_client(configure, server_url):
+    def client(version):
+        configure(FENCEPOST={"LOCATION": server_url, "DEFAULTS": version})
+        return get_client()
+
+    assert client("1.0") is client("0.8") is not client("0.5")
+
+
 def test_threads_and_event_loops_share_the_clients(cache):
     cache.set("k", 1)
     cache.close()  # Django calls this after each request.

@@ -52,7 +52,7 @@ ORIGIN_PART: Final = 8
 
 _ADVICE: Final = "convert it, or declare the full type with type= or a return annotation"
 _FUNCTION_ADVICE: Final = (
-    'add a return annotation, or pass keep_types=True to the cache or defaults="0.8" to the client'
+    'add a return annotation, or pass keep_types=True to the cache or defaults="1.0" to the client'
 )
 _PICKLE_ADVICE: Final = 'to store any object, pass codec=Codec(format="pickle", secret=...)'
 _WITHOUT_ROW_TABLE: Final = 0x92  # The first byte of a msgpack array of two elements.

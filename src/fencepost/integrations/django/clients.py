@@ -21,7 +21,7 @@ from django.db import connections
 
 from fencepost import AsyncClient, Client, FencepostError, Refused
 from fencepost._core import forks
-from fencepost._core.defaults import Defaults
+from fencepost._core.defaults import Defaults, first_name
 from fencepost.client.base import ClientKwargs
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.outages import Guard
@@ -92,7 +92,8 @@ def clients_for(location: str | Path | None, options: Mapping[str, Any]) -> Clie
     """Return the clients for a URL, an embedded server's folder, or the project's server (None)."""
     forks.adopt_patch()
     location, options = _resolve(location, options)
-    identity = (location, frozenset(options.items()))
+    compared = {**options, "defaults": first_name(options["defaults"])}
+    identity = (location, frozenset(compared.items()))
     return _clients.get(identity) or _clients.setdefault(identity, _create(location, options))
 
 

@@ -237,7 +237,7 @@ class AsyncRelay(_Relay):
         batch: Number of rows to deliver at once, from 1 to 1000.
         adopt: Further ``destination`` values to deliver, after their server has been replaced.
         confirm_after: How long a delivered row is kept, so that its job survives a failover. The
-            default is 0, or 30 s with ``defaults="0.8"``.
+            default is 0, or 30 s with ``defaults="1.0"``.
     """
 
     _woken: asyncio.Event
@@ -341,7 +341,7 @@ class Relay(_Relay):
         batch: Number of rows to deliver at once, from 1 to 1000.
         adopt: Further ``destination`` values to deliver, after their server has been replaced.
         confirm_after: How long a delivered row is kept, so that its job survives a failover. The
-            default is 0, or 30 s with ``defaults="0.8"``.
+            default is 0, or 30 s with ``defaults="1.0"``.
     """
 
     _woken: threading.Event

@@ -114,7 +114,7 @@ class Backpressure:
                 "%s %r: changes have waited for %.0f s, and no flusher is saving them. Writes will "
                 "be rejected after %g s. Run flusher() in some process%s",
                 *(first.feature, first.name, self.oldest, self.options.max_age_dirty),
-                ', or use defaults="0.8" or auto_flush=True' if first.feature == "likes" else "",
+                ', or use defaults="1.0" or auto_flush=True' if first.feature == "likes" else "",
             )
 
     def record(self, number: int, items: int, since: float | None) -> None:
