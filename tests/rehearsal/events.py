@@ -137,6 +137,7 @@ def database_hangs(run):
     """Visitors keep reading cached pages for half a minute."""
     run.restart()  # Otherwise chance decides whether a process is recycled during the outage.
     warm_up(run)
+    run.call("preload_likes", run.posts)  # On a busy machine, the background loads are unfinished.
     proxy = run.servers.database_proxy
     proxy.state = "hanging"
     threading.Timer(30, setattr, (proxy, "state", "up")).start()

@@ -260,6 +260,11 @@ async def check_votes():
 
 
 @action
+async def preload_likes(posts):
+    await likes.preload(posts)
+
+
+@action
 async def reload_likes(post):
     await likes.invalidate(post)
 

@@ -264,6 +264,11 @@ def like_in_child(post, user):
 
 
 @action
+def preload_likes(posts):
+    likes.preload(posts)
+
+
+@action
 def reload_likes(post):
     likes.invalidate(post)
 
