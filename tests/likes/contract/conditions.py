@@ -33,7 +33,7 @@ REDUNDANT = {
     r"^django_content_type\..* sent by Precompiled": (
         "the single statement then fails, and the flush falls back to others with the same subquery"
     ),
-    r"sent by lock_liked_items": "this takes SQLite's lock by assigning a column to itself",
+    r"sent by lock_items_by_key": "this takes SQLite's lock by assigning a column to itself",
 }
 
 # These make a condition read the same for every table, driver and number of parameters.
