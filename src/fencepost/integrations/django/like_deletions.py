@@ -40,19 +40,30 @@ def lock_liked_items(schema: LikeModels, users: Sequence[Any]) -> set[Any]:
     return lock_items_by_key(schema, schema.user, users)
 
 
-def lock_items_by_key(schema: LikeModels, field: Any, values: Sequence[Any]) -> set[Any]:
-    """Return the items of the likes that have one of the values in a field, and lock them."""
-    rows = schema.likes().filter((f"{field.attname}__in", values))
+def items_by_key(schema: LikeModels, field: Any, values: Sequence[Any]) -> set[Any]:
+    """Return the items of the likes that have one of the values in a field."""
+    rows = _likes_by_key(schema, field, values)
     if not schema.connection.features.has_select_for_update:
         # SQLite waits for its write lock only if the transaction has not read anything yet.
         rows.update(**{schema.user.attname: F(schema.user.attname)})
-        return schema.item_ids(rows)
+    return schema.item_ids(rows)
+
+
+def lock_items_by_key(schema: LikeModels, field: Any, values: Sequence[Any]) -> set[Any]:
+    """Return what ``items_by_key`` does, and lock those items and likes."""
+    items = items_by_key(schema, field, values)
+    if not schema.connection.features.has_select_for_update:
+        return items
     # A flush locks items before it checks their users. The same order avoids a deadlock.
-    schema.lock_items(schema.item_ids(rows))
+    schema.lock_items(items)
     if field.is_relation and field.db_constraint:
         locked = schema.objects(field.related_model).select_for_update().order_by("pk")
         list(locked.filter((f"{field.target_field.attname}__in", values)).values_list("pk"))
-    return schema.item_ids(rows.select_for_update())
+    return schema.item_ids(_likes_by_key(schema, field, values).select_for_update())
+
+
+def _likes_by_key(schema: LikeModels, field: Any, values: Sequence[Any]) -> Any:
+    return schema.likes().filter((f"{field.attname}__in", values))
 
 
 def after_commit(

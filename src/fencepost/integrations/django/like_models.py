@@ -56,6 +56,7 @@ class LikeModels:
         converts_rows: Whether a flush may turn another row, such as a downvote, into a like.
         recounts: The totals that fencepost sets after the ORM has changed like rows.
         recounts_edits: Whether that includes saving and deleting the rows of a plain model.
+        recounts_cascades: Whether a cascade through a third foreign key sets any total.
 
     Raises:
         ImproperlyConfigured: The setting does not match the models.
@@ -100,7 +101,7 @@ class LikeModels:
         ]
         defaults = Defaults(project_settings().get("DEFAULTS")).of("django_likes")
         self.recounts_edits = config.get("RECOUNT", defaults.get("recount") or bool(self.kinds))
-        self.recounts_cascades = config.get("RECOUNT", True)
+        self.recounts_cascades = bool(self.recounts and config.get("RECOUNT", True))
         if not isinstance(self.recounts_edits, bool):
             raise ImproperlyConfigured(
                 f"RECOUNT must be True or False, got {self.recounts_edits!r}"

@@ -27,6 +27,7 @@ from fencepost.integrations.django.clients import project_settings
 from fencepost.integrations.django.like_deletions import (
     Deletions,
     after_commit,
+    items_by_key,
     lock_items_by_key,
     lock_liked_items,
 )
@@ -81,7 +82,8 @@ def _watch_like_rows(schema: LikeModels) -> None:
             _listen(schema, model, pre_delete, _batched(_before_like_delete))
             _listen(schema, model, post_delete, _after_like_delete)
         for key in _third_keys(schema):
-            deletion_batches.postponing_models.append(key.related_model._meta.concrete_model)
+            if schema.recounts_cascades:
+                deletion_batches.postponing_models.append(key.related_model._meta.concrete_model)
             _listen(schema, key.related_model, pre_delete, _batched(partial(_before_cascade, key)))
             _listen(schema, key.related_model, post_delete, _batched(partial(_after_cascade, key)))
         return
@@ -214,8 +216,10 @@ def _after_user_delete(schema: LikeModels, instances: list[Any]) -> None:
 
 
 def _before_cascade(key: Any, schema: LikeModels, instances: list[Any]) -> None:
+    """Note the items. Their locks can deadlock with the project's code, so only a recount takes them."""
     values = [getattr(each, key.target_field.attname) for each in instances]
-    vars(instances[0])[f"_liked_{schema.name}_{key.name}"] = lock_items_by_key(schema, key, values)
+    find = lock_items_by_key if schema.recounts_cascades else items_by_key
+    vars(instances[0])[f"_liked_{schema.name}_{key.name}"] = find(schema, key, values)
 
 
 def _after_cascade(key: Any, schema: LikeModels, instances: list[Any]) -> None:
