@@ -4,14 +4,15 @@ import pytest
 from django.apps import apps
 from django.conf import settings
 from django.core.management import call_command
-from django.db import OperationalError, transaction
+from django.db import OperationalError, connection, transaction
 from django.db.models import F
 from django.db.models.signals import post_delete, pre_delete
+from django.test.utils import CaptureQueriesContext
 
 from fencepost.integrations.django import deletion_batches, like_signals
 from fencepost.integrations.django.like_models import LikeModels
 from fencepost.integrations.django.likes import get_reactions
-from integrations.django_project.like_site import on_sqlite
+from integrations.django_project.like_site import on_servers, on_sqlite
 from integrations.own_view import OPTIONS
 
 APPS = [
@@ -165,6 +166,39 @@ def test_deleted_object_keeps_its_key_until_the_commit(chat):
         pre_delete.disconnect(unindex, chat.Profile)
     assert seen == [(1, True)]
     assert [profile.pk for profile in deleted] == [None]
+
+
+@on_sqlite
+def test_deleted_object_keeps_its_key_while_post_delete_is_muted(chat, monkeypatch):
+    def unindex(instance, **_):
+        transaction.on_commit(lambda: seen.append(instance.pk))
+
+    seen = []
+    chat.start()
+    sticker = chat.Sticker.objects.get(pk=1)
+    pre_delete.connect(unindex, chat.Sticker)
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(post_delete, "send", lambda **_: [])
+            sticker.delete()
+    finally:
+        pre_delete.disconnect(unindex, chat.Sticker)
+    assert seen == [1]
+    assert sticker.pk is None
+
+
+@on_servers
+@pytest.mark.parametrize(
+    ("change", "locks"),
+    [({"RECOUNT": False}, False), ({"COUNT": None, "ON_FLUSH": None}, False), ({}, True)],
+    ids=["no recount", "no column", "control"],
+)
+def test_only_a_recount_locks_the_items(chat, change, locks):
+    chat.start()
+    chat.declare(**settings.FENCEPOST["LIKES"]["chat"] | change)
+    with CaptureQueriesContext(connection) as queries:
+        chat.Sticker.objects.get(pk=1).delete()
+    assert any("FOR UPDATE" in query["sql"] for query in queries) == locks
 
 
 @on_sqlite

@@ -31,11 +31,12 @@ class _Postponed:
     def __init__(self, collector: Any) -> None:
         self._collector = collector
         self._callbacks: list[Callable[[], None]] = []
-        self._keys: list[tuple[Any, Any, Any, Any]] = []
+        self._keys = [*self._read_keys()]
 
     def add(self, callback: Callable[[], None]) -> None:
+        if not self._callbacks:  # A pre_delete receiver may have loaded a relation.
+            self._keys = [*self._read_keys()]
         self._callbacks.append(callback)
-        self._keys = self._keys or [*self._read_keys()]
 
     def _read_keys(self) -> Iterator[tuple[Any, Any, Any, Any]]:
         """Yield each object, its key's field, the key, and the object that a relation has loaded."""
@@ -62,7 +63,7 @@ class _Postponed:
 _collected: Final[ContextVar[dict[int, tuple[Any, Any]]]] = ContextVar("fencepost_deletion")
 _postponed: Final[ContextVar[_Postponed]] = ContextVar("fencepost_after_deletion")
 postponing_models: Final[list[Any]] = []
-"""The concrete models whose receivers may call ``postpone``."""
+"""The concrete models whose deletions wait for the callbacks of ``postpone``."""
 
 
 @cache
@@ -117,8 +118,8 @@ def batch_ending_with(instance: Any) -> list[Any]:
 
 
 def postpone(callback: Callable[[], None]) -> None:
-    """Run a callback when the current deletion has removed all rows and sent all signals."""
-    if (postponed := _postponed.get(None)) is None:  # No collector has sent this signal.
+    """Run a callback after all rows and signals of a deletion of ``postponing_models``, or else now."""
+    if (postponed := _postponed.get(None)) is None:
         callback()
     else:
         postponed.add(callback)
