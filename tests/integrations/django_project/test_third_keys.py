@@ -1,11 +1,14 @@
 """A deletion reaches an ``AbstractLike`` through a key that is neither its item nor its user."""
 
+from contextvars import Context
+
 import pytest
 from django.apps import apps
 from django.conf import settings
 from django.core.management import call_command
 from django.db import OperationalError, connection, transaction
 from django.db.models import F
+from django.db.models.deletion import Collector
 from django.db.models.signals import post_delete, pre_delete
 from django.test.utils import CaptureQueriesContext
 
@@ -149,7 +152,8 @@ def test_view_subtracts_the_likes_itself_without_recount(chat):
 
 
 @on_sqlite
-def test_deleted_object_keeps_its_key_until_the_commit(chat):
+@pytest.mark.parametrize("signal", [pre_delete, post_delete], ids=["pre_delete", "post_delete"])
+def test_deleted_object_keeps_its_key_until_the_commit(chat, signal):
     def unindex(instance, **_):
         account = instance.account
         deleted.append(instance)
@@ -159,11 +163,11 @@ def test_deleted_object_keeps_its_key_until_the_commit(chat):
     seen = []
     chat.start()
     chat.Profile.objects.create(account_id=1)
-    pre_delete.connect(unindex, chat.Profile)
+    signal.connect(unindex, chat.Profile)
     try:
         chat.Account.objects.get(pk=1).delete()
     finally:
-        pre_delete.disconnect(unindex, chat.Profile)
+        signal.disconnect(unindex, chat.Profile)
     assert seen == [(1, True)]
     assert [profile.pk for profile in deleted] == [None]
 
@@ -199,6 +203,44 @@ def test_only_a_recount_locks_the_items(chat, change, locks):
     with CaptureQueriesContext(connection) as queries:
         chat.Sticker.objects.get(pk=1).delete()
     assert any("FOR UPDATE" in query["sql"] for query in queries) == locks
+
+
+@on_sqlite
+@pytest.mark.parametrize("recount", [True, False])
+def test_deletion_updates_redis_once_and_leaves_no_receiver(chat, monkeypatch, recount):
+    submitted = []
+    chat.start()
+    chat.declare(**settings.FENCEPOST["LIKES"]["chat"], RECOUNT=recount)
+    chat.Profile.objects.create(account_id=1)
+    monkeypatch.setattr(like_signals, "_submit", submitted.append)
+    chat.Account.objects.get(pk=1).delete()
+    assert [(each.users, each.changed) for each in submitted] == [({1}, set(IDS))]
+    assert not post_delete.has_listeners(chat.Profile)
+
+
+@on_servers
+def test_other_code_may_send_the_signals_outside_a_transaction(chat):
+    chat.start()
+    details = {"instance": chat.Sticker.objects.get(pk=1), "using": "default"}
+    pre_delete.send(chat.Sticker, **details)
+    with connection.cursor() as cursor:
+        cursor.execute("DELETE FROM chat_reaction WHERE sticker_id = 1")
+    post_delete.send(chat.Sticker, **details)
+    assert chat.totals() == ([1, 1], [1, 1])
+
+
+@on_sqlite
+def test_signal_of_another_thread_runs_no_postponed_callback(chat):
+    ran = []
+    chat.start()
+    profile = chat.Profile.objects.create(account_id=1)
+    collector = Collector("default")
+    collector.collect([profile.account])
+    with deletion_batches._postponing(collector):
+        deletion_batches.postpone(lambda: ran.append(True))
+        answers = Context().run(post_delete.send, chat.Profile, instance=profile, using="default")
+    assert len(answers) == 1
+    assert ran == []
 
 
 @on_sqlite

@@ -15,53 +15,14 @@ from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any, Final
 
-from django.db import transaction
 from django.db.models.deletion import Collector
+from django.db.models.signals import post_delete
 
 from fencepost.integrations.django import undocumented
 
-
-class _Postponed:
-    """The callbacks for the end of one deletion.
-
-    Django clears the primary keys after its own commit, so ``on_commit()`` callbacks may read them.
-    The commit now comes later, so the keys are put back until then.
-    """
-
-    def __init__(self, collector: Any) -> None:
-        self._collector = collector
-        self._callbacks: list[Callable[[], None]] = []
-        self._keys = [*self._read_keys()]
-
-    def add(self, callback: Callable[[], None]) -> None:
-        if not self._callbacks:  # A pre_delete receiver may have loaded a relation.
-            self._keys = [*self._read_keys()]
-        self._callbacks.append(callback)
-
-    def _read_keys(self) -> Iterator[tuple[Any, Any, Any, Any]]:
-        """Yield each object, its key's field, the key, and the object that a relation has loaded."""
-        for model, instances in undocumented.collected_objects(self._collector).items():
-            field = model._meta.pk
-            for instance in instances:
-                related = undocumented.loaded_relation(instance, field)
-                yield instance, field, getattr(instance, field.attname), related
-
-    def run(self) -> None:
-        for instance, field, key, related in self._keys:
-            setattr(instance, field.attname, key)
-            if related is not None:
-                undocumented.set_loaded_relation(instance, field, related)
-        for callback in self._callbacks:
-            callback()
-
-    def clear_keys(self) -> None:
-        for instance, field, *_ in self._keys:
-            setattr(instance, field.attname, None)
-
-
 # Each collected object's id() leads to its collector and to the model under which it is listed.
 _collected: Final[ContextVar[dict[int, tuple[Any, Any]]]] = ContextVar("fencepost_deletion")
-_postponed: Final[ContextVar[_Postponed]] = ContextVar("fencepost_after_deletion")
+_postponed: Final[ContextVar[list[Callable[[], None]]]] = ContextVar("fencepost_after_deletion")
 postponing_models: Final[list[Any]] = []
 """The concrete models whose deletions wait for the callbacks of ``postpone``."""
 
@@ -88,20 +49,36 @@ def install() -> None:
 
 @contextlib.contextmanager
 def _postponing(collector: Any) -> Iterator[None]:
-    """Keep a deletion's transaction open for its postponed callbacks, if it can have any."""
-    models = undocumented.collected_objects(collector)
+    """Run the postponed callbacks of a deletion in its last signal, which is inside its transaction.
+
+    The receiver is connected only now, so that it follows those of the project.
+    """
+    models = [*undocumented.collected_objects(collector)]
     if not any(model._meta.concrete_model in postponing_models for model in models):
         yield
         return
-    postponed = _Postponed(collector)
-    with transaction.atomic(undocumented.collector_alias(collector), savepoint=False):
-        token = _postponed.set(postponed)
-        try:
-            yield
-        finally:
-            _postponed.reset(token)
-        postponed.run()
-    postponed.clear_keys()
+    callbacks: list[Callable[[], None]] = []
+
+    def finish(instance: Any, **_: object) -> None:
+        is_own = _postponed.get(None) is callbacks  # Other threads' deletions call this too.
+        if is_own and instance is _last_signalled(collector):
+            for callback in callbacks:
+                callback()
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(_postponed.reset, _postponed.set(callbacks))
+        for model in models:
+            post_delete.connect(finish, model, weak=False)
+            stack.callback(post_delete.disconnect, finish, model)
+        yield
+
+
+def _last_signalled(collector: Any) -> Any:
+    """Return the object of a deletion's last ``post_delete``. Django sorts them when it starts."""
+    for model, instances in reversed([*undocumented.collected_objects(collector).items()]):
+        if instances and not model._meta.auto_created:
+            return instances[-1]
+    return None
 
 
 def batch_ending_with(instance: Any) -> list[Any]:
@@ -119,7 +96,7 @@ def batch_ending_with(instance: Any) -> list[Any]:
 
 def postpone(callback: Callable[[], None]) -> None:
     """Run a callback after all rows and signals of a deletion of ``postponing_models``, or else now."""
-    if (postponed := _postponed.get(None)) is None:
+    if (callbacks := _postponed.get(None)) is None:
         callback()
     else:
-        postponed.add(callback)
+        callbacks.append(callback)

@@ -218,7 +218,8 @@ def _after_user_delete(schema: LikeModels, instances: list[Any]) -> None:
 def _before_cascade(key: Any, schema: LikeModels, instances: list[Any]) -> None:
     """Note the items. Their locks can deadlock with the project's code, so only a recount takes them."""
     values = [getattr(each, key.target_field.attname) for each in instances]
-    find = lock_items_by_key if schema.recounts_cascades else items_by_key
+    locks = schema.recounts_cascades and undocumented.in_atomic_block(schema.connection)
+    find = lock_items_by_key if locks else items_by_key
     vars(instances[0])[f"_liked_{schema.name}_{key.name}"] = find(schema, key, values)
 
 
@@ -230,7 +231,16 @@ def _after_cascade(key: Any, schema: LikeModels, instances: list[Any]) -> None:
     """
     name = f"_liked_{schema.name}_{key.name}"
     items = {item for each in instances for item in vars(each).pop(name, ())}
-    deletion_batches.postpone(partial(_changed, schema, items, schema.recounts_cascades))
+    if not items:
+        return
+
+    def recount() -> None:
+        with transaction.atomic(schema.using, savepoint=False):
+            schema.recount(items)
+
+    if schema.recounts_cascades:
+        deletion_batches.postpone(recount)
+    after_commit(schema, _submit, changed=items)
 
 
 def _before_like_save(schema: LikeModels, like: Any, raw: bool, **_: object) -> None:

@@ -126,23 +126,6 @@ def collected_objects(collector: Any) -> Mapping[Any, Any]:
     return getattr(collector, "data", {})
 
 
-def collector_alias(collector: Any) -> str | None:
-    """Return the database of a deletion, or else None for the default one."""
-    return getattr(collector, "using", None)
-
-
-def loaded_relation(instance: Any, field: Any) -> Any:
-    """Return the object that a field has loaded, without a query, or else None."""
-    if not (field.is_relation and hasattr(field, "get_cached_value")):
-        return None
-    return field.get_cached_value(instance, None)
-
-
-def set_loaded_relation(instance: Any, field: Any, related: Any) -> None:
-    """Put back the result of ``loaded_relation``, without changing the field's value."""
-    field.set_cached_value(instance, related)
-
-
 def exclude_from_deletion(collector: Any, model: Any, objects: Sequence[Any]) -> None:
     """Make a collector delete only what depends on ``objects``, or else raise."""
     _require(collector, "data")
