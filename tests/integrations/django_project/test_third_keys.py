@@ -211,11 +211,11 @@ def test_deletion_updates_redis_once_and_leaves_no_receiver(chat, monkeypatch, r
     submitted = []
     chat.start()
     chat.declare(**settings.FENCEPOST["LIKES"]["chat"], RECOUNT=recount)
-    chat.Profile.objects.create(account_id=1)
+    receivers = [*post_delete.receivers]
     monkeypatch.setattr(like_signals, "_submit", submitted.append)
     chat.Account.objects.get(pk=1).delete()
     assert [(each.users, each.changed) for each in submitted] == [({1}, set(IDS))]
-    assert not post_delete.has_listeners(chat.Profile)
+    assert post_delete.receivers == receivers
 
 
 @on_servers
@@ -233,14 +233,49 @@ def test_other_code_may_send_the_signals_outside_a_transaction(chat):
 def test_signal_of_another_thread_runs_no_postponed_callback(chat):
     ran = []
     chat.start()
-    profile = chat.Profile.objects.create(account_id=1)
+    sticker = chat.Sticker.objects.get(pk=1)
     collector = Collector("default")
-    collector.collect([profile.account])
+    collector.collect([sticker])
     with deletion_batches._postponing(collector):
         deletion_batches.postpone(lambda: ran.append(True))
-        answers = Context().run(post_delete.send, chat.Profile, instance=profile, using="default")
-    assert len(answers) == 1
+        Context().run(post_delete.send, chat.Sticker, instance=sticker, using="default")
     assert ran == []
+
+
+@on_sqlite
+def test_receiver_may_delete_a_sticker_before_its_user(chat):
+    def clean_up(**_):
+        chat.Sticker.objects.get(pk=2).delete()
+
+    chat.start()
+    chat.Membership.objects.update(account_id=2)
+    pre_delete.connect(clean_up, chat.Account)
+    try:
+        chat.Account.objects.get(pk=1).delete()
+    finally:
+        pre_delete.disconnect(clean_up, chat.Account)
+    assert chat.totals() == ([0, 0], [0, 0])
+
+
+@on_servers
+@pytest.mark.parametrize("at_once", [True, pytest.param(False, id="control")])
+def test_deletion_locks_the_items_of_its_user_and_its_key_at_once(chat, monkeypatch, at_once):
+    def record(schema, ids):
+        locked.append(set(ids))
+        lock_items(schema, ids)
+
+    locked = []
+    lock_items = LikeModels.lock_items
+    if not at_once:
+        monkeypatch.setattr(like_signals, "_lock_in_one_order", lambda *_, **__: None)
+    chat.start()
+    chat.Reaction.objects.all().delete()
+    chat.Reaction.objects.create(message_id=1, user_id=1, sticker_id=1)
+    chat.Reaction.objects.create(message_id=2, user_id=2, sticker_id=1, membership_id=1)
+    monkeypatch.setattr(LikeModels, "lock_items", record)
+    chat.Account.objects.get(pk=1).delete()
+    assert (locked[0] == {1, 2}) == at_once
+    assert chat.totals() == ([0, 0], [0, 0])
 
 
 @on_sqlite

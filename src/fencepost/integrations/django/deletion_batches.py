@@ -71,6 +71,8 @@ def _postponing(collector: Any) -> Iterator[None]:
             post_delete.connect(finish, model, weak=False)
             stack.callback(post_delete.disconnect, finish, model)
         yield
+    # A receiver may have started this deletion before the outer one has removed its own rows.
+    _postponed.get([]).extend(callbacks)
 
 
 def _last_signalled(collector: Any) -> Any:
@@ -92,6 +94,18 @@ def batch_ending_with(instance: Any) -> list[Any]:
     collector, model = found
     instances = undocumented.collected_objects(collector)[model]
     return instances if instances[-1] is instance else []
+
+
+def deleted_with(instance: Any, model: Any) -> list[Any]:
+    """Return the objects of a model and of its proxies that the deletion of ``instance`` removes."""
+    if (found := _collected.get({}).get(id(instance))) is None:
+        return []
+    return [
+        each
+        for listed, instances in undocumented.collected_objects(found[0]).items()
+        if listed._meta.concrete_model is model._meta.concrete_model
+        for each in instances
+    ]
 
 
 def postpone(callback: Callable[[], None]) -> None:

@@ -56,19 +56,35 @@ def connect(setting: str = "FENCEPOST", **_: object) -> None:
         for schema in map(LikeModels, project_settings().get("LIKES", ())):
             _schemas.append(schema)
             deletion_batches.install()
+            _prepare_recounts(schema)
             _listen(schema, schema.item_model, pre_delete, _batched(_before_item_delete))
             _listen(schema, schema.item_model, post_delete, _batched(_after_item_delete))
             _listen(schema, schema.item_model, post_save, _after_item_save)
             _watch_like_rows(schema)
-            if not schema.user.is_relation:
-                continue
-            if schema.user.remote_field.on_delete is not models.DO_NOTHING:
+            if _follows_users(schema):
                 _listen(
                     schema, schema.user.related_model, pre_delete, _batched(_before_user_delete)
                 )
                 _listen(
                     schema, schema.user.related_model, post_delete, _batched(_after_user_delete)
                 )
+
+
+def _follows_users(schema: LikeModels) -> bool:
+    return schema.user.is_relation and schema.user.remote_field.on_delete is not models.DO_NOTHING
+
+
+def _prepare_recounts(schema: LikeModels) -> None:
+    """Let deletions recount for third keys. These receivers must precede those that lock items."""
+    keys = _third_keys(schema)
+    if not (keys and schema.recounts_cascades):
+        return
+    if _follows_users(schema):
+        keys.append(schema.user)
+    targets = [key.related_model._meta.concrete_model for key in keys]
+    deletion_batches.postponing_models.extend(targets)
+    for model in {schema.item_model, *targets}:
+        _listen(schema, model, pre_delete, partial(_lock_in_one_order, keys))
 
 
 def _watch_like_rows(schema: LikeModels) -> None:
@@ -82,8 +98,6 @@ def _watch_like_rows(schema: LikeModels) -> None:
             _listen(schema, model, pre_delete, _batched(_before_like_delete))
             _listen(schema, model, post_delete, _after_like_delete)
         for key in _third_keys(schema):
-            if schema.recounts_cascades:
-                deletion_batches.postponing_models.append(key.related_model._meta.concrete_model)
             _listen(schema, key.related_model, pre_delete, _batched(partial(_before_cascade, key)))
             _listen(schema, key.related_model, post_delete, _batched(partial(_after_cascade, key)))
         return
@@ -215,9 +229,34 @@ def _after_user_delete(schema: LikeModels, instances: list[Any]) -> None:
     after_commit(schema, _submit, users=[_user(schema, each) for each in instances], changed=items)
 
 
+def _lock_in_one_order(keys: list[Any], schema: LikeModels, instance: Any, **_: object) -> None:
+    """Lock all items of a deletion that reaches likes through a third key and in another way.
+
+    The other receivers each lock their own items, so two such deletions could deadlock.
+    """
+    noted = _noted(schema, "locked")
+    if noted or not schema.connection.features.has_select_for_update:
+        return
+    noted.add(True)
+    deleted = partial(deletion_batches.deleted_with, instance)
+    items = {_item(schema, each) for each in deleted(schema.item_model)}
+    targets = {key: found for key in keys if (found := deleted(key.related_model))}
+    has_third_key = any(key is not schema.user for key in targets)
+    if not has_third_key or (len(targets) == 1 and not items):
+        return
+    for key, instances in targets.items():
+        for batch in batches(instances):
+            items |= items_by_key(schema, key, _key_values(key, batch))
+    schema.lock_items(items)
+
+
+def _key_values(key: Any, instances: list[Any]) -> list[Any]:
+    return [getattr(each, key.target_field.attname) for each in instances]
+
+
 def _before_cascade(key: Any, schema: LikeModels, instances: list[Any]) -> None:
     """Note the items. Their locks can deadlock with the project's code, so only a recount takes them."""
-    values = [getattr(each, key.target_field.attname) for each in instances]
+    values = _key_values(key, instances)
     locks = schema.recounts_cascades and undocumented.in_atomic_block(schema.connection)
     find = lock_items_by_key if locks else items_by_key
     vars(instances[0])[f"_liked_{schema.name}_{key.name}"] = find(schema, key, values)
