@@ -12,7 +12,7 @@ from django.db.models.deletion import Collector
 from django.db.models.signals import post_delete, pre_delete
 from django.test.utils import CaptureQueriesContext
 
-from fencepost.integrations.django import deletion_batches, like_signals
+from fencepost.integrations.django import deletion_batches, like_signals, third_keys
 from fencepost.integrations.django.like_models import LikeModels
 from fencepost.integrations.django.likes import get_reactions
 from integrations.django_project.like_site import on_servers, on_sqlite
@@ -93,7 +93,7 @@ def test_cascade_corrects_pages_and_columns_without_the_hook(chat):
 
 @on_sqlite
 def test_control_without_the_receivers_leaves_both_wrong(chat, monkeypatch):
-    monkeypatch.setattr(like_signals, "_third_keys", lambda schema: [])
+    monkeypatch.setattr(third_keys, "keys_of", lambda schema: [])
     chat.start()
     chat.Sticker.objects.get(pk=1).delete()
     assert chat.totals() == ([2, 2], [2, 2])
@@ -267,7 +267,7 @@ def test_deletion_locks_the_items_of_its_user_and_its_key_at_once(chat, monkeypa
     locked = []
     lock_items = LikeModels.lock_items
     if not at_once:
-        monkeypatch.setattr(like_signals, "_lock_in_one_order", lambda *_, **__: None)
+        monkeypatch.setattr(third_keys, "lock_in_one_order", lambda *_, **__: None)
     chat.start()
     chat.Reaction.objects.all().delete()
     chat.Reaction.objects.create(message_id=1, user_id=1, sticker_id=1)

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
+from django.db import models
 from django.db.models import F
 
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.like_models import LikeModels
+
+CASCADES: Final = (models.CASCADE, getattr(models, "DB_CASCADE", models.CASCADE))
 
 
 @dataclass
@@ -33,6 +36,19 @@ class Deletions:
     def __call__(self) -> None:
         """Update Redis now, or in the background if it is unreachable."""
         self.submit(self)
+
+
+def item_of(schema: LikeModels, instance: Any) -> Any:
+    """Return the id by which likes refer to an object of the item model."""
+    return schema.target.to_python(getattr(instance, schema.target.attname))
+
+
+def noted_in_deletion(schema: LikeModels, what: str) -> set[Any]:
+    """Return a set that lasts for one deletion, which Django runs in an atomic block of its own."""
+    # Other code sends these signals too, possibly outside any block.
+    blocks = undocumented.atomic_blocks(schema.connection) or [schema.connection]
+    notes: dict[str, set[Any]] = vars(blocks[-1])
+    return notes.setdefault(f"_{what}_{schema.name}", set())
 
 
 def lock_liked_items(schema: LikeModels, users: Sequence[Any]) -> set[Any]:

@@ -22,19 +22,19 @@ from django.db import connections, models, router, transaction
 from django.db.models.signals import m2m_changed, post_delete, post_save, pre_delete, pre_save
 
 from fencepost._core.iterables import batches
-from fencepost.integrations.django import deletion_batches, undocumented
+from fencepost.integrations.django import deletion_batches, third_keys, undocumented
 from fencepost.integrations.django.clients import project_settings
 from fencepost.integrations.django.like_deletions import (
+    CASCADES,
     Deletions,
     after_commit,
-    items_by_key,
-    lock_items_by_key,
+    item_of,
     lock_liked_items,
+    noted_in_deletion,
 )
 from fencepost.integrations.django.like_models import LikeModels
 
 T = TypeVar("T")
-_CASCADES: Final = (models.CASCADE, getattr(models, "DB_CASCADE", models.CASCADE))
 _receivers: Final = contextlib.ExitStack()
 _schemas: Final[list[LikeModels]] = []
 
@@ -76,7 +76,7 @@ def _follows_users(schema: LikeModels) -> bool:
 
 def _prepare_recounts(schema: LikeModels) -> None:
     """Let deletions recount for third keys. These receivers must precede those that lock items."""
-    keys = _third_keys(schema)
+    keys = third_keys.keys_of(schema)
     if not (keys and schema.recounts_cascades):
         return
     if _follows_users(schema):
@@ -84,7 +84,7 @@ def _prepare_recounts(schema: LikeModels) -> None:
     targets = [key.related_model._meta.concrete_model for key in keys]
     deletion_batches.postponing_models.extend(targets)
     for model in {schema.item_model, *targets}:
-        _listen(schema, model, pre_delete, partial(_lock_in_one_order, keys))
+        _listen(schema, model, pre_delete, partial(third_keys.lock_in_one_order, keys))
 
 
 def _watch_like_rows(schema: LikeModels) -> None:
@@ -97,8 +97,10 @@ def _watch_like_rows(schema: LikeModels) -> None:
         if not schema.is_abstract_like:
             _listen(schema, model, pre_delete, _batched(_before_like_delete))
             _listen(schema, model, post_delete, _after_like_delete)
-        for key in _third_keys(schema):
-            _listen(schema, key.related_model, pre_delete, _batched(partial(_before_cascade, key)))
+        for key in third_keys.keys_of(schema):
+            _listen(
+                schema, key.related_model, pre_delete, _batched(partial(third_keys.note_items, key))
+            )
             _listen(schema, key.related_model, post_delete, _batched(partial(_after_cascade, key)))
         return
     # Django sends no signals for a many-to-many field's own model, so it is made to behave like an
@@ -107,31 +109,6 @@ def _watch_like_rows(schema: LikeModels) -> None:
     for name in {"save", "delete"} - vars(model).keys():
         setattr(model, name, _watched(getattr(model, name)))
         _receivers.callback(delattr, model, name)
-
-
-def _third_keys(schema: LikeModels) -> list[Any]:
-    """Return the other foreign keys through which a deletion ends a like without any signal."""
-    if not schema.is_abstract_like:
-        return []
-    meta = schema.model._meta
-    content_types = {getattr(field, "ct_field", None) for field in meta.private_fields}
-    return [
-        field
-        for field in meta.concrete_fields
-        if isinstance(field, models.ForeignKey)
-        and field not in (schema.item, schema.user)
-        and field.name not in content_types
-        and _ends_likes(schema, field)
-    ]
-
-
-def _ends_likes(schema: LikeModels, key: Any) -> bool:
-    """Return whether a key's ``on_delete`` deletes a like, or changes what makes the row one."""
-    on_delete = key.remote_field.on_delete
-    if on_delete in (models.DO_NOTHING, models.PROTECT, models.RESTRICT):
-        return False
-    is_kind = schema.kinds is not None and key is schema.kinds.field
-    return on_delete in _CASCADES or is_kind or key in schema.where
 
 
 def _watched(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -166,36 +143,24 @@ def _batched(handler: Callable[[LikeModels, list[Any]], None]) -> Callable[..., 
     return handle
 
 
-def _item(schema: LikeModels, instance: Any) -> Any:
-    return schema.target.to_python(getattr(instance, schema.target.attname))
-
-
 def _user(schema: LikeModels, instance: Any) -> Any:
     return schema.user.to_python(getattr(instance, schema.user.target_field.attname))
-
-
-def _noted(schema: LikeModels, what: str) -> set[Any]:
-    """Return a set that lasts for one deletion, which Django runs in an atomic block of its own."""
-    # Other code sends these signals too, possibly outside any block.
-    blocks = undocumented.atomic_blocks(schema.connection) or [schema.connection]
-    notes: dict[str, set[Any]] = vars(blocks[-1])
-    return notes.setdefault(f"_{what}_{schema.name}", set())
 
 
 def _report_cascade(schema: LikeModels, rows: Any) -> None:
     """Call the hook for likes that will be deleted. One deletion can reach a like twice."""
     if pairs := schema.pairs(rows):
-        reported = _noted(schema, "reported")
+        reported = noted_in_deletion(schema, "reported")
         schema.call_hook([], [pair for pair in pairs if pair not in reported])
         reported.update(pairs)
 
 
 def _before_item_delete(schema: LikeModels, instances: list[Any]) -> None:
-    items = [_item(schema, each) for each in instances]
+    items = [item_of(schema, each) for each in instances]
     # Otherwise a flush could insert a like between the deletion of the likes and that of the item.
     schema.lock_items(items)
     if schema.item.is_relation:
-        cascades = schema.item.remote_field.on_delete in _CASCADES
+        cascades = schema.item.remote_field.on_delete in CASCADES
     else:  # Only a GenericRelation makes Django delete them.
         cascades = any(f.related_model is schema.model for f in instances[0]._meta.private_fields)
     if cascades:
@@ -203,12 +168,12 @@ def _before_item_delete(schema: LikeModels, instances: list[Any]) -> None:
 
 
 def _after_item_delete(schema: LikeModels, instances: list[Any]) -> None:
-    after_commit(schema, _submit, items=[_item(schema, each) for each in instances])
+    after_commit(schema, _submit, items=[item_of(schema, each) for each in instances])
 
 
 def _after_item_save(schema: LikeModels, instance: Any, raw: bool, **_: object) -> None:
     if raw:  # A fixture has overwritten the count. Without likes, that value stays.
-        items = {_item(schema, instance)}
+        items = {item_of(schema, instance)}
         if schema.recounts and schema.likes(items).exists():
             _changed(schema, items)
         else:
@@ -218,7 +183,7 @@ def _after_item_save(schema: LikeModels, instance: Any, raw: bool, **_: object) 
 def _before_user_delete(schema: LikeModels, instances: list[Any]) -> None:
     users = [_user(schema, each) for each in instances]
     items = lock_liked_items(schema, users)
-    if schema.user.remote_field.on_delete in _CASCADES:
+    if schema.user.remote_field.on_delete in CASCADES:
         schema.subtract_likes(items, users)
         _report_cascade(schema, schema.likes(users=users))
     vars(instances[0])[f"_liked_{schema.name}"] = items
@@ -229,57 +194,9 @@ def _after_user_delete(schema: LikeModels, instances: list[Any]) -> None:
     after_commit(schema, _submit, users=[_user(schema, each) for each in instances], changed=items)
 
 
-def _lock_in_one_order(keys: list[Any], schema: LikeModels, instance: Any, **_: object) -> None:
-    """Lock all items of a deletion that reaches likes through a third key and in another way.
-
-    The other receivers each lock their own items, so two such deletions could deadlock.
-    """
-    noted = _noted(schema, "locked")
-    if noted or not schema.connection.features.has_select_for_update:
-        return
-    noted.add(True)
-    deleted = partial(deletion_batches.deleted_with, instance)
-    items = {_item(schema, each) for each in deleted(schema.item_model)}
-    targets = {key: found for key in keys if (found := deleted(key.related_model))}
-    has_third_key = any(key is not schema.user for key in targets)
-    if not has_third_key or (len(targets) == 1 and not items):
-        return
-    for key, instances in targets.items():
-        for batch in batches(instances):
-            items |= items_by_key(schema, key, _key_values(key, batch))
-    schema.lock_items(items)
-
-
-def _key_values(key: Any, instances: list[Any]) -> list[Any]:
-    return [getattr(each, key.target_field.attname) for each in instances]
-
-
-def _before_cascade(key: Any, schema: LikeModels, instances: list[Any]) -> None:
-    """Note the items. Their locks can deadlock with the project's code, so only a recount takes them."""
-    values = _key_values(key, instances)
-    locks = schema.recounts_cascades and undocumented.in_atomic_block(schema.connection)
-    find = lock_items_by_key if locks else items_by_key
-    vars(instances[0])[f"_liked_{schema.name}_{key.name}"] = find(schema, key, values)
-
-
 def _after_cascade(key: Any, schema: LikeModels, instances: list[Any]) -> None:
-    """Recount instead of subtracting, because the deletion may also reach a like through its user.
-
-    The recount comes last. Across a nullable key, Django may delete the likes after this signal, and a
-    later receiver of the project may subtract them.
-    """
-    name = f"_liked_{schema.name}_{key.name}"
-    items = {item for each in instances for item in vars(each).pop(name, ())}
-    if not items:
-        return
-
-    def recount() -> None:
-        with transaction.atomic(schema.using, savepoint=False):
-            schema.recount(items)
-
-    if schema.recounts_cascades:
-        deletion_batches.postpone(recount)
-    after_commit(schema, _submit, changed=items)
+    if items := third_keys.recount_noted_items(key, schema, instances):
+        after_commit(schema, _submit, changed=items)
 
 
 def _before_like_save(schema: LikeModels, like: Any, raw: bool, **_: object) -> None:
@@ -299,12 +216,12 @@ def _before_like_delete(schema: LikeModels, likes: list[Any]) -> None:
     rows = schema.objects(schema.model).filter(pk__in=others) if others else None
     items = _before_write(schema, likes, rows)
     _lock(schema, items)
-    _noted(schema, "items").update(items)
+    noted_in_deletion(schema, "items").update(items)
 
 
 def _after_like_delete(schema: LikeModels, like: Any, **_: object) -> None:
     # Django has deleted all of the model's rows by now, so the first call covers them.
-    noted = _noted(schema, "items")
+    noted = noted_in_deletion(schema, "items")
     _changed(schema, noted, schema.recounts_edits)
     noted.clear()
 
@@ -317,7 +234,7 @@ def _on_m2m_change(
         return
     items = set()
     if isinstance(instance, schema.item_model):
-        items.add(_item(schema, instance))
+        items.add(item_of(schema, instance))
     if isinstance(instance, schema.user.related_model):
         items |= lock_liked_items(schema, [_user(schema, instance)]) if pk_set is None else pk_set
     items = vars(instance)[f"_liked_{schema.name}"] = set(map(schema.target.to_python, items))
