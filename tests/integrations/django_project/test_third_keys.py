@@ -115,7 +115,7 @@ def test_recount_waits_for_likes_that_django_deletes_last(chat, monkeypatch, wai
 
     chat.start()
     if not waits:
-        monkeypatch.setattr(deletion_batches, "postpone", lambda callback: callback())
+        monkeypatch.setattr(deletion_batches, "postpone", lambda work, items: work(items))
     post_delete.connect(receiver, chat.Reaction)
     try:
         chat.Membership.objects.get(pk=1).delete()
@@ -132,7 +132,7 @@ def test_receiver_that_subtracts_the_likes_keeps_working(chat, monkeypatch, wait
 
     chat.start()
     if not waits:
-        monkeypatch.setattr(deletion_batches, "postpone", lambda callback: callback())
+        monkeypatch.setattr(deletion_batches, "postpone", lambda work, items: work(items))
     post_delete.connect(subtract, chat.Sticker)
     try:
         chat.Sticker.objects.get(pk=1).delete()
@@ -237,7 +237,7 @@ def test_signal_of_another_thread_runs_no_postponed_callback(chat):
     collector = Collector("default")
     collector.collect([sticker])
     with deletion_batches._postponing(collector):
-        deletion_batches.postpone(lambda: ran.append(True))
+        deletion_batches.postpone(ran.append, {1})
         Context().run(post_delete.send, chat.Sticker, instance=sticker, using="default")
     assert ran == []
 
@@ -276,6 +276,16 @@ def test_deletion_locks_the_items_of_its_user_and_its_key_at_once(chat, monkeypa
     chat.Account.objects.get(pk=1).delete()
     assert (locked[0] == {1, 2}) == at_once
     assert chat.totals() == ([0, 0], [0, 0])
+
+
+@on_servers
+def test_key_without_likes_adds_no_lock_of_an_item(chat, monkeypatch):
+    locked = []
+    chat.start()
+    chat.Reaction.objects.update(membership=None)
+    monkeypatch.setattr(LikeModels, "lock_items", lambda schema, ids: locked.extend(ids))
+    chat.Account.objects.get(pk=1).delete()
+    assert sorted(locked) == [*IDS]
 
 
 @on_sqlite

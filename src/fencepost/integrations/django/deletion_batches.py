@@ -20,11 +20,12 @@ from django.db.models.signals import post_delete
 
 from fencepost.integrations.django import undocumented
 
+Work = Callable[[set[Any]], None]
 # Each collected object's id() leads to its collector and to the model under which it is listed.
 _collected: Final[ContextVar[dict[int, tuple[Any, Any]]]] = ContextVar("fencepost_deletion")
-_postponed: Final[ContextVar[list[Callable[[], None]]]] = ContextVar("fencepost_after_deletion")
+_postponed: Final[ContextVar[dict[Work, set[Any]]]] = ContextVar("fencepost_after_deletion")
 postponing_models: Final[list[Any]] = []
-"""The concrete models whose deletions wait for the callbacks of ``postpone``."""
+"""The concrete models whose deletions wait for the work of ``postpone``."""
 
 
 @cache
@@ -49,7 +50,7 @@ def install() -> None:
 
 @contextlib.contextmanager
 def _postponing(collector: Any) -> Iterator[None]:
-    """Run the postponed callbacks of a deletion in its last signal, which is inside its transaction.
+    """Run the postponed work of a deletion in its last signal, which is inside its transaction.
 
     The receiver is connected only now, so that it follows those of the project.
     """
@@ -57,22 +58,24 @@ def _postponing(collector: Any) -> Iterator[None]:
     if not any(model._meta.concrete_model in postponing_models for model in models):
         yield
         return
-    callbacks: list[Callable[[], None]] = []
+    postponed: dict[Work, set[Any]] = {}
 
     def finish(instance: Any, **_: object) -> None:
-        is_own = _postponed.get(None) is callbacks  # Other threads' deletions call this too.
+        is_own = _postponed.get(None) is postponed  # Other threads' deletions call this too.
         if is_own and instance is _last_signalled(collector):
-            for callback in callbacks:
-                callback()
+            for work, items in [*postponed.items()]:
+                work(items)
 
     with contextlib.ExitStack() as stack:
-        stack.callback(_postponed.reset, _postponed.set(callbacks))
+        stack.callback(_postponed.reset, _postponed.set(postponed))
         for model in models:
             post_delete.connect(finish, model, weak=False)
             stack.callback(post_delete.disconnect, finish, model)
         yield
     # A receiver may have started this deletion before the outer one has removed its own rows.
-    _postponed.get([]).extend(callbacks)
+    if _postponed.get(None) is not None:
+        for work, items in postponed.items():
+            postpone(work, items)
 
 
 def _last_signalled(collector: Any) -> Any:
@@ -108,9 +111,9 @@ def deleted_with(instance: Any, model: Any) -> list[Any]:
     ]
 
 
-def postpone(callback: Callable[[], None]) -> None:
-    """Run a callback after all rows and signals of a deletion of ``postponing_models``, or else now."""
-    if (callbacks := _postponed.get(None)) is None:
-        callback()
+def postpone(work: Work, items: set[Any]) -> None:
+    """Call ``work`` once for all its items at the end of a deletion of ``postponing_models``, or now."""
+    if (postponed := _postponed.get(None)) is None:
+        work(items)
     else:
-        callbacks.append(callback)
+        postponed.setdefault(work, set()).update(items)

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from django.apps import apps
 from django.core.exceptions import FieldDoesNotExist, ImproperlyConfigured
-from django.db import connections, models, router
+from django.db import connections, models, router, transaction
 from django.db.models.deletion import Collector
 from django.db.models.functions import Cast, Coalesce, Concat, Greatest, Replace, Substr
 from django.db.models.lookups import Exact
@@ -334,7 +334,9 @@ class LikeModels:
 
     def recount(self, ids: Iterable[Any]) -> None:
         """Lock the items and compute the fields in ``recounts`` from their rows."""
-        if self.recounts:
+        if not self.recounts:
+            return
+        with transaction.atomic(self.using, savepoint=False):
             self.lock_items(ids)
             rows = self.of_outer_item(self.likes())
             totals = {field.attname: self._total(field, rows) for field in self.recounts}

@@ -12,7 +12,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from django.db import models, transaction
+from django.db import models
 
 from fencepost._core.iterables import batches
 from fencepost.integrations.django import deletion_batches, undocumented
@@ -63,13 +63,19 @@ def lock_in_one_order(keys: list[Any], schema: LikeModels, instance: Any, **_: o
     deleted = partial(deletion_batches.deleted_with, instance)
     items = {item_of(schema, each) for each in deleted(schema.item_model)}
     targets = {key: found for key in keys if (found := deleted(key.related_model))}
-    has_third_key = any(key is not schema.user for key in targets)
-    if not has_third_key or (len(targets) == 1 and not items):
+    if len(targets) + bool(items) < 2:
         return
-    for key, instances in targets.items():
-        for batch in batches(instances):
-            items |= items_by_key(schema, key, _key_values(key, batch))
-    schema.lock_items(items)
+    users = targets.pop(schema.user, [])
+    cascaded = {item for key in targets for item in _items_behind(key, schema, targets[key])}
+    if cascaded:  # Otherwise the locks keep their place among the project's receivers.
+        schema.lock_items(items | cascaded | _items_behind(schema.user, schema, users))
+
+
+def _items_behind(key: Any, schema: LikeModels, instances: list[Any]) -> set[Any]:
+    items: set[Any] = set()
+    for batch in batches(instances):
+        items |= items_by_key(schema, key, _key_values(key, batch))
+    return items
 
 
 def _key_values(key: Any, instances: list[Any]) -> list[Any]:
@@ -93,11 +99,6 @@ def recount_noted_items(key: Any, schema: LikeModels, instances: list[Any]) -> s
     """
     name = f"_liked_{schema.name}_{key.name}"
     items = {item for each in instances for item in vars(each).pop(name, ())}
-
-    def recount() -> None:
-        with transaction.atomic(schema.using, savepoint=False):
-            schema.recount(items)
-
     if items and schema.recounts_cascades:
-        deletion_batches.postpone(recount)
+        deletion_batches.postpone(schema.recount, items)
     return items
