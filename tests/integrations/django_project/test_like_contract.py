@@ -96,7 +96,7 @@ def test_writer(table, vendor, open_site):
 
 @pytest.mark.explore
 @pytest.mark.parametrize("vendor", ["sqlite", "postgres"])
-def test_control_a_case_fails_without_each_condition(open_site):
+def test_control_a_case_fails_without_each_condition(open_site, vendor):
     contracts = [EDITS, LIKES, REACTIONS]
-    untested = conditions.untested(contracts, partial(open_site, api="atomic"))
+    untested = conditions.untested(contracts, partial(open_site, api="atomic"), vendor)
     assert not untested, "\n".join(untested)

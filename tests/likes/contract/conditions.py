@@ -33,8 +33,14 @@ REDUNDANT = {
     r"^django_content_type\..* sent by Precompiled": (
         "the single statement then fails, and the flush falls back to others with the same subquery"
     ),
-    r"sent by lock_items_by_key": "this takes SQLite's lock by assigning a column to itself",
 }
+REDUNDANT_ON_POSTGRES = {
+    r"^django_content_type\..* sent by RowWriter\._remove_each": (
+        "the server rejects a subquery with several rows, and the single statement saves the change"
+    ),
+}
+# This takes SQLite's write lock, and changes no row.
+ASSIGNS_TO_ITSELF = re.compile(r'UPDATE ("\w+") SET ("\w+") = \1\.\2 WHERE ')
 
 # These make a condition read the same for every table, driver and number of parameters.
 SPELLINGS = {
@@ -65,8 +71,9 @@ class Condition(NamedTuple):
         return f"{dropped} in {self.write} WHERE {clause}, sent by {self.sender}"
 
 
-def untested(contracts, open_site):
+def untested(contracts, open_site, vendor=None):
     """Return the conditions that no case needs, apart from the redundant ones."""
+    redundant = REDUNDANT | (REDUNDANT_ON_POSTGRES if vendor == "postgres" else {})
     runs = defaultdict(list)
     for contract in contracts:
         for table in contract.tables:
@@ -86,7 +93,7 @@ def untested(contracts, open_site):
     return sorted(
         str(condition)
         for condition in runs
-        if not any(re.search(pattern, str(condition)) for pattern in REDUNDANT)
+        if not any(re.search(pattern, str(condition)) for pattern in redundant)
         if not is_needed(condition)
     )
 
@@ -129,7 +136,7 @@ def _fails_without(condition, contract, case, site):
 
 def _conditions(sql, table):
     """Return the spans of each condition of a statement that fencepost is sending."""
-    if "contract_" not in sql or sql.startswith("EXPLAIN"):
+    if "contract_" not in sql or sql.startswith("EXPLAIN") or ASSIGNS_TO_ITSELF.match(sql):
         return {}
     return _parsed(sql, table.name, *_sender())
 
