@@ -20,6 +20,7 @@ ALL_RELEASES = {
     "0.8.0": "c73e3b2",
     "0.10.1": "44a5e70",
     "0.11.1": "bb63716",
+    "1.0.0rc2": "ed7ac92",
 }
 PREVIOUS_VERSION = list(ALL_RELEASES)[-1]
 PREVIOUS_RELEASE = ALL_RELEASES[PREVIOUS_VERSION]
