@@ -4,5 +4,5 @@
 why no thread may run in uWSGI's master. ``option`` declares an option with its default and range,
 and ``defaults`` is the table behind ``defaults=``. ``outage`` says how a call behaves while Redis
 is down. ``sql_limits`` carries a caller's time limit to SQL, and ``shutdown_limit`` keeps a silent
-Redis from prolonging a drain.
+Redis from prolonging a drain. ``atomic`` finds a caller's Django transactions, and runs work after them.
 """

@@ -1,4 +1,4 @@
-"""The private attributes of SQLAlchemy, its drivers and Flask that have no public interface.
+"""The private attributes of SQLAlchemy, its drivers, Flask and Django that have no public interface.
 
 Check this module when one of them is updated. Each function says what it does without its attribute.
 ``orm_rows`` also relies on the names under which SQLAlchemy keeps its state in a mapped object.
@@ -6,8 +6,10 @@ Check this module when one of them is updated. Each function says what it does w
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import traceback
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 # The modules whose listeners only observe, and set nothing in a transaction.
@@ -148,6 +150,65 @@ def live_app_context() -> Any:
     context = None if variable is None else variable.get(None)
     # A background load has a copy of the variable, which outlasts the request.
     return context if getattr(context, "_cv_tokens", True) else None
+
+
+# Django's transactions. The integration's module of this name has the rest of Django.
+
+
+def in_atomic_block(connection: Any) -> bool:
+    """Return whether a connection is in ``atomic()``, or else whether it has any transaction."""
+    inside: bool | None = getattr(connection, "in_atomic_block", None)
+    return autocommit_is_off(connection) if inside is None else inside
+
+
+def autocommit_is_off(connection: Any) -> bool:
+    """Return whether an open connection has left autocommit, or else ask ``get_autocommit()``."""
+    if connection.connection is None:
+        return False
+    autocommit = getattr(connection, "autocommit", None)  # The method refuses async callers.
+    return not (connection.get_autocommit() if autocommit is None else autocommit)
+
+
+def atomic_blocks(connection: Any) -> Sequence[Any]:
+    """Return the open ``atomic()`` blocks, outermost first, or else none."""
+    return getattr(connection, "atomic_blocks", ())
+
+
+def is_test_case(block: Any) -> bool:
+    """Return whether a ``TestCase`` is known to have opened an ``atomic()`` block."""
+    return getattr(block, "_from_testcase", False)
+
+
+def commit_callbacks(connection: Any) -> list[Any]:
+    """Return the callbacks that wait for the commit, or else none."""
+    return [entry[1] for entry in getattr(connection, "run_on_commit", ())]
+
+
+def ends_with_atomic_block(connection: Any) -> bool:
+    """Return whether an ``atomic()`` block is known to have begun the connection's transaction."""
+    return all(getattr(connection, name, False) for name in ("in_atomic_block", "commit_on_exit"))
+
+
+def call_first_on_commit(connection: Any, callback: Callable[[], None]) -> None:
+    """Put a callback before those that wait for the commit, if there are any, or else do nothing."""
+    if entries := getattr(connection, "run_on_commit", None):
+        savepoints, _, *options = entries[0]
+        entries.insert(0, (savepoints, callback, *options))
+
+
+@contextlib.contextmanager
+def execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Wrap a connection's queries in blocks that may end in any order, or else only in reverse."""
+    wrappers = getattr(connection, "execute_wrappers", None)
+    if wrappers is None:
+        with connection.execute_wrapper(wrapper):
+            yield
+        return
+    wrappers.insert(0, wrapper)  # Django removes wrappers from the end.
+    try:
+        yield
+    finally:
+        wrappers.remove(wrapper)
 
 
 # Drivers

@@ -28,7 +28,7 @@ class PublicConnection:
     def commit(self):
         pass
 
-    rollback = commit
+    rollback = set_autocommit = commit
 
     @contextlib.contextmanager
     def execute_wrapper(self, wrapper):

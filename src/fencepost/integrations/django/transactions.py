@@ -24,6 +24,7 @@ from django.core.signals import request_finished, request_started
 from django.db import connections
 from django.db.backends.signals import connection_created
 
+from fencepost._core import atomic
 from fencepost._core.aio import clock
 from fencepost.cache import requests
 from fencepost.cache.statements import may_lock, may_write, session_locks_taken
@@ -127,7 +128,7 @@ class _Tracker:
 
     def __init__(self, connection: Any) -> None:
         # Nothing is known about a transaction that began before this module was imported.
-        self.current = Transaction(-math.inf, True) if _in_transaction(connection) else None
+        self.current = Transaction(-math.inf, True) if atomic.in_transaction(connection) else None
         self.session_locks = 0
         setattr(connection, _TRACKER, self)
         undocumented.add_execute_wrapper(connection, self)
@@ -137,6 +138,7 @@ class _Tracker:
         connection.rollback = partial(
             driver_calls.call, connection, self._end, connection.rollback, False
         )
+        atomic.install(connection)
 
     def __call__(self, execute: Any, sql: Any, params: Any, many: bool, context: Any) -> Any:
         request = _current_request()
@@ -144,7 +146,7 @@ class _Tracker:
             request.first_query = clock()
         if taken := session_locks_taken(str(sql)):
             self.session_locks = max(0, self.session_locks + taken)
-        if _in_transaction(context["connection"]):
+        if atomic.in_transaction(context["connection"]):
             current = self.current = self.current or Transaction(clock())
             current.written = current.written or may_write(str(sql))
             current.has_snapshot = current.has_snapshot or bool(_QUERY.match(str(sql)))
@@ -167,11 +169,11 @@ class _Tracker:
 
 def open_transaction(connection: Any) -> Transaction | None:
     """Return a connection's transaction, if it has run a statement."""
-    return _tracker(connection).current if _in_transaction(connection) else None
+    return _tracker(connection).current if atomic.in_transaction(connection) else None
 
 
 def _may_block_others(connection: Any) -> bool:
-    if connection.vendor == "sqlite" and _in_transaction(connection):
+    if connection.vendor == "sqlite" and atomic.in_transaction(connection):
         # These modes take the write lock before the first statement.
         return getattr(connection, "transaction_mode", None) in ("IMMEDIATE", "EXCLUSIVE")
     transaction = open_transaction(connection)
@@ -185,14 +187,9 @@ def _may_block_others(connection: Any) -> bool:
 def atomic_connections() -> list[Any]:
     """Return this thread's connections that are in an ``atomic()`` block."""
     found = connections.all(initialized_only=True)
-    return [each for each in found if undocumented.in_atomic_block(each) and _in_transaction(each)]
-
-
-def _in_transaction(connection: Any) -> bool:
-    if blocks := undocumented.atomic_blocks(connection):
-        # A TestCase never commits, and its tests expect the cache to work.
-        return not undocumented.is_test_case(blocks[0])
-    return undocumented.autocommit_is_off(connection)
+    return [
+        each for each in found if undocumented.in_atomic_block(each) and atomic.in_transaction(each)
+    ]
 
 
 def _tracker(connection: Any) -> _Tracker:
@@ -234,7 +231,7 @@ def _provide_view() -> LoaderView | None:
         asyncio.get_running_loop()  # An async loader may use the transaction of another thread.
     except RuntimeError:
         found = connections.all(initialized_only=True)
-        if not (requests.earlier_reads() or any(map(_in_transaction, found))):
+        if not (requests.earlier_reads() or any(map(atomic.in_transaction, found))):
             return None
     return LoaderView()
 

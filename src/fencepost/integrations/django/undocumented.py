@@ -1,7 +1,8 @@
 """The private attributes of Django for which it has no public interface.
 
-Check this module when Django is updated. Each function says what it does without its attribute. One
-that runs for every query, request or deletion has a fallback. Only a change to likes may raise instead.
+Check this module and ``_core/undocumented.py`` when Django is updated. Each function says what it does
+without its attribute. One that runs for every query, request or deletion has a fallback. Only a change
+to likes may raise instead.
 """
 
 # ruff: noqa: SLF001
@@ -17,38 +18,14 @@ from typing import Any
 from asgiref.local import Local
 from django.db import NotSupportedError, router
 
+from fencepost._core.undocumented import atomic_blocks as atomic_blocks
+from fencepost._core.undocumented import autocommit_is_off as autocommit_is_off
+from fencepost._core.undocumented import commit_callbacks as commit_callbacks
+from fencepost._core.undocumented import in_atomic_block as in_atomic_block
+
 log = logging.getLogger("fencepost.django")
 
 # Connections and transactions
-
-
-def in_atomic_block(connection: Any) -> bool:
-    """Return whether a connection is in ``atomic()``, or else whether it has any transaction."""
-    inside: bool | None = getattr(connection, "in_atomic_block", None)
-    return autocommit_is_off(connection) if inside is None else inside
-
-
-def autocommit_is_off(connection: Any) -> bool:
-    """Return whether an open connection has left autocommit, or else ask ``get_autocommit()``."""
-    if connection.connection is None:
-        return False
-    autocommit = getattr(connection, "autocommit", None)  # The method refuses async callers.
-    return not (connection.get_autocommit() if autocommit is None else autocommit)
-
-
-def atomic_blocks(connection: Any) -> Sequence[Any]:
-    """Return the open ``atomic()`` blocks, outermost first, or else none."""
-    return getattr(connection, "atomic_blocks", ())
-
-
-def is_test_case(block: Any) -> bool:
-    """Return whether a ``TestCase`` is known to have opened an ``atomic()`` block."""
-    return getattr(block, "_from_testcase", False)
-
-
-def commit_callbacks(connection: Any) -> list[Any]:
-    """Return the callbacks that wait for the commit, or else none."""
-    return [entry[1] for entry in getattr(connection, "run_on_commit", ())]
 
 
 def savepoint_callbacks(connection: Any, limit: int) -> list[Any]:
