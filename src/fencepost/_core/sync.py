@@ -9,7 +9,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from fencepost._core import forks, uwsgi
+from fencepost._core import atomic, forks, undocumented, uwsgi
 from fencepost._core.aio import clock, close_connections, token
 from fencepost._core.port import Cancelled, run_sync
 from fencepost._core.shutdown_limit import applying, current_cutoff
@@ -64,7 +64,7 @@ class Thread:
 
 
 class _Current(threading.local):
-    """The stop signal of the background protocol that the current thread is running, if any."""
+    """The stop signal of the background protocol whose own code this thread is running, if any."""
 
     stopped: threading.Event | None = None
 
@@ -87,6 +87,24 @@ def run_in_background(work: Coroutine[Any, Any, T], stopped: threading.Event) ->
         return run_sync(work)
     finally:
         _current.stopped = None
+
+
+def _call_from_background(fn: Callable[..., Any], args: Sequence[Any]) -> Any:
+    """Call the application's code, and then close the database connections that it has opened.
+
+    That code may call fencepost again. Such a call is not part of the background protocol, so it
+    neither closes its caller's connections nor is cancelled halfway through its caller's work.
+    """
+    # Observers and log handlers do not come through here, but their own calls do.
+    is_nested = any(map(undocumented.in_atomic_block, atomic.connections()))
+    stopped = _current.stopped
+    _current.stopped = None
+    try:
+        return fn(*args)
+    finally:
+        _current.stopped = stopped
+        if not is_nested:
+            close_connections()
 
 
 def _check_cancelled() -> None:
@@ -130,11 +148,7 @@ class SyncPort:
             with applying(None):
                 return await SyncPort.call(self, fn, *args)
         if not inspect.iscoroutinefunction(fn):
-            try:
-                result = fn(*args)
-            finally:
-                if _current.stopped is not None:
-                    close_connections()
+            result = fn(*args) if _current.stopped is None else _call_from_background(fn, args)
             if not inspect.iscoroutine(result):
                 return result
             result.close()
