@@ -10,12 +10,13 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from django.db import Error, connections
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
+from fencepost._core import atomic
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.database import check_destination, wrapper_of
 from fencepost.likes.sql.writing.rows import AFTER_COMMIT
@@ -24,23 +25,39 @@ from fencepost.sql.user_code import conflicts
 
 T = TypeVar("T")
 log = logging.getLogger("fencepost.likes")
+_IMITATED: Final = "fencepost_imitated_blocks"
 
 
 def transact(engine: Engine, work: transactions.Work[T]) -> T:
-    """Run a write transaction, and then the ``on_commit`` callbacks that the ORM has registered."""
+    """Run a write transaction, and then the ``on_commit`` callbacks that the ORM has registered.
+
+    The callbacks may concern other users' likes, so they wait for the end of the caller's ``atomic()``.
+    """
+    imitated: list[atomic.Transaction] = []
+    callbacks: list[Any] = []
 
     def collecting(connection: Connection) -> tuple[T, list[Any]]:
-        callbacks = connection.info[AFTER_COMMIT] = []
-        return work(connection), callbacks
+        connection.info[_IMITATED] = imitated
+        registered = connection.info[AFTER_COMMIT] = []
+        return work(connection), registered
 
     check_destination(engine)
-    result, callbacks = transactions.transact(engine, collecting, write=True)
+    try:
+        result, callbacks = transactions.transact(engine, collecting, write=True)
+    finally:
+        for transaction in imitated:
+            transaction.end(callbacks)
+    if callbacks:
+        atomic.outside_transactions(partial(_run_callbacks, callbacks))
+    return result
+
+
+def _run_callbacks(callbacks: list[Any]) -> None:
     for callback in callbacks:
         try:
             callback()
         except Exception:  # The likes are saved, so the flush must not fail.
             log.exception("an on_commit callback of a flush failed")
-    return result
 
 
 @contextlib.contextmanager
@@ -48,6 +65,7 @@ def lent(connection: Connection) -> Iterator[None]:
     """Make the ORM use this connection in the current thread."""
     wrapper = wrapper_of(connection)
     undocumented.imitate_atomic_block(wrapper)
+    connection.info[_IMITATED].append(atomic.begin(wrapper))
     own = connections[wrapper.alias]
     connections[wrapper.alias] = wrapper
     try:
