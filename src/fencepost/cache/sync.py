@@ -327,8 +327,8 @@ class Cache(BulkReads[T], Writes[T]):
         Args:
             key: A string, integer or UUID.
             value: The value to save.
-            save: Called with ``value``; it must commit before it returns. If it returns a ``Loaded``,
-                that is cached instead of ``value``.
+            save: Called with ``value``. It must commit before it returns, unless it writes in its
+                caller's ``atomic()`` block. If it returns a ``Loaded``, that is cached instead.
             tags: Tags of the entry.
             ttl: Overrides the cache's TTL.
 

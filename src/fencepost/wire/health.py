@@ -23,7 +23,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from time import monotonic, sleep
+from time import monotonic, sleep, time
 from typing import Any, Final, Protocol
 
 from fencepost._core import commands, forks, uwsgi
@@ -259,6 +259,15 @@ class Health(Service, forks.PerProcess):
         servers = frozenset(self._server_of(str(key)) for call in calls for key in call.keys[:1])
         within = min(within, client.wire_options.timeout)
         return self._background.run(partial(self._connect, client), servers, calls, within)
+
+    def thread_port(self, within: float, check: Callable[[], None] = lambda: None) -> Port:
+        """Return a blocking port over ``run_in_thread``. ``check`` may raise before each call."""
+
+        def run_all(calls: Sequence[Call[Any]], _: bool = False) -> list[Any]:
+            check()
+            return self.run_in_thread(calls, within)
+
+        return SyncPort(lambda call: run_all([call])[0], run_all, lambda: time() * 1000)
 
     @property
     def is_idle(self) -> bool:

@@ -22,10 +22,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
-from fencepost._core import validate
-from fencepost._core.aio import clock
+from fencepost._core import atomic, validate
+from fencepost._core.aio import AsyncPort, clock
 from fencepost._core.outage import IndependentSteps, deferrable, is_temporary
-from fencepost._core.port import Port
+from fencepost._core.port import Port, run_sync
 from fencepost._core.validate import Key
 from fencepost.cache import requests
 from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
@@ -36,7 +36,7 @@ from fencepost.cache.protocol import write
 from fencepost.cache.protocol.clear import clear
 from fencepost.cache.protocol.context import TAG_EPOCH
 from fencepost.cache.protocol.publish import Candidate
-from fencepost.cache.protocol.write import OutageRule, WriteResult, revision_of
+from fencepost.cache.protocol.write import OutageRule, WriteResult, WriteState, revision_of
 from fencepost.cache.scope import KeyScope
 from fencepost.errors import (
     ClientClosed,
@@ -366,14 +366,16 @@ class Writes(CacheBase[T]):
         """Apply an invalidation now or later. A failure is logged instead of raised."""
         extended = self._extended(invalidation)
         entries = extended.entries()
+        with self._now_or_later(entries), self._dropping(invalidation.keys, extended.keys):
+            await self._remove(self._io, entries)
+
+    @contextlib.contextmanager
+    def _now_or_later(self, entries: Entries) -> Iterator[None]:
+        """Owe the removal of entries if the block fails to remove them, or else log its loss."""
         owe = partial(self._owe, entries)
         try:
-            with (
-                deferrable(),
-                self._health.if_interrupted(owe),
-                self._dropping(invalidation.keys, extended.keys),
-            ):
-                await self._remove(self._io, entries)
+            with deferrable(), self._health.if_interrupted(owe):
+                yield
         except (ClientClosed, Refused) as error:
             self._owed.log_loss(error)
         except FencepostError as error:
@@ -433,7 +435,8 @@ class Writes(CacheBase[T]):
         name = cache_key(key)
         self._forbid_write_behind()
         try:
-            return await self._change((name,), operation, name, *args, self._outage_rule)
+            with self._watch_transactions(name) as state:
+                return await self._change((name,), operation, name, *args, self._outage_rule, state)
         except (Exception, GeneratorExit):
             raise
         except BaseException:
@@ -442,6 +445,24 @@ class Writes(CacheBase[T]):
             with contextlib.suppress(FencepostError):
                 await self._invalidate((key,), True, None)
             raise
+
+    def _watch_transactions(
+        self, name: str
+    ) -> contextlib.AbstractContextManager[WriteState | None]:
+        if transactions := atomic.of_caller(self._io):
+            return self._provisional.watching(name, transactions, self._settle)
+        return contextlib.nullcontext()
+
+    def _settle(self, revisions: Mapping[str, int | None], committed: Mapping[str, str]) -> None:
+        """End provisional writes now or later. This runs on the thread of their transaction."""
+        io = self._io
+        if isinstance(io, AsyncPort):  # The event loop of the writes may have ended.
+            io = self._health.thread_port(self._client.wire_options.timeout)
+        with self._now_or_later({**revisions}):
+            try:
+                run_sync(write.settle(io, self._context, revisions, committed))
+            finally:
+                self._after_change(revisions)
 
 
 def _names(entries: Entries, *kinds: str) -> list[str]:

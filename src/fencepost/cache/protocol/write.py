@@ -8,6 +8,9 @@ Registering an intent also shortens the entry's TTL to ``intent`` seconds, which
 the writer crashes after saving. If a save takes longer than ``intent`` *and* its writer then crashes,
 an old value can stay cached for a full TTL.
 
+A save that joins its caller's transaction returns before its commit. Such a write is *provisional*. It
+ends a second time after that transaction, which removes the entry unless it is the committed value.
+
 One entry can be built from another, so a group of keys and tags is invalidated under a *block*. Nothing
 is stored for a member of the group until all of them are gone. A block expires after ``intent`` too.
 """
@@ -53,7 +56,8 @@ class WriteResult:
             another write overlapped, or the save outlasted ``intent``. ``refused``: the value cannot
             be encoded, or the server is full. ``unreachable``: the server failed. With
             ``retry_invalidations``, the old entry is removed when the server returns. Otherwise it
-            may remain for up to ``intent`` seconds.
+            may remain for up to ``intent`` seconds. ``uncommitted``: the value has a revision, and
+            ``save`` wrote in an ``atomic()`` block of its caller, which can still undo it.
         saved: The return value of ``save``.
     """
 
@@ -83,6 +87,28 @@ class OutageRule:
 
 
 _REFUSE: Final = OutageRule()
+
+
+@dataclass(slots=True)
+class WriteState:
+    """What a write and the observer of its caller's transactions need to know of each other.
+
+    Attributes:
+        is_provisional: Whether ``save`` has written in a transaction that is still open.
+        token: The token of the intent, and of the entry if the value is stored.
+        revision: The revision that waits for the commit. The server could not take it back.
+    """
+
+    is_provisional: bool = False
+    token: str = ""
+    revision: int | None = None
+
+    def withhold(self, revision: int | None) -> int | None:
+        """Keep the revision of a provisional write. Return the one that the server may get now."""
+        if not self.is_provisional:
+            return revision
+        self.revision = revision
+        return None
 
 
 async def set_value(io: Port, ctx: CacheContext, key: str, value: Any, read: ReadOptions) -> Result:
@@ -268,16 +294,22 @@ async def write_through(
     save: Callable[..., Any],
     read: ReadOptions,
     rule: OutageRule = _REFUSE,
+    state: WriteState | None = None,
 ) -> WriteResult:
     """Call ``save(value)``, and cache the value if no other write overlapped."""
     check_header_size(key, read.tags)
+    state = state or WriteState()
     token, announced, saved = await _save(io, ctx, key, save, value, rule=rule)
+    state.token = token
     # The source has the value. An exception from here on would suggest that the save failed.
     candidate = Candidate.now(io, read)
     reason = "unreachable"
     try:
         candidate.fill(ctx, key, saved if isinstance(saved, Loaded) else value)
-        if announced:  # An intent that arrives after the save cannot show that no write overlapped.
+        if state.is_provisional and candidate.revision is not None:
+            reason = "uncommitted"
+        # An intent that arrives after the save cannot show that no write overlapped.
+        elif announced:
             with rule.waiting():
                 published = await _end_with_value(io, ctx, key, token, candidate, read)
             return WriteResult(published, "" if published else "overlapped", saved)
@@ -287,14 +319,20 @@ async def write_through(
         return WriteResult(False, reason, saved)
     except FencepostError:
         reason = "refused"
-    ended = await _end_without_value(io, ctx, key, token, candidate.revision, rule)
+    ended = await _end_without_value(io, ctx, key, token, state.withhold(candidate.revision), rule)
     return WriteResult(False, reason if ended else "unreachable", saved)
 
 
 async def write_around(
-    io: Port, ctx: CacheContext, key: str, save: Callable[..., Any], rule: OutageRule = _REFUSE
+    io: Port,
+    ctx: CacheContext,
+    key: str,
+    save: Callable[..., Any],
+    rule: OutageRule = _REFUSE,
+    state: WriteState | None = None,
 ) -> WriteResult:
     """Call ``save()`` and remove the entry."""
+    state = state or WriteState()
     token, _, saved = await _save(io, ctx, key, save, rule=rule)
     reason = "around"
     revision = revision_of(saved)
@@ -303,8 +341,27 @@ async def write_around(
     except Refused:
         revision = None
         reason = "refused"
-    ended = await _end_without_value(io, ctx, key, token, revision, rule)
+    ended = await _end_without_value(io, ctx, key, token, state.withhold(revision), rule)
     return WriteResult(False, reason if ended else "unreachable", saved)
+
+
+async def settle(
+    io: Port, ctx: CacheContext, revisions: Mapping[str, int | None], committed: Mapping[str, str]
+) -> None:
+    """End provisional writes after their transaction.
+
+    Args:
+        revisions: The keys that were written, each with its committed revision if it has one.
+        committed: The tokens of the entries that may stay. Any other entry of a key is removed.
+    """
+    with IndependentSteps() as steps:
+        for keys in batches(revisions):
+            calls = [
+                _removal(ctx, key, committed.get(key) or new_token(io), revisions[key])
+                for key in keys
+            ]
+            with steps.step():
+                await io.all(calls)
 
 
 def revision_of(value: object) -> int | None:
@@ -357,12 +414,18 @@ async def _end_without_value(
     io: Port, ctx: CacheContext, key: str, token: str, revision: int | None, rule: OutageRule
 ) -> bool:
     """Remove the intent and the entry, and return whether the server confirmed that."""
-    arguments = (token, revision_text(revision), b"", 1, ctx.remember_ms)
+    call = _removal(ctx, key, token, revision)
     try:
         with rule.waiting():
-            await io.run(ctx.scripts.write_end(ctx.keys(key).all, arguments))
+            await io.run(call)
     except FencepostError as error:
         ctx.recorder.counts["ends_lost"] += 1
         rule.owe(key, revision, error)
         return False
     return True
+
+
+def _removal(ctx: CacheContext, key: str, token: str, revision: int | None) -> Call[Any]:
+    """Build the call that ends a write, and removes any entry but the one that it has stored."""
+    arguments = (token, revision_text(revision), b"", 1, ctx.remember_ms)
+    return ctx.scripts.write_end(ctx.keys(key).all, arguments)
