@@ -316,7 +316,8 @@ class BehindOptions:
             longer, the batch is submitted twice.
         batch_items: Maximum values per call of ``save_many``.
         max_age_dirty: Maximum age of an unsaved value. At 50% of this limit flushing is immediate,
-            at 75% writers wait for their flush, and at 100% writes raise ``Overloaded``.
+            at 75% writers wait for their flush, and at 100% writes raise ``Overloaded``. A writer in
+            a transaction flushes after it, or leaves its value pending, unless there is no room.
         max_dirty: Maximum number of unsaved values, with the same three thresholds.
         tries: Attempts to save a value that the source rejects before it is dead-lettered.
         max_dead_letters: Maximum dead letters per shard, 1,000 by default. Further rejected values

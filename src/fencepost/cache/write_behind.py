@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from fencepost._core import commands, sql_limits, validate
+from fencepost._core import atomic, commands, sql_limits, validate
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.keys import cache_shard, shard_number
 from fencepost._core.port import Port, run_sync
@@ -27,6 +27,7 @@ from fencepost._core.validate import Duration, Key
 from fencepost.cache.arguments import MAX_KEY_CHARS, cache_key, read_options
 from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.options import BehindOptions
+from fencepost.cache.pacing import Pacer
 from fencepost.cache.protocol import behind, dead_letters, flush
 from fencepost.cache.protocol.behind import Batch, JournalShard, NoGate
 from fencepost.cache.protocol.dead_letters import DeadLetter as DeadLetter
@@ -38,10 +39,9 @@ from fencepost.journal.flushing.flusher import FlushPlan, FlushStats, drain_all
 from fencepost.journal.flushing.rescue import Role
 from fencepost.journal.loss import LossLog
 from fencepost.journal.policy import FailurePolicy
-from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_now
+from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, logger_of, open_now
 from fencepost.journal.stalls import read_failure, score_of
 from fencepost.sql.owner import owner_of
-from fencepost.wire.retry import with_fallback
 
 T = TypeVar("T")
 _GroupWork = Callable[[Sequence[Any]], Coroutine[Any, Any, list[Any]]]
@@ -120,10 +120,14 @@ class WriteBehindBase(ABC, Generic[T]):
         self._owner.epochs = self._epochs
         self._flush_stats = FlushStats(SaveReport())
         self._backpressure = Backpressure(options, shards, "the source")
+        self._pacer = Pacer(
+            self._io, self._shards, self._backpressure, self._save_together, self._save_alone
+        )
         plan = FlushPlan(self._shards, self._flush, self._flush_stats, self._backpressure)
         self._flushers = Flushers(client, plan, self._owner, Role())
         self._loss_log = LossLog()
         self._writes = 0
+        self._has_warned = False
         self.name = cache.name
         cache._components.add(self)  # noqa: SLF001
 
@@ -148,7 +152,7 @@ class WriteBehindBase(ABC, Generic[T]):
         self._cache._function_keys.check_key(key)  # noqa: SLF001
         io, shard = self._io, shard_number(key, len(self._shards))
         if self._backpressure.level is Level.REFUSE:
-            await self._update_backpressure()
+            await self._pacer.poll()
             if self._backpressure.level is Level.REFUSE and not await self._has_failed(key):
                 raise self._backpressure.refusal()
         await self._cache._check_shards()  # noqa: SLF001
@@ -161,13 +165,10 @@ class WriteBehindBase(ABC, Generic[T]):
         finally:
             self._cache._drop_local(key)  # noqa: SLF001
         self._writes += 1
-        if self._backpressure.level >= Level.JOIN and io.now() >= self._backpressure.no_join_before:
-            try:  # Slow this writer down to the pace of the source.
-                await self._flushes[shard](key, _FLUSH_TIMEOUT)
-            except Exception:
-                self._backpressure.no_join_before = io.now() + 1.0  # The flusher logs the failure.
+        if self._backpressure.level >= Level.JOIN:
+            await self._pacer.slow_down(key)
         if io.now() >= self._backpressure.next_poll:
-            await self._update_backpressure()
+            await self._pacer.poll()
         return version
 
     async def _has_failed(self, key: str) -> bool:
@@ -203,6 +204,13 @@ class WriteBehindBase(ABC, Generic[T]):
         await self._cache._check_shards()  # noqa: SLF001
         return [opened] * len(callers)
 
+    def _save_together(self, key: str) -> Awaitable[None]:
+        return self._flushes[shard_number(key, len(self._shards))](key, _FLUSH_TIMEOUT)
+
+    def _save_alone(self, key: str) -> Awaitable[None]:
+        work = partial(self._flush_group, shard_number(key, len(self._shards)))
+        return self._group(work, 1)(key, _FLUSH_TIMEOUT)  # No other writer can join this group.
+
     async def _flush_group(self, number: int, names: Sequence[str]) -> list[None]:
         await self._flush(number, list(dict.fromkeys(names)))
         return [None] * len(names)
@@ -211,10 +219,6 @@ class WriteBehindBase(ABC, Generic[T]):
         """Check the shard count, since a flusher with a wrong count would miss some shards."""
         with contextlib.suppress(Unavailable, OutcomeUnknown, Overloaded):
             await self._cache._check_shards()  # noqa: SLF001
-
-    async def _update_backpressure(self) -> None:
-        with with_fallback():  # A cluster node that is down must not delay the caller.
-            await self._backpressure.poll_for_writer(self._io, self._shards)
 
     async def _flush(self, number: int, names: Sequence[str]) -> SaveReport:
         report, self._epochs[number] = await flush.flush_keys(
@@ -226,11 +230,22 @@ class WriteBehindBase(ABC, Generic[T]):
 
     async def _drain(self, within: Duration) -> int:
         within = validate.seconds("within", within, -math.inf)
+        self._warn_if_in_transaction()
         # Every exception from save_many is retried until the deadline.
         work = partial(
             drain_all, self._io, self._shards, self._flush, self._flush_stats, retry_on=(Exception,)
         )
         return await self._flushers.plan.handover.drain(self._io, within, work)
+
+    def _warn_if_in_transaction(self) -> None:
+        if self._has_warned or not any(each.reports_end for each in atomic.of_caller(self._io)):
+            return
+        self._has_warned = True
+        logger_of(self._shards[0]).warning(
+            "writes %r: drain() or the end of flusher() runs save_many inside atomic(), whose "
+            "rollback would lose the values of all writers. Move it outside the transaction",
+            self.name,
+        )
 
     async def _backlog(self) -> WriteBacklog:
         io = self._io

@@ -49,6 +49,15 @@ def _observer_class() -> Callable[[SourceView | None], Any]:
     return LoadObserver
 
 
+def caller_has_work() -> bool:
+    """Return whether the current thread or task has changes or row locks that are not committed."""
+    if not track_sessions():
+        return False
+    from fencepost.cache.sessions.sqlalchemy import context_has_work
+
+    return context_has_work()
+
+
 def is_session(value: object) -> bool:
     """Return whether a value is a session, a connection or a ``SourceView``."""
     kind: type = type(value)

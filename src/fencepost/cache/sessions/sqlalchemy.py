@@ -26,7 +26,7 @@ from fencepost._core import undocumented
 from fencepost._core.aio import clock
 from fencepost._core.serialization.orm_rows import is_pristine
 from fencepost._core.serialization.values import rows_in
-from fencepost.cache.statements import changes_rows, may_write
+from fencepost.cache.statements import changes_rows, may_lock, may_write
 from fencepost.cache.view import SourceView
 from fencepost.observe import log
 from fencepost.sql.connections import driver_calls
@@ -35,6 +35,7 @@ _NOT_YET: Final = math.inf
 _UNKNOWN: Final = -math.inf
 _MAX_SCANNED: Final = 100
 _MAX_INSPECTED: Final = 1_000
+_MAX_OWNED: Final = 16
 
 
 @dataclass(slots=True, eq=False)
@@ -47,6 +48,7 @@ class _Transaction:
     began: float = _NOT_YET
     written: bool = False
     changed: bool = False  # It has visibly changed rows since a session last left it.
+    holds_work: bool = False  # It has written or taken a lock.
     undone: bool = False  # It has written and was rolled back.
     session: ref[Session] | None = None
 
@@ -207,6 +209,10 @@ class LoadObserver:
 
 
 _loading: Final[ContextVar[LoadObserver | None]] = ContextVar("fencepost_rows", default=None)
+_owned: Final[ContextVar[tuple[ref[Connection | Session], ...]]] = ContextVar(
+    "fencepost_owned", default=()
+)
+"""The sessions that this context has begun, and the connections on which it has written or locked."""
 _tracking_failed: Final = threading.Event()
 
 
@@ -246,6 +252,9 @@ def _on_statement(connection: Connection, cursor: object, statement: str, *_: ob
         return
     transaction.began = min(transaction.began, clock())
     transaction.written = transaction.written or may_write(statement)
+    if transaction.written or may_lock(statement):
+        transaction.holds_work = True
+        _own(connection)
     if transaction.written and not transaction.changed:
         transaction.changed = changes_rows(statement)
     if (load := _loading.get()) is not None:
@@ -275,6 +284,7 @@ def _on_session_begin(session: Session, transaction: SessionTransaction) -> None
         if not _keeps_rows(session):
             state.rows_read = _NOT_YET
         state.expired = False
+        _own(session)
 
 
 @event.listens_for(Session, "after_begin")
@@ -313,6 +323,31 @@ def session_of(connection: Connection) -> Session | None:
     # A transaction that a session has joined can outlast the session's own.
     is_in_use = session is not None and transaction in _state_of(session).transactions
     return session if is_in_use else None
+
+
+def _own(user: Connection | Session) -> None:
+    if ref(user) not in _owned.get():
+        _owned.set((*map(ref, _owned_transactions()[-_MAX_OWNED:]), ref(user)))
+
+
+def _owned_transactions() -> list[Connection | Session]:
+    users = (reference() for reference in _owned.get())
+    return [user for user in users if user is not None and user.in_transaction()]
+
+
+def context_has_work() -> bool:
+    """Return whether a commit or a rollback would end work that the current context has begun."""
+    return any(map(_has_work, _owned_transactions()))
+
+
+def _has_work(user: Connection | Session) -> bool:
+    if isinstance(user, Session):  # Its statements may have run in another context.
+        return _has_unflushed(user) or any(each.holds_work for each in _state_of(user).transactions)
+    return _transaction_of(user).holds_work
+
+
+def _has_unflushed(session: Session) -> bool:
+    return bool(session.identity_map.check_modified() or session.new or session.deleted)
 
 
 def mark_written(session: Session) -> None:
@@ -387,8 +422,7 @@ class _SessionView(_View):
                 return True
         if (since := self._missed_at) and _undone_at.get(self._session, since) > since:
             return True
-        session = self._session
-        return bool(session.identity_map.check_modified() or session.new or session.deleted)
+        return _has_unflushed(self._session)
 
 
 def factory_for(kind: type) -> Callable[[Any], SourceView] | None:

@@ -58,6 +58,7 @@ class Backpressure:
         shards: The number of shards.
         source: The name of the data source in error messages.
         throttle: Delays writers while the flusher is overloaded. None disables that.
+        usage: The share of the nearer limit that the backlog has reached.
         attended: Whether this process starts a flusher by itself.
         rejecting: Shards with changes that a writable source rejects. Their age does not count,
             because it would block the corrections and the other writes that resolve them.
@@ -70,6 +71,7 @@ class Backpressure:
     level: Level = Level.CALM
     dirty: int = 0
     oldest: float = 0.0
+    usage: float = 0.0
     next_poll: float = 0.0
     no_join_before: float = 0.0
     attended: bool = False
@@ -131,8 +133,8 @@ class Backpressure:
         self.oldest = max((now - since for _, since in backlogs.values()), default=0.0)
         ages = (now - since for n, (_, since) in backlogs.items() if n not in self.rejecting)
         age = max(ages, default=0.0)
-        usage = max(self.dirty / self.options.max_dirty, age / self.options.max_age_dirty)
-        self.level = Level(sum(usage >= threshold for threshold in (0.5, 0.75, 1)))
+        self.usage = max(self.dirty / self.options.max_dirty, age / self.options.max_age_dirty)
+        self.level = Level(sum(self.usage >= threshold for threshold in (0.5, 0.75, 1)))
 
     def refusal(self) -> Overloaded:
         """Return the error for a write that is rejected at ``Level.REFUSE``."""

@@ -1,0 +1,163 @@
+"""Slows the writers of a write-behind cache to the pace of its source.
+
+From 75% of a backlog limit, a writer runs ``save_many`` itself. That function uses the application's
+own connection, so inside the writer's transaction it would commit or break the writer's work, and a
+rollback would lose values that have already left the journal. On another connection, it would miss
+the transaction's new rows and wait for its locks. A writer in a transaction therefore takes the first
+of these steps that is possible:
+
+1. A Django request saves when its transaction has ended.
+2. The value stays pending while the backlog has room.
+3. The writer waits briefly for a flusher to make room.
+4. It saves its own value at once. Otherwise an import whose flusher is absent, or is blocked by the
+   import's locks, would fill the backlog and fail.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from fencepost._core import atomic
+from fencepost._core.aio import AsyncPort
+from fencepost._core.port import Port, run_sync
+from fencepost.cache import sessions
+from fencepost.errors import FencepostError
+from fencepost.journal.flushing.backpressure import Backpressure, Level
+from fencepost.journal.flushing.standby import has_leader
+from fencepost.journal.protocol import Shard, logger_of
+from fencepost.wire.retry import with_fallback
+
+Save = Callable[[str], Awaitable[object]]
+"""Flushes a key within a time limit."""
+NEARLY_FULL = 0.9
+"""The share of a backlog limit from which the backlog has no room."""
+FLUSHER_WAIT = 1.0
+"""The seconds for which a writer waits for a flusher, which its own locks may block."""
+_NO_WAIT: Final = 10.0  # The seconds without further waits, after one was in vain.
+_POLL: Final = 0.02
+_NO_SAVE: Final = 1.0  # The seconds without further saves, after one has failed.
+_REQUEST_WRITES: Final = 100
+_REQUEST_SHARE: Final = 0.05
+"""A transaction counts as a request until it has used this share of a limit."""
+
+
+@dataclass(slots=True)
+class _Postponed:
+    """The saves that wait for the end of one transaction."""
+
+    since: float
+    count: int = 0
+
+
+class Pacer:
+    """Applies backpressure to the writers of one write-behind object.
+
+    Args:
+        save_together: Flushes a key with those of concurrent writers.
+        save_alone: Flushes only that key.
+    """
+
+    def __init__(
+        self,
+        io: Port,
+        shards: Sequence[Shard],
+        pressure: Backpressure,
+        save_together: Save,
+        save_alone: Save,
+    ) -> None:
+        self._io = io
+        self._shards = shards
+        self._pressure = pressure
+        self._save_together = save_together
+        self._save_alone = save_alone
+        self._postponed = WeakKeyDictionary[atomic.Transaction, _Postponed]()
+        self._no_wait_before = 0.0
+        self._has_warned = False
+
+    async def poll(self) -> None:
+        """Update this process's view of the backlog."""
+        with with_fallback():  # A cluster node that is down must not delay the caller.
+            await self._pressure.poll_for_writer(self._io, self._shards)
+
+    async def slow_down(self, key: str) -> None:
+        """Make the writer of a key pay for its save, if the backlog requires that."""
+        io, pressure = self._io, self._pressure
+        if pressure.level < Level.JOIN or io.now() < pressure.no_join_before:
+            return
+        transactions = atomic.of_caller(io)
+        if not (transactions or sessions.caller_has_work()):
+            await self._save(self._save_together, key)
+        elif not (self._postpone(transactions, key) or await self._finds_room()):
+            self._warn()
+            await self._save(self._save_in_transaction, key)
+
+    async def _save(self, save: Save, key: str) -> None:
+        try:
+            await save(key)
+        except Exception:  # The value is acknowledged, and the flusher logs the failure.
+            self._pressure.no_join_before = self._io.now() + _NO_SAVE
+
+    async def _save_in_transaction(self, key: str) -> None:
+        with contextlib.nullcontext() if isinstance(self._io, AsyncPort) else atomic.savepoints():
+            await self._save_alone(key)
+
+    def _postpone(self, transactions: Sequence[atomic.Transaction], key: str) -> bool:
+        """Repeat ``slow_down`` after a request's transaction, and return whether there is one."""
+        transaction = next((each for each in transactions if each.reports_end), None)
+        # The event loop that an async save_many needs may have ended by then.
+        if transaction is None or isinstance(self._io, AsyncPort):
+            return False
+        now, limits = self._io.now(), self._pressure.options
+        postponed = self._postponed.setdefault(transaction, _Postponed(now))
+        used = max(
+            postponed.count / limits.max_dirty, (now - postponed.since) / limits.max_age_dirty
+        )
+        if postponed.count >= _REQUEST_WRITES or used >= _REQUEST_SHARE:
+            return False
+        postponed.count += 1
+        transaction.after_end(lambda: run_sync(self.slow_down(key)))
+        return True
+
+    async def _finds_room(self) -> bool:
+        """Return whether the backlog has room, or a flusher makes some soon."""
+        io, pressure = self._io, self._pressure
+        may_wait = io.now() >= self._no_wait_before
+        if may_wait or pressure.usage < NEARLY_FULL:
+            await self.poll()  # One writer can use up the room between two regular polls.
+        if pressure.usage < NEARLY_FULL:
+            return True
+        return may_wait and await self._wait_for_flusher()
+
+    async def _wait_for_flusher(self) -> bool:
+        """Return whether a flusher has reduced the backlog in time."""
+        io, pressure = self._io, self._pressure
+        before = pressure.usage
+        deadline = io.now() + FLUSHER_WAIT
+        if not await self._has_flusher():
+            self._no_wait_before = deadline
+            return False
+        while io.now() < deadline:
+            await io.sleep(_POLL)
+            await self.poll()
+            if pressure.usage < before:
+                return True
+        self._no_wait_before = deadline + _NO_WAIT
+        return False
+
+    async def _has_flusher(self) -> bool:
+        with contextlib.suppress(FencepostError), with_fallback():
+            return await has_leader(self._io, self._shards)
+        return False
+
+    def _warn(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            logger_of(self._shards[0]).warning(
+                "writes %r: the backlog is nearly full and no flusher makes room, so save_many runs "
+                "during the writer's transaction. Run flusher() in some process, or commit more often",
+                self._shards[0].name,
+            )
