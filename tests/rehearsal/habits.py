@@ -52,6 +52,16 @@ def editing(run):
     run.call("title", run.post, expect="Saved")
 
 
+@scenario("django", since="0.11.1")
+def view_fails_after_its_calls(run):
+    """A view likes a post and writes through a cache in a transaction. The second one rolls back."""
+    run.call("rename_and_like", run.post, "Saved", 1, True)
+    run.call("native_title", run.post, expect="Saved")
+    run.call("rename_and_like", run.post, "Rolled back", 2, False)
+    run.call("native_title", run.post, expect="Saved")
+    run.call("page", [run.post], 2, expect=[[2, True]])
+
+
 @scenario()
 def ids_as_text(run):
     run.call("title", str(run.post), expect=f"Post {run.post}")

@@ -176,4 +176,15 @@ SINCE_0_11_1 = [
     ),
 ]
 
-INTENDED = {"c73e3b2": SINCE_0_8_0, "44a5e70": SINCE_0_10_1, "bb63716": SINCE_0_11_1}
+SINCE_1_0_0_RC2 = because(
+    "A rollback removes the value that its request has written through.",
+    "view_fails_after_its_calls django/*",
+    {"failure: native_title *": None},
+)
+
+INTENDED = {
+    "c73e3b2": SINCE_0_8_0,
+    "44a5e70": SINCE_0_10_1,
+    "bb63716": SINCE_0_11_1,
+    "ed7ac92": SINCE_1_0_0_RC2,
+}

@@ -12,6 +12,7 @@ from django.http import JsonResponse
 from django.urls import path
 from django_tasks import default_task_backend
 
+from fencepost.integrations.django import get_client
 from fencepost.integrations.django.likes import get_likes
 from rehearsal.sites.common import CONFIG, action, answer, call_service
 from rehearsal.sites.django_site import tasks
@@ -57,6 +58,20 @@ def rename(post, text, commit=True):
     if not commit:
         title(post)
         transaction.set_rollback(True)
+
+
+@action
+def native_title(post):
+    return get_client().cache("titles").get(post, lambda: Post.objects.get(pk=post).title)
+
+
+@action
+@transaction.atomic
+def rename_and_like(post, text, user, commit):
+    likes.like(post, user, durability="committed")
+    titles = get_client().cache("titles")
+    titles.write_through(post, text, lambda text: Post.objects.filter(pk=post).update(title=text))
+    transaction.set_rollback(not commit)
 
 
 @action

@@ -1,0 +1,258 @@
+"""``write_through`` and ``write_around`` with a ``save`` that joins the caller's ``atomic()``."""
+
+import asyncio
+import contextlib
+
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import transaction
+
+from fencepost import Client, RefreshRejected
+from fencepost._core import atomic
+from fencepost.cache import Loaded, NearOptions
+from fencepost.integrations.django import get_async_client, get_client
+from fencepost.integrations.django.likes import get_likes
+from integrations.django_project.forum.models import Member, Photo
+from integrations.django_project.like_site import on_every_database, on_sqlite
+from integrations.django_project.transaction_site import (
+    as_a_test_case,
+    elsewhere,
+    failing_request,
+    on_postgres,
+    second_database,
+    set_hooks,
+    titles,
+    write,
+)
+from support.servers.valkey import ServerProcess
+from support.until import until_sync
+
+pytestmark = pytest.mark.usefixtures("database")
+
+
+class Notes:
+    """One cache, whose writes use the sync API or go through ``async_to_sync``."""
+
+    def __init__(self, api):
+        self.cache = get_client().cache("notes")
+        self._async = get_async_client().cache("notes") if api == "async" else None
+
+    def _call(self, method, *args, save):
+        if self._async is None:
+            return getattr(self.cache, method)(*args, save)
+        return async_to_sync(getattr(self._async, method))(*args, sync_to_async(save))
+
+    def through(self, value, save=write, key=1):
+        return self._call("write_through", key, value, save=save)
+
+    def around(self, save):
+        return self._call("write_around", 1, save=save)
+
+    def cached(self, key=1):
+        entry = self.cache.peek(key)
+        return entry and entry.value
+
+    def load_elsewhere(self, value):
+        assert elsewhere(lambda: self.cache.get(1, lambda: value)) == value
+
+    def accepts_revision(self, revision):
+        with contextlib.suppress(RefreshRejected):
+            return self.cache.set(1, Loaded("any", revision=revision)).published
+        return False
+
+
+@pytest.fixture(params=["sync", "async"])
+def notes(request, database):
+    return Notes(request.param)
+
+
+def save_revision(value="new"):
+    write(value)
+    return Loaded(value, revision=2)
+
+
+@on_every_database
+def test_value_follows_its_transaction(notes):
+    with transaction.atomic():
+        assert notes.through("committed").published
+    assert notes.cached() == "committed"
+    with failing_request():
+        assert notes.through("undone").published
+        assert notes.cached() == "undone"
+    assert notes.cached() is None
+
+
+@on_sqlite
+def test_control_that_ignores_the_transaction(notes, monkeypatch):
+    monkeypatch.setattr(atomic, "of_caller", lambda _: [])
+    with failing_request():
+        notes.through("undone")
+    assert notes.cached() == "undone"
+
+
+@on_sqlite
+def test_last_write_of_a_key_decides(notes):
+    with transaction.atomic():
+        with failing_request():
+            notes.through("undone")
+        notes.through("first")
+        notes.through("last")
+        notes.through("other", key=2)
+        with failing_request():
+            notes.through("undone", key=2)
+    assert (notes.cached(), notes.cached(2)) == ("last", None)
+
+
+@on_sqlite
+@pytest.mark.parametrize("method", ["around", "through", "failing"])
+def test_old_value_that_is_loaded_before_the_commit_is_removed(notes, method):
+    seen = []
+    with transaction.atomic():
+        transaction.on_commit(lambda: seen.append(notes.cached()))
+        if method == "around":
+            notes.around(lambda: write("new"))
+        elif method == "through":
+            notes.through("new")
+            elsewhere(lambda: notes.cache.invalidate(1))
+        else:
+            with pytest.raises(ZeroDivisionError):
+                notes.through("new", lambda value: write(value) or 1 / 0)
+        notes.load_elsewhere("old")
+        assert notes.cached() == "old"
+    assert seen == [None]
+
+
+@on_sqlite
+@pytest.mark.parametrize("commits", [True, False])
+@pytest.mark.parametrize("method", ["around", "through"])
+def test_revision_reaches_the_server_only_after_the_commit(notes, method, commits):
+    with transaction.atomic() if commits else failing_request():
+        transaction.on_commit(lambda: None)
+        if method == "around":
+            assert notes.around(save_revision).reason == "around"
+        else:
+            assert notes.through("new", save_revision).reason == "uncommitted"
+    assert notes.cached() is None
+    assert notes.accepts_revision(1) != commits
+
+
+@on_sqlite
+def test_commit_counts_although_a_callback_of_the_request_fails(notes):
+    with pytest.raises(ZeroDivisionError), transaction.atomic():  # noqa: PT012
+        transaction.on_commit(lambda: 1 / 0)
+        notes.through("new", save_revision)
+    assert not notes.accepts_revision(1)
+
+
+@on_sqlite
+def test_save_that_only_reads_in_the_transaction_is_final(notes):
+    with failing_request():
+        write("order")
+        result = notes.through("new", lambda value: Loaded(value, revision=Member.objects.count()))
+    assert (result.published, notes.cached()) == (True, "new")
+
+
+@on_sqlite
+def test_transaction_of_a_test_case_does_not_count(notes):
+    with as_a_test_case(), transaction.atomic():
+        assert notes.through("new", save_revision).published
+
+
+@on_sqlite
+@pytest.mark.parametrize("failing", [None, "default", "other"])
+def test_save_in_two_databases_needs_both_commits(notes, tmp_path, failing):
+    def request(alias):
+        return failing_request(alias) if alias == failing else transaction.atomic(alias)
+
+    with second_database(tmp_path) as other, request("default"), request("other"):
+        notes.through("new", lambda value: (write(value), other("INSERT INTO notes VALUES (1)")))
+    assert notes.cached() == (None if failing else "new")
+
+
+@on_sqlite
+def test_concurrent_saves_of_one_transaction_are_all_followed():
+    cache = get_async_client().cache("notes")
+
+    async def write_both():
+        first_ended = asyncio.Event()
+        second_began = asyncio.Event()
+
+        async def first(value):
+            await second_began.wait()
+            await sync_to_async(write)(value)
+
+        async def second(value):
+            second_began.set()
+            await first_ended.wait()
+            await sync_to_async(write)(value)
+
+        tasks = [asyncio.ensure_future(cache.write_through(1, "a", first))]
+        tasks.append(asyncio.ensure_future(cache.write_through(2, "b", second)))
+        await tasks[0]
+        first_ended.set()
+        await tasks[1]
+
+    with failing_request():
+        async_to_sync(write_both)()
+    assert [Notes("sync").cached(key) for key in (1, 2)] == [None, None]
+
+
+@on_sqlite
+def test_near_cache_forgets_a_value_that_was_rolled_back():
+    cache = get_client().cache("notes", near=NearOptions(ttl=600))
+    with failing_request():
+        cache.write_through(1, "undone", write)
+        until_sync(lambda: cache.get(1, str) and cache.stats()["near"]["entries"])
+    assert cache.get(1, lambda: "old") == "old"
+
+
+@on_postgres
+@pytest.mark.parametrize("fails", [False, True])
+def test_write_in_a_hook_follows_the_transaction_of_the_flush(configure, fails):
+    notes = Notes("sync")
+
+    def on_flush(*_):
+        notes.through("new")
+        assert not fails
+
+    set_hooks(configure, ON_FLUSH=on_flush)
+    likes = get_likes("photos")
+    likes.like(Photo.objects.create().pk, "ann")
+    likes.drain(0.1 if fails else 30)
+    assert (titles(), notes.cached()) == (([], None) if fails else (["new"], "new"))
+
+
+@on_sqlite
+def test_transaction_adds_one_round_trip_for_all_its_writes(monkeypatch):
+    client = get_client()
+    cache = client.cache("notes")
+    cache.write_through(0, "first", write)
+    trips = []
+    for name in "run", "all":
+        send = getattr(client.port, f"_{name}")
+        monkeypatch.setattr(
+            client.port, f"_{name}", lambda *args, send=send: trips.append(1) or send(*args)
+        )
+    monkeypatch.setattr(cache, "_shard_check_due", lambda: False)
+
+    def count(block):
+        trips.clear()
+        with block:
+            for key in range(5):
+                cache.write_through(key, "new", write)
+        return len(trips)
+
+    assert (count(contextlib.nullcontext()), count(transaction.atomic())) == (10, 11)
+
+
+@on_sqlite
+def test_removal_is_owed_if_the_server_fails_before_the_rollback():
+    with ServerProcess("valkey") as server, Client.from_url(server.url, defaults="1.0") as client:
+        cache = client.cache("notes")
+        with failing_request():
+            cache.write_through(1, "undone", write)
+            client.command("CONFIG", "SET", "min-replicas-to-write", 1)
+        assert cache.get(1, lambda: "old") == "old"
+        client.command("CONFIG", "SET", "min-replicas-to-write", 0)
+        until_sync(lambda: not client.health.failing)
+        assert cache.peek(1) is None
