@@ -82,12 +82,22 @@ def close_connections(*, only_obsolete: bool = False) -> None:
     Django closes connections at the end of a request. A worker thread has no request, so its
     connections would stay open even after they break.
     """
-    django = sys.modules.get("django.db")
-    if django is not None and sys.modules["django.conf"].settings.configured:
+    if (django := _django_db()) is not None:
         if only_obsolete:
             django.close_old_connections()
         else:
             django.connections.close_all()
+
+
+def django_connections() -> list[Any]:
+    """Return the Django connections that this thread has used, without importing Django."""
+    django = _django_db()
+    return [] if django is None else django.connections.all(initialized_only=True)
+
+
+def _django_db() -> Any:
+    django = sys.modules.get("django.db")
+    return django if django and sys.modules["django.conf"].settings.configured else None
 
 
 def new_task(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:

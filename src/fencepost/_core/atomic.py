@@ -13,84 +13,80 @@ This module does not import Django. A site can use a native client without the i
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from fencepost._core import undocumented
-from fencepost._core.aio import AsyncPort
+from fencepost._core.aio import AsyncPort, django_connections
 from fencepost._core.port import Port
+from fencepost._core.sync import shielded
 from fencepost.observe import log
 
+T = TypeVar("T")
 _HOOK: Final = "_fencepost_end_hook"
 _begun: Final[ContextVar[tuple[Transaction, ...]]] = ContextVar("fencepost_atomic", default=())
 """Leads a coroutine below ``async_to_sync`` to the transactions of the thread that awaits it."""
 
 
-class Mark:
-    """A point in a transaction. Django drops it if its savepoint rolls back.
+class Transaction:
+    """One transaction of a Django connection.
 
     Attributes:
-        committed: Whether a commit has included this point, or None until the transaction ends.
+        committed: Whether it has committed, or None while it is open. It is known only if work waits.
     """
-
-    __slots__ = ("committed",)
-
-    def __init__(self) -> None:
-        self.committed: bool | None = None
-
-    def __call__(self) -> None:
-        self.committed = True
-
-
-class Transaction:
-    """One transaction of a Django connection."""
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection
-        self.has_ended = False
-        self._marks: list[Mark] = []
+        self.committed: bool | None = None
+        self._pid = os.getpid()
+        self._attached: dict[object, Any] = {}
         self._waiting: deque[Callable[[], object]] = deque()
 
     @property
-    def reports_end(self) -> bool:
-        """Whether ``atomic()`` ends it. Only then may ``mark`` and ``after_end`` be called."""
-        return undocumented.ends_with_atomic_block(self.connection)
+    def is_open(self) -> bool:
+        """Whether it has not ended. A forked child cannot end its parent's, so that is not open."""
+        return self.committed is None and self._pid == os.getpid()
 
     @property
-    def has_work(self) -> bool:
-        """Whether any work waits for its end."""
-        return bool(self._waiting)
-
-    def mark(self) -> Mark:
-        """Return the current point of the transaction."""
-        mark = Mark()
-        self.connection.on_commit(mark)
-        self._marks.append(mark)
-        return mark
+    def reports_end(self) -> bool:
+        """Whether ``atomic()`` ends it. Only then may ``after_end`` be called."""
+        return undocumented.ends_with_atomic_block(self.connection)
 
     def after_end(self, work: Callable[[], object]) -> None:
         """Call ``work`` with the current context variables, after the commit or the rollback.
 
-        Calls keep their order, and precede the ``on_commit`` callbacks of the application.
+        Calls keep their order. They precede the application's ``on_commit`` callbacks, which may
+        depend on them, and after whose first error Django would drop the rest.
         """
+        if not self._waiting:
+            undocumented.call_first_on_commit(self.connection, self.on_commit)
         self._waiting.append(partial(copy_context().run, work))
 
-    def end(self, commit_callbacks: Iterable[object] = ()) -> None:
-        """Run the work that waits. After a commit, pass the callbacks that Django has kept."""
-        self.has_ended = True
-        for callback in commit_callbacks:
-            if isinstance(callback, Mark):
-                callback()
-        while self._marks:
-            mark = self._marks.pop()
-            mark.committed = bool(mark.committed)
-        while self._waiting:
+    def attached(self, create: Callable[[Transaction], T]) -> T:
+        """Return the object that ``create`` has made for this transaction, calling it only once."""
+        if create not in self._attached:
+            self._attached[create] = create(self)
+        attached: T = self._attached[create]
+        return attached
+
+    def on_commit(self) -> None:
+        """End the transaction as committed."""
+        self.end(committed=True)
+
+    def end(self, *, committed: bool = False) -> None:
+        """Run the work that waits. The outcome of the first call counts."""
+        if self.committed is None:
+            self.committed = committed
+            self._attached.clear()
+        while self._waiting and self._pid == os.getpid():
             try:
-                self._waiting.popleft()()
+                with shielded():
+                    self._waiting.popleft()()
             except Exception:  # The outcome of the caller's block must not change.
                 log.exception("work that waited for the end of a transaction failed")
 
@@ -106,27 +102,20 @@ class _EndHook:
         setattr(connection, _HOOK, self)
 
     def __call__(self, autocommit: bool, *args: Any, **kwargs: Any) -> None:
-        with self._ending():
-            self._set_autocommit(autocommit, *args, **kwargs)
-        # The connections of flushes and relays belong to no thread.
-        if not autocommit and self._connection in connections():
-            begin(self._connection)
-
-    @contextlib.contextmanager
-    def _ending(self) -> Iterator[None]:
-        transaction = self.current
-        if transaction is None or transaction.reports_end:  # Django refuses the call in atomic().
-            yield
-            return
-        self.current = None
-        if transaction.has_work:
-            # Django runs the callbacks only after a commit, and stops at the first that fails.
-            kept = undocumented.commit_callbacks(self._connection)
-            undocumented.call_first_on_commit(self._connection, partial(transaction.end, kept))
+        ending = None
+        if not undocumented.ends_with_atomic_block(
+            self._connection
+        ):  # Django refuses the call there.
+            ending = self.current
+            self.current = None
         try:
-            yield
+            self._set_autocommit(autocommit, *args, **kwargs)  # It runs the on_commit callbacks.
         finally:
-            transaction.end()
+            if ending is not None:
+                ending.end()
+        # The connections of flushes and relays belong to no thread.
+        if not autocommit and self._connection in django_connections():
+            begin(self._connection)
 
 
 def install(connection: Any) -> _EndHook:
@@ -137,18 +126,9 @@ def install(connection: Any) -> _EndHook:
 def begin(connection: Any) -> Transaction:
     """Record that a transaction has begun on a connection of this thread."""
     transaction = install(connection).current = Transaction(connection)
-    earlier = (each for each in _begun.get() if not each.has_ended)
+    earlier = (each for each in _begun.get() if each.is_open)
     _begun.set((*earlier, transaction))
     return transaction
-
-
-def connections() -> list[Any]:
-    """Return the connections that this thread has used, or none if Django is not in use."""
-    django = sys.modules.get("django.db")
-    if django is None or not sys.modules["django.conf"].settings.configured:
-        return []
-    found: list[Any] = django.connections.all(initialized_only=True)
-    return found
 
 
 def in_transaction(connection: Any) -> bool:
@@ -161,8 +141,9 @@ def in_transaction(connection: Any) -> bool:
 
 def of_thread() -> list[Transaction]:
     """Return the open transactions of this thread."""
-    opened = filter(in_transaction, connections())
-    return [install(each).current or begin(each) for each in opened]
+    connections = filter(in_transaction, django_connections())
+    transactions = (install(each).current or begin(each) for each in connections)
+    return [each for each in transactions if each.is_open]
 
 
 def of_caller(io: Port) -> list[Transaction]:
@@ -173,7 +154,7 @@ def of_caller(io: Port) -> list[Transaction]:
     """
     if not isinstance(io, AsyncPort):
         return of_thread()
-    return [each for each in _begun.get() if not each.has_ended and in_transaction(each.connection)]
+    return [each for each in _begun.get() if each.is_open and in_transaction(each.connection)]
 
 
 def outside_transactions(work: Callable[[], object]) -> None:
@@ -189,6 +170,6 @@ def outside_transactions(work: Callable[[], object]) -> None:
 def savepoints() -> Iterator[None]:
     """Keep a failed statement in the block from breaking this thread's ``atomic()`` blocks."""
     with contextlib.ExitStack() as stack:
-        for connection in filter(undocumented.in_atomic_block, connections()):
+        for connection in filter(undocumented.in_atomic_block, django_connections()):
             stack.enter_context(sys.modules["django.db.transaction"].atomic(connection.alias))
         yield

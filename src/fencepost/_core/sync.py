@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import inspect
 import random
@@ -9,14 +10,14 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from fencepost._core import atomic, forks, undocumented, uwsgi
-from fencepost._core.aio import clock, close_connections, token
+from fencepost._core import forks, undocumented, uwsgi
+from fencepost._core.aio import clock, close_connections, django_connections, token
 from fencepost._core.port import Cancelled, run_sync
 from fencepost._core.shutdown_limit import applying, current_cutoff
 from fencepost.errors import Refused
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
+    from collections.abc import Callable, Coroutine, Iterator, Sequence
 
     from fencepost._core.script import Call
 
@@ -64,9 +65,15 @@ class Thread:
 
 
 class _Current(threading.local):
-    """The stop signal of the background protocol whose own code this thread is running, if any."""
+    """The background protocol that the current thread is running, if any.
+
+    Attributes:
+        stopped: Its stop signal.
+        in_call: Whether it has called a function, which may call fencepost again.
+    """
 
     stopped: threading.Event | None = None
+    in_call = False
 
 
 _current = _Current()
@@ -89,22 +96,28 @@ def run_in_background(work: Coroutine[Any, Any, T], stopped: threading.Event) ->
         _current.stopped = None
 
 
-def _call_from_background(fn: Callable[..., Any], args: Sequence[Any]) -> Any:
-    """Call the application's code, and then close the database connections that it has opened.
-
-    That code may call fencepost again. Such a call is not part of the background protocol, so it
-    neither closes its caller's connections nor is cancelled halfway through its caller's work.
-    """
-    # Observers and log handlers do not come through here, but their own calls do.
-    is_nested = any(map(undocumented.in_atomic_block, atomic.connections()))
+@contextlib.contextmanager
+def shielded() -> Iterator[None]:
+    """Keep the stop of this thread's protocol from cancelling work that nothing would repeat."""
     stopped = _current.stopped
     _current.stopped = None
     try:
-        return fn(*args)
+        yield
     finally:
         _current.stopped = stopped
-        if not is_nested:
-            close_connections()
+
+
+def _call_from_background(fn: Callable[..., Any], args: Sequence[Any]) -> Any:
+    """Call a function, and then close Django's connections unless its caller is using them."""
+    # Listeners and log handlers do not come through here, but their own calls do.
+    if _current.in_call or any(map(undocumented.in_atomic_block, django_connections())):
+        return fn(*args)
+    _current.in_call = True
+    try:
+        return fn(*args)
+    finally:
+        _current.in_call = False
+        close_connections()
 
 
 def _check_cancelled() -> None:

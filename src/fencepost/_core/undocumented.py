@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 # The modules whose listeners only observe, and set nothing in a transaction.
@@ -179,36 +180,27 @@ def is_test_case(block: Any) -> bool:
     return getattr(block, "_from_testcase", False)
 
 
-def commit_callbacks(connection: Any) -> list[Any]:
-    """Return the callbacks that wait for the commit, or else none."""
-    return [entry[1] for entry in getattr(connection, "run_on_commit", ())]
-
-
 def ends_with_atomic_block(connection: Any) -> bool:
     """Return whether an ``atomic()`` block is known to have begun the connection's transaction."""
     return all(getattr(connection, name, False) for name in ("in_atomic_block", "commit_on_exit"))
 
 
 def call_first_on_commit(connection: Any, callback: Callable[[], None]) -> None:
-    """Put a callback before those that wait for the commit, if there are any, or else do nothing."""
+    """Add a callback that precedes the others and outlasts savepoints, or else an ordinary one."""
+    connection.on_commit(callback)
     if entries := getattr(connection, "run_on_commit", None):
-        savepoints, _, *options = entries[0]
-        entries.insert(0, (savepoints, callback, *options))
+        _, *entry = entries.pop()
+        entries.insert(0, (set(), *entry))
 
 
-@contextlib.contextmanager
-def execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> Iterator[None]:
-    """Wrap a connection's queries in blocks that may end in any order, or else only in reverse."""
-    wrappers = getattr(connection, "execute_wrappers", None)
-    if wrappers is None:
-        with connection.execute_wrapper(wrapper):
-            yield
-        return
-    wrappers.insert(0, wrapper)  # Django removes wrappers from the end.
-    try:
-        yield
-    finally:
-        wrappers.remove(wrapper)
+def add_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> Callable[[], None]:
+    """Wrap a connection's queries until the result is called, or else in a block that never ends."""
+    if hasattr(connection, "execute_wrappers"):
+        connection.execute_wrappers.insert(0, wrapper)  # Django removes wrappers from the end.
+        return partial(connection.execute_wrappers.remove, wrapper)
+    blocks = vars(connection).setdefault("_fencepost_blocks", contextlib.ExitStack())
+    blocks.enter_context(connection.execute_wrapper(wrapper))
+    return lambda: None
 
 
 # Drivers

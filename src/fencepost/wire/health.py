@@ -23,7 +23,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from time import monotonic, sleep, time
+from time import monotonic, sleep
 from typing import Any, Final, Protocol
 
 from fencepost._core import commands, forks, uwsgi
@@ -260,14 +260,20 @@ class Health(Service, forks.PerProcess):
         within = min(within, client.wire_options.timeout)
         return self._background.run(partial(self._connect, client), servers, calls, within)
 
-    def thread_port(self, within: float, check: Callable[[], None] = lambda: None) -> Port:
-        """Return a blocking port over ``run_in_thread``. ``check`` may raise before each call."""
+    @contextlib.contextmanager
+    def temporary_port(self) -> Iterator[Port]:
+        """Yield a blocking port that needs no event loop, and works after the client has closed.
 
-        def run_all(calls: Sequence[Call[Any]], _: bool = False) -> list[Any]:
-            check()
-            return self.run_in_thread(calls, within)
-
-        return SyncPort(lambda call: run_all([call])[0], run_all, lambda: time() * 1000)
+        Raises:
+            Unavailable: A call has already waited for a server in vain.
+        """
+        if (client := self._client()) is None:
+            raise failures.closed()
+        for outage in self.outages.copy().values():
+            if outage.confirmed:
+                raise outage.rejection()
+        with contextlib.closing(self._connect(client)) as transport:
+            yield SyncPort(transport.run, transport.all, transport.server_ms)
 
     @property
     def is_idle(self) -> bool:

@@ -128,7 +128,7 @@ class Site:
 
     def observe(self, kind):
         def listener(event):
-            if isinstance(event, kind):
+            if isinstance(event, kind) and not connection.in_atomic_block:
                 self.callback()
                 connections.close_all()  # Its thread may end without another call.
 
@@ -349,3 +349,20 @@ def test_end_of_a_flusher_does_not_cancel_the_calls_of_a_callback(configure):
         site.flush_photo(ON_FLUSH=lambda *_: transaction.on_commit(notify))
         assert began.wait(TIMEOUT)
     assert native().peek("sent").value is True
+
+
+@on_postgres
+def test_end_of_a_flusher_cancels_a_wait_of_save_many():
+    """The batch stays in the journal, so nothing is lost."""
+    client, began = get_client(), threading.Event()
+
+    def save_many(batch):
+        began.set()
+        with client.lock("busy"):
+            write("saved")
+
+    writer = client.cache("behind", shards=1).behind(save_many, flush_delay=0.01)
+    with client.lock("busy"), writer.flusher(drain=0):
+        writer.set(1, 1)
+        assert began.wait(TIMEOUT)
+    assert (writer.backlog().values, titles()) == (1, [])

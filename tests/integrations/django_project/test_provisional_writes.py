@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
-from django.db import transaction
+from django.db import connection, transaction
 
 from fencepost import Client, RefreshRejected
 from fencepost._core import atomic
@@ -256,3 +256,39 @@ def test_removal_is_owed_if_the_server_fails_before_the_rollback():
         client.command("CONFIG", "SET", "min-replicas-to-write", 0)
         until_sync(lambda: not client.health.failing)
         assert cache.peek(1) is None
+
+
+@on_sqlite
+def test_rollback_to_a_manual_savepoint_undoes_only_the_later_writes(notes):
+    with transaction.atomic():
+        notes.through("kept")
+        savepoint = transaction.savepoint()
+        notes.through("undone", key=2)
+        transaction.savepoint_rollback(savepoint)
+        notes.through("later", key=3)
+    assert [notes.cached(key) for key in (1, 2, 3)] == ["kept", None, "later"]
+
+
+@on_sqlite
+def test_import_adds_one_callback_and_one_wrapper_until_its_end():
+    """Django scans the callbacks in each rollback to a savepoint, and nests the wrappers."""
+    notes, wrappers = Notes("sync"), [*connection.execute_wrappers]
+    with transaction.atomic():
+        for key in range(10):
+            with transaction.atomic():
+                notes.through("new", key=key)
+        assert len(connection.run_on_commit) == 1
+        assert len(connection.execute_wrappers) == len(wrappers) + 1
+    assert connection.execute_wrappers == wrappers
+
+
+@on_sqlite
+@pytest.mark.parametrize("commits", [True, False])
+def test_write_of_a_client_that_closes_in_the_transaction(server_url, namespace, commits, caplog):
+    notes = Notes("sync")
+    with (
+        transaction.atomic() if commits else failing_request(),
+        Client.from_url(server_url, namespace=namespace) as own,
+    ):
+        own.cache("notes").write_through(1, "new", write)
+    assert (notes.cached(), caplog.text) == ("new" if commits else None, "")

@@ -1,4 +1,4 @@
-"""A caller's transaction in other kinds of process: with greenlets, and beside the last release."""
+"""A caller's transaction in other kinds of process: with greenlets, forks or the last release."""
 
 import subprocess
 import sys
@@ -80,6 +80,18 @@ assert cache.write_through("kept", "newer", write).published
 ''')
 assert cache.peek("kept").value == "newer"
 """
+FORK = """
+import os
+from fencepost._core import atomic
+
+with transaction.atomic():
+    atomic.outside_transactions(lambda: print("the parent's", flush=True))
+    if os.fork() == 0:
+        atomic.outside_transactions(lambda: print("the child's", flush=True))
+        connection.connect()
+        os._exit(0)
+    os.wait()
+"""
 
 
 def run(code, *arguments):
@@ -87,6 +99,12 @@ def run(code, *arguments):
         [sys.executable, "-c", code, *arguments], capture_output=True, text=True, timeout=200
     )
     assert (result.returncode, result.stderr) == (0, "")
+    return result.stdout.splitlines()
+
+
+def test_forked_child_neither_runs_nor_waits_for_its_parents_work(server_url, namespace, tmp_path):
+    lines = run(SITE + FORK, server_url, namespace, tmp_path / "site.db")
+    assert lines == ["the child's", "the parent's"]
 
 
 def test_each_greenlet_has_its_own_transaction_without_the_integration(

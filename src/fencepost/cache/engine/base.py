@@ -21,7 +21,6 @@ from fencepost._core.sampling import Sampler
 from fencepost._core.script import Call
 from fencepost._core.serialization.codec import Codec
 from fencepost.cache.engine.local_state import LocalState, RecentFailures
-from fencepost.cache.engine.provisional import ProvisionalWrites
 from fencepost.cache.engine.singleflight import AsyncFlights, Release, SyncFlights
 from fencepost.cache.engine.timeout import ThreadTimers
 from fencepost.cache.functions.codecs import function_codecs
@@ -105,7 +104,6 @@ class CacheBase(ABC, Generic[T]):
         defers = options.retry_invalidations and options.writes_on_down == "invalidate"
         self._waiting = deferrable if defers else nullcontext  # How a write waits for its server.
         self._failures = RecentFailures(options.error_ttl)
-        self._provisional = ProvisionalWrites()
         self._bypass_warning = self._owed.refusal_warning
         self._refresh_warning = OnceAMinute()
         self._shards_checked_at = -math.inf

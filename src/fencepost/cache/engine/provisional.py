@@ -7,84 +7,115 @@ old one. The cache therefore visits each written key again afterwards, all keys 
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
-from typing import Any
-from weakref import WeakKeyDictionary
+from dataclasses import dataclass, field
+from typing import Any, Final
 
 from fencepost._core import undocumented
-from fencepost._core.atomic import Mark, Transaction
+from fencepost._core.atomic import Transaction
+from fencepost._core.iterables import grouped
 from fencepost.cache.protocol.write import WriteState
 from fencepost.cache.statements import may_write
 
 Settle = Callable[[Mapping[str, int | None], Mapping[str, str]], None]
-"""Runs ``write.settle`` on the thread of a transaction that has ended."""
+"""Runs ``write.settle`` for one cache, on the thread of a transaction that has ended."""
+_SAVEPOINT: Final = re.compile(r"(?P<rollback>ROLLBACK TO )?SAVEPOINT (?P<name>\S+)")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, eq=False)
 class _Write:
-    """A provisional write, and its point in each transaction that it has joined."""
+    """A write in a caller's transaction.
+
+    Attributes:
+        joined: The transactions that its ``save`` has written in.
+        lost_savepoint: Whether a rollback to a savepoint has undone it.
+    """
 
     key: str
-    state: WriteState
-    marks: Sequence[Mark]
-
-    @property
-    def is_committed(self) -> bool:
-        return all(mark.committed for mark in self.marks)
+    settle: Settle
+    state: WriteState = field(default_factory=WriteState)
+    joined: set[Transaction] = field(default_factory=set)
+    lost_savepoint: bool = False
 
     @property
     def is_undone(self) -> bool:
-        return any(mark.committed is False for mark in self.marks)
+        return self.lost_savepoint or any(each.committed is False for each in self.joined)
+
+    @property
+    def is_committed(self) -> bool:
+        return not self.lost_savepoint and all(each.committed for each in self.joined)
 
 
-class ProvisionalWrites:
-    """The provisional writes of one cache, by transaction."""
+class _Follower:
+    """The execute wrapper of one transaction, from its first write through a cache to its end.
 
-    def __init__(self) -> None:
-        self._writes = WeakKeyDictionary[Transaction, list[_Write]]()
+    An ``on_commit`` callback per write would notice a lost savepoint too. But Django scans all of them
+    in each rollback to a savepoint, which makes an import that skips bad rows quadratic.
 
-    @contextlib.contextmanager
-    def watching(
-        self, key: str, transactions: Sequence[Transaction], settle: Settle
-    ) -> Iterator[WriteState]:
-        """Surround a write, and call ``settle`` after each transaction that it writes in."""
-        state = WriteState()
-        joined: set[Transaction] = set()
+    Attributes:
+        saving: The writes whose ``save`` may be running.
+        saved: The writes that have joined the transaction, in order.
+    """
 
-        def observe(transaction: Transaction, execute: Any, sql: Any, *details: Any) -> Any:
-            if transaction not in joined and may_write(str(sql)):
-                joined.add(transaction)
-                state.is_provisional = True
-            return execute(sql, *details)
+    def __init__(self, transaction: Transaction) -> None:
+        self.saving: list[_Write] = []
+        self.saved: list[_Write] = []
+        self._transaction = transaction
+        self._savepoints: dict[str, int] = {}  # The length of `saved` at each.
+        self._unwrap = undocumented.add_execute_wrapper(transaction.connection, self)
+        transaction.after_end(self._end)
 
-        try:
-            with contextlib.ExitStack() as stack:
-                for each in transactions:
-                    if each.reports_end:
-                        wrapper = partial(observe, each)
-                        stack.enter_context(undocumented.execute_wrapper(each.connection, wrapper))
-                yield state
-        finally:  # The caller may catch the error of a save, and commit what it has written.
-            self._add(key, state, [each for each in joined if not each.has_ended], settle)
+    def __call__(self, execute: Callable[..., Any], sql: Any, *details: Any) -> Any:
+        if savepoint := _SAVEPOINT.match(str(sql)):
+            self._follow_savepoint(savepoint["name"], is_rollback=bool(savepoint["rollback"]))
+        elif self.saving and may_write(str(sql)):
+            for write in tuple(self.saving):
+                write.joined.add(self._transaction)
+                write.state.is_provisional = True
+        return execute(sql, *details)
 
-    def _add(
-        self, key: str, state: WriteState, joined: Sequence[Transaction], settle: Settle
-    ) -> None:
-        write = _Write(key, state, [transaction.mark() for transaction in joined])
-        for transaction in joined:
-            if (writes := self._writes.get(transaction)) is None:
-                writes = self._writes[transaction] = []
-                transaction.after_end(partial(self._end, transaction, settle))
-            writes.append(write)
+    def _follow_savepoint(self, name: str, *, is_rollback: bool) -> None:
+        if not is_rollback:
+            self._savepoints[name] = len(self.saved)
+            return
+        for write in self.saved[
+            self._savepoints.get(name, 0) :
+        ]:  # An unknown one precedes them all.
+            write.lost_savepoint = True
 
-    def _end(self, transaction: Transaction, settle: Settle) -> None:
-        revisions: dict[str, int | None] = {}
-        tokens: dict[str, str] = {}
-        for write in self._writes.pop(transaction):
-            known = revisions.get(write.key), write.state.revision if write.is_committed else None
-            revisions[write.key] = max((each for each in known if each is not None), default=None)
-            tokens[write.key] = "" if write.is_undone else write.state.token
-        # A token that keeps its entry would also keep a revision from the server.
-        settle(revisions, {key: token for key, token in tokens.items() if revisions[key] is None})
+    def _end(self) -> None:
+        self._unwrap()
+        for settle, writes in grouped((write.settle, write) for write in self.saved).items():
+            settle(*_outcomes(writes))
+
+
+@contextlib.contextmanager
+def following(
+    key: str, transactions: Sequence[Transaction], settle: Settle
+) -> Iterator[WriteState]:
+    """Surround a write, and call ``settle`` after each of the transactions that it writes in."""
+    write = _Write(key, settle)
+    followers = {each: each.attached(_Follower) for each in transactions if each.reports_end}
+    for follower in followers.values():
+        follower.saving.append(write)
+    try:
+        yield write.state
+    finally:  # The caller may catch the error of a save, and commit what it has written.
+        for transaction, follower in followers.items():
+            follower.saving.remove(write)
+            if transaction in write.joined:
+                follower.saved.append(write)
+
+
+def _outcomes(writes: Sequence[_Write]) -> tuple[dict[str, int | None], dict[str, str]]:
+    """Return the newest committed revision of each key, and the tokens of the entries that may stay."""
+    revisions: dict[str, int | None] = {}
+    tokens: dict[str, str] = {}
+    for key, of_key in grouped((write.key, write) for write in writes).items():
+        committed = (write.state.revision for write in of_key if write.is_committed)
+        revisions[key] = max((each for each in committed if each is not None), default=None)
+        # The server records a revision only if it removes the entry.
+        if revisions[key] is None and not of_key[-1].is_undone:
+            tokens[key] = of_key[-1].state.token
+    return revisions, tokens

@@ -10,8 +10,9 @@ import contextlib
 import contextvars
 import inspect
 import threading
+import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
 from functools import partial
@@ -25,6 +26,8 @@ from fencepost._core.aio import call_function, clock, is_async, run_to_completio
 from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import PerProcess
 from fencepost._core.port import Port
+from fencepost._core.script import Call
+from fencepost._core.sync import SyncPort
 from fencepost.cache.engine.limiter import AsyncFleetLimiter, AsyncLimiter
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import Loader
@@ -117,11 +120,12 @@ def _thread_port(health: Health, lease: float, loop: asyncio.AbstractEventLoop) 
     # The loop can block just after it has lent its connection, so leave time for another attempt.
     timeout = max(lease / 4, _MIN_RENEWAL_TIMEOUT)
 
-    def check_loop() -> None:
+    def run_all(calls: Sequence[Call[Any]], _: bool = False) -> list[Any]:
         if not loop.is_running():  # Like a paused process, it must not keep others from loading.
             raise Unavailable("the event loop of the load is not running")
+        return health.run_in_thread(calls, timeout)
 
-    return health.thread_port(timeout, check_loop)
+    return SyncPort(lambda call: run_all([call])[0], run_all, lambda: time.time() * 1000)
 
 
 def _call_on_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:

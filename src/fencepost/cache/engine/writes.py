@@ -29,6 +29,7 @@ from fencepost._core.port import Port, run_sync
 from fencepost._core.validate import Key
 from fencepost.cache import requests
 from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
+from fencepost.cache.engine import provisional
 from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.entry import Entry
 from fencepost.cache.functions.forms import Forms
@@ -450,19 +451,19 @@ class Writes(CacheBase[T]):
         self, name: str
     ) -> contextlib.AbstractContextManager[WriteState | None]:
         if transactions := atomic.of_caller(self._io):
-            return self._provisional.watching(name, transactions, self._settle)
+            return provisional.following(name, transactions, self._settle)
         return contextlib.nullcontext()
 
     def _settle(self, revisions: Mapping[str, int | None], committed: Mapping[str, str]) -> None:
         """End provisional writes now or later. This runs on the thread of their transaction."""
-        io = self._io
-        if isinstance(io, AsyncPort):  # The event loop of the writes may have ended.
-            io = self._health.thread_port(self._client.wire_options.timeout)
-        with self._now_or_later({**revisions}):
-            try:
+        # The event loop of the writes may have ended, and a task may have closed its own client.
+        is_usable = not (isinstance(self._io, AsyncPort) or self._client.closed)
+        port = contextlib.nullcontext(self._io) if is_usable else self._health.temporary_port()
+        try:
+            with self._now_or_later({**revisions}), port as io:
                 run_sync(write.settle(io, self._context, revisions, committed))
-            finally:
-                self._after_change(revisions)
+        finally:
+            self._after_change(revisions)
 
 
 def _names(entries: Entries, *kinds: str) -> list[str]:

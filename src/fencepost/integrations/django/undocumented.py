@@ -9,23 +9,27 @@ to likes may raise instead.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from asgiref.local import Local
 from django.db import NotSupportedError, router
 
+from fencepost._core.undocumented import add_execute_wrapper as add_execute_wrapper
 from fencepost._core.undocumented import atomic_blocks as atomic_blocks
 from fencepost._core.undocumented import autocommit_is_off as autocommit_is_off
-from fencepost._core.undocumented import commit_callbacks as commit_callbacks
 from fencepost._core.undocumented import in_atomic_block as in_atomic_block
 
 log = logging.getLogger("fencepost.django")
 
 # Connections and transactions
+
+
+def commit_callbacks(connection: Any) -> list[Any]:
+    """Return the callbacks that wait for the commit, or else none."""
+    return [entry[1] for entry in getattr(connection, "run_on_commit", ())]
 
 
 def savepoint_callbacks(connection: Any, limit: int) -> list[Any]:
@@ -43,15 +47,6 @@ def imitate_atomic_block(connection: Any) -> None:
     connection.in_atomic_block = True
     connection.needs_rollback = False
     connection.run_on_commit = []
-
-
-def add_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> None:
-    """Wrap a connection's queries permanently, or else in a block that never ends."""
-    if hasattr(connection, "execute_wrappers"):
-        connection.execute_wrappers.insert(0, wrapper)  # Django removes wrappers from the end.
-    else:
-        blocks = vars(connection).setdefault("_fencepost_blocks", contextlib.ExitStack())
-        blocks.enter_context(connection.execute_wrapper(wrapper))
 
 
 def raised_while_connecting(error: BaseException) -> bool:

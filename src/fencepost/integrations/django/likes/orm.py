@@ -17,6 +17,7 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
 from fencepost._core import atomic
+from fencepost._core.sync import shielded
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.database import check_destination, wrapper_of
 from fencepost.likes.sql.writing.rows import AFTER_COMMIT
@@ -46,7 +47,7 @@ def transact(engine: Engine, work: transactions.Work[T]) -> T:
         result, callbacks = transactions.transact(engine, collecting, write=True)
     finally:
         for transaction in imitated:
-            transaction.end(callbacks)
+            transaction.end(committed=transaction.on_commit in callbacks)
     if callbacks:
         atomic.outside_transactions(partial(_run_callbacks, callbacks))
     return result
@@ -55,7 +56,8 @@ def transact(engine: Engine, work: transactions.Work[T]) -> T:
 def _run_callbacks(callbacks: list[Any]) -> None:
     for callback in callbacks:
         try:
-            callback()
+            with shielded():
+                callback()
         except Exception:  # The likes are saved, so the flush must not fail.
             log.exception("an on_commit callback of a flush failed")
 
