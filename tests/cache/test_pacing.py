@@ -1,6 +1,9 @@
 """Write-behind under backpressure, in an SQLAlchemy transaction."""
 
 import asyncio
+import math
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -96,6 +99,63 @@ def test_connection_counts_until_its_transaction_ends(session, cache):
         connection.commit()
         writer.set("second", "after")
     assert saved == ["after"]
+
+
+def test_autocommit_connection_has_no_transaction(session, cache):
+    saved = []
+    writer = pressed(cache, lambda batch: saved.extend(values_in(batch)))
+    session.connection(execution_options={"isolation_level": "AUTOCOMMIT"})
+    session.execute(sa.insert(Row).values(text="order"))
+    writer.set("key", "value")
+    assert saved == ["value"]
+
+
+@on_sqlite
+def test_writer_waits_for_a_flusher_from_75_percent_of_the_age(session, client, cache, monkeypatch):
+    waits, saved = [], []
+
+    async def wait_in_vain(_):
+        waits.append(1)
+        return False
+
+    monkeypatch.setattr(pacing.Pacer, "_wait_for_flusher", wait_in_vain)
+    writer = cache.behind(saved.extend, max_age_dirty=1000)
+    cache.behind(len).set("old", FILLER)
+    client.command("ZINCRBY", writer._shards[0].keys.since, -800_000, "old")
+    writer.set("first", FILLER)
+    session.add(Row(text="import"))
+    writer.set("key", "value")
+    assert (waits, saved) == ([1], [])
+
+
+@on_sqlite
+def test_writer_with_much_room_rarely_reads_the_backlog(session, cache):
+    writer = cache.behind(len)
+    writer._backpressure.record(0, 80_000, 0.0)
+    writer._backpressure.update_level(0.0)
+    writer._backpressure.next_poll = math.inf
+    session.add(Row(text="import"))
+    for key in range(99):
+        writer.set(key, "value")
+    assert writer.stats()["dirty"] == 80_000
+    writer.set("last", "value")
+    assert writer.stats()["dirty"] == 100
+
+
+def test_writer_observes_sqlalchemy_although_its_cache_is_older(server_url, namespace):
+    code = """
+import sys
+from fencepost import Client
+from fencepost.cache import sessions
+cache = Client.from_url(sys.argv[1], namespace=sys.argv[2], defaults="1.0").cache("a", shards=1)
+import sqlalchemy
+cache.behind(len)
+with sqlalchemy.create_engine("sqlite://").begin() as connection:
+    connection.exec_driver_sql("CREATE TABLE orders (id)")
+    connection.exec_driver_sql("INSERT INTO orders VALUES (1)")
+    assert sessions.caller_has_work()
+"""
+    subprocess.run([sys.executable, "-c", code, server_url, namespace], check=True, timeout=120)
 
 
 @on_sqlite

@@ -6,11 +6,12 @@ rollback would lose values that have already left the journal. On another connec
 the transaction's new rows and wait for its locks. A writer in a transaction therefore takes the first
 of these steps that is possible:
 
-1. A Django request saves when its transaction has ended.
-2. The value stays pending while the backlog has room.
-3. The writer waits briefly for a flusher to make room.
-4. It saves its own value at once. Otherwise an import whose flusher is absent, or is blocked by the
-   import's locks, would fill the backlog and fail.
+1. The value stays pending while the backlog has room.
+2. The writer waits briefly for a flusher to make room.
+3. It saves at once. Otherwise an import whose flusher is absent, or is blocked by the import's locks,
+   would fill the backlog and fail.
+
+A Django request never takes the last step, because it saves when its transaction has ended.
 """
 
 from __future__ import annotations
@@ -19,7 +20,6 @@ import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
-from weakref import WeakKeyDictionary
 
 from fencepost._core import atomic
 from fencepost._core.aio import AsyncPort
@@ -37,8 +37,11 @@ NEARLY_FULL = 0.9
 """The share of a backlog limit from which the backlog has no room."""
 FLUSHER_WAIT = 1.0
 """The seconds for which a writer waits for a flusher, which its own locks may block."""
-_NO_WAIT: Final = 10.0  # The seconds without further waits, after one was in vain.
+_NO_WAIT_FACTOR: Final = (
+    10  # After a wait in vain, writers do not wait for this many times as long.
+)
 _POLL: Final = 0.02
+_MAX_WRITERS: Final = 100  # The writes that this many processes make between polls must have room.
 _NO_SAVE: Final = 1.0  # The seconds without further saves, after one has failed.
 _REQUEST_WRITES: Final = 100
 _REQUEST_SHARE: Final = 0.05
@@ -74,12 +77,14 @@ class Pacer:
         self._pressure = pressure
         self._save_together = save_together
         self._save_alone = save_alone
-        self._postponed = WeakKeyDictionary[atomic.Transaction, _Postponed]()
+        self._unpolled = 0
         self._no_wait_before = 0.0
         self._has_warned = False
+        sessions.track_sessions()  # The cache may be older than the import of SQLAlchemy.
 
     async def poll(self) -> None:
         """Update this process's view of the backlog."""
+        self._unpolled = 0
         with with_fallback():  # A cluster node that is down must not delay the caller.
             await self._pressure.poll_for_writer(self._io, self._shards)
 
@@ -91,9 +96,16 @@ class Pacer:
         transactions = atomic.of_caller(io)
         if not (transactions or sessions.caller_has_work()):
             await self._save(self._save_together, key)
-        elif not (self._postpone(transactions, key) or await self._finds_room()):
+            return
+        is_postponed = self._postpone(transactions, key)
+        if await self._has_room():
+            # A backlog goes on ageing after it has stopped growing, so its age cannot wait for 90%.
+            if not is_postponed and pressure.usage > pressure.dirty / pressure.options.max_dirty:
+                await self._wait_for_flusher()
+        # Concurrent requests could fill the backlog together, so they wait for room too.
+        elif not (await self._flusher_makes_room() or is_postponed):
             self._warn()
-            await self._save(self._save_in_transaction, key)
+            await self._save(self._save_in_django if transactions else self._save_together, key)
 
     async def _save(self, save: Save, key: str) -> None:
         try:
@@ -101,7 +113,8 @@ class Pacer:
         except Exception:  # The value is acknowledged, and the flusher logs the failure.
             self._pressure.no_join_before = self._io.now() + _NO_SAVE
 
-    async def _save_in_transaction(self, key: str) -> None:
+    async def _save_in_django(self, key: str) -> None:
+        """Save no value of another writer, which a rollback would lose."""
         with contextlib.nullcontext() if isinstance(self._io, AsyncPort) else atomic.savepoints():
             await self._save_alone(key)
 
@@ -111,42 +124,51 @@ class Pacer:
         # The event loop that an async save_many needs may have ended by then.
         if transaction is None or isinstance(self._io, AsyncPort):
             return False
-        now, limits = self._io.now(), self._pressure.options
-        postponed = self._postponed.setdefault(transaction, _Postponed(now))
-        used = max(
-            postponed.count / limits.max_dirty, (now - postponed.since) / limits.max_age_dirty
-        )
+        limits = self._pressure.options
+        postponed = transaction.attached(self._begin_postponing)
+        seconds = self._io.now() - postponed.since
+        used = max(postponed.count / limits.max_dirty, seconds / limits.max_age_dirty)
         if postponed.count >= _REQUEST_WRITES or used >= _REQUEST_SHARE:
             return False
         postponed.count += 1
         transaction.after_end(lambda: run_sync(self.slow_down(key)))
         return True
 
-    async def _finds_room(self) -> bool:
-        """Return whether the backlog has room, or a flusher makes some soon."""
-        io, pressure = self._io, self._pressure
-        may_wait = io.now() >= self._no_wait_before
-        if may_wait or pressure.usage < NEARLY_FULL:
-            await self.poll()  # One writer can use up the room between two regular polls.
-        if pressure.usage < NEARLY_FULL:
+    def _begin_postponing(self, _: atomic.Transaction) -> _Postponed:
+        return _Postponed(self._io.now())
+
+    async def _has_room(self) -> bool:
+        pressure = self._pressure
+        self._unpolled += 1
+        room = NEARLY_FULL * pressure.options.max_dirty - pressure.dirty
+        if self._io.now() >= pressure.next_poll or room <= self._unpolled * _MAX_WRITERS:
+            await self.poll()
+        return pressure.usage < NEARLY_FULL
+
+    async def _flusher_makes_room(self) -> bool:
+        """Wait for a flusher, unless that has recently been in vain."""
+        began = self._io.now()
+        if began < self._no_wait_before:
+            return False
+        if await self._wait_for_flusher():
             return True
-        return may_wait and await self._wait_for_flusher()
+        waited = self._io.now() - began
+        self._no_wait_before = self._io.now() + _NO_WAIT_FACTOR * waited
+        return False
 
     async def _wait_for_flusher(self) -> bool:
         """Return whether a flusher has reduced the backlog in time."""
         io, pressure = self._io, self._pressure
+        if not await self._has_flusher():
+            return False
         before = pressure.usage
         deadline = io.now() + FLUSHER_WAIT
-        if not await self._has_flusher():
-            self._no_wait_before = deadline
-            return False
-        while io.now() < deadline:
+        while pressure.level >= Level.JOIN and pressure.usage >= before:
+            if io.now() >= deadline:
+                return False
             await io.sleep(_POLL)
             await self.poll()
-            if pressure.usage < before:
-                return True
-        self._no_wait_before = deadline + _NO_WAIT
-        return False
+        return True
 
     async def _has_flusher(self) -> bool:
         with contextlib.suppress(FencepostError), with_fallback():

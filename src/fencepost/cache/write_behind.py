@@ -96,6 +96,10 @@ class WriteBehindBase(ABC, Generic[T]):
         self._flushes = [
             self._group(partial(self._flush_group, n), options.batch_items) for n in range(shards)
         ]
+        # Concurrent flushes of a shard would supersede each other, so these take turns too.
+        self._single_flushes = [
+            self._group(partial(self._flush_group, n), 1) for n in range(shards)
+        ]
         self._shards = [
             JournalShard(
                 ctx,
@@ -208,8 +212,7 @@ class WriteBehindBase(ABC, Generic[T]):
         return self._flushes[shard_number(key, len(self._shards))](key, _FLUSH_TIMEOUT)
 
     def _save_alone(self, key: str) -> Awaitable[None]:
-        work = partial(self._flush_group, shard_number(key, len(self._shards)))
-        return self._group(work, 1)(key, _FLUSH_TIMEOUT)  # No other writer can join this group.
+        return self._single_flushes[shard_number(key, len(self._shards))](key, _FLUSH_TIMEOUT)
 
     async def _flush_group(self, number: int, names: Sequence[str]) -> list[None]:
         await self._flush(number, list(dict.fromkeys(names)))
@@ -297,6 +300,11 @@ class AsyncWriteBehind(WriteBehindBase[T]):
 
     def _group(self, work: _GroupWork, limit: int) -> _Join:
         return AsyncGroupCommit(work, limit).join
+
+    def _save_alone(self, key: str) -> Awaitable[None]:
+        # A group runs all its batches in the context of its first caller, and so in that transaction.
+        work = partial(self._flush_group, shard_number(key, len(self._shards)))
+        return self._group(work, 1)(key, _FLUSH_TIMEOUT)
 
     async def set(
         self, key: Key, value: Any, *, tags: Iterable[str] = (), ttl: Duration | None = None

@@ -2,6 +2,8 @@
 
 import contextlib
 import contextvars
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -15,6 +17,7 @@ from integrations.django_project.forum.models import Photo
 from integrations.django_project.like_site import on_every_database, on_servers, on_sqlite
 from integrations.django_project.transaction_site import (
     as_a_test_case,
+    elsewhere,
     failing_request,
     on_postgres,
     second_database,
@@ -176,3 +179,42 @@ def test_drain_in_a_transaction_warns_once_and_still_saves(caplog):
         writer.set("key", "value")
         assert (writer.drain(), writer.drain(), titles()) == (0, 0, ["value"])
     assert caplog.text.count("inside atomic()") == 1
+
+
+@on_sqlite
+def test_request_near_the_limit_waits_for_a_flusher_but_saves_only_afterwards(monkeypatch):
+    """Otherwise concurrent requests would fill the backlog together."""
+    waits = []
+
+    async def wait_in_vain(_):
+        waits.append(titles())
+        return False
+
+    monkeypatch.setattr(pacing.Pacer, "_wait_for_flusher", wait_in_vain)
+    writer = new_writer(36)
+    with failing_request():
+        writer.set("key", "value")
+    assert (waits, titles()) == ([[]], ["value"])
+
+
+@on_postgres
+def test_concurrent_imports_take_turns_and_save_on_their_own_threads(monkeypatch):
+    running, saves = threading.Lock(), []
+
+    def save_many(batch):
+        is_alone = running.acquire(blocking=False)
+        write("")
+        saves.extend((entry.value == threading.get_ident(), is_alone) for entry in batch)
+        if is_alone:
+            running.release()
+
+    def run_import(name):
+        with transaction.atomic():
+            for key in range(20):
+                writer.set(f"{name}{key}", threading.get_ident())
+
+    monkeypatch.setattr(pacing.Pacer, "_postpone", lambda *_: False)
+    writer = new_writer(36, save_many)
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(lambda name: elsewhere(lambda: run_import(name)), "abc"))
+    assert set(saves) == {(True, True)}

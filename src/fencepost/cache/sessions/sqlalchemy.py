@@ -36,6 +36,7 @@ _UNKNOWN: Final = -math.inf
 _MAX_SCANNED: Final = 100
 _MAX_INSPECTED: Final = 1_000
 _MAX_OWNED: Final = 16
+_may_lock: Final = functools.lru_cache(maxsize=256)(may_lock)  # SQLAlchemy reuses its statements.
 
 
 @dataclass(slots=True, eq=False)
@@ -48,9 +49,9 @@ class _Transaction:
     began: float = _NOT_YET
     written: bool = False
     changed: bool = False  # It has visibly changed rows since a session last left it.
-    holds_work: bool = False  # It has written or taken a lock.
     undone: bool = False  # It has written and was rolled back.
     session: ref[Session] | None = None
+    holder: ref[Connection] | None = None  # Its connection, once it has written or taken a lock.
 
 
 @dataclass(slots=True)
@@ -252,8 +253,8 @@ def _on_statement(connection: Connection, cursor: object, statement: str, *_: ob
         return
     transaction.began = min(transaction.began, clock())
     transaction.written = transaction.written or may_write(statement)
-    if transaction.written or may_lock(statement):
-        transaction.holds_work = True
+    if transaction.written or _may_lock(statement):
+        transaction.holder = ref(connection)
         _own(connection)
     if transaction.written and not transaction.changed:
         transaction.changed = changes_rows(statement)
@@ -342,8 +343,13 @@ def context_has_work() -> bool:
 
 def _has_work(user: Connection | Session) -> bool:
     if isinstance(user, Session):  # Its statements may have run in another context.
-        return _has_unflushed(user) or any(each.holds_work for each in _state_of(user).transactions)
-    return _transaction_of(user).holds_work
+        return _has_unflushed(user) or any(map(_holds_work, _state_of(user).transactions))
+    return _holds_work(_transaction_of(user))
+
+
+def _holds_work(transaction: _Transaction) -> bool:
+    connection = transaction.holder() if transaction.holder else None
+    return connection is not None and not (connection.closed or autocommits(connection))
 
 
 def _has_unflushed(session: Session) -> bool:
