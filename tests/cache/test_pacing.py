@@ -111,20 +111,25 @@ def test_autocommit_connection_has_no_transaction(session, cache):
 
 
 @on_sqlite
-def test_writer_waits_for_a_flusher_from_75_percent_of_the_age(session, client, cache, monkeypatch):
+def test_old_backlog_delays_a_writer_once_if_its_flusher_is_blocked(
+    session, client, cache, monkeypatch
+):
     waits, saved = [], []
 
-    async def wait_in_vain(_):
+    async def has_leader(*_):
         waits.append(1)
-        return False
+        return True
 
-    monkeypatch.setattr(pacing.Pacer, "_wait_for_flusher", wait_in_vain)
+    monkeypatch.setattr(pacing, "has_leader", has_leader)
+    monkeypatch.setattr(pacing, "FLUSHER_WAIT", 0.01)
+    monkeypatch.setattr(pacing, "_NO_WAIT", 1000)
     writer = cache.behind(saved.extend, max_age_dirty=1000)
     cache.behind(len).set("old", FILLER)
     client.command("ZINCRBY", writer._shards[0].keys.since, -800_000, "old")
     writer.set("first", FILLER)
     session.add(Row(text="import"))
-    writer.set("key", "value")
+    for key in range(3):
+        writer.set(key, "value")
     assert (waits, saved) == ([1], [])
 
 

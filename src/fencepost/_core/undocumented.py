@@ -105,6 +105,13 @@ def _module_of(listener: Any) -> str:
     return getattr(listener, "__module__", None) or ""
 
 
+def has_unflushed(session: Any) -> bool:
+    """Return whether a session has changed objects, in constant time or else by copying them."""
+    if is_clean := getattr(session, "_is_clean", None):
+        return not is_clean()
+    return bool(session.identity_map.check_modified() or session.new or session.deleted)
+
+
 def is_writing_objects(session: Any) -> bool:
     """Return whether a flush is sending its statements, or else false. Bulk methods do not count."""
     return bool(getattr(session, "_warn_on_events", False))

@@ -26,7 +26,7 @@ from fencepost._core.aio import AsyncPort
 from fencepost._core.port import Port, run_sync
 from fencepost.cache import sessions
 from fencepost.errors import FencepostError
-from fencepost.journal.flushing.backpressure import Backpressure, Level
+from fencepost.journal.flushing.backpressure import POLL_INTERVAL, Backpressure, Level
 from fencepost.journal.flushing.standby import has_leader
 from fencepost.journal.protocol import Shard, logger_of
 from fencepost.wire.retry import with_fallback
@@ -37,9 +37,7 @@ NEARLY_FULL = 0.9
 """The share of a backlog limit from which the backlog has no room."""
 FLUSHER_WAIT = 1.0
 """The seconds for which a writer waits for a flusher, which its own locks may block."""
-_NO_WAIT_FACTOR: Final = (
-    10  # After a wait in vain, writers do not wait for this many times as long.
-)
+_NO_WAIT = 10.0  # The seconds without further waits, after one was in vain.
 _POLL: Final = 0.02
 _MAX_WRITERS: Final = 100  # The writes that this many processes make between polls must have room.
 _NO_SAVE: Final = 1.0  # The seconds without further saves, after one has failed.
@@ -61,7 +59,7 @@ class Pacer:
 
     Args:
         save_together: Flushes a key with those of concurrent writers.
-        save_alone: Flushes only that key.
+        save_alone: Flushes only that key, so that Django's rollback loses no value of another writer.
     """
 
     def __init__(
@@ -98,25 +96,22 @@ class Pacer:
             await self._save(self._save_together, key)
             return
         is_postponed = self._postpone(transactions, key)
-        if await self._has_room():
-            # A backlog goes on ageing after it has stopped growing, so its age cannot wait for 90%.
-            if not is_postponed and pressure.usage > pressure.dirty / pressure.options.max_dirty:
-                await self._wait_for_flusher()
-        # Concurrent requests could fill the backlog together, so they wait for room too.
-        elif not (await self._flusher_makes_room() or is_postponed):
-            self._warn()
-            await self._save(self._save_in_django if transactions else self._save_together, key)
+        has_room = await self._has_room()
+        # A backlog goes on ageing after it has stopped growing, so its age cannot wait for 90%.
+        is_old = pressure.usage > pressure.dirty / pressure.options.max_dirty
+        if has_room and (is_postponed or not is_old):
+            return
+        # Concurrent requests could fill the backlog together, so they wait too.
+        if await self._wait_for_flusher() or has_room or is_postponed:
+            return
+        self._warn()
+        await self._save(self._save_alone if transactions else self._save_together, key)
 
     async def _save(self, save: Save, key: str) -> None:
         try:
             await save(key)
         except Exception:  # The value is acknowledged, and the flusher logs the failure.
             self._pressure.no_join_before = self._io.now() + _NO_SAVE
-
-    async def _save_in_django(self, key: str) -> None:
-        """Save no value of another writer, which a rollback would lose."""
-        with contextlib.nullcontext() if isinstance(self._io, AsyncPort) else atomic.savepoints():
-            await self._save_alone(key)
 
     def _postpone(self, transactions: Sequence[atomic.Transaction], key: str) -> bool:
         """Repeat ``slow_down`` after a request's transaction, and return whether there is one."""
@@ -138,37 +133,32 @@ class Pacer:
         return _Postponed(self._io.now())
 
     async def _has_room(self) -> bool:
-        pressure = self._pressure
+        io, pressure = self._io, self._pressure
+        if pressure.usage >= NEARLY_FULL and io.now() < self._no_wait_before:
+            return False
         self._unpolled += 1
         room = NEARLY_FULL * pressure.options.max_dirty - pressure.dirty
-        if self._io.now() >= pressure.next_poll or room <= self._unpolled * _MAX_WRITERS:
+        if io.now() >= pressure.next_poll or room <= self._unpolled * _MAX_WRITERS:
             await self.poll()
         return pressure.usage < NEARLY_FULL
 
-    async def _flusher_makes_room(self) -> bool:
-        """Wait for a flusher, unless that has recently been in vain."""
-        began = self._io.now()
-        if began < self._no_wait_before:
-            return False
-        if await self._wait_for_flusher():
-            return True
-        waited = self._io.now() - began
-        self._no_wait_before = self._io.now() + _NO_WAIT_FACTOR * waited
-        return False
-
     async def _wait_for_flusher(self) -> bool:
-        """Return whether a flusher has reduced the backlog in time."""
+        """Return whether a flusher has reduced the backlog in time. Few waits are in vain."""
         io, pressure = self._io, self._pressure
-        if not await self._has_flusher():
+        if io.now() < self._no_wait_before:
             return False
-        before = pressure.usage
+        if not await self._has_flusher():
+            self._no_wait_before = io.now() + POLL_INTERVAL
+            return False
+        before = pressure.dirty
         deadline = io.now() + FLUSHER_WAIT
-        while pressure.level >= Level.JOIN and pressure.usage >= before:
-            if io.now() >= deadline:
-                return False
+        while io.now() < deadline:
             await io.sleep(_POLL)
             await self.poll()
-        return True
+            if pressure.dirty < before or pressure.level < Level.JOIN:
+                return True
+        self._no_wait_before = io.now() + _NO_WAIT
+        return False
 
     async def _has_flusher(self) -> bool:
         with contextlib.suppress(FencepostError), with_fallback():

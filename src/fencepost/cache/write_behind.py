@@ -15,7 +15,7 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
@@ -98,7 +98,7 @@ class WriteBehindBase(ABC, Generic[T]):
         ]
         # Concurrent flushes of a shard would supersede each other, so these take turns too.
         self._single_flushes = [
-            self._group(partial(self._flush_group, n), 1) for n in range(shards)
+            self._group(partial(self._flush_in_savepoints, n), 1) for n in range(shards)
         ]
         self._shards = [
             JournalShard(
@@ -218,14 +218,22 @@ class WriteBehindBase(ABC, Generic[T]):
         await self._flush(number, list(dict.fromkeys(names)))
         return [None] * len(names)
 
+    async def _flush_in_savepoints(self, number: int, names: Sequence[str]) -> list[None]:
+        # They surround only the save. A failed acknowledgement may be applied, so it must not undo it.
+        save = atomic.savepoints()(self._shards[number].save)
+        await self._flush(number, names, replace(self._shards[number], save=save))
+        return [None] * len(names)
+
     async def _check_before_flushing(self) -> None:
         """Check the shard count, since a flusher with a wrong count would miss some shards."""
         with contextlib.suppress(Unavailable, OutcomeUnknown, Overloaded):
             await self._cache._check_shards()  # noqa: SLF001
 
-    async def _flush(self, number: int, names: Sequence[str]) -> SaveReport:
+    async def _flush(
+        self, number: int, names: Sequence[str], shard: JournalShard | None = None
+    ) -> SaveReport:
         report, self._epochs[number] = await flush.flush_keys(
-            self._io, self._shards[number], self._epochs[number], names
+            self._io, shard or self._shards[number], self._epochs[number], names
         )
         self._flush_stats.done += report
         await self._owner.refresh(self._io)

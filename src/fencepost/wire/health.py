@@ -262,7 +262,7 @@ class Health(Service, forks.PerProcess):
 
     @contextlib.contextmanager
     def temporary_port(self) -> Iterator[Port]:
-        """Yield a blocking port that needs no event loop, and works after the client has closed.
+        """Yield a blocking port that needs neither an event loop nor an open client.
 
         Raises:
             Unavailable: A call has already waited for a server in vain.

@@ -1,6 +1,5 @@
 """Write-behind under backpressure, in a Django transaction."""
 
-import contextlib
 import contextvars
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -9,6 +8,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connection, transaction
 
+from fencepost import OutcomeUnknown
 from fencepost._core import atomic
 from fencepost.cache import pacing
 from fencepost.integrations.django import get_async_client, get_client
@@ -88,7 +88,7 @@ def test_rejected_value_does_not_break_the_transaction(accepted, caplog):
 
 @on_sqlite
 def test_control_last_resort_without_a_savepoint(monkeypatch):
-    monkeypatch.setattr(atomic, "savepoints", contextlib.nullcontext)
+    monkeypatch.setattr(atomic, "savepoints", lambda: lambda save: save)
     writer = new_writer(36)
     with transaction.atomic():
         write("order")
@@ -218,3 +218,21 @@ def test_concurrent_imports_take_turns_and_save_on_their_own_threads(monkeypatch
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(lambda name: elsewhere(lambda: run_import(name)), "abc"))
     assert set(saves) == {(True, True)}
+
+
+@on_sqlite
+def test_lost_acknowledgement_does_not_undo_the_last_resort(monkeypatch):
+    monkeypatch.setattr(pacing.Pacer, "_postpone", lambda *_: False)
+    writer, port = new_writer(36), get_client().port
+    send = port._all
+
+    def lose_reply(calls, *options):
+        replies = send(calls, *options)
+        if calls and calls[0].verb == "ack":
+            raise OutcomeUnknown("the reply was lost")
+        return replies
+
+    monkeypatch.setattr(port, "_all", lose_reply)
+    with transaction.atomic():
+        writer.set("key", "value")
+    assert (titles(), writer.backlog().values, writer.stats()["saved"]) == (["value"], 36, 0)

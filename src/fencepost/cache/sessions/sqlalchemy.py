@@ -36,7 +36,8 @@ _UNKNOWN: Final = -math.inf
 _MAX_SCANNED: Final = 100
 _MAX_INSPECTED: Final = 1_000
 _MAX_OWNED: Final = 16
-_may_lock: Final = functools.lru_cache(maxsize=256)(may_lock)  # SQLAlchemy reuses its statements.
+_MAX_CACHED_STATEMENT: Final = 8192  # Longer ones have lists of values, and rarely recur.
+_cached_may_lock: Final = functools.lru_cache(maxsize=256)(may_lock)
 
 
 @dataclass(slots=True, eq=False)
@@ -343,7 +344,8 @@ def context_has_work() -> bool:
 
 def _has_work(user: Connection | Session) -> bool:
     if isinstance(user, Session):  # Its statements may have run in another context.
-        return _has_unflushed(user) or any(map(_holds_work, _state_of(user).transactions))
+        transactions = _state_of(user).transactions
+        return undocumented.has_unflushed(user) or any(map(_holds_work, transactions))
     return _holds_work(_transaction_of(user))
 
 
@@ -352,8 +354,9 @@ def _holds_work(transaction: _Transaction) -> bool:
     return connection is not None and not (connection.closed or autocommits(connection))
 
 
-def _has_unflushed(session: Session) -> bool:
-    return bool(session.identity_map.check_modified() or session.new or session.deleted)
+def _may_lock(statement: str) -> bool:
+    is_short = len(statement) <= _MAX_CACHED_STATEMENT
+    return _cached_may_lock(statement) if is_short else may_lock(statement)
 
 
 def mark_written(session: Session) -> None:
@@ -428,7 +431,7 @@ class _SessionView(_View):
                 return True
         if (since := self._missed_at) and _undone_at.get(self._session, since) > since:
             return True
-        return _has_unflushed(self._session)
+        return undocumented.has_unflushed(self._session)
 
 
 def factory_for(kind: type) -> Callable[[Any], SourceView] | None:
