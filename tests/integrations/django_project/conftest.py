@@ -8,6 +8,7 @@ from importlib import import_module
 import django
 import pymysql
 import pytest
+from django.apps import apps
 from django.conf import settings
 from django.core.cache import caches
 from django.core.management import call_command
@@ -63,6 +64,8 @@ def configure(server_url, namespace, defaults):
 
         def configure(**values):
             stack.enter_context(override_settings(**values))
+            if "INSTALLED_APPS" in values:
+                apps.clear_cache()  # ContentType would keep the relations of an earlier test's apps.
 
         configure(
             FENCEPOST={
