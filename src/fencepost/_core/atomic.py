@@ -18,7 +18,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar, copy_context
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
 from fencepost._core import undocumented
@@ -103,9 +103,8 @@ class _EndHook:
 
     def __call__(self, autocommit: bool, *args: Any, **kwargs: Any) -> None:
         ending = None
-        if not undocumented.ends_with_atomic_block(
-            self._connection
-        ):  # Django refuses the call there.
+        # Inside atomic(), Django refuses the call.
+        if not undocumented.ends_with_atomic_block(self._connection):
             ending = self.current
             self.current = None
         try:
@@ -113,9 +112,13 @@ class _EndHook:
         finally:
             if ending is not None:
                 ending.end()
-        # The connections of flushes and relays belong to no thread.
-        if not autocommit and self._connection in django_connections():
+        if not autocommit and self._belongs_to_thread:
             begin(self._connection)
+
+    @cached_property
+    def _belongs_to_thread(self) -> bool:
+        """Whether the ORM uses the connection, unlike one that was opened for flushes or relays."""
+        return self._connection in django_connections()
 
 
 def install(connection: Any) -> _EndHook:

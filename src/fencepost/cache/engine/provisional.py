@@ -79,9 +79,8 @@ class _Follower:
         if not is_rollback:
             self._savepoints[name] = len(self.saved)
             return
-        for write in self.saved[
-            self._savepoints.get(name, 0) :
-        ]:  # An unknown one precedes them all.
+        first = self._savepoints.get(name, 0)  # An unknown savepoint precedes all writes.
+        for write in self.saved[first:]:
             write.lost_savepoint = True
 
     def _end(self) -> None:

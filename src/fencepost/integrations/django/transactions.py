@@ -187,9 +187,8 @@ def _may_block_others(connection: Any) -> bool:
 def atomic_connections() -> list[Any]:
     """Return this thread's connections that are in an ``atomic()`` block."""
     found = connections.all(initialized_only=True)
-    return [
-        each for each in found if undocumented.in_atomic_block(each) and atomic.in_transaction(each)
-    ]
+    in_blocks = filter(undocumented.in_atomic_block, found)
+    return [each for each in in_blocks if atomic.in_transaction(each)]
 
 
 def _tracker(connection: Any) -> _Tracker:
