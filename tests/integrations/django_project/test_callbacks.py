@@ -310,6 +310,7 @@ def test_control_nested_call_that_closes_the_connection(configure, monkeypatch):
 
 
 @on_postgres
+@pytest.mark.essential
 def test_connection_lasts_for_the_outermost_call_of_a_background_thread():
     """Without a transaction, the connection can still hold a cursor or an advisory lock."""
     drivers = []

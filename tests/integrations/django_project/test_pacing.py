@@ -63,6 +63,7 @@ def test_control_save_in_the_transaction(monkeypatch):
 
 
 @on_sqlite
+@pytest.mark.essential
 def test_later_save_has_the_context_of_its_write_and_may_be_durable():
     tenant = contextvars.ContextVar("tenant")
     writer = new_writer(save_many=transaction.atomic(durable=True)(lambda _: write(tenant.get())))

@@ -91,6 +91,7 @@ def test_control_that_ignores_the_transaction(notes, monkeypatch):
 
 
 @on_sqlite
+@pytest.mark.essential
 def test_last_write_of_a_key_decides(notes):
     with transaction.atomic():
         with failing_request():
