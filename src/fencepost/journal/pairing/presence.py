@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import secrets
 import socket
 import threading
@@ -123,7 +124,16 @@ class _Holder(Service):
         if self.missed_loop:
             work.close()
         else:
-            asyncio.run_coroutine_threadsafe(work, self.loop).result(_RELEASE_TIMEOUT)
+            _run_on(self.loop, work)
+
+
+def _run_on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, None]) -> None:
+    try:
+        asyncio.run_coroutine_threadsafe(work, loop).result(_RELEASE_TIMEOUT)
+    finally:
+        # The loop can end before it starts the work, and Python would then warn about that.
+        if not loop.is_running() and inspect.getcoroutinestate(work) == inspect.CORO_CREATED:
+            work.close()
 
 
 class Presence:
