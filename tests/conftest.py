@@ -240,3 +240,9 @@ def scratch():
     require("valkey", find_binary("valkey") is not None)
     with ScratchServer(None) as server:
         yield server
+
+
+@pytest.fixture
+def empty_folder(tmp_path, monkeypatch):
+    """Leave the checkout, where a command would find the data of ``make serve``."""
+    monkeypatch.chdir(tmp_path)

@@ -196,6 +196,7 @@ def test_health_shows_long_running_jobs_and_still_succeeds(run: Any, mail: Mail)
     assert run(*args).exit_code == 0
 
 
+@pytest.mark.usefixtures("empty_folder")
 def test_usage_errors_are_one_line() -> None:
     invoke = CliRunner().invoke
     assert invoke(main, ["jobs", "--url", "nonsense://"]).output.startswith("Error: ")

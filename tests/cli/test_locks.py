@@ -104,6 +104,7 @@ def test_lists_and_releases_semaphores_and_rwlocks(client: Client, run: Any) -> 
     assert writer.release()
 
 
+@pytest.mark.usefixtures("empty_folder")
 def test_errors_are_reported_without_a_traceback(server_url: str) -> None:
     result = CliRunner().invoke(main, ["locks", "--url", "nonsense://"])
     assert result.exit_code == 1
@@ -112,6 +113,7 @@ def test_errors_are_reported_without_a_traceback(server_url: str) -> None:
     assert result.exit_code == 2
 
 
+@pytest.mark.usefixtures("empty_folder")
 def test_url_is_required_except_for_help() -> None:
     for args in (["locks", "release", "--help"], ["jobs", "stats", "--help"]):
         result = CliRunner().invoke(main, args, env={"FENCEPOST_URL": None})
