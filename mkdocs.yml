@@ -62,7 +62,7 @@ nav:
   - Caching: [cache.md, cached-functions.md, cache-writes.md, near-cache.md, hotkeys.md, eviction.md]
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, cron.md]
-  - Integrations: [django.md, django-orm.md, sqlalchemy.md, migrating.md]
+  - Integrations: [django.md, django-tasks.md, django-orm.md, sqlalchemy.md, migrating.md]
   - Production: [production.md, defaults.md, deployment.md, embedded.md, operations.md, stored-data.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
   - Testing: [testing.md, explorer.md]
   - Guarantees:
