@@ -26,6 +26,7 @@ def warnings(monkeypatch, caplog):
     monkeypatch.setattr(_deletions, "_trackers", {})
     _changes._warn_about_statement.cache_clear()
     _changes._warn_about_failure.cache_clear()
+    _changes._warn_about_user.cache_clear()
     taken = []
 
     def take():
@@ -370,3 +371,43 @@ def test_update_of_a_column_that_no_page_shows_keeps_the_cache(
     session.commit()
     assert invalidated == ([{1, 2}] if where else [])
     assert shown(likes) == (set() if where else {(1, 1)})
+
+
+def test_deleting_likes_by_their_user_warns_once(site, client, session, caplog):
+    site.click(1, 1)
+    tracked(client, site.store(where={"value": 1}), track_deletions)
+    like = site.Like
+    for criteria in [
+        like.user_id == 1,
+        like.user_id.in_([1, 2]),
+        like.user_id.in_(sa.select(site.User.id)),
+        (like.user_id == 1) & (like.value == 1),
+        (like.user_id == 1) | (like.post_id == 2),
+    ]:
+        _changes._warn_about_user.cache_clear()
+        caplog.clear()
+        for _ in range(2):
+            session.query(like).where(criteria).delete()
+            session.rollback()
+        assert caplog.text.count("forget_user()") == 1, str(criteria)
+
+
+@on_sqlite
+def test_other_deletions_do_not_advise_forget_user(site, client, session, caplog):
+    session.add_all(site.Like(post_id=post, user_id=user) for post in POSTS for user in (1, 2, 3))
+    session.add(site.Like(post_id=1, user_id=4, value=-1))
+    session.commit()
+    likes = tracked(client, site.store(where={"value": 1}), track_deletions)
+    likes.forget_user(1)
+    session.delete(session.get(site.User, 2))
+    criteria = [{"user_id": 1}, {"user_id": 4, "value": -1}, row(1, 3), {"post_id": 2}]
+    deleted = [session.query(site.Like).filter_by(**each).delete() for each in criteria]
+    assert deleted == [0, 1, 1, 1]
+    assert "forget_user()" not in caplog.text
+
+
+@on_sqlite
+def test_tracked_changes_also_advise_forget_user(site, likes, session, warnings):
+    session.query(site.Like).filter_by(user_id=1).delete()
+    (warning,) = warnings()
+    assert "forget_user()" in warning

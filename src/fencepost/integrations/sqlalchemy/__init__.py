@@ -6,11 +6,10 @@ from fencepost import _lazy
 from fencepost.integrations.sqlalchemy._session import invalidate_on_commit
 
 if TYPE_CHECKING:
-    from fencepost.integrations.sqlalchemy._changes import track_changes
-    from fencepost.integrations.sqlalchemy._deletions import track_deletions
+    from fencepost.integrations.sqlalchemy._tracking import track_changes, track_deletions
 
 __all__ = ["invalidate_on_commit", "track_changes", "track_deletions"]
-_LAZY = {"track_changes": f"{__name__}._changes", "track_deletions": f"{__name__}._deletions"}
+_LAZY = {"track_changes": f"{__name__}._tracking", "track_deletions": f"{__name__}._tracking"}
 
 if not TYPE_CHECKING:  # A type checker would take this function to mean that every name exists.
 

@@ -9,12 +9,22 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import ClauseElement, Column, Connection, Engine, event, inspect, select
-from sqlalchemy.ext.asyncio import AsyncEngine, async_session
+from sqlalchemy import (
+    ClauseElement,
+    Column,
+    Connection,
+    CursorResult,
+    Delete,
+    Engine,
+    event,
+    inspect,
+    select,
+)
+from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import (
     Mapper,
     PassiveFlag,
@@ -33,75 +43,44 @@ from fencepost.integrations.sqlalchemy._deletions import (
     followers_of,
     in_database,
     is_removing,
-    register,
     trackers_of,
 )
 from fencepost.integrations.sqlalchemy._statements import (
     UNKNOWN,
+    deletes_by,
     is_incomplete,
     keeps_columns,
     table_names,
     written_values,
 )
-from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
 from fencepost.likes.sql.mapping.mapped import attribute_of, mapped_column
-from fencepost.likes.sql.mapping.tables import ColumnRef
 from fencepost.likes.store import Id
 
 log = logging.getLogger("fencepost.likes")
 _INFO_KEY: Final = "fencepost.written_likes"
 _WITHOUT_LOADING: Final = PassiveFlag.PASSIVE_NO_INITIALIZE | PassiveFlag.INCLUDE_PENDING_MUTATIONS
 _NAME_ITEMS: Final = "name them in the values or criteria of a plain INSERT, UPDATE or DELETE"
+_FORGET_USER: Final = "call forget_user() before the transaction if it deletes an account"
 _USE_SESSION: Final = "run it in a session"
 _USE_ASYNC: Final = "run it in an AsyncSession, because the like cache is async"
 # All flushes of one transaction or savepoint share an invalidation.
 _changed: Final = WeakKeyDictionary[SessionTransaction, dict[_Tracker, set[Id]]]()
 
 
-def track_changes(
-    likes: Likes | AsyncLikes | Reactions | AsyncReactions,
-    *,
-    user: ColumnRef | None = None,
-    bind: Engine | AsyncEngine | None = None,
-) -> None:
-    """Keep a like cache right while your own code writes the likes through SQLAlchemy.
-
-    Call this once at start-up, in every process that writes likes. It does no I/O, and includes
-    ``track_deletions``. From then on, ``commit()`` invalidates each item whose like objects the session
-    has added, changed or deleted, or whose many-to-many collection it has changed. If Redis is
-    unreachable, the commit still succeeds, and Redis is updated in the background.
-
-    Such a write changes no count column and calls no hook. If your code keeps a counter, give the
-    store ``count=None`` and no ``counts``, ``score`` or ``on_flush``. Use ``durability="committed"``,
-    because a pending change would be saved over your write.
-
-    ``Query.delete()``, ``insert()``, ``update()``, ``delete()`` and upserts are followed if their values
-    or criteria name the items, as in ``filter_by(post_id=1)``. Any other such statement, and one that
-    runs without a session, logs a warning once and needs ``invalidate`` after its commit. So do, without a
-    warning, SQL text and a session whose connection commits by itself.
-
-    Args:
-        likes: A like cache or reaction cache on ``SqlLikes`` or ``AsyncSqlLikes``. An async one needs
-            the changes to happen in an ``AsyncSession``.
-        user: The id column of users, such as ``User.id``. The default is the target of the like
-            table's foreign key. Without either, deletions of users are not tracked.
-        bind: The sessions' engine, if it reaches the store's database at another address.
-
-    Raises:
-        Refused: An argument is invalid.
-    """
-    register(likes, user, bind).follows_changes = True
-    _listen()
-
-
 @cache
-def _listen() -> None:
+def listen_to_flushes() -> None:
+    """Follow the like objects that any session writes."""
     event.listen(Session, "before_flush", _before_flush)
     # Only the flush finds orphans, and the likes whose foreign key a relationship changes.
     event.listen(Mapper, "before_update", _before_write)
     event.listen(Mapper, "before_delete", _before_write)
     event.listen(Session, "after_flush", _after_flush)
     event.listen(Session, "after_flush_postexec", _after_flush_postexec)
+
+
+@cache
+def listen_to_statements() -> None:
+    """Follow the statements that write a like table, or warn about them."""
     # A listener of do_orm_execute would break yield_per with selectinload in SQLAlchemy 2.0.
     event.listen(Engine, "after_execute", _after_execute)
 
@@ -142,8 +121,12 @@ def _after_flush_postexec(session: Session, _: object) -> None:
 
 
 def _maps_likes(tracker: _Tracker, mapper: Mapper[Any]) -> bool:
+    return tracker.follows_changes and _can_hold_likes(tracker, mapper)
+
+
+def _can_hold_likes(tracker: _Tracker, mapper: Mapper[Any]) -> bool:
     column = tracker.tables.like_item
-    if not tracker.follows_changes or mapped_column(mapper, column) is None:
+    if mapped_column(mapper, column) is None:
         return False
     # Without a discriminator, even a class that omits the column can load a like's row.
     return mapper.polymorphic_on is None or attribute_of(mapper, column) is not None
@@ -216,13 +199,16 @@ def _after_execute(
         statement = getattr(statement, "element", statement)  # That of from_statement().
         if getattr(statement, "is_dml", False):
             for tracker in _followers(connection, statement, options):
-                if not _keeps_likes(tracker, statement, many or [one]):
+                if not tracker.follows_changes:
+                    _check_deletion(tracker, statement, many or [one], result)
+                elif not _keeps_likes(tracker, statement, many or [one]):
                     _follow(tracker, connection, statement, many or [one], result)
         for cte in getattr(compiled, "ctes", None) or ():
             # These are the clauses of a cached statement, so their values may be those of another call.
             if cte.element.is_dml:
                 for tracker in _followers(connection, cte.element, options):
-                    _warn_about_statement(tracker.likes.name, str(compiled), _NAME_ITEMS)
+                    if tracker.follows_changes:
+                        _warn_about_statement(tracker.likes.name, str(compiled), _NAME_ITEMS)
     except Exception as error:  # The statement has run, and its caller must get the result.
         _warn_about_failure(repr(error))
 
@@ -232,7 +218,11 @@ def _followers(
 ) -> list[_Tracker]:
     """Return the trackers whose likes a statement may write, unless they learn that in another way."""
     tables = table_names(statement.table)
-    candidates = followers_of(tables)
+    candidates = [
+        each
+        for each in followers_of(tables)
+        if each.follows_changes or deletes_by(statement, each.tables.like_user)
+    ]
     if not candidates or _is_accounted_for(connection, options):
         return []
     candidates = [each for each in candidates if _may_write_likes(each, statement)]
@@ -257,7 +247,7 @@ def _may_write_likes(tracker: _Tracker, statement: Any) -> bool:
         mapper = inspect(statement.entity_description["entity"]).mapper
     except (AttributeError, KeyError):  # Its target is a table, or a join.
         return True
-    return any(_maps_likes(tracker, each) for each in mapper.self_and_descendants)
+    return any(_can_hold_likes(tracker, each) for each in mapper.self_and_descendants)
 
 
 def _keeps_likes(
@@ -304,7 +294,38 @@ def _follow(
         if is_open or not autocommits(connection):
             _note(session, tracker, *items)
     if is_incomplete(values):
-        _warn_about_statement(tracker.likes.name, sql, _NAME_ITEMS)
+        advice = _FORGET_USER if deletes_by(statement, tracker.tables.like_user) else _NAME_ITEMS
+        _warn_about_statement(tracker.likes.name, sql, advice)
+
+
+def _check_deletion(
+    tracker: _Tracker,
+    statement: Delete,
+    parameters: Sequence[Mapping[str, Any]],
+    result: CursorResult[Any],
+) -> None:
+    """Warn if a DELETE by user has removed likes of any item, as a view for closing accounts does."""
+    # SQLite counts the rows of RETURNING only when they are fetched.
+    is_counted = not (result.returns_rows and result.dialect.name == "sqlite")
+    if is_counted and result.rowcount == 0:
+        return
+    values_of = partial(written_values, statement, str(result.context.compiled), parameters)
+    for column, value in tracker.tables.where.items():
+        deleted = values_of(column.name)
+        if not (isinstance(value, ClauseElement) or is_incomplete(deleted) or value in deleted):
+            return  # These rows only share the table with the likes.
+    if is_incomplete(values_of(tracker.tables.like_item.name)):
+        _warn_about_user(tracker.likes.name)
+
+
+@cache
+def _warn_about_user(name: str) -> None:
+    log.warning(
+        "likes %r: a statement deletes likes by their user, and counts, pages and on_flush miss "
+        "that. To delete an account, call forget_user() before that transaction. Call repair() "
+        "to correct the counts",
+        name,
+    )
 
 
 @lru_cache(maxsize=1_000)

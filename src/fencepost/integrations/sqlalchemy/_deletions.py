@@ -44,38 +44,6 @@ is_removing: Final = ContextVar("fencepost_removing", default=False)
 """Whether the current statements are those of a ``Removal``, which updates the cache itself."""
 
 
-def track_deletions(
-    likes: Likes | AsyncLikes | Reactions | AsyncReactions,
-    *,
-    user: ColumnRef | None = None,
-    bind: Engine | AsyncEngine | None = None,
-) -> None:
-    """Remove the likes of each item and user that a session deletes, also through a cascade.
-
-    Call this once at start-up. It does no I/O. From then on, the flush of ``session.delete()`` deletes
-    the like rows, lowers the counts and calls ``on_flush``. The commit drops the cached state and the
-    pending likes. If Redis is unreachable, it still succeeds, and Redis is updated in the background.
-
-    ``ON DELETE CASCADE`` is followed where a model declares it on a one-column foreign key. The like
-    table's foreign key then needs it too. For the items that the database deletes in this way,
-    ``on_flush`` gets only the likes of users that the session deletes.
-
-    A session does not see the rows that a ``delete()`` statement removes.
-    Use ``forget_item`` and ``forget_user`` for those.
-
-    Args:
-        likes: A like cache or reaction cache on ``SqlLikes`` or ``AsyncSqlLikes``. An async one needs
-            the deletions to happen in an ``AsyncSession``.
-        user: The id column of users, such as ``User.id``. The default is the target of the like
-            table's foreign key. Without either, only items are tracked.
-        bind: The sessions' engine, if it reaches the store's database at another address.
-
-    Raises:
-        Refused: An argument is invalid.
-    """
-    register(likes, user, bind)
-
-
 def register(
     likes: LikesBase, user: ColumnRef | None, bind: Engine | AsyncEngine | None
 ) -> _Tracker:
@@ -308,12 +276,8 @@ def trackers_of(
 
 
 def followers_of(tables: Sequence[str]) -> list[_Tracker]:
-    """Return the trackers that follow the changes of one of these tables, in any database."""
-    return [
-        each
-        for each in list(_trackers.values())
-        if each.follows_changes and each.tables.likes.fullname in tables
-    ]
+    """Return the trackers whose like table is one of these, in any database."""
+    return [each for each in list(_trackers.values()) if each.tables.likes.fullname in tables]
 
 
 def in_database(candidates: list[_Tracker], connection: Connection, model: str) -> list[_Tracker]:

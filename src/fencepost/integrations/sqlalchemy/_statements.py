@@ -29,7 +29,7 @@ from sqlalchemy import (
     UniqueConstraint,
     Update,
 )
-from sqlalchemy.sql import operators
+from sqlalchemy.sql import operators, visitors
 
 from fencepost._core import undocumented
 
@@ -68,6 +68,18 @@ def written_values(
         return reader.inserted() + reader.overwritten(sql)
     before = reader.allowed(statement.whereclause)
     return before + reader.updated() if isinstance(statement, Update) else before
+
+
+def deletes_by(statement: object, column: ColumnClause[Any]) -> bool:
+    """Return whether a statement is a DELETE whose criteria use a column of its own table."""
+    if not isinstance(statement, Delete):
+        return False
+    tables = table_names(statement.table)
+    return any(
+        each.name == column.name and table_names(each.table) == tables
+        for each in visitors.iterate(statement.whereclause)
+        if isinstance(each, ColumnClause)
+    )
 
 
 def keeps_columns(
