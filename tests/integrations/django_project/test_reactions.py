@@ -225,6 +225,27 @@ def test_unsigned_score_takes_negative_kinds_without_negative_weights(site):
     assert check_settings() == []
 
 
+@on_sqlite
+def test_lists_show_the_clicks_that_wait_for_the_commit(site):
+    cache, answer, readers = site.start("votes")
+    ann, bob, cy = (reader.pk for reader in readers)
+    cache.react(answer, ann, 1, durability="committed")
+    cache.react(answer, bob, 1)
+    cache.react(answer, cy, -1)
+    with transaction.atomic():
+        dee = model("Reader").objects.create().pk  # A new user defers every click.
+        cache.unreact(answer, ann)
+        cache.react(answer, bob, -1)
+        cache.react(answer, dee, -1)
+        assert cache.reactors_many([answer]) == {answer: {-1: [dee, bob, cy]}}
+        assert cache.reactors(answer, 1).items == []
+        first = cache.reactors(answer, -1, limit=2)
+        assert first.items == [dee, bob]
+        assert cache.reactors(answer, -1, after=first.after).items == [cy]
+        transaction.set_rollback(True)
+    assert cache.reactors_many([answer]) == {answer: {1: [bob, ann], -1: [cy]}}
+
+
 @on_every_database
 @pytest.mark.parametrize(("shape", "liked_at"), [("emoji", "changed"), ("stars", None)])
 def test_lists_work_under_the_helper_with_one_query_for_previews(site, shape, liked_at):

@@ -106,6 +106,8 @@ class Lists:
             return await lists.overlays(self._io, self._shards, items)
 
         found = await self._fallback.journal(self._io, read) or {}
+        if self._transaction is not None:
+            found = self._transaction.with_deferred(found)
         return {item: found.get(item, {}) for item in items}
 
     async def _previews(self, wanted: Sequence[_List], limit: int) -> dict[_List, list[Id]]:

@@ -114,6 +114,19 @@ class InTransaction:
         """Return the user's changes that wait for the commit, by item."""
         return {item: users[user] for item, users in self._deferred().items() if user in users}
 
+    def with_deferred(
+        self, pending: Mapping[str, dict[Id, StateChange]]
+    ) -> dict[str, dict[Id, StateChange]]:
+        """Add the changes that wait for the commit to those of each item's key, newest first."""
+        combined = dict(pending)
+        for item, deferred in self._deferred().items():
+            key = self._store.item_key(item)
+            earlier = pending.get(key, {})
+            own = {user: merged(earlier.get(user), deferred[user]) for user in reversed(deferred)}
+            others = {user: change for user, change in earlier.items() if user not in own}
+            combined[key] = own | others
+        return combined
+
     async def set(
         self, item: Any, user: Any, change: StateChange, durability: Durability
     ) -> LikeResult:
