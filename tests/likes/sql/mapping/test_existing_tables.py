@@ -281,10 +281,12 @@ def test_string_that_its_column_cannot_store_is_an_unknown_item(site, attach):
 
 
 @everywhere
-@pytest.mark.parametrize("ids", [(1, 2), (uuid.uuid4(), uuid.uuid4())], ids=["int", "uuid"])
-def test_two_caches_share_a_generic_table_with_text_ids(site, attach, ids):
+@pytest.mark.parametrize(
+    "id_type", [sa.Integer, sa.Uuid, sa.Uuid(native_uuid=False)], ids=["int", "uuid", "hex"]
+)
+def test_two_caches_share_a_generic_table_with_text_ids(site, attach, id_type):
+    ids = (1, 2) if id_type is sa.Integer else (uuid.uuid4(), uuid.uuid4())
     kind, post = sa.Column("kind", sa.Enum(Kind), nullable=False), ids[0]
-    id_type = sa.Integer if post == 1 else sa.Uuid
     site.create(kind, unique("kind"), ids=ids, id_type=id_type, reference=sa.String(40))
     site.add(str(post), 1, kind=Kind.LIKE)
     for user in (1, 2, 3):

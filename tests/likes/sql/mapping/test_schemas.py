@@ -189,6 +189,16 @@ def test_ids_may_be_uuids(client: Client, engine: Engine, kind: Any, id_type: An
     assert app.rows() == 1
 
 
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+@pytest.mark.parametrize("as_text", ["item", "user"])
+def test_postgres_may_store_uuids_as_text(client: Client, engine: Engine, as_text: str) -> None:
+    app = Application(engine, **{"item": Uuid, "user": Uuid, as_text: Uuid(native_uuid=False)})
+    ids = [uuid.uuid4() for _ in range(3)]
+    app.write(*ids[:2])
+    check_all_operations(likes_of(client, app.store()), ids[:2], ids)
+    assert app.rows() == 1
+
+
 class Prefixed(TypeDecorator[str]):
     """An id type whose stored form differs from its Python form."""
 

@@ -256,7 +256,7 @@ def as_text(column: Column[Any], dialect: Dialect) -> ColumnElement[str]:
     """Return an expression that spells an integer or a UUID as ``str()`` does."""
     # On MySQL, a CAST has a collation of its own, which may conflict with the other column's.
     text = func.concat(column, type_=Text()) if is_mysql(dialect) else cast(column, Text())
-    if not holds_uuids(column) or dialect.name == "postgresql":
+    if not holds_uuids(column) or (dialect.name == "postgresql" and _is_native_uuid(column)):
         return text
     digits = func.replace(text, "-", "")
     spelled: ColumnElement[str] = func.substr(digits, 1, 8, type_=Text())
@@ -266,8 +266,14 @@ def as_text(column: Column[Any], dialect: Dialect) -> ColumnElement[str]:
 
 
 def holds_uuids(column: Column[Any]) -> bool:
-    """Return whether the column holds UUIDs. Portable UUID types all map to PostgreSQL's own."""
+    """Return whether the column holds UUIDs. Portable UUID types are a ``Uuid`` on PostgreSQL."""
     return isinstance(on_postgresql(column), Uuid)
+
+
+def _is_native_uuid(column: Column[Any]) -> bool:
+    """Return whether PostgreSQL stores the column as ``uuid``, and not as 32 hexadecimal digits."""
+    stored = on_postgresql(column)
+    return isinstance(stored, Uuid) and stored.native_uuid
 
 
 def on_postgresql(column: Column[Any]) -> TypeEngine[Any]:
@@ -277,8 +283,10 @@ def on_postgresql(column: Column[Any]) -> TypeEngine[Any]:
 
 def fits_array(column: Column[Any]) -> bool:
     """Return whether ids can go into a PostgreSQL array, which bypasses the column's own type."""
+    if holds_uuids(column):
+        return _is_native_uuid(column)
     decorated = _for_postgresql(column)
-    return holds_uuids(column) or not (decorated.converts or isinstance(decorated.stored, Enum))
+    return not (decorated.converts or isinstance(decorated.stored, Enum))
 
 
 def array_element_type(column: Column[Any]) -> TypeEngine[Any]:
