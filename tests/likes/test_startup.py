@@ -146,3 +146,23 @@ async def test_pgbouncer_outage_differs_from_a_wrong_password(
         drivers = ("psycopg", "psycopg2", "pg8000", "asyncpg")
         started = await asyncio.gather(*(starts(url, driver) for driver in drivers))
     assert started == [problem != "password"] * len(drivers)
+
+
+def test_engine_in_place_of_a_store_names_the_cure(client, engine):
+    likes = client.likes("posts", store=engine)
+    for call in (likes.check, lambda: likes.like(1, "ann"), lambda: likes.status(1)):
+        with pytest.raises(AttributeError, match=r"'Engine' .* store=SqlLikes\(engine"):
+            call()
+    with pytest.raises(Refused, match=r"SqlLikes\(engine, kind=.* got Engine"):
+        client.reactions("votes", store=engine)
+
+
+async def test_async_engine_in_place_of_a_store_names_the_cure(server_url, namespace):
+    engine = create_async_engine("sqlite+aiosqlite://")
+    async with AsyncClient.from_url(server_url, namespace=namespace, timeout=30) as client:
+        likes = client.likes("posts", store=engine)
+        with pytest.raises(AttributeError, match="AsyncSqlLikes"):
+            await likes.like(1, "ann")
+        with pytest.raises(Refused, match="AsyncSqlLikes"):
+            client.reactions("votes", store=engine)
+    await engine.dispose()

@@ -163,6 +163,30 @@ def test_missing_flusher_is_logged_once(process, stack, caplog, monkeypatch, has
     assert caplog.text.count("no flusher is saving them") == (not has_flusher)
 
 
+@pytest.mark.parametrize(
+    ("pool", "options", "advice"),
+    [
+        (sa.QueuePool, {"defaults": "0.5"}, "or auto_flush=True"),
+        (sa.QueuePool, {"auto_flush": False}, "remove auto_flush=False"),
+        (sa.StaticPool, {}, "call drain()"),
+    ],
+    ids=["old defaults", "turned off", "one connection"],
+)
+@pytest.mark.usefixtures("auto_flush")
+def test_missing_flusher_gets_advice_that_applies(
+    process, stack, engine, caplog, monkeypatch, pool, options, advice
+):
+    monkeypatch.setattr(backpressure, "POLL_INTERVAL", 0)
+    monkeypatch.setattr(backpressure, "UNATTENDED", -1)
+    own = sa.create_engine(engine.url, poolclass=pool)
+    stack.callback(own.dispose)
+    likes = process(SqlLikes(own, **TABLES), **options)
+    for user in "abc":
+        likes.like(1, user)
+    (warning,) = [text for text in caplog.messages if "no flusher" in text]
+    assert warning.endswith(advice)
+
+
 @pytest.mark.usefixtures("auto_flush")
 class TestAutomaticFlusher:
     async def test_like_is_saved(self, open_likes, engine):
