@@ -5,6 +5,7 @@ The lease is an hour. The tests end it on the server, and advance the waiters' c
 
 import asyncio
 import collections
+import contextlib
 import subprocess
 import sys
 
@@ -16,7 +17,7 @@ from fencepost._core.aio import clock
 from fencepost.cache import requests
 from fencepost.cache.protocol.view_check import Arrival
 from fencepost.integrations.django import get_client, transactions
-from fencepost.integrations.django.cache import backend, changes, protocol
+from fencepost.integrations.django.cache import backend, changes, failures, protocol
 from support.releases import ALL_RELEASES, release_env
 from support.until import until
 
@@ -68,6 +69,18 @@ class Callers:
         self.loads[0].set_exception(KeyError())
         await until(lambda: any(task.done() for task in self.tasks))
         return await self.count_loads()
+
+    async def load_alone(self, seconds, error):
+        """Run one load before the callers start, and leave the key without a value."""
+
+        async def load():
+            self.skipped += seconds
+            if error:
+                raise error
+
+        with contextlib.suppress(KeyError, asyncio.CancelledError):
+            await self.cache.aget_or_set("k", load)
+        get_client().command("DEL", self.name)
 
     async def finish(self):
         self.is_finishing = True
@@ -123,6 +136,58 @@ async def test_only_a_slow_failure_ends_the_wait_after_two_leases(callers, waite
     callers.skipped += waited * LEASE
     assert await callers.fail_first_load() == 2
     callers.skipped += (2 - waited) * LEASE
+    assert await callers.count_loads() == loads
+    await callers.finish()
+
+
+SLOW_FAILURE = (LEASE, KeyError)
+EARLIER_LOADS = {
+    "two slow failures": ([SLOW_FAILURE] * 2, CALLERS),
+    "control": ([SLOW_FAILURE] * 2, 1),
+    "one slow failure": ([SLOW_FAILURE], 1),
+    "quick failures": ([(0, KeyError)] * 2, 1),
+    "cancellations": ([(LEASE, asyncio.CancelledError)] * 2, 1),
+    "recovery": ([SLOW_FAILURE, SLOW_FAILURE, (LEASE, None), SLOW_FAILURE], 1),
+}
+
+
+@pytest.mark.parametrize("case", EARLIER_LOADS)
+async def test_wait_ends_after_two_leases_once_the_upstream_is_down(callers, monkeypatch, case):
+    if case == "control":
+        monkeypatch.setattr(failures, "_DOWN_AFTER", 1000)
+    earlier_loads, loads = EARLIER_LOADS[case]
+    for earlier in earlier_loads:
+        await callers.load_alone(*earlier)
+    assert await callers.start() == 1
+    callers.skipped += 1.9 * LEASE
+    assert await callers.count_loads() == 1
+    callers.skipped += 0.1 * LEASE
+    assert await callers.count_loads() == loads
+    await callers.finish()
+
+
+def test_sync_load_counts_its_slow_failure_for_a_minute(make_cache, monkeypatch):
+    cache = make_cache(OPTIONS={"lease": LEASE})
+
+    def load():
+        monkeypatch.setattr(cache._io, "now", lambda: clock() + LEASE)
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        cache.get_or_set("k", load)
+    assert 0 < get_client().command("PTTL", changes.of_failures(cache._key("k", None))) <= 60_000
+    assert cache.keys("*") == []
+
+
+@pytest.mark.parametrize(("failed", "loads"), [(1, 1), (2, CALLERS)])
+async def test_outdated_waiters_wait_one_lease_once_the_upstream_is_down(callers, failed, loads):
+    for _ in range(failed):
+        await callers.load_alone(*SLOW_FAILURE)
+    io = callers.cache._aio
+    arrival = Arrival(at=io.now() - 600, changed=io.now() - 1200, began=io.now() - 600)
+    arguments = (callers.load, LEASE, asyncio.CancelledError, transactions.LoaderView(), arrival)
+    await callers.start(lambda: protocol._load_outdated(io, callers.name, *arguments, None))
+    callers.skipped += LEASE
     assert await callers.count_loads() == loads
     await callers.finish()
 

@@ -34,6 +34,11 @@ def of_waiters(key: str) -> str:
     return f"{key.partition(':')[0]}:django-waiters:{{{digest}}}"
 
 
+def of_failures(key: str) -> str:
+    """Return the counter of an entry's slow failed loads."""
+    return f"{of_waiters(key)}:failed"
+
+
 def of_namespace(key: str) -> str:
     """Return the record of the deletions by pattern. Its value is a ``clear_log``."""
     return f"{key.partition(':')[0]}:django-changed"

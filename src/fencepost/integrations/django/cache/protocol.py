@@ -41,7 +41,7 @@ from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, UNCOMMITTED, Arriv
 from fencepost.cache.requests import EarlierReads, Request, note_changes
 from fencepost.cache.view import SourceView
 from fencepost.errors import FencepostError, OutcomeUnknown, Refused, ServerError, Unavailable
-from fencepost.integrations.django.cache import changes, serializer
+from fencepost.integrations.django.cache import changes, failures, serializer
 from fencepost.integrations.django.cache.changes import REMEMBER_MS
 from fencepost.observe import log
 from fencepost.port import Call, Cancelled, Port, command, script
@@ -269,8 +269,7 @@ async def get_or_load(
         report("unpublished", OLD_SNAPSHOT)
         return value
     try:
-        value = await io.call(load)
-        data = serializer.dumps(key, value, compressor)  # This evaluates a lazy queryset.
+        value, data = await failures.run_load(io, key, load, lease, compressor)
     except (Exception, cancelled):
         with contextlib.suppress(FencepostError):  # Let a waiter take over at once.
             await release()
@@ -311,6 +310,7 @@ async def _claim(
         lease = 0  # This load will not be stored either, so it neither waits nor makes others wait.
     began = io.now()
     deadline = math.inf
+    next_failure_check = began + SHARED_LOADS * lease
     invalid = b""
     pause = _FIRST_POLL
     ttl_ms = _marker_ttl_ms(lease)
@@ -333,6 +333,10 @@ async def _claim(
         deadline = min(deadline, began + _wait_limit(lease, view, SHARED_LOADS, io.now() - began))
         if io.now() >= deadline:
             break
+        if io.now() >= next_failure_check:
+            if await failures.is_upstream_down(io, key):
+                break
+            next_failure_check = io.now() + min(lease / 5, 1)
         is_slow = io.now() >= began + lease
         if is_slow and follows_unstored_load and not await _changed_since(io, key, began):
             # A slow load has failed, and the next one would probably fail as slowly.
@@ -401,14 +405,16 @@ async def _load_outdated(
 ) -> Any:
     """Run or await one load for the waiters whose transactions are too old to fill the cache."""
     handoff = Handoff(io, changes.of_waiters(key), successor_lease=_SUCCESSOR_LEASES * lease)
-    received = await handoff.receive(
-        arrival, lease, lambda: _wait_limit(lease, view, 1, io.now() - arrival.at)
-    )
+    is_down = await failures.is_upstream_down(io, key)
+
+    def max_wait() -> float:
+        return lease if is_down else _wait_limit(lease, view, 1, io.now() - arrival.at)
+
+    received = await handoff.receive(arrival, lease, max_wait)
     if received is not None and (value := serializer.loads(key, received, MISSING)) is not MISSING:
         return value
     try:
-        value = await io.call(load)
-        data = serializer.dumps(key, value, compressor)
+        value, data = await failures.run_load(io, key, load, lease, compressor)
     except (Exception, cancelled):
         await handoff.release()
         raise
