@@ -22,11 +22,11 @@ from support.until import until, until_sync
 
 CHANGES = {
     "delete": ("k",),
-    "delete_many": (["k"],),
+    "delete_many": (["j", "k"],),
     "delete_pattern": ("k*",),
     "clear": (),
     "set": ("k", "new"),
-    "set_many": ({"k": "new"},),
+    "set_many": ({"j": "new", "k": "new"},),
     "touch": ("k", 0),
 }
 
