@@ -14,7 +14,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.mutable import MutableDict
 from sqlmodel import Field, Relationship, SQLModel
 
-from fencepost._core.serialization import orm_rows
+from fencepost._core.serialization import hints, orm_rows
 from fencepost._core.serialization.call_keys import encode_argument
 from fencepost._core.serialization.codec import Codec
 from fencepost.errors import Refused
@@ -194,3 +194,69 @@ def test_driver_type_counts_as_the_standard_type(value, standard):
     for make_codec in (annotated, Codec):
         copy = round_trip(dict[str, Any], {"value": value, "total": Decimal(1)}, make_codec)
         assert describe(copy) == describe({"value": standard, "total": Decimal(1)})
+
+
+class Catalog(orm.DeclarativeBase):
+    id = sa.Column(sa.Integer, primary_key=True)
+
+
+class Alias(Catalog):
+    __tablename__ = "alias"
+    language_id = sa.Column(sa.ForeignKey("language.id"))
+    code = sa.Column(sa.String)
+
+
+class Language(Catalog):
+    __tablename__ = "language"
+    code = sa.Column(sa.String)
+    aliases = orm.relationship(Alias, viewonly=True)
+    by_code = orm.relationship(Alias, collection_class=orm.attribute_keyed_dict("code"))
+
+
+class Title(Catalog):
+    __tablename__ = "title"
+    article_id = sa.Column(sa.ForeignKey("article.id"))
+    language_id = sa.Column(sa.ForeignKey("language.id"))
+    language = orm.relationship(Language)
+
+
+def titles_by(key):
+    return orm.relationship(Title, collection_class=orm.keyfunc_mapping(key), viewonly=True)
+
+
+class Article(Catalog):
+    __tablename__ = "article"
+    by_row = titles_by(lambda title: title.language.code)
+    by_optional_row = titles_by(lambda title: getattr(title.language, "code", ""))
+    by_list = titles_by(lambda title: title.language.aliases[0].code)
+    by_dict = titles_by(lambda title: "".join(title.language.by_code))
+
+
+@pytest.mark.parametrize("name", ["by_row", "by_optional_row", "by_list", "by_dict"])
+def test_key_of_a_collection_can_come_from_a_relationship(session, name):
+    Catalog.metadata.create_all(session.connection())
+    session.add(Article(id=1))
+    for id, code in enumerate(["en", "fr"], 1):
+        language = Language(code=code, by_code={code: Alias(code=code)})
+        session.add(Title(id=id, article_id=1, language=language))
+    session.commit()
+    article = session.get(Article, 1)
+    assert len(getattr(article, name)) == 2
+    titles = getattr(round_trip(Article, article), name)
+    assert {code: title.id for code, title in titles.items()} == {"en": 1, "fr": 2}
+
+
+@pytest.mark.parametrize("make_codec", [annotated, Codec])
+def test_refusal_names_the_column_of_a_related_row(make_codec):
+    class Code:
+        pass
+
+    with pytest.raises(Refused, match=r"in Language\.code, .*Code"):
+        make_codec(Title).encode(Title(language=Language(code=Code())))
+
+
+def test_closures_with_one_annotation_share_its_fingerprint(monkeypatch):
+    first = annotated(Article).fingerprint
+    assert annotated(Alias).fingerprint != first
+    monkeypatch.setattr(hints, "_layout", lambda cls: pytest.fail("it was computed again"))
+    assert annotated(Article).fingerprint == first

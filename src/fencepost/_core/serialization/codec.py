@@ -24,7 +24,7 @@ from typing import Any, Final, Generic, Literal, TypeVar
 import msgspec
 
 from fencepost._core import validate
-from fencepost._core.serialization.exact import ExactFormat
+from fencepost._core.serialization.exact import ExactFormat, UnstorableAttribute
 from fencepost._core.serialization.hints import declared_types, field_names, fields_fingerprint
 from fencepost._core.serialization.instances import SCALAR_BASES, copy_all
 from fencepost._core.serialization.orm_rows import mapper_of, result_row_tag
@@ -51,6 +51,9 @@ ORIGIN_PART: Final = 8
 """The length in bytes of each half of an origin."""
 
 _ADVICE: Final = "convert it, or declare the full type with type= or a return annotation"
+_LOADER_ADVICE: Final = (
+    "convert it, or pass its full type as type= to the cache; type=object keeps standard types"
+)
 _FUNCTION_ADVICE: Final = (
     'add a return annotation, or pass keep_types=True to the cache or defaults="1.0" to the client'
 )
@@ -85,6 +88,7 @@ class Codec(Generic[T]):
         type: The type of the values. Builtins, dataclasses, attrs classes, Structs, TypedDicts,
             pydantic models, enums, times, ``UUID`` and ``Decimal`` are supported. Values are checked
             against it. With None, values come back as plain data such as dicts, lists and strings.
+            With ``object``, standard types such as ``Decimal``, dates and sets come back unchanged.
         format: ``msgpack``, ``json``, or ``pickle`` for any other object, such as a data frame.
             A pickled value is not checked against ``type``.
         secret: The key with which pickles are signed, so that access to the server is not enough to
@@ -126,7 +130,7 @@ class Codec(Generic[T]):
         self._type: Any = Any if type is None else type
         self._from_annotation = False
         self._origin = b""
-        self._losses = LossLog("a cached value", _ADVICE)
+        self._losses = LossLog("a cached value", _LOADER_ADVICE)
         self._exact_first = False
         try:
             self._build_decoders(self._type)
@@ -339,14 +343,25 @@ class Codec(Generic[T]):
                     self._losses.report(differences(value, plain))
                     if exact := self._try_exactly(plain):
                         return exact
+            error = self._unstorable_attribute(value) or error
         problem = "cannot be stored"
         if isinstance(error, msgspec.ValidationError):
             problem = "is not of the type given"
         subject = f"{self._losses.subject} ({type(value).__name__})"
-        advice = f"; {_ADVICE}" if self._type is Any and isinstance(error, TypeError) else ""
+        needs_type = self._type is Any and isinstance(error, TypeError)
+        advice = f"; {self._losses.advice}" if needs_type else ""
         if problem == "cannot be stored" or self._from_annotation:
             advice += f"; {_PICKLE_ADVICE}"
         raise Refused(f"{subject} {problem}: {error}{advice}") from error
+
+    def _unstorable_attribute(self, value: T) -> UnstorableAttribute | None:
+        """Return the error that names a row's attribute. The plain format blames the whole row."""
+        with contextlib.suppress(*BROKEN, AttributeError):
+            try:
+                self._exact.encode(value)
+            except UnstorableAttribute as error:
+                return error
+        return None
 
     def _try_exactly(self, value: T) -> tuple[str, bytes, T] | None:
         self._exact_first = False

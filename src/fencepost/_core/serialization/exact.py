@@ -66,6 +66,10 @@ _learned: weakref.WeakValueDictionary[tuple[bytes, str], type] = weakref.WeakVal
 """The undeclared classes that this process has encoded, by schema and dotted name."""
 
 
+class UnstorableAttribute(TypeError):
+    """An attribute of an ORM row has a value that no reader could rebuild."""
+
+
 class ExactFormat:
     """Encodes and decodes the values of one declared type.
 
@@ -181,8 +185,20 @@ class _Encoder:
         if hasattr(cls, "model_validate"):
             for row, state in zip(rows, attributes, strict=True):
                 state.update(instances.model_state(row))
-        nodes = self._attributes(cls, attributes)
+        try:
+            nodes = self._attributes(cls, attributes)
+        except TypeError:
+            self._raise_for_attribute(cls, attributes)
+            raise
         return zip(repeat(self._format.name_of(cls)), persistent, nodes)
+
+    def _raise_for_attribute(self, cls: type, attributes: Column) -> None:
+        """Encode the attributes of rows one name at a time, to name the one that fails."""
+        for name in dict.fromkeys(chain.from_iterable(attributes)):
+            try:
+                self.nodes([state.get(name) for state in attributes])
+            except TypeError as error:
+                raise UnstorableAttribute(f"in {cls.__name__}.{name}, {error}") from error
 
     def _row_node(self, row: Any) -> Any:
         index = self._row_indexes.setdefault(id(row), len(self._rows))

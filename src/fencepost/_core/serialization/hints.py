@@ -164,7 +164,12 @@ def fields_fingerprint(annotation: Any) -> bytes:
 
     The containers around a class do not count, so ``User`` and ``User | None`` have one fingerprint.
     """
-    classes = {cls for _, cls in declared_types(annotation)}
+    return _fingerprint(tuple(declared_types(annotation)))
+
+
+@functools.lru_cache(maxsize=1024)  # Each request may decorate its own closure.
+def _fingerprint(declared: tuple[tuple[str, Any], ...]) -> bytes:
+    classes = {cls for _, cls in declared}
     layouts = sorted(repr(layout) for cls in classes if (layout := _layout(cls)))
     return hashlib.sha256(repr(layouts).encode()).digest()[:8]
 

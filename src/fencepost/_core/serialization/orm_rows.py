@@ -167,17 +167,20 @@ def fill(rows: list[tuple[Any, bool, dict[str, Any]]]) -> None:
     from sqlalchemy.orm.attributes import set_committed_value
 
     related = []
+    keyed = []
     for row, _, attributes in rows:
         links = mapper_of(type(row)).relationships
         for name, value in attributes.items():
             if name in links:
-                related.append((row, name, value))
+                is_keyed = type(value) is list and links[name].collection_class not in (None, list)
+                (keyed if is_keyed else related).append((row, name, value))
             elif name.startswith("__pydantic_"):
                 object.__setattr__(row, name, value)
             else:
                 vars(row)[name] = value
-    # Relationships come second, because a dict or set of rows reads their columns.
-    for row, name, value in related:
+    # A dict or set of rows comes last, because its keys can read their columns and relationships.
+    # Those can be such collections too, and a row precedes the rows that only it refers to.
+    for row, name, value in (*related, *reversed(keyed)):
         set_committed_value(row, name, value)
     for row, persistent, _ in rows:
         if persistent:  # Reading an unloaded relationship now raises instead of looking empty.

@@ -233,7 +233,9 @@ class LossLog:
     """
 
     def __init__(self, subject: str, advice: str, logger: logging.Logger = log) -> None:
-        self.subject, self._advice, self._log = subject, advice, logger
+        self.subject = subject
+        self.advice = advice
+        self._log = logger
         self._warned: set[type] = set()
 
     def report(self, changes: Iterable[tuple[Any, Any]]) -> None:
@@ -247,7 +249,7 @@ class LossLog:
                 elif new is None:
                     outcome = "is not stored"
                 else:
-                    outcome = f"will arrive as a {after.__name__}; {self._advice}"
+                    outcome = f"will arrive as a {after.__name__}; {self.advice}"
                 self._log.warning("a %s in %s %s", before.__name__, self.subject, outcome)
 
 
