@@ -271,3 +271,26 @@ async def test_caches_work_again_after_the_lifespan_restarts(
             await until(lambda: near.stats()["near"]["listening"])
         with pytest.raises(ClientClosed):
             await plain.get("k", lambda: 42)
+
+
+@both_apis
+async def test_default_in_place_of_a_loader_gets_advice_only_on_a_miss(make):
+    api = make()
+    with pytest.raises(TypeError, match=r"'NoneType' object is not callable; .* peek"):
+        await api.get("missing", None)
+    with pytest.raises(TypeError, match=r"'int' object is not callable; .* peek"):
+        await api.get_many(["absent"], 0)
+    await api.set("k", "v")
+    assert await api.get("k", None) == "v"
+
+
+@both_apis
+async def test_advice_for_a_decimal_that_became_text_works(make, caplog):
+    def load() -> decimal.Decimal:
+        return decimal.Decimal("1.50")
+
+    assert await make().get("k", load) == "1.50"
+    assert "type=object" in caplog.text
+    assert "annotation" not in caplog.text
+    assert await make("typed", type=object).get("k", load) == load()
+    assert await make("typed", type=object).get("k", None) == load()

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
-from typing import Final, Literal, NamedTuple, TypedDict
+from collections.abc import Callable, Iterable
+from typing import Final, Literal, NamedTuple, NoReturn, TypedDict
 
 from fencepost._core import keys, validate
 from fencepost._core.text import brief
@@ -127,3 +127,20 @@ def tag_names(tags: Iterable[str]) -> tuple[str, ...]:
                 f"a tag must be a string of 1 to {MAX_TAG_CHARS} characters, got {brief(name)}"
             )
     return tuple(dict.fromkeys(validate.key("tag", name) for name in names))
+
+
+def callable_loader(load: object) -> Callable[..., object]:
+    """Return ``load``, or a loader that raises advice if ``load`` is a value such as a default.
+
+    Only a load may raise, because a hit has always accepted any ``load``.
+    """
+    if callable(load):
+        return load
+
+    def advise(*_: object) -> NoReturn:
+        raise TypeError(
+            f"{type(load).__name__!r} object is not callable; pass a function that loads the "
+            "value, as in get(key, lambda: ...), or use peek(key) to read without loading"
+        )
+
+    return advise

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.validate import Key
-from fencepost.cache.arguments import ReadOptions, cache_key
+from fencepost.cache.arguments import ReadOptions, cache_key, callable_loader
 from fencepost.cache.engine.base import SERVER_FAILURES
 from fencepost.cache.engine.reads import Reads, is_wrong_type, refreshes_in_background
 from fencepost.cache.entry import Missing
@@ -36,7 +36,7 @@ class BulkReads(Reads[T]):
             if entry is not None and (value := entry.value(self._codec)) is not None:
                 values[name] = value
         if remaining := [name for name in originals if name not in values]:
-            load = _translate_keys(load_many, originals)
+            load = _translate_keys(callable_loader(load_many), originals)
             await self._read_many(remaining, load, read._replace(bulk=True), values)
         return {key: values[name] for name, key in names if values[name] is not None}
 

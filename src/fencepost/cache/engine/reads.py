@@ -17,7 +17,7 @@ from fencepost._core.outage import deferrable
 from fencepost._core.script import Call
 from fencepost._core.serialization.codec import Undecodable
 from fencepost._core.validate import Key
-from fencepost.cache.arguments import ReadOptions, cache_key, check_header_size
+from fencepost.cache.arguments import ReadOptions, cache_key, callable_loader, check_header_size
 from fencepost.cache.engine.base import SERVER_FAILURES, CacheBase, log
 from fencepost.cache.engine.limiter import TooManyLoads
 from fencepost.cache.engine.local_state import NearEntry
@@ -317,7 +317,7 @@ class Reads(CacheBase[T]):
         """Give a refresh its view and load context, and return the loader with its timeout."""
         state.view = current_view(read.view)
         state.load = LoadContext(self._context.limiter, borrows=read.view is not None)
-        return self._with_timeout(load, state.load)
+        return self._with_timeout(callable_loader(load), state.load)
 
     async def _refresh(
         self,
