@@ -177,6 +177,15 @@ def autocommit_is_off(connection: Any) -> bool:
     return not (connection.get_autocommit() if autocommit is None else autocommit)
 
 
+def take_error_flag(connection: Any) -> bool:
+    """Return and clear the flag that an error may have broken a connection, or else return true."""
+    if not hasattr(connection, "errors_occurred"):
+        return True
+    flag: bool = connection.errors_occurred
+    connection.errors_occurred = False
+    return flag
+
+
 def atomic_blocks(connection: Any) -> Sequence[Any]:
     """Return the open ``atomic()`` blocks, outermost first, or else none."""
     return getattr(connection, "atomic_blocks", ())

@@ -18,7 +18,7 @@ from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration
-from fencepost.election import protocol
+from fencepost.election import databases, protocol
 from fencepost.election.base import (
     AsyncCandidate,
     Callbacks,
@@ -90,12 +90,14 @@ class AsyncLead(_Lead[AsyncTerm]):
         self._guard.close()
         await self._election._release(self._term)
         self._guard.settle(error)
+        await databases.close_broken_after(error)
 
 
 class Lead(_Lead[Term]):
     """Waits to be elected, and holds the term for one ``with`` block."""
 
     def __enter__(self) -> Term:
+        databases.close_broken()
         candidate = SyncCandidate(self._election, scope=statement_scope(self))
         return run_sync(self._campaign(candidate, SyncWaiter))
 

@@ -23,6 +23,7 @@ from fencepost._core.aio import clock, new_task, token
 from fencepost._core.backoff import Backoff
 from fencepost._core.keys import shorten
 from fencepost._core.services import Services, Stage
+from fencepost.election import databases
 from fencepost.election.leader import LOCK_PREFIX, Leader, decode_owner, encode_owner, leader_of
 from fencepost.election.options import ElectionOptions
 from fencepost.election.protocol import survives
@@ -330,8 +331,12 @@ class AsyncCandidate(CandidateBase[AsyncTerm]):
         return cancellation
 
     async def _call(self, callback: Callback | None, argument: object) -> None:
-        if callback is not None and inspect.isawaitable(result := callback(argument)):
-            await result
+        try:
+            if callback is not None and inspect.isawaitable(result := callback(argument)):
+                await result
+        except Exception as error:
+            await databases.close_broken_after(error)
+            raise
 
 
 class SyncCandidate(CandidateBase[Term]):
@@ -350,7 +355,10 @@ class SyncCandidate(CandidateBase[Term]):
         return None
 
     async def _call(self, callback: Callback | None, argument: object) -> None:
-        if callback is not None and inspect.iscoroutine(result := callback(argument)):
+        if callback is None:
+            return
+        databases.close_broken()
+        if inspect.iscoroutine(result := callback(argument)):
             result.close()
             raise coroutine_error(callback)
 
