@@ -148,7 +148,7 @@ class ExtraMethods(CacheBase):
         ttl = min(max(seconds(timeout or 10), 0.1), 86_400)  # A lease must be in this range.
         lock = self._client.lock(name, ttl=ttl, max_hold=math.inf)
         lock._client = self._options.guard.wrap(self._client)  # noqa: SLF001
-        return CacheLock(lock, blocking, blocking_timeout, thread_local)
+        return CacheLock(lock, blocking, blocking_timeout, thread_local, timeout)
 
 
 def _page_size(itersize: int | None) -> int | None:

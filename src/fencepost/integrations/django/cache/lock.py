@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any, Self
 
 from fencepost import _lazy
-from fencepost.errors import LockTimeout
+from fencepost.errors import FencepostError, LockTimeout
 from fencepost.lock import Lease, Lock
 from fencepost.lock.lease.scope import statement_scope, tracked_exit
 from fencepost.port import run_sync
@@ -21,11 +21,23 @@ def _redis_errors() -> Any:
 
 
 class CacheLock:
-    """The result of ``cache.lock()``. Use it in a ``with`` block, or acquire and release it."""
+    """The result of ``cache.lock()``. Use it in a ``with`` block, or acquire and release it.
+
+    Attributes:
+        name: The lock's key, with the cache's prefix and version.
+        timeout: The ``timeout`` that was passed to ``cache.lock()``.
+    """
 
     def __init__(
-        self, lock: Lock, blocking: bool, wait: float | timedelta | None, thread_local: bool
+        self,
+        lock: Lock,
+        blocking: bool,
+        wait: float | timedelta | None,
+        thread_local: bool,
+        timeout: float | timedelta | None = None,
     ) -> None:
+        self.name = lock.name.removeprefix("django:")
+        self.timeout = timeout
         self._lock = lock
         self._blocking = blocking
         self._wait = math.inf if wait is None else wait
@@ -72,12 +84,24 @@ class CacheLock:
         return self._lock.locked_by() is not None
 
     def owned(self) -> bool:
-        """Return whether the caller holds the lock, as of its last renewal."""
-        return getattr(self._holder, "lease", None) is not None and not self.lease.lost
+        """Ask the server whether the caller holds the lock. In an outage, the last renewal decides.
+
+        This waits for a stalled server, like any cache call. ``lock.lease.check()`` does no I/O.
+        """
+        lease: Lease | None = getattr(self._holder, "lease", None)
+        return lease is not None and self._is_held(lease)
+
+    def _is_held(self, lease: Lease) -> bool:
+        if lease.remaining():
+            with contextlib.suppress(FencepostError):
+                holder = self._lock.locked_by()
+                if holder is None or holder.fence != lease.fence:
+                    lease.lose("it was force-released, or the server lost it")
+        return lease.remaining() > 0
 
     def reacquire(self) -> bool:
         """Return True, or raise ``LockNotOwnedError`` if the lock was lost. Renewal is automatic."""
-        if self.lease.lost:
+        if not self._is_held(self.lease):
             raise _redis_errors().LockNotOwnedError(f"lock {self._lock.name!r} was lost")
         return True
 
@@ -102,6 +126,8 @@ class DualLock:
 
     def __init__(self, old: Any, new: CacheLock) -> None:
         self._old, self._new = old, new
+        self.name = new.name
+        self.timeout = new.timeout
 
     @property
     def lease(self) -> Lease:
