@@ -11,7 +11,13 @@ from fencepost.errors import FencepostError, Refused
 from fencepost.lock.protocol import ms
 from fencepost.lock.quorum.requests import FanoutPort, QuorumRequests, Replies
 from fencepost.lock.quorum.scripts import InfoDenied, Mismatch, Quarantined, Voting
-from fencepost.lock.quorum.tally import all_replied, check_identities, count, quarantine_elapsed
+from fencepost.lock.quorum.tally import (
+    UNTIL_ADMISSION,
+    all_replied,
+    check_identities,
+    count,
+    quarantine_elapsed,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +44,7 @@ async def status(io: FanoutPort, requests: QuorumRequests) -> list[ServerStatus]
     """Return the voting status of every server."""
     replies = await io.each(requests.status(), all_replied)
     check_identities(replies)
-    return list(map(_status_of, replies))
+    return _statuses(requests, replies)
 
 
 async def init(io: FanoutPort, requests: QuorumRequests, reset: bool) -> list[ServerStatus]:
@@ -52,7 +58,7 @@ async def init(io: FanoutPort, requests: QuorumRequests, reset: bool) -> list[Se
         calls.append(requests.scripts.init((incarnation,), args))
     replies = await io.each(calls, all_replied)
     check_identities(replies)
-    return list(map(_status_of, replies))
+    return _statuses(requests, replies)
 
 
 async def admit(io: FanoutPort, requests: QuorumRequests, recent: Replies) -> int:
@@ -66,7 +72,7 @@ async def admit(io: FanoutPort, requests: QuorumRequests, recent: Replies) -> in
         requests: The requests of any lock of the quorum.
         recent: The latest replies, which are used for servers that are slow to reply now.
     """
-    needed = (len(recent) - 1) // 2 + 1 if len(recent) > 1 else 0
+    needed = requests.witnesses
     fresh = await io.each(
         requests.status(),
         lambda so_far: all_replied(so_far) or count(so_far, Voting) >= max(needed, 1),
@@ -107,12 +113,19 @@ async def _is_durable(io: FanoutPort, server: int, servers: int) -> bool:
     ) == (b"yes", b"always", b"no")
 
 
-def _status_of(reply: object) -> ServerStatus:
+def _statuses(requests: QuorumRequests, replies: Replies) -> list[ServerStatus]:
+    ready = count(replies, Voting) + sum(map(quarantine_elapsed, replies))
+    return [_status_of(reply, can_admit=ready > requests.witnesses) for reply in replies]
+
+
+def _status_of(reply: object, *, can_admit: bool) -> ServerStatus:
     match reply:
         case Voting(high):
             return ServerStatus(True, None, high)
-        case Quarantined(left_ms, high) if left_ms <= 0:
+        case Quarantined(left_ms, high) if left_ms <= 0 and can_admit:
             return ServerStatus(False, 0.0, high, "will be admitted by the next acquire or renewal")
+        case Quarantined(left_ms, high) if left_ms <= 0:
+            return ServerStatus(False, 0.0, high, f"quarantined {UNTIL_ADMISSION}")
         case Quarantined(left_ms, high):
             return ServerStatus(False, left_ms / 1000, high, "quarantined after a start or restart")
         case Mismatch(max_ttl_ms):

@@ -82,6 +82,9 @@ class QuorumAttempt(AcquireAttempt):
         """Return whether a request to ``server`` may still be in flight."""
         return self.in_doubt or any(unresolved(replies[server]) for replies in self.rounds)
 
+    def any_in_flight(self) -> bool:
+        return self.in_doubt or any(any(map(unresolved, replies)) for replies in self.rounds)
+
     def abandon(self, attempt: str, new: str) -> str:
         """Mark ``attempt`` for cleanup and continue with the id ``new``."""
         self.abandoned = (*self.abandoned, attempt)
@@ -121,6 +124,12 @@ class QuorumRequests:
     def majority(self) -> int:
         """The smallest number of servers that is more than half."""
         return len(self.keys) // 2 + 1
+
+    @property
+    def witnesses(self) -> int:
+        """The number of other servers that must be out of quarantine, or at its end, to admit one."""
+        others = len(self.keys) - 1
+        return others // 2 + 1 if others else 0
 
     def _per_server(self, build: Callable[[LockKeys, str], Call[Any]]) -> list[Call[Any]]:
         if self.keys[0] is self.keys[-1]:  # All servers can share one call.

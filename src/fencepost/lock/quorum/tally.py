@@ -40,6 +40,7 @@ from fencepost.lock.quorum.scripts import (
 from fencepost.lock.scripts import Busy, Ended, Free, Holder, Lost, Renewed, Undone
 from fencepost.observe import log
 
+UNTIL_ADMISSION: Final = "until a majority of the other servers is reachable and out of quarantine"
 _NO_IDENTITY: Final = "?"
 _SPLIT_VOTE_BACKOFF: Final = Backoff(0.002, 0.1)
 _TRANSIENT: Final = (Unavailable, OutcomeUnknown, Overloaded)
@@ -142,14 +143,23 @@ def acquire_error(
             fence=rival.fence,
             remaining=max(rival.left_ms, 0) / 1000,
         )
-    quarantines = sorted(reply.left_ms for reply in replies if isinstance(reply, Quarantined))
-    if voting + len(quarantines) >= majority:
-        left = quarantines[majority - voting - 1] / 1000
+    quarantined = count(replies, Quarantined)
+    if voting + quarantined >= majority:
         return Unavailable(
-            f"{failed}: {len(quarantines)} of {servers} servers are quarantined for another "
-            f"{left:.3g} s because they are new or have restarted"
+            f"{failed}: {quarantined} of {servers} servers are quarantined "
+            f"{_quarantine_end(requests, replies, voting)} because they are new or have restarted"
         )
     return no_majority(f"{failed}: {voting} of {servers} servers replied", majority, replies)
+
+
+def _quarantine_end(requests: QuorumRequests, replies: Replies, voting: int) -> str:
+    """Describe when a majority can vote again. A server's admission also waits for its witnesses."""
+    waits = sorted(reply.left_ms for reply in replies if isinstance(reply, Quarantined))
+    missing = requests.witnesses + 1 - voting
+    left_ms = max(waits[:missing])
+    if left_ms <= 0 or len(waits) + replies.count(None) < missing:
+        return f"{UNTIL_ADMISSION},"
+    return f"for another {left_ms / 1000:.3g} s"
 
 
 def no_majority(summary: str, majority: int, replies: Replies) -> Unavailable:
