@@ -45,7 +45,7 @@ from fencepost.errors import (
     Overloaded,
     Unavailable,
 )
-from fencepost.lock.options import COUNTER_TTL
+from fencepost.lock.options import COUNTER_TTL, MAX_TTL
 from fencepost.lock.scripts import (
     SCRIPTS,
     Acquired,
@@ -83,6 +83,11 @@ class LockTarget:
     def weight(self) -> int:
         """The number of permits that a lease holds."""
         return 1
+
+    @property
+    def max_ttl(self) -> float:
+        """The longest safe ``ttl``, in seconds."""
+        return MAX_TTL
 
     @property
     def deadlines(self) -> str:
@@ -217,6 +222,10 @@ class AcquireAttempt:
     open: bool = False
     in_doubt: bool = False
     abandoned: Sequence[str] = ()
+
+    def any_in_flight(self) -> bool:
+        """Return whether a request may still reach any server."""
+        return self.in_doubt
 
     def to_undo(self, attempt: str) -> list[str]:
         """Return the attempt ids that need a cleanup if the caller gives up."""

@@ -146,6 +146,13 @@ class LeaseRenewer(Service):
         self._held.pop(lease.attempt, None)
         self._end_before_fork()
 
+    def keep_sweeping(self) -> None:
+        """Keep the thread running for a moment without a lease, so that it starts a due sweep."""
+        self._used = True
+        if clock() + _LINGER < self._next_step:
+            self._thread.start()
+        self._end_before_fork()
+
     def _end_before_fork(self) -> None:
         """Leave no idle thread in a process that uWSGI is about to fork."""
         if self._held or not uwsgi.is_loading() or self._thread.is_current:

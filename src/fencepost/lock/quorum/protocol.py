@@ -76,6 +76,10 @@ class QuorumTarget(LockTarget):
 
     requests: QuorumRequests = field(kw_only=True)
 
+    @property
+    def max_ttl(self) -> float:
+        return self.requests.max_ttl
+
     def renamed(self, namespace: str, name: str) -> QuorumTarget:
         return quorum_target(namespace, name, len(self.requests.keys), self.requests.max_ttl)
 
@@ -297,7 +301,11 @@ async def release(
 
     def enough(so_far: Replies) -> bool:
         released = count(so_far, Released) + count(so_far, Undone)
-        return released >= majority or released + so_far.count(None) < majority
+        lost = count(so_far, Lost)
+        pending = so_far.count(None)
+        if released >= majority or lost > servers - majority:
+            return True
+        return released + pending < majority and lost + pending <= servers - majority
 
     def finished(replies: Replies) -> None:
         if any(
