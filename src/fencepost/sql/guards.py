@@ -35,7 +35,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import (
@@ -75,6 +75,7 @@ from fencepost._core.fenced import Fenced, refusal
 from fencepost.errors import Refused
 from fencepost.sql import dialects, failures, migrations
 from fencepost.sql.dialects import is_mysql
+from fencepost.sql.foreign import ForeignConnection
 from fencepost.sql.types import LONG_TEXT, exact_string, integer_range
 
 if TYPE_CHECKING:
@@ -211,9 +212,10 @@ def pass_gate(where: Session | Connection, scope: str, lease: Fenced) -> None:
         )
         if execute(connection, statement.returning(gates.c.scope)).first() is not None:
             return
-    stored = dialects.read_latest(connection, select(gates).where(this_gate)).one()
-    if (stored.fence, stored.token) != (lease.fence, lease.token):
-        raise refusal(f"{scope!r}", stored.fence)
+    stored = select(gates.c.fence, gates.c.token).where(this_gate)
+    fence, token = dialects.read_latest(connection, stored).one()
+    if (fence, token) != (lease.fence, lease.token):
+        raise refusal(f"{scope!r}", fence)
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,16 +284,19 @@ def forget_done(where: Session | Connection, before: datetime) -> int:
     return int(execute(connection_of(where, done), delete(done).where(expired)).rowcount)
 
 
-def connection_of(where: Session | Connection, table: Table) -> Connection:
+def connection_of(where: Session | Connection | ForeignConnection, table: Table) -> Connection:
     """Return the connection that writes ``table`` in the caller's transaction.
 
     Raises:
-        Refused: ``where`` is async or in autocommit mode.
+        Refused: ``where`` is async, belongs to Django or is in autocommit mode.
     """
+    if isinstance(where, ForeignConnection):
+        return cast("Connection", where)
     if not isinstance(where, Connection):
         from sqlalchemy.orm import Session, scoped_session
 
         if not isinstance(where, Session | scoped_session):
+            _reject_django(where, table)
             # An async session would return a coroutine that is never awaited, and write nothing.
             raise Refused(
                 f"expected a sync Session or Connection, got {type(where).__name__}; with an async "
@@ -305,6 +310,15 @@ def connection_of(where: Session | Connection, table: Table) -> Connection:
             "use a connection without that setting"
         )
     return where
+
+
+def _reject_django(where: object, table: Table) -> None:
+    if any(base.__module__.startswith("django.") for base in type(where).__mro__):
+        module = "guards" if table.metadata is metadata else "outbox"
+        raise Refused(
+            f"expected a SQLAlchemy Session or Connection, got Django's {type(where).__name__}; "
+            f"use the function of the same name in fencepost.integrations.django.{module}"
+        )
 
 
 def execute(connection: Connection, statement: Any) -> Any:

@@ -1,6 +1,7 @@
-"""Django support: a cache backend, a task backend, a transactional outbox and likes.
+"""Django support: a cache backend, a task backend, a transactional outbox, guards and likes.
 
-The modules ``tasks``, ``outbox`` and ``likes`` have further dependencies and are imported separately.
+The modules ``tasks``, ``outbox``, ``guards`` and ``likes`` have further dependencies and are imported
+separately.
 """
 
 from typing import TYPE_CHECKING

@@ -24,7 +24,7 @@ from fencepost.integrations.django.checks import (
     check_settings,
     check_shared_database,
 )
-from fencepost.integrations.django.clients import project_settings
+from fencepost.integrations.django.clients import guarded_databases, project_settings
 from fencepost.integrations.django.like_models import LikeModels, database_of, has_kinds
 
 
@@ -55,6 +55,8 @@ def _import_features() -> None:
             import_module("fencepost.integrations.django.likes")
         if config.get("OUTBOX"):
             import_module("fencepost.integrations.django.outbox")
+        if config.get("GUARDS"):
+            import_module("fencepost.integrations.django.guards")
 
 
 def create_tables(using: str, **_: object) -> None:
@@ -82,9 +84,12 @@ def _schemas(using: str) -> list[Any]:
     schemas = []
     if config.get("OUTBOX") == using:
         from fencepost.jobs.outbox.tables import SCHEMA
+
+        schemas.append(SCHEMA)
+    if config.get("OUTBOX") == using or using in guarded_databases():
         from fencepost.sql import guards
 
-        schemas += [SCHEMA, guards.SCHEMA]
+        schemas.append(guards.SCHEMA)
     names = [name for name in config.get("LIKES", ()) if database_of(name) == using]
     if names:
         from fencepost.likes.sql import schema  # noqa: F401  # It adds itself to the list.

@@ -13,7 +13,7 @@ from django.utils.module_loading import import_string
 
 from fencepost.errors import FencepostError, Refused
 from fencepost.integrations.django import locations
-from fencepost.integrations.django.clients import get_client, project_settings
+from fencepost.integrations.django.clients import get_client, guarded_databases, project_settings
 from fencepost.integrations.django.fields import ProtectedField
 from fencepost.integrations.django.like_models import LikeModels
 from fencepost.port import Call, run_sync
@@ -29,6 +29,10 @@ def check_settings(**_: object) -> list[Any]:
             from fencepost.integrations.django.outbox import relay
 
             relay()
+        for alias in guarded_databases():
+            from fencepost.integrations.django.database import get_engine
+
+            get_engine(alias)  # This rejects an unsupported database.
         for name in config.get("LIKES", ()):
             from fencepost.integrations.django.likes import cache_of
 

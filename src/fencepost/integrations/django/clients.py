@@ -29,6 +29,7 @@ from fencepost.port import Call
 from fencepost.wire.transport import AsyncTransport
 
 CLIENT_OPTIONS: Final = ClientKwargs.__optional_keys__
+_SETTINGS: Final = ("LOCATION", "DEFAULTS", "OPTIONS", "OUTBOX", "GUARDS", "LIKES")
 _STALL_TIMEOUT: Final = 8.0  # A request waits out a stall, as it does with other backends.
 _RECONNECT_TIMEOUT: Final = 0.25
 _GRACE: Final = 2.0  # A deletion waits out a restart, because its process may be about to end.
@@ -67,12 +68,22 @@ def get_guard() -> Guard:
 def project_settings() -> Mapping[str, Any]:
     """Return the ``FENCEPOST`` setting."""
     config: Mapping[str, Any] = getattr(settings, "FENCEPOST", {})
-    reject_unknown("FENCEPOST", config, ("LOCATION", "DEFAULTS", "OPTIONS", "OUTBOX", "LIKES"))
+    reject_unknown("FENCEPOST", config, _SETTINGS)
     try:
         Defaults(config.get("DEFAULTS"))
     except Refused as error:
         raise ImproperlyConfigured(f'FENCEPOST["DEFAULTS"] is invalid: {error}') from error
     return config
+
+
+def guarded_databases() -> Collection[str]:
+    """Return the aliases in ``FENCEPOST["GUARDS"]``."""
+    aliases = project_settings().get("GUARDS") or ()
+    if isinstance(aliases, list | tuple | set) and all(alias in connections for alias in aliases):
+        return aliases
+    raise ImproperlyConfigured(
+        f'FENCEPOST["GUARDS"] must list database aliases, such as ["default"], got {aliases!r}'
+    )
 
 
 def configured_location() -> str | Path | None:

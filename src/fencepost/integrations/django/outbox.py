@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import functools
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
-from sqlalchemy import URL, Dialect
 
 from fencepost.errors import Refused
 from fencepost.integrations.django.clients import get_client, project_settings
@@ -15,6 +13,7 @@ from fencepost.integrations.django.database import get_engine
 from fencepost.jobs import Message
 from fencepost.jobs.outbox import Relay, insert_statement
 from fencepost.jobs.outbox.tables import DELIVERED
+from fencepost.sql.foreign import dialect_for
 
 __all__ = ["add", "relay"]
 
@@ -30,7 +29,7 @@ def add(message: Message) -> None:
     if not isinstance(message, Message):
         raise Refused(f"outbox.add() takes the result of task.message(), got {message!r}")
     connection = _connection()
-    dialect = _dialect(connection.vendor)
+    dialect = dialect_for(connection.vendor)
     compiled: Any = insert_statement(message, dialect).inline().compile(dialect=dialect)
     params = compiled.params
     with connection.cursor() as cursor:
@@ -65,11 +64,3 @@ def _connection() -> Any:
             f'FENCEPOST["OUTBOX"] must be a database alias such as "default", got {alias!r}'
         )
     return connections[alias]
-
-
-@functools.cache
-def _dialect(vendor: str) -> Dialect:
-    """Return a dialect that writes the ``%s`` placeholders of Django's cursors."""
-    dialect_type: Any = URL.create(vendor).get_dialect()
-    dialect: Dialect = dialect_type(paramstyle="format")
-    return dialect

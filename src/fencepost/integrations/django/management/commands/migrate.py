@@ -5,27 +5,13 @@ Those tables depend on the settings, so no migration could record whether they e
 
 from __future__ import annotations
 
-import os
 import sys
-from itertools import dropwhile
 from typing import Any
 
-from django.apps import apps
-from django.core.management import find_commands, load_command_class
+from fencepost.integrations.django.apps import tables_are_current
+from fencepost.integrations.django.management.replaced import replaced_command
 
-from fencepost.integrations.django.apps import FencepostConfig, tables_are_current
-
-
-def _replaced_command() -> Any:
-    """Return the command that Django would run without this one. Another app may define it."""
-    configs = dropwhile(lambda config: config.name != FencepostConfig.name, apps.get_app_configs())
-    for config in list(configs)[1:]:
-        if "migrate" in find_commands(os.path.join(config.path, "management")):
-            return type(load_command_class(config.name, "migrate"))
-    return type(load_command_class("django.core", "migrate"))
-
-
-_Replaced: Any = _replaced_command()
+_Replaced: Any = replaced_command("migrate")
 
 
 class Command(_Replaced):
