@@ -83,11 +83,18 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if item.path.suffix == ".md":
             item.add_marker(pytest.mark.example)
-        if item.path.name == "README.md":
+        if _is_essential(item):
             item.add_marker(pytest.mark.essential)
     if not config.option.keyword:
         mark_variants(items)
         mark_extended([item for item in items if not any(map(item.get_closest_marker, NOT_IN_CI))])
+
+
+def _is_essential(item):
+    """``make test`` always runs the README, and SQLAlchemy's tracking of likes on SQLite."""
+    if item.path.name in ("test_track_changes.py", "test_tracked_statements.py"):
+        return "sqlite" in item.name or "sqlite_url" in item.fixturenames
+    return item.path.name == "README.md"
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
