@@ -427,3 +427,56 @@ def test_step_from_a_single_value_runs_to_the_end_of_the_field() -> None:
     fields = parse_fields("5/15 20/2 * NOV/1 MON/2")
     assert (fields.minutes, fields.hours) == ((5, 20, 35, 50), (20, 22))
     assert (fields.months, fields.weekdays) == ({11, 12}, {1, 3, 5})
+
+
+def test_next_is_in_utc_and_later_than_its_start() -> None:
+    cron = Cron("30 2 * * *", NEW_YORK)
+    first = cron.next(datetime(2026, 3, 8, tzinfo=ZoneInfo(NEW_YORK)))
+    assert str(first) == "2026-03-08 07:00:00+00:00"
+    assert str(cron.next(first)) == "2026-03-09 06:30:00+00:00"
+    assert datetime.now(UTC) < Cron(" @daily\n").next() <= datetime.now(UTC) + DAY
+    assert datetime.now(UTC) < cron.preview()[0]
+
+
+@pytest.mark.parametrize(
+    "after",
+    [
+        datetime(2026, 1, 1),
+        date(2026, 1, 1),
+        0,
+        datetime.min.replace(tzinfo=UTC),
+        datetime.max.replace(tzinfo=UTC),
+    ],
+)
+def test_next_refuses_an_invalid_start(after: datetime) -> None:
+    with pytest.raises(Refused):
+        Cron("@daily").next(after)
+
+
+@pytest.mark.parametrize("days", ["31 2 *", "31 4,6 */2", "*/31 * MON#2", "LW 2 */7"])
+def test_impossible_date_is_refused_without_a_search(
+    days: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(Cron, "_next_day")
+    with pytest.raises(Refused, match="never matches"):
+        Cron(f"0 0 {days}")
+
+
+@pytest.mark.parametrize(
+    ("days", "first"),
+    [
+        ("31 2 MON", "2026-02-02"),
+        ("31 2,3 *", "2026-03-31"),
+        ("29 2 *", "2028-02-29"),
+        ("31,L 2 *", "2026-02-28"),
+        ("29 2 */7", "2032-02-29"),
+        ("* 2 THU#5", "2052-02-29"),
+    ],
+)
+def test_rare_date_is_valid(days: str, first: str) -> None:
+    assert str(Cron(f"0 0 {days}").next(datetime(2026, 1, 1, tzinfo=UTC)).date()) == first
+
+
+def test_long_zone_name_is_refused() -> None:
+    with pytest.raises(Refused, match="unknown time zone"):
+        Cron("@daily", "a/" * 1000 + "b")

@@ -377,8 +377,8 @@ def dead(
         count = opened.dead.discard(*ids)
     left = opened.count().dead - (len(expired) if keep_expired else 0)
     lines = [
-        f"{quote(job.id)} {format_call(job.task, job.args)} dead since {utc(job.at)}, "
-        f"{job.tries} failed, {job.crashes} crashed: {job.reason}"
+        f"{quote(job.id)} {format_call(job.task, job.args, kwargs=job.kwargs)} "
+        f"dead since {utc(job.at)}, {job.tries} failed, {job.crashes} crashed: {job.reason}"
         for job in found
     ] or [f"no dead jobs in {target.describe('queue', queue)}"]
     if replay or discard:

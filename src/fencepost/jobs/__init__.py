@@ -5,10 +5,12 @@
 # job.
 
 from fencepost.jobs.api import AsyncDead, AsyncJobs, Jobs
+from fencepost.jobs.cron.expression import Cron
 from fencepost.jobs.dead import AsyncDeadJobs, DeadJob, DeadJobs
 from fencepost.jobs.handles import AsyncJobHandle, JobHandle
 from fencepost.jobs.job import Cancel, Job, JobFailed, Retry, Snooze, this_job
 from fencepost.jobs.limits import ConcurrencyLimit, RateLimit
+from fencepost.jobs.listing import QueuedJob
 from fencepost.jobs.options import Backoff, QueueOptions, TaskOptions
 from fencepost.jobs.scripts import Cancelling, CancelResult, Figures, JobStatus, QueueStats
 from fencepost.jobs.task import Message
@@ -36,6 +38,7 @@ __all__ = [
     "CancelResult",
     "Cancelling",
     "ConcurrencyLimit",
+    "Cron",
     "CronTask",
     "DeadJob",
     "DeadJobs",
@@ -48,6 +51,7 @@ __all__ = [
     "Message",
     "QueueOptions",
     "QueueStats",
+    "QueuedJob",
     "RateLimit",
     "Retry",
     "Snooze",

@@ -12,6 +12,7 @@ from fencepost.jobs import protocol
 from fencepost.jobs.base import TypedQueue
 from fencepost.jobs.dead import AsyncDeadJobs, DeadJobs
 from fencepost.jobs.handles import AsyncJobHandle, JobHandle
+from fencepost.jobs.listing import ListedState, QueuedJob, read_page
 from fencepost.jobs.options import QueueOptions
 from fencepost.jobs.scripts import QueueStats
 from fencepost.jobs.task import Message
@@ -98,6 +99,20 @@ class AsyncJobs(
         """
         return await protocol.retry_now(self.binding.client.port, self.binding.context, task)
 
+    async def list_jobs(
+        self, state: ListedState = "ready", first: int = 0, limit: int = 100
+    ) -> list[QueuedJob]:
+        """Return one page of the jobs in a state. Jobs can change their state between two calls.
+
+        Waiting jobs are in queue order, followed by those with limits. Dead jobs are newest first.
+
+        Args:
+            state: ``"ready"``, ``"due"`` (delayed, or waiting for a retry), ``"running"`` or ``"dead"``.
+            first: Number of jobs to skip.
+            limit: Maximum number of jobs to return.
+        """
+        return await read_page(self.binding, state, first, limit)
+
     async def count(self) -> QueueStats:
         """Return the number of jobs in each state, and how late the queue is."""
         return await protocol.count(self.binding.client.port, self.binding.context)
@@ -169,6 +184,20 @@ class Jobs(TypedQueue[Decorator, CronDecorator, SyncTask[..., Any], JobHandle[An
             task: Name of the only task whose jobs are retried.
         """
         return run_sync(protocol.retry_now(self.binding.client.port, self.binding.context, task))
+
+    def list_jobs(
+        self, state: ListedState = "ready", first: int = 0, limit: int = 100
+    ) -> list[QueuedJob]:
+        """Return one page of the jobs in a state. Jobs can change their state between two calls.
+
+        Waiting jobs are in queue order, followed by those with limits. Dead jobs are newest first.
+
+        Args:
+            state: ``"ready"``, ``"due"`` (delayed, or waiting for a retry), ``"running"`` or ``"dead"``.
+            first: Number of jobs to skip.
+            limit: Maximum number of jobs to return.
+        """
+        return run_sync(read_page(self.binding, state, first, limit))
 
     def count(self) -> QueueStats:
         """Return the number of jobs in each state, and how late the queue is."""

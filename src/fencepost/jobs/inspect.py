@@ -13,7 +13,7 @@ from fencepost._core.keys import unescape
 from fencepost._core.port import Port
 from fencepost.jobs.limits import PARKED
 from fencepost.jobs.protocol import MAX_BATCH, QueueContext, server_time_ms
-from fencepost.jobs.record import unpack_for_display
+from fencepost.jobs.record import Body, unpack_for_display
 from fencepost.jobs.scripts import NO_FAILURES, TRACEBACK_SEPARATOR, Counts, parse_counts
 
 STATES: Final = ("due", "ready", "running", "dead")
@@ -137,31 +137,40 @@ async def list_jobs(
 
     Dead jobs are listed newest first.
     """
+    return [job for job, _ in await list_with_bodies(io, queue, state, limit, offset)]
+
+
+async def list_with_bodies(
+    io: Port, queue: QueueContext, state: str, limit: int, offset: int
+) -> list[tuple[JobSummary, Body]]:
+    """Return the result of ``list_jobs``, with the decoded record of each job."""
     keys = queue.keys
-    if state == "dead":
-        scores = await _scores(io, keys.dead, offset, offset + limit - 1, reverse=True)
-    else:
-        scores = {}
-        for key, first, count in await _rank_ranges(io, queue, state):
-            if (wanted := min(count - offset, limit - len(scores))) > 0:
-                scores |= await _scores(io, key, first + offset, first + offset + wanted - 1)
-            offset = max(offset - count, 0)
+    scores: dict[str, float] = {}
+    for key, first, count in await _rank_ranges(io, queue, state):
+        wanted = min(count - offset, limit - len(scores))
+        if wanted > 0:
+            start = first + offset
+            scores |= await _scores(io, key, start, start + wanted - 1, reverse=state == "dead")
+        offset = max(offset - count, 0)
     jobs = []
     for ids in batches(scores, MAX_BATCH):
         hashes = (keys.bodies, keys.counts, keys.claims)
         columns = await io.all([commands.read("HMGET", name, *ids) for name in hashes])
-        jobs += [
-            _summarize(unescape(id), state, scores[id], record, parse_counts(counts or b""), claim)
-            for id, record, counts, claim in zip(ids, *columns, strict=True)
-            if record is not None  # The job may have finished since the first read.
-        ]
+        for id, record, stored_counts, claim in zip(ids, *columns, strict=True):
+            if record is None:  # The job has finished since the first read.
+                continue
+            body = unpack_for_display(record)
+            counts = parse_counts(stored_counts or b"")
+            jobs.append((_summarize(unescape(id), state, scores[id], body, counts, claim), body))
     return jobs
 
 
 async def _rank_ranges(io: Port, queue: QueueContext, state: str) -> list[tuple[str, int, int]]:
     """Return the key, first rank and length of each range of a sorted set with jobs in a state."""
     keys = queue.keys
-    key = {"due": keys.due, "ready": keys.ready, "running": keys.claimed}[state]
+    key = {"due": keys.due, "ready": keys.ready, "running": keys.claimed, "dead": keys.dead}[state]
+    if state in ("running", "dead"):
+        return [(key, 0, await io.run(commands.read("ZCARD", key)))]
     total, delayed, limited = await io.all(
         [
             commands.read("ZCARD", key),
@@ -171,13 +180,12 @@ async def _rank_ranges(io: Port, queue: QueueContext, state: str) -> list[tuple[
     )
     if state == "due":
         return [(key, 0, delayed), (key, delayed + limited, total - delayed - limited)]
-    return [(key, 0, total), (keys.due, delayed, limited if state == "ready" else 0)]
+    return [(key, 0, total), (keys.due, delayed, limited)]
 
 
 def _summarize(
-    id: str, state: str, score: float, record: bytes, counts: Counts, claim: bytes | None
+    id: str, state: str, score: float, body: Body, counts: Counts, claim: bytes | None
 ) -> JobSummary:
-    body = unpack_for_display(record)
     arguments = (*body.args, *(f"{name}={value!r}" for name, value in body.kwargs.items()))
     at = int(score) % _PRIORITY_STEP / 1000
     if state != "running" or claim is None:

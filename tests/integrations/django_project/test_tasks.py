@@ -1,8 +1,10 @@
 """The task backend, the worker command and the outbox."""
 
+import json
 from datetime import timedelta
 
 import pytest
+from click.testing import CliRunner
 from django.conf import settings
 from django.core.management import CommandError
 from django.db import connections, transaction
@@ -10,6 +12,7 @@ from django.db.backends.signals import connection_created
 from django.utils import timezone
 
 from fencepost import OutcomeUnknown, Refused
+from fencepost.cli import main
 from fencepost.integrations.django import errors, outbox
 from fencepost.integrations.django.tasks import cron, records, task_options
 from fencepost.integrations.django.tasks.framework import exceptions, signals, task_backends
@@ -466,3 +469,23 @@ def test_enqueue_without_a_reply_says_how_to_repeat_it(work, parser, unique, adv
     tasks.echo.enqueue(1)
     work()
     assert len(tasks.calls) == runs
+
+
+@pytest.fixture
+def jobs_command(server_url, namespace):
+    prefix = ["jobs", "--url", server_url, "--namespace", namespace]
+    return lambda *args: CliRunner().invoke(main, [*prefix, *args]).stdout
+
+
+def test_listings_show_the_arguments_of_a_task(client, jobs_command, work):
+    task_options(retries=0)(tasks.fail_until)
+    sent = tasks.echo.enqueue("a=\ud800")
+    tasks.fail_until.enqueue(attempt=9)
+    first, second = client.jobs("default").list_jobs()
+    assert (first.id, first.task, first.args) == (sent.id, tasks.echo.module_path, ("a=\ud800",))
+    assert (second.args, second.kwargs) == ((), {"attempt": 9})
+    assert r"echo('a=\ud800')" in jobs_command("list", "default")
+    work()
+    assert "fail_until(attempt=9)" in jobs_command("dead", "default")
+    [row] = json.loads(jobs_command("--json", "list", "default"))
+    assert row["arguments"][0]["path"] == tasks.fail_until.module_path

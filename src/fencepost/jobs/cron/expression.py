@@ -1,4 +1,4 @@
-"""Compute the run times of a cron expression in a time zone, without a clock or I/O.
+"""Compute the run times of a cron expression in a time zone, without I/O.
 
 Daylight saving changes follow Debian's cron. If neither the minute nor the hour starts with ``*``,
 the expression names fixed times, and each runs once per day. A skipped time runs right after the
@@ -25,10 +25,11 @@ from bisect import bisect_left
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from functools import cached_property
-from itertools import islice, takewhile
+from itertools import islice, product, takewhile
 from typing import TYPE_CHECKING, Final
 from zoneinfo import ZoneInfo
 
+from fencepost._core.text import brief
 from fencepost.errors import Refused
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ _ALIASES: Final = {
 _DAY: Final = timedelta(days=1)
 _SECOND: Final = timedelta(seconds=1)
 _ERA: Final = 146_097  # The Gregorian calendar, including weekdays, repeats after this many days.
+_YEARS: Final = range(2000, 2028)  # Both common and leap years start on every weekday in these.
 _LAST: Final = datetime.max - 4 * _DAY
 
 
@@ -152,6 +154,19 @@ class Fields:
             return self._matches_day(day) and self._matches_weekday(day)
         return self._matches_day(day) or self._matches_weekday(day)
 
+    def ever_matches(self) -> bool:
+        """Return whether any date matches."""
+        if not self.both:  # The weekday suffices, and even February can have five of each.
+            return True
+        days = set(self.days)
+        if self.last_day or self.last_workday:
+            days.update(range(26, 32))
+        for year, month in product(_YEARS, self.months):
+            length = calendar.monthrange(year, month)[1]
+            if any(self.matches(date(year, month, day)) for day in days if day <= length):
+                return True
+        return False
+
     def _matches_day(self, day: date) -> bool:
         if day.day in self.days:
             return True
@@ -180,7 +195,7 @@ def parse_fields(expression: str) -> Fields:
     if not isinstance(expression, str) or len(expression) > 1000:
         raise Refused("a cron expression must be a str of at most 1000 characters")
     try:
-        return _parse(expression)
+        return _parse(expression.strip())
     except Refused as error:
         raise Refused(f"cron expression {expression!r}: {error}") from None
 
@@ -241,7 +256,7 @@ def _weekdays(text: str) -> tuple[set[int], set[tuple[int, int]]]:
 
 
 class Cron:
-    """A cron expression in a time zone.
+    """Computes the run times of a cron expression in a time zone. It schedules nothing.
 
     Args:
         expression: Minute, hour, day of month, month and weekday, or an alias like ``@daily``.
@@ -256,13 +271,27 @@ class Cron:
         self.expression = " ".join(expression.split())
         self.zone = zone_of(tz)
         self.key = f"{self.expression}|{self.zone.key}"
-        if self._next_day(date(2000, 1, 1)) is None:
+        if not self.fields.ever_matches():
             raise Refused(
                 f"cron expression {expression!r} never matches, because no month has that day"
             )
 
     def __repr__(self) -> str:
         return f"Cron({self.expression!r}, tz={self.zone.key!r})"
+
+    def next(self, after: datetime | None = None) -> datetime:
+        """Return the next run time, in UTC.
+
+        Args:
+            after: An aware datetime. The result is later than it. The default is the current time.
+
+        Raises:
+            Refused: ``after`` has no time zone, or is at either end of the range of ``datetime``.
+        """
+        try:
+            return next(self.after(datetime.now(UTC) if after is None else after))
+        except (StopIteration, OverflowError):
+            raise Refused(f"after is too close to the year 1 or 9999, got {after}") from None
 
     def after(self, moment: datetime) -> Iterator[datetime]:
         """Return the run times after an aware datetime, in order and in UTC."""
@@ -275,9 +304,15 @@ class Cron:
         end = to_utc(until)
         return takewhile(lambda at: at <= end, self.after(after))
 
-    def preview(self, n: int, after: datetime) -> list[datetime]:
-        """Return the next ``n`` run times after an aware datetime, in the expression's zone."""
-        return [at.astimezone(self.zone) for at in islice(self.after(after), n)]
+    def preview(self, n: int = 5, after: datetime | None = None) -> list[datetime]:
+        """Return the next run times, in the expression's time zone.
+
+        Args:
+            n: Number of times to return.
+            after: Aware datetime to start after. The default is the current time.
+        """
+        times = self.after(datetime.now(UTC) if after is None else after)
+        return [at.astimezone(self.zone) for at in islice(times, n)]
 
     def latest(self, after: datetime, until: datetime, limit: int) -> tuple[list[datetime], int]:
         """Return the last ``limit`` run times in ``(after, until]``, and the total in that range."""
@@ -375,6 +410,8 @@ class Cron:
 
 def to_utc(moment: datetime) -> datetime:
     """Convert an aware datetime to UTC, or raise ``Refused`` for a naive one."""
+    if not isinstance(moment, datetime):
+        raise Refused(f"expected an aware datetime, got {brief(moment)}")
     if moment.utcoffset() is None:
         raise Refused(f"{moment!r} has no time zone; pass an aware datetime")
     return moment.astimezone(UTC)
@@ -393,11 +430,11 @@ def zone_of(tz: str | tzinfo) -> ZoneInfo:
         tz = "UTC"
     try:
         return ZoneInfo(tz)
-    except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError, TypeError):
+    except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError, TypeError, RecursionError):
         missing = not zoneinfo.available_timezones()
         hint = (
             "this machine has no tz database: pip install tzdata"
             if missing
             else "use a name of the tz database such as Europe/Berlin"
         )
-        raise Refused(f"unknown time zone {tz!r}; {hint}") from None
+        raise Refused(f"unknown time zone {brief(tz)}; {hint}") from None
