@@ -269,3 +269,8 @@ def asyncpg_record_factory(asyncpg: Any) -> Any:
         return asyncpg.protocol.protocol._create_record  # noqa: SLF001
     except AttributeError as error:
         raise LookupError("this version of asyncpg cannot build a record") from error
+
+
+def cache_backend_exists(caches: object, alias: str) -> bool:
+    """Return whether the current context has created a cache backend, or else False."""
+    return hasattr(getattr(caches, "_connections", None), alias)
