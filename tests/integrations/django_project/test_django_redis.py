@@ -89,9 +89,14 @@ def test_raw_client_and_harmless_options(make_cache, server, namespace):
     raw.connection_pool.disconnect()
 
 
+def test_django_rq_finds_a_redis_client_without_django_redis(cache):
+    assert not hasattr(cache, "_client")  # django-rq tries this name first.
+    assert cache.get_master_client() is get_redis_connection()
+
+
 def test_sentinel_options(make_cache):
     options = {"SENTINELS": [("a", 1), ("b", 2)], "SENTINEL_KWARGS": {"password": "s&"}}
-    found = make_cache(LOCATION="redis://:p@Main/3", OPTIONS=options)._client.endpoint
+    found = make_cache(LOCATION="redis://:p@Main/3", OPTIONS=options)._native.endpoint
     assert (found.service, found.primary.db, found.primary.password) == ("Main", 3, "p")
     assert [(each.host_port, each.password) for each in found.watchers] == [
         ("a:1", "s&"),
@@ -113,4 +118,4 @@ def test_cluster(make_cache, cluster, namespace):
 def test_connection_class_can_require_tls(make_cache):
     options = {"CONNECTION_POOL_KWARGS": {"connection_class": redis.SSLConnection}}
     cache = make_cache(LOCATION="redis://unused", OPTIONS=options)
-    assert cache._client.location.startswith("rediss://")
+    assert cache._native.location.startswith("rediss://")

@@ -53,7 +53,7 @@ def test_threads_and_event_loops_share_the_clients(cache):
     cache.close()  # Django calls this after each request.
     with ThreadPoolExecutor(1) as thread:
         other = thread.submit(caches.create_connection, "default").result()
-        assert other._client is get_client()
+        assert other._native is get_client()
         assert [thread.submit(asyncio.run, other.aincr("k")).result() for _ in "ab"] == [2, 3]
 
 
@@ -88,7 +88,7 @@ def test_errors_of_the_callable_are_never_ignored(make_cache):
 def test_defaults_cover_the_clients_and_every_cache_backend(configure, make_cache, server):
     configure(FENCEPOST={"LOCATION": server.url, "DEFAULTS": "0.5"})
     assert get_client().defaults.version == "0.5"
-    assert make_cache(LOCATION=server.unix_url)._client.defaults.version == "0.5"
+    assert make_cache(LOCATION=server.unix_url)._native.defaults.version == "0.5"
     configure(FENCEPOST={"LOCATION": server.url, "DEFAULTS": 0.5})
     with pytest.raises(ImproperlyConfigured, match="DEFAULTS"):
         get_client()

@@ -299,7 +299,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         ``unpublished`` (the rows may have been outdated or uncommitted, or another load was faster).
         Aliases that share a client also share their counters.
         """
-        counts = _recorder(self._client.hook).counts
+        counts = _recorder(self._native.hook).counts
         return {name: counts[name] for name in ("published", "rejected_invalidated", "unpublished")}
 
     def _get_or_load(
@@ -317,9 +317,9 @@ class FencepostCache(ExtraMethods, ContainerMethods):
                 began = ended - (clock() - load.began)
                 key = name.removeprefix(self._prefix)
                 refresh = RefreshRecord("django", key, began, ended, outcome, reason, None, "")
-                _recorder(self._client.hook).record(refresh)
+                _recorder(self._native.hook).record(refresh)
                 if ended - began > lease:
-                    _recorder(self._client.hook).warn_once(_SLOW_LOAD, key, ended - began, lease)
+                    _recorder(self._native.hook).warn_once(_SLOW_LOAD, key, ended - began, lease)
 
         lease = self._options.lease
         view = transactions.LoaderView(name)

@@ -52,12 +52,13 @@ class CacheBase(BaseCache):
     def __init__(self, location: str | Path | Sequence[str], params: Mapping[str, Any]) -> None:
         super().__init__(params)
         self._options = options.parse(location, params.get("OPTIONS", {}))
-        self._client, guard = self._options.clients.sync, self._options.guard
+        self._native = self._options.clients.sync  # django-rq takes a `_client` for redis-py's.
+        guard = self._options.guard
         lenient = self._options.ignore_exceptions
         self._io, self._aio = guard.fallback_ports if lenient else (guard.port, guard.async_port)
         self._compressor = self._options.compressor
         self._reverse_key = params.get("REVERSE_KEY_FUNCTION")
-        self._prefix = f"{quote(self._client.namespace)}:django:"
+        self._prefix = f"{quote(self._native.namespace)}:django:"
 
     def validate_key(self, key: str) -> None:
         """Warn about a key that memcached would reject, as Django's own backends do, but once."""

@@ -39,6 +39,10 @@ class ExtraMethods(CacheBase):
         access: RawAccess = raw.RawAccess(self._options.guard, self._options.raw)
         return access
 
+    def get_master_client(self) -> Any:
+        """Return a redis-py client. django-rq calls this if django-redis is not installed."""
+        return self.client.get_client()
+
     def expire(self, key: Any, timeout: Timeout, version: int | None = None) -> bool:
         """Give a value a new timeout in seconds, and return whether it exists."""
         return self._run(False, protocol.touch, self._key(key, version), self._expiry(timeout))
@@ -146,8 +150,8 @@ class ExtraMethods(CacheBase):
         """
         name = f"django:{self.make_key(key, version)}"
         ttl = min(max(seconds(timeout or 10), 0.1), 86_400)  # A lease must be in this range.
-        lock = self._client.lock(name, ttl=ttl, max_hold=math.inf)
-        lock._client = self._options.guard.wrap(self._client)  # noqa: SLF001
+        lock = self._native.lock(name, ttl=ttl, max_hold=math.inf)
+        lock._client = self._options.guard.wrap(self._native)  # noqa: SLF001
         return CacheLock(lock, blocking, blocking_timeout, thread_local, timeout)
 
 

@@ -77,6 +77,10 @@ class TransitionCache(BaseCache):
         """Raw access to the old server, where the keys of raw commands are."""
         return getattr(self.old, "client", self.new.client)
 
+    def get_master_client(self) -> Any:
+        """Return a redis-py client. django-rq calls this if django-redis is not installed."""
+        return self.client.get_client()
+
     def switched(self) -> bool:
         """Return whether the new cache answers reads."""
         with contextlib.suppress(RedisError):  # The old cache has every change, and may be up.
@@ -220,7 +224,7 @@ class TransitionCache(BaseCache):
     @property
     def source(self) -> OldCache:
         """The keys and timeouts of the previous backend."""
-        return OldCache(self.old, self.new._client.namespace)
+        return OldCache(self.old, self.new._native.namespace)
 
     def _read(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         cache = self.old if hasattr(self.old, name) and not self.switched() else self.new
