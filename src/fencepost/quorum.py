@@ -37,6 +37,8 @@ from fencepost.wire.fanout import AsyncFanout, SyncFanout
 __all__ = ["AsyncQuorum", "Quorum", "ServerStatus"]
 
 ClientT = TypeVar("ClientT", bound=BaseClient)
+# With `Self`, editors that use Jedi offer only the members of the base class.
+QuorumT = TypeVar("QuorumT", bound="_Quorum[Any, Any, Any, Any]")
 MIN_SERVERS: Final = 3
 MAX_TTL: Final = 30.0
 """The default of ``max_ttl``, in seconds."""
@@ -89,7 +91,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
 
     @classmethod
     def from_urls(
-        cls,
+        cls: type[QuorumT],
         urls: Iterable[ServerUrl],
         *,
         namespace: str = "fp",
@@ -99,7 +101,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         observe: Callable[[Event], None] | None = None,
         patience: Duration | None = None,
         **options: Unpack[ConnectionKwargs],
-    ) -> Self:
+    ) -> QuorumT:
         """Create a quorum of the servers at ``urls``. It connects on first use.
 
         Args:

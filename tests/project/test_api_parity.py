@@ -121,3 +121,11 @@ def test_public_methods_have_help_text_and_typed_options(cls):
         if not name.startswith("_"):
             assert inspect.getdoc(method), name
             assert getattr(method, "__annotations__", {}).get("options") != "Any", name
+
+
+@pytest.mark.parametrize("cls", [fencepost.Client, fencepost.Quorum])
+def test_inherited_constructors_do_not_return_self(cls):
+    """Jedi reads ``Self`` as the base class, and would complete none of the features."""
+    constructors = inspect.getmembers(cls, inspect.ismethod)
+    assert constructors
+    assert [name for name, each in constructors if "Self" in each.__annotations__.values()] == []

@@ -71,7 +71,7 @@ def test_wheel_is_preferred_to_an_old_or_broken_binary(tmp_path, wheel, banner):
 
 
 def test_old_binary_is_the_last_resort(tmp_path, no_wheel):
-    with pytest.raises(Unavailable, match=r"embedded.*FENCEPOST_URL"):
+    with pytest.raises(Unavailable, match=r"embedded.*from_url.*FENCEPOST_URL"):
         find_binary()
     redis = fake_server(tmp_path / "redis-server", "Redis server v=7.0.15")
     assert find_binary() == redis
