@@ -160,7 +160,7 @@ def live_app_context() -> Any:
     return context if getattr(context, "_cv_tokens", True) else None
 
 
-# Django's transactions. The integration's module of this name has the rest of Django.
+# Django's transactions and caches. The integration's module of this name has the rest of Django.
 
 
 def in_atomic_block(connection: Any) -> bool:
@@ -219,6 +219,11 @@ def add_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> Callabl
     return lambda: None
 
 
+def cache_backend_exists(caches: object, alias: str) -> bool:
+    """Return whether the current context has created a cache backend, or else False."""
+    return hasattr(getattr(caches, "_connections", None), alias)
+
+
 # Drivers
 
 
@@ -269,8 +274,3 @@ def asyncpg_record_factory(asyncpg: Any) -> Any:
         return asyncpg.protocol.protocol._create_record  # noqa: SLF001
     except AttributeError as error:
         raise LookupError("this version of asyncpg cannot build a record") from error
-
-
-def cache_backend_exists(caches: object, alias: str) -> bool:
-    """Return whether the current context has created a cache backend, or else False."""
-    return hasattr(getattr(caches, "_connections", None), alias)

@@ -28,6 +28,7 @@ from fencepost.jobs.verdicts import (
     Verdict,
 )
 from fencepost.jobs.worker import outcome
+from fencepost.jobs.worker.django_caches import DjangoCaches
 from fencepost.jobs.worker.outcome import Outcome
 from fencepost.jobs.worker.time_limits import (
     call_handler,
@@ -50,6 +51,7 @@ class HandlerThreads:
         self._started = 0
         self._busy = 0
         self.users = 0
+        self.caches = DjangoCaches()
 
     def submit(
         self, function: Callable[[], Any], *, interruptible: bool = False
@@ -157,11 +159,14 @@ class LocalExecutor:
         except Exception as error:  # The key function of a limit may raise anything.
             return outcome.unreadable(error)
         has_middleware = self._hooks.sync_middleware or self._hooks.async_middleware
+        call = self._call_with_middleware if has_middleware else self._call
         try:
             try:
-                value = await (self._call_with_middleware if has_middleware else self._call)(
-                    job, task
-                )
+                if task.is_async or self._hooks.async_middleware:
+                    with self._threads.caches.for_job():
+                        value = await call(job, task)
+                else:
+                    value = await call(job, task)
             finally:
                 self._exit_if_forked()
         except UnknownTask as error:
@@ -257,7 +262,8 @@ class LocalExecutor:
             return value
 
         try:
-            return call_in_worker(handler)
+            with self._threads.caches.for_job():
+                return call_in_worker(handler)
         finally:
             self._exit_if_forked()
 

@@ -1,0 +1,82 @@
+"""The connections that jobs open through Django's own cache backends."""
+
+import asyncio
+
+import pytest
+from django.core.cache import cache
+from django.core.cache.backends.memcached import BaseMemcachedCache
+
+from fencepost.jobs.worker import django_caches
+
+REDIS = "django.core.cache.backends.redis.RedisCache"
+both_kinds = pytest.mark.parametrize("is_async", [False, True])
+
+
+class Memcached(BaseMemcachedCache):
+    def __init__(self, location, params):
+        self.events = params["EVENTS"]
+
+    def close(self):
+        self.events.append("closed")
+
+
+def run_jobs(client, function, is_async=False):
+    async def coroutine():
+        await asyncio.sleep(0)
+        return function()
+
+    queue = client.jobs("q")
+    task = queue.job(name="job", retries=0)(coroutine if is_async else function)
+    handles = [task.send() for _ in range(3)]
+    queue.worker(concurrency=1).run(burst=True)
+    return handles
+
+
+@both_kinds
+@pytest.mark.parametrize("protected", [True, False])
+def test_jobs_of_a_thread_share_a_connection(
+    configure, client, server_url, monkeypatch, is_async, protected
+):
+    broken = {"BACKEND": "missing.Cache"}
+    configure(CACHES={"unused": broken, "default": {"BACKEND": REDIS, "LOCATION": server_url}})
+    if not protected:
+        monkeypatch.setattr(django_caches, "_REDIS", "")
+    pools = []
+
+    def connection_id():
+        redis = cache._cache.get_client()
+        pools.append(redis.connection_pool)
+        return redis.client_id()
+
+    ids = {handle.result() for handle in run_jobs(client, connection_id, is_async)}
+    for pool in pools:
+        pool.disconnect()
+    assert len(ids) == (1 if protected else 3)
+
+
+def test_overridden_settings_replace_the_backend(configure, client, server_url):
+    def use_version(version):
+        configure(
+            CACHES={"default": {"BACKEND": REDIS, "LOCATION": server_url, "VERSION": version}}
+        )
+
+    def next_version():
+        version = cache.version
+        use_version(version + 1)
+        return version
+
+    use_version(1)
+    assert [handle.result() for handle in run_jobs(client, next_version)] == [1, 2, 3]
+
+
+@both_kinds
+def test_memcached_is_closed_even_after_a_failure(configure, client, is_async):
+    events = []
+    configure(CACHES={"default": {"BACKEND": f"{__name__}.Memcached", "EVENTS": events}})
+
+    def fail():
+        cache.events.append("used")
+        raise KeyError
+
+    run_jobs(client, fail, is_async)
+    assert events == ["used", "closed"] * 3
