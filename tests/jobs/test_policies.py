@@ -4,9 +4,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fencepost import Client, Overloaded, Refused
+from fencepost import Client, Overloaded, Refused, WaitTimeout
 from fencepost.jobs import Backoff, Retry, protocol
 from fencepost.jobs.protocol import WorkerIdentity
+from fencepost.testing import DueJobs
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 from support.worlds.jobs import make_job
@@ -182,3 +183,29 @@ def test_recommended_retries_start_quickly_and_last_for_a_day(server_url, namesp
         assert sum(options.backoff.delay(n + 1, 0) for n in range(options.retries)) > 86_400
         assert queue.job(name="explicit", retries=1)(lambda: None).options.retries == 1
         assert queue.every(60, name="schedule")(lambda: None).options.retries == 10
+
+
+def test_worker_doubles_the_delay_up_to_its_cap(client):
+    queue = client.jobs("q")
+
+    @queue.job(retries=20, backoff=Backoff(1000, cap=4000, jitter=0))
+    def fails():
+        raise OSError
+
+    fails.send()
+    assert DueJobs(queue).advance(7500) == 4  # They start after 0, 1000, 3000 and 7000 s.
+    assert DueJobs(queue).advance(4000) == 1
+
+
+@pytest.mark.parametrize(
+    ("method", "error"),
+    [("job", TypeError), ("cron", Refused), ("every", Refused), ("task", Refused)],
+)
+def test_decorator_without_parentheses_names_the_cure(client, method, error):
+    with pytest.raises(error, match=r"write @queue.*parentheses"):
+        getattr(client.jobs("q"), method)(lambda: None)
+
+
+def test_result_of_a_ready_job_asks_for_a_worker(client):
+    with pytest.raises(WaitTimeout, match="free worker"):
+        client.jobs("q").task("mail").send().result(wait=0.01)

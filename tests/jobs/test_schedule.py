@@ -358,3 +358,20 @@ def test_skipped_and_missed_runs_are_logged(client: Client, caplog, hourly: str)
     assert worker.counts["skipped"] == 1
     assert worker.counts["missed"] == 4
     assert caplog.text.count("schedule tidy skipped") == 2
+
+
+def test_schedule_declared_while_a_worker_runs_warns_once(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    queue = client.jobs("q")
+
+    @queue.job()
+    def declare(name: str) -> None:
+        queue.cron("0 3 29 2 *", name=name)(lambda: None)
+
+    declare("before")
+    declare.send("during")
+    queue.worker().run(burst=True)
+    declare("after")
+    [warning] = [message for message in caplog.messages if "was declared" in message]
+    assert "'during'" in warning

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import tzinfo
-from typing import Any, Generic, TypeVar, Unpack, cast
+from typing import Any, Generic, Never, TypeVar, Unpack, cast
 
 from fencepost._context import ClientContext
 from fencepost._core import validate
@@ -119,7 +119,7 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
     _handle_type: Callable[[QueueBinding, str, str, Task[..., Any] | None], HandleT]
 
     def job(
-        self, *, key: Callable[..., Key] | None = None, **options: Unpack[TaskKwargs]
+        self, *_: Never, key: Callable[..., Key] | None = None, **options: Unpack[TaskKwargs]
     ) -> DecoratorT:
         """Return a decorator that registers a sync or async function as a task.
 
@@ -131,6 +131,10 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
         Raises:
             Refused: An option is invalid, or the task's name is taken.
         """
+        if _:
+            raise TypeError(
+                "job() takes only keyword arguments; write @queue.job() with parentheses"
+            )
         validated = TaskOptions(**with_defaults(self.binding.client.defaults, "task", options))
 
         def decorate(function: Callable[..., Any]) -> Task[..., Any]:
@@ -171,6 +175,7 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
         Raises:
             Refused: The expression, the time zone, an argument or an option is invalid.
         """
+        _refuse_bare_decorator(expression, '@queue.cron("0 3 * * *")')
         return self._schedule_decorator(
             Cron(expression, tz), missed, overlap, args, kwargs, options
         )
@@ -196,6 +201,7 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
             kwargs: Keyword arguments for each run.
             **options: The fields of ``TaskOptions``, except ``unique`` and ``debounce``.
         """
+        _refuse_bare_decorator(interval, "@queue.every(60)")
         return self._schedule_decorator(Interval(interval), missed, overlap, args, kwargs, options)
 
     def task(
@@ -206,6 +212,7 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
         If only the workers define the task, its name and arguments cannot be checked here. Its
         ``key`` and the ``options`` that are stored with each job then come from this call.
         """
+        _refuse_bare_decorator(name, "@queue.job()")
         if not isinstance(name, str):
             raise Refused(f"a task name must be a str, got {brief(name)}")
         registered = self.tasks.by_name.get(name)
@@ -254,7 +261,7 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
                 name=task.name, cron=trigger, missed=missed, overlap=overlap, record=record
             )
             self.tasks.add(task)
-            self.tasks.schedules.append(task.schedule)
+            self.tasks.add_schedule(task.schedule)
             return task
 
         return cast("CronDecoratorT", decorate)
@@ -273,6 +280,11 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
             self._handle_type(self.binding, id, verdict, message.task)
             for message, (verdict, id) in zip(messages, added, strict=True)
         ]
+
+
+def _refuse_bare_decorator(argument: object, example: str) -> None:
+    if callable(argument):
+        raise Refused(f"to register a function, write {example} above it, with the parentheses")
 
 
 def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:

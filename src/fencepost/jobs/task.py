@@ -23,6 +23,7 @@ from fencepost.jobs.digest import call_digest, with_exact_copies
 from fencepost.jobs.job import Job
 from fencepost.jobs.key_functions import compute_key
 from fencepost.jobs.limits import DEBOUNCED, TaskLimit, ordering_key, stamp_of, task_limits
+from fencepost.jobs.log import log
 from fencepost.jobs.options import MAX_DELAY, TaskOptions, as_seconds, total_delay, unix_ms
 from fencepost.jobs.protocol import NewJob, ms
 from fencepost.jobs.record import (
@@ -402,6 +403,7 @@ class Tasks:
     def __init__(self) -> None:
         self.by_name: dict[str, Task[..., Any]] = {}
         self.schedules: list[Schedule] = []
+        self.schedulers: set[object] = set()  # Running workers, which have read the schedules.
         self._limit_values: dict[str, str] = {}
 
     def add(self, task: Task[..., Any]) -> None:
@@ -415,6 +417,16 @@ class Tasks:
                     "task, but has different values; use the same values or another name"
                 )
         self.by_name[task.name] = task
+
+    def add_schedule(self, schedule: Schedule) -> None:
+        """Register a schedule for the workers that start from now on."""
+        self.schedules.append(schedule)
+        if self.schedulers:
+            log.warning(
+                "schedule %r was declared after its worker started, so that worker will not run it; "
+                "declare it first (in Django, in an app's tasks.py)",
+                schedule.name,
+            )
 
     async def load(self, name: str) -> Task[..., Any]:
         """Return the task of a stored job, after importing it if the registry does that."""

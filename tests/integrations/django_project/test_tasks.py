@@ -489,3 +489,36 @@ def test_listings_show_the_arguments_of_a_task(client, jobs_command, work):
     assert "fail_until(attempt=9)" in jobs_command("dead", "default")
     [row] = json.loads(jobs_command("--json", "list", "default"))
     assert row["arguments"][0]["path"] == tasks.fail_until.module_path
+
+
+@pytest.mark.parametrize(("key", "runs"), [(None, 1), (lambda value: value, 2)])
+def test_named_schedule_shares_the_rate_of_its_task(jobs_command, work, key, runs):
+    task_options(rate_limit=RateLimit(1, per=3600, key=key))(tasks.echo)
+    cron("0 3 29 2 *", name="nightly", args=["scheduled"])(tasks.echo)
+    tasks.echo.enqueue("sent")
+    work()
+    assert "ready" in jobs_command("run", "default", "nightly")
+    work()
+    assert len(tasks.calls) == runs
+
+
+def test_named_schedule_shares_the_concurrency_of_its_task(jobs_command, work):
+    task_options(concurrency=1)(tasks.wait)
+    cron("0 3 29 2 *", name="nightly")(tasks.wait)
+    work()
+    result = tasks.wait.enqueue()
+    with queue().worker():
+        until_sync(lambda: status(result) == "RUNNING")
+        jobs_command("run", "default", "nightly")
+        tasks.echo.using(priority=-100).enqueue()  # The run would start before this task.
+        until_sync(lambda: tasks.calls)
+        waiting = queue().list_jobs("ready")
+        tasks.proceed.set()
+    assert [job.task for job in waiting] == [tasks.wait.module_path]
+
+
+def test_decorators_without_parentheses_name_the_cure(caplog):
+    with pytest.raises(TypeError, match="with parentheses"):
+        task_options(tasks.echo)
+    cron(tasks.echo)
+    assert "write @cron(" in caplog.text

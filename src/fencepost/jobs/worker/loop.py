@@ -162,6 +162,8 @@ class WorkerLoop:
         isolation.workers.add(self)
         stack.callback(isolation.workers.discard, self)
         stack.push_async_callback(self.attempts.close)
+        self._tasks.schedulers.add(self)
+        stack.callback(self._tasks.schedulers.discard, self)
         self._scheduler = Scheduler(
             self._port, self._queue.context, self._tasks.schedules, self.reporter.counts
         )

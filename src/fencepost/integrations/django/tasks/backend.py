@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import bisect
 import contextlib
+import dataclasses
 import functools
 import json
 import re
@@ -50,7 +51,7 @@ from fencepost.integrations.django.tasks.runner import (
     log,
 )
 from fencepost.integrations.django.translation import translating
-from fencepost.jobs import Job, JobFailed, JobHandle, Jobs, JobStatus, Message
+from fencepost.jobs import ConcurrencyLimit, Job, JobFailed, JobHandle, Jobs, JobStatus, Message
 from fencepost.jobs.details import delete_details
 from fencepost.jobs.digest import call_digest
 from fencepost.jobs.options import TaskOptions
@@ -181,6 +182,10 @@ class FencepostBackend(BaseTaskBackend):
         options = tasks.options_of(call.path, get_client().defaults.resolve("schedule", explicit))
         for option in ("overlap_by_arguments", "key", "unique", "debounce"):
             options.pop(option, None)
+        for option in ("concurrency", "rate_limit"):  # A schedule shares the limits of its task.
+            if given := options.get(option):
+                limit = ConcurrencyLimit(given) if isinstance(given, int) else given
+                options[option] = dataclasses.replace(limit, name=limit.name or call.path)
         options |= {"name": name, "priority": _level(call.priority)}
         runner = tasks.runner(TaskOptions(**options))
         tasks.queue.cron(expression, args=[call], **options, **policies)(runner.run)

@@ -6,7 +6,7 @@ import dataclasses
 import json
 from collections.abc import Callable, Iterator
 from inspect import Parameter
-from typing import Any, Final, Literal, TypedDict, TypeVar, Unpack
+from typing import Any, Final, Literal, Never, TypedDict, TypeVar, Unpack
 
 from fencepost._core import validate
 from fencepost._core.serialization.hints import lazy_signature
@@ -45,7 +45,7 @@ class OwnOptions(TypedDict, total=False):
     rate_limit: RateLimit | None
 
 
-def task_options(**options: Unpack[OwnOptions]) -> Callable[[T], T]:
+def task_options(*_: Never, **options: Unpack[OwnOptions]) -> Callable[[T], T]:
     """Return a decorator that sets a task's own options. Put it directly above ``@task``.
 
     The task is returned unchanged, and other backends ignore the options. ``key``, and the key of a
@@ -54,6 +54,11 @@ def task_options(**options: Unpack[OwnOptions]) -> Callable[[T], T]:
     Raises:
         Refused: An option is invalid, or the decorator is in the wrong place.
     """
+    if _:
+        raise TypeError(
+            "task_options() takes only keyword arguments; "
+            "write @task_options(retries=3) with parentheses"
+        )
     if unknown := options.keys() - OwnOptions.__optional_keys__:
         known = ", ".join(sorted(OwnOptions.__optional_keys__))
         raise Refused(f"a Django task has no option {min(unknown)!r}; choose from {known}")

@@ -13,6 +13,7 @@ from fencepost._core.serialization.hints import lazy_signature
 from fencepost.errors import Refused
 from fencepost.integrations.django.tasks.backend import FencepostBackend
 from fencepost.integrations.django.tasks.framework import base
+from fencepost.integrations.django.tasks.runner import log
 from fencepost.jobs.cron.schedule import Missed, Overlap
 
 T = TypeVar("T")
@@ -41,11 +42,14 @@ def cron(
             The default is ``"skip"``, or ``"allow"`` with ``missed="all"``.
         args: Positional arguments for each run.
         kwargs: Keyword arguments for each run.
-        name: Identifies the schedule. The default is the task's path.
+        name: Identifies the schedule. The default is the task's path. All schedules of a task
+            share its ``concurrency`` and ``rate_limit``.
 
     Raises:
         Refused: An argument is invalid, or the decorated object is not a task.
     """
+    if isinstance(expression, base.Task) or callable(expression):
+        log.warning('@cron schedules nothing without parentheses; write @cron("0 3 * * *")')
     if not isinstance(args, list | tuple):
         raise Refused(f"args must be a tuple or a list, got {args!r}")
 
