@@ -13,6 +13,7 @@ import dataclasses
 import functools
 import inspect
 import math
+import operator
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -27,6 +28,8 @@ Q = ParamSpec("Q")
 R = TypeVar("R", covariant=True)
 T = TypeVar("T")
 _MISSING: Final = object()
+_MAX_LAYOUTS: Final = 64
+"""The limit per function, because ``*args`` and ``**kwargs`` allow any number of call shapes."""
 PLAIN_TYPES: Final = frozenset((int, str, bytes, type(None), UUID, date, timedelta))
 """Equal values of these types are interchangeable."""
 
@@ -88,17 +91,7 @@ def decorate(
     # A callable object may be unhashable, or equal to another one that behaves differently.
     target = fn if inspect.isroutine(fn) or _has_identity(fn) else functools.partial(fn)
     keys = CallKeys(target, key)
-    get, flights, arity = cache.get, store.flights, keys.arity
-
-    def key_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Hashable:
-        if len(args) == arity and not kwargs:
-            for argument in args:
-                kind: Any = type(argument)
-                if kind not in PLAIN_TYPES and kind.__eq__ is not object.__eq__:
-                    break
-            else:
-                return target, args
-        return keys.build(*args, **kwargs)
+    get, flights, key_of = cache.get, store.flights, keys.key_of
 
     def call(*args: Any, **kwargs: Any) -> Any:
         call_key = key_of(args, kwargs)
@@ -188,37 +181,80 @@ ANY_VARIANT: Final = Variant("any")
 """A wildcard for deletion. It is never stored."""
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Layout:
+    """How calls of one shape become keys. A shape is an argument count and a list of keywords."""
+
+    defaults: tuple[object, ...]
+    arrange: Callable[[tuple[object, ...]], tuple[object, ...]]
+    """Puts the positional arguments, keyword arguments and ``defaults`` in the order of the key."""
+    keywords: tuple[str, ...] | None
+    """The names of the last values, or None if the key is a flat tuple."""
+    form: object
+    variant: Variant | None
+    """The variant of calls whose arguments have no details."""
+
+
 class CallKeys:
-    """Maps the calls of one function to keys. ``key`` replaces the arguments if given."""
+    """Maps the calls of one function to keys. ``key`` replaces the arguments if given.
+
+    ``Signature.bind`` costs several times as much as a hit, so it runs once per call shape.
+    """
 
     def __init__(self, fn: Callable[..., Any], key: Callable[..., Hashable] | None) -> None:
         self._fn, self._key = fn, key
         self._signature = signature_of(fn)
         # A wrapper reports the wrapped function's signature, but may supply arguments itself.
         self._is_wrapper = hasattr(fn, "__wrapped__")
-        self._defaults: tuple[Any, ...] = ()
-        self.arity = -1
+        self._layouts: dict[tuple[object, ...], _Layout] = {}
+        self._takes_any_keyword = True
+        self._arity = -1
         """The number of parameters if the positional arguments alone form the key, otherwise -1."""
         if key is None and self._signature is not None:
             parameters = self._signature.parameters.values()
+            if not self._is_wrapper:
+                self._takes_any_keyword = any(p.kind is p.VAR_KEYWORD for p in parameters)
             if all(p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD) for p in parameters):
-                self.arity = len(parameters)
-                if not self._is_wrapper:
-                    self._defaults = tuple(
-                        p.default for p in parameters if p.default is not p.empty
-                    )
+                self._arity = len(parameters)
 
-    def build(self, /, *args: Any, **kwargs: Any) -> tuple[Hashable, ...]:
-        """Return the key of a call."""
-        arguments: Hashable
-        form: object = None
-        omitted = self.arity - len(args)
-        if self._key is not None:
-            arguments, form = self._key(*args, **kwargs), _identity(self._key)
-        elif not kwargs and 0 <= omitted <= len(self._defaults):  # Avoid the cost of bind().
-            arguments = args + self._defaults[len(self._defaults) - omitted :]
+    def build(self, /, *args: object, **kwargs: object) -> tuple[Hashable, ...]:
+        """Return the key of a call with these arguments."""
+        return self.key_of(args, kwargs)
+
+    def key_of(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[Hashable, ...]:
+        """Return the key of a call. Every hit runs this, so its usual paths call no helper."""
+        form = variant = None
+        if len(args) == self._arity and not kwargs:
+            arguments = values = args
+        elif self._key is not None:
+            return self._detailed_key(self._key(*args, **kwargs), _identity(self._key))
         else:
-            arguments, form = self._bind(args, kwargs)
+            shape: tuple[object, ...] = (len(args), *kwargs)
+            if self._takes_any_keyword:  # The function can tell a string enum from an equal name.
+                shape += tuple(map(type, kwargs))
+            layout = self._layouts.get(shape)
+            if layout is None:
+                if len(self._layouts) >= _MAX_LAYOUTS:
+                    self._layouts.clear()
+                layout = self._layouts[shape] = self._layout(len(args), kwargs)
+            form, variant = layout.form, layout.variant
+            arguments = values = layout.arrange((*args, *kwargs.values(), *layout.defaults))
+            if layout.keywords is not None:
+                split = len(values) - len(layout.keywords)
+                pairs = zip(layout.keywords, values[split:])  # noqa: B905  # strict= is slow.
+                arguments = values[:split], tuple(pairs)
+                values += layout.keywords
+        for value in values:
+            kind: Any = type(value)
+            if kind not in PLAIN_TYPES and (
+                kind.__eq__ is not object.__eq__ or kind.__hash__ is not object.__hash__
+            ):
+                return self._detailed_key(arguments, form)
+        if variant is None:
+            return self._fn, arguments
+        return self._fn, arguments, variant
+
+    def _detailed_key(self, arguments: Hashable, form: object) -> tuple[Hashable, ...]:
         try:
             hash(arguments)
         except TypeError as error:
@@ -230,8 +266,33 @@ class CallKeys:
             return self._fn, arguments
         return self._fn, arguments, Variant((details, form))
 
-    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Hashable, object]:
-        """Return the normalized arguments, and any part of the call's form that can matter."""
+    def _layout(self, count: int, names: Iterable[str]) -> _Layout:
+        """Bind placeholders, and record where each one ends up."""
+        args = tuple(object() for _ in range(count))
+        kwargs = {name: object() for name in names}
+        values, named, form = self._bind(args, kwargs)
+        keywords = None
+        if named is not None:
+            keywords = tuple(sorted(named))
+            values += tuple(named[name] for name in keywords)
+        given = (*args, *kwargs.values())
+        placeholders = set(map(id, given))
+        defaults = tuple(value for value in values if id(value) not in placeholders)
+        positions = {id(value): index for index, value in enumerate(given + defaults)}
+        order = [positions[id(value)] for value in values]
+        in_order = order == list(range(len(positions)))
+        return _Layout(
+            defaults=defaults,
+            arrange=tuple if in_order else operator.itemgetter(*order),
+            keywords=keywords,
+            form=form,
+            variant=None if form is None else Variant((None, form)),
+        )
+
+    def _bind(
+        self, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> tuple[tuple[object, ...], dict[str, object] | None, object]:
+        """Return the normalized args and kwargs, and any part of the call's form that can matter."""
         bound = None
         try:
             if self._signature is not None:
@@ -240,14 +301,14 @@ class CallKeys:
             if not self._is_wrapper:
                 raise
         if bound is None:
-            return (args, tuple(sorted(kwargs.items()))), ("unbound", *kwargs)
+            return args, kwargs, ("unbound", *kwargs)
         parameters = bound.signature.parameters
         omitted = parameters.keys() - bound.arguments.keys() if self._is_wrapper else None
         bound.apply_defaults()
-        if self.arity >= 0:
-            return bound.args, omitted or None
+        if self._arity >= 0:
+            return bound.args, None, omitted or None
         # A function with **kwargs can observe their order.
-        return (bound.args, tuple(sorted(bound.kwargs.items()))), (omitted, *bound.kwargs)
+        return bound.args, bound.kwargs, (omitted, *bound.kwargs)
 
 
 def signature_of(fn: Callable[..., Any]) -> inspect.Signature | None:
