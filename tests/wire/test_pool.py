@@ -19,6 +19,7 @@ from fencepost._core import commands
 from fencepost.observe import Hook
 from fencepost.wire import sharing
 from fencepost.wire.address import Address, parse_url
+from fencepost.wire.endpoint import Discovery
 from fencepost.wire.options import WireOptions
 from fencepost.wire.sync import pool
 from fencepost.wire.sync.connection import Connection, open_connection
@@ -196,7 +197,7 @@ def test_discovery_gets_half_of_the_timeout(
         now += within
         took.append(within)
 
-    class SlowEndpoint:
+    class SlowEndpoint(Discovery):
         def __call__(self) -> Address:
             raise AssertionError("it was given no limit")
 

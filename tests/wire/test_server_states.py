@@ -13,6 +13,7 @@ from fencepost._core import commands
 from fencepost._core.script import SERVER
 from fencepost.observe import Connected, Event, Hook
 from fencepost.wire.address import Address, parse_url
+from fencepost.wire.endpoint import Discovery
 from fencepost.wire.factory import open_async, open_sync
 from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
@@ -128,8 +129,7 @@ async def test_isolated_primary_is_dropped_for_its_replacement(
 ) -> None:
     """The old primary does not know that it was replaced and still serves reads."""
 
-    class Sentinels:
-        ready = True
+    class Sentinels(Discovery):
         primary = parse_url(own_server.url)
 
         def discover(self, _within: float) -> Address:

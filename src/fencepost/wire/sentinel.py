@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from time import monotonic
-from typing import Any, ClassVar, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 from urllib.parse import unquote
 from weakref import ref
 
@@ -27,6 +27,7 @@ from fencepost._core import uwsgi
 from fencepost._core.forks import after_fork
 from fencepost.errors import Denied, FencepostError, Refused, ServerError, Unavailable
 from fencepost.wire.address import Address, pop_database
+from fencepost.wire.endpoint import Discovery
 from fencepost.wire.notices import warn_once
 from fencepost.wire.options import WireOptions
 from fencepost.wire.push.base import PushConnection, message_kind
@@ -77,7 +78,7 @@ _Answers = dict[Address, _Report | Exception]
 
 
 @dataclass(unsafe_hash=True)
-class Sentinels:
+class Sentinels(Discovery):
     """The endpoint of a primary that sentinels monitor.
 
     Args:
@@ -89,7 +90,6 @@ class Sentinels:
     service: str
     watchers: tuple[Address, ...]
     primary: Address
-    ready: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         self._lock = threading.RLock()

@@ -12,7 +12,7 @@ from django.core.cache import caches
 from fencepost.integrations.django.outages import Guard
 from fencepost.integrations.django.translation import translating
 from fencepost.wire.cluster.slots import Slots
-from fencepost.wire.endpoint import Endpoint, replica_of
+from fencepost.wire.endpoint import Endpoint, replica_of, settings_of
 from fencepost.wire.sync.connection import open_socket
 
 
@@ -79,7 +79,7 @@ def _create(guard: Guard, endpoint: Endpoint, **options: Any) -> Any:
                 raise error
             super().send_packed_command(*args, **kwargs)  # type: ignore[no-untyped-call]
 
-    known = getattr(endpoint, "primary", None) or endpoint()
+    known = settings_of(endpoint) or endpoint()
     options |= {"connection_class": Connection, "protocol": 2}
     if known.credential_provider is not None:
         options["credential_provider"] = known.credential_provider
