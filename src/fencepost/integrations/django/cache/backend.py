@@ -19,8 +19,9 @@ from fencepost.cache.protocol.context import CacheRecorder, Loader, RefreshRecor
 from fencepost.errors import Refused, Unavailable
 from fencepost.integrations.django import transactions, undocumented
 from fencepost.integrations.django.cache import missed, protocol, serializer, sessions
-from fencepost.integrations.django.cache.base import SERVER_FAILURES, Timeout
+from fencepost.integrations.django.cache.base import SERVER_FAILURES, Operation, Timeout
 from fencepost.integrations.django.cache.extras import ContainerMethods, ExtraMethods
+from fencepost.integrations.django.cache.missed import OWES_NOTHING, Effect, touch_effect
 from fencepost.integrations.django.cache.protocol import MISSING, Expiry
 from fencepost.integrations.django.translation import translate
 from fencepost.observe import Hook
@@ -132,8 +133,8 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
         With ``nx`` the key must have no value, and with ``xx`` it must have one.
         """
-        operation, *args = self._set_operation(key, value, version, nx, xx)
-        return bool(self._run(False, operation, *args, self._expiry(timeout), self._compressor))
+        operation, effect = self._set_operation(key, value, timeout, version, nx, xx)
+        return self._run(False, operation, effect=effect)
 
     async def aset(
         self,
@@ -149,41 +150,39 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
         With ``nx`` the key must have no value, and with ``xx`` it must have one.
         """
-        operation, *args = self._set_operation(key, value, version, nx, xx)
-        return bool(
-            await self._arun(False, operation, *args, self._expiry(timeout), self._compressor)
-        )
+        operation, effect = self._set_operation(key, value, timeout, version, nx, xx)
+        return await self._arun(False, operation, effect=effect)
 
     def add(
         self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         """Atomically store a value unless the key has one, and return whether it was stored."""
-        name = self._key(key, version)
-        return self._run(
-            False, _add_operation(key), name, value, self._expiry(timeout), self._compressor
-        )
+        args = self._key(key, version), value, self._expiry(timeout), self._compressor
+        return self._run(False, protocol.add, *args, effect=_add_effect(key))
 
     async def aadd(
         self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         """Atomically store a value unless the key has one, and return whether it was stored."""
-        name = self._key(key, version)
-        return await self._arun(
-            False, _add_operation(key), name, value, self._expiry(timeout), self._compressor
-        )
+        args = self._key(key, version), value, self._expiry(timeout), self._compressor
+        return await self._arun(False, protocol.add, *args, effect=_add_effect(key))
 
     def touch(
         self, key: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         """Give a value a new timeout, and return whether it exists."""
-        return self._run(False, protocol.touch, self._key(key, version), self._expiry(timeout))
+        name = self._key(key, version)
+        expiry = self._expiry(timeout)
+        return self._run(False, protocol.touch, name, expiry, effect=touch_effect(name, expiry))
 
     async def atouch(
         self, key: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         """Give a value a new timeout, and return whether it exists."""
+        name = self._key(key, version)
+        expiry = self._expiry(timeout)
         return await self._arun(
-            False, protocol.touch, self._key(key, version), self._expiry(timeout)
+            False, protocol.touch, name, expiry, effect=touch_effect(name, expiry)
         )
 
     def delete(self, key: Any, version: int | None = None) -> bool:
@@ -192,15 +191,17 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
         """Delete a value and reject its loads in progress. Return whether it existed."""
-        return bool(await self._arun(0, protocol.delete, [self._key(key, version)]))
+        return bool(await self._adelete([self._key(key, version)]))
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether the key has a value."""
-        return self._run(False, protocol.contains, self._key(key, version))
+        name = self._key(key, version)
+        return self._run(False, protocol.contains, name, effect=Effect(read=[name]))
 
     async def ahas_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether the key has a value."""
-        return await self._arun(False, protocol.contains, self._key(key, version))
+        name = self._key(key, version)
+        return await self._arun(False, protocol.contains, name, effect=Effect(read=[name]))
 
     def incr(
         self,
@@ -242,13 +243,13 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of the keys that exist."""
-        return self._run({}, protocol.get_many, {self._key(key, version): key for key in keys})
+        names = {self._key(key, version): key for key in keys}
+        return self._run({}, protocol.get_many, names, effect=Effect(read=names))
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of the keys that exist."""
-        return await self._arun(
-            {}, protocol.get_many, {self._key(key, version): key for key in keys}
-        )
+        names = {self._key(key, version): key for key in keys}
+        return await self._arun({}, protocol.get_many, names, effect=Effect(read=names))
 
     def set_many(
         self,
@@ -258,8 +259,10 @@ class FencepostCache(ExtraMethods, ContainerMethods):
     ) -> list[Any]:
         """Store values in a pipeline, and return the keys that may not have been stored."""
         values = {self._key(key, version): value for key, value in data.items()}
+        expiry = self._expiry(timeout)
+        effect = Effect(replaced=values, expiry=expiry)
         stored = self._run(
-            False, protocol.set_many, values, self._expiry(timeout), self._compressor
+            False, protocol.set_many, values, expiry, self._compressor, effect=effect
         )
         return [] if stored else list(data)
 
@@ -271,8 +274,10 @@ class FencepostCache(ExtraMethods, ContainerMethods):
     ) -> list[Any]:
         """Store values in a pipeline, and return the keys that may not have been stored."""
         values = {self._key(key, version): value for key, value in data.items()}
+        expiry = self._expiry(timeout)
+        effect = Effect(replaced=values, expiry=expiry)
         stored = await self._arun(
-            False, protocol.set_many, values, self._expiry(timeout), self._compressor
+            False, protocol.set_many, values, expiry, self._compressor, effect=effect
         )
         return [] if stored else list(data)
 
@@ -282,15 +287,17 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> int:
         """Delete values and reject their loads in progress. Return how many existed."""
-        return await self._arun(0, protocol.delete, self._keys(keys, version))
+        return await self._adelete(self._keys(keys, version))
 
     def clear(self) -> None:
         """Delete all Django cache entries in the namespace. Jobs, locks and other data are kept."""
-        self._run(0, protocol.delete_matching, f"{self._prefix}*")
+        glob = f"{self._prefix}*"
+        self._run(0, protocol.delete_matching, glob, effect=Effect(pattern=glob))
 
     async def aclear(self) -> None:
         """Delete all Django cache entries in the namespace. Jobs, locks and other data are kept."""
-        await self._arun(0, protocol.delete_matching, f"{self._prefix}*")
+        glob = f"{self._prefix}*"
+        await self._arun(0, protocol.delete_matching, glob, effect=Effect(pattern=glob))
 
     def stats(self) -> dict[str, int]:
         """Return what happened to the values that ``get_or_set`` has loaded in this process.
@@ -328,16 +335,22 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         )
 
     def _set_operation(
-        self, key: Any, value: Any, version: int | None, nx: bool, xx: bool
-    ) -> tuple[Any, ...]:
+        self, key: object, value: object, timeout: Timeout, version: int | None, nx: bool, xx: bool
+    ) -> tuple[Operation[bool], Effect]:
         name = self._key(key, version)
         if nx and xx:
             raise Refused("nx and xx exclude each other; pass at most one of them")
+        expiry = self._expiry(timeout)
         if sessions.is_placeholder(key, value):
-            return (_keep_session,)
-        if nx or xx:
-            return protocol.add if nx else protocol.replace, name, value
-        return _save_session if sessions.is_session(key) else protocol.set_many, {name: value}
+            return _keep_session, OWES_NOTHING
+        if nx:
+            return lambda io: protocol.add(io, name, value, expiry, self._compressor), OWES_NOTHING
+        effect = Effect(replaced=[name], expiry=expiry)
+        if xx:
+            return lambda io: protocol.replace(io, name, value, expiry, self._compressor), effect
+        if sessions.is_session(key):
+            effect = OWES_NOTHING  # A deletion after a failed save would end the session.
+        return lambda io: protocol.set_many(io, {name: value}, expiry, self._compressor), effect
 
     def _unread(self, key: Any, default: Any, error: Exception, *names: str) -> Any:
         """Return the result of a failed ``get``, or raise its error."""
@@ -358,14 +371,18 @@ class FencepostCache(ExtraMethods, ContainerMethods):
                     break
             else:
                 connection.on_commit(_Revocation(FencepostCache._revoke_loads, self, [*names]))
-        return self._run(0, protocol.delete, names)
+        return self._run(0, protocol.delete, names, effect=Effect(deleted=names))
+
+    async def _adelete(self, names: list[str]) -> int:
+        return await self._arun(0, protocol.delete, names, effect=Effect(deleted=names))
 
     def _revoke_loads(self, names: list[str]) -> None:
+        effect = Effect(deleted=names)
         try:
-            with self._deferring(protocol.delete, [names]):
-                self._run(0, protocol.delete, names, True)
+            with self._deferring(effect):
+                self._run(0, protocol.delete, names, True, effect=effect)
         except SERVER_FAILURES as error:  # The transaction has committed, so it must not fail.
-            missed.record(self._options.guard, protocol.delete, [names], error)
+            missed.record(self._options.guard, effect, error)
 
 
 class _Revocation(partial[None]):
@@ -377,16 +394,12 @@ def _recorder(hook: Hook) -> CacheRecorder:
     return CacheRecorder(hook)
 
 
-def _add_operation(key: object) -> Callable[..., Coroutine[Any, Any, bool]]:
-    return sessions.create_session if sessions.is_session(key) else protocol.add
+def _add_effect(key: object) -> Effect:
+    """If a session's failure were ignored, Django would try 10,000 other keys."""
+    return Effect(must_raise=sessions.is_session(key))
 
 
-async def _save_session(*args: Any) -> bool:
-    """Unlike a failed ``set_many``, this is not followed by a deletion, which would end the session."""
-    return await protocol.set_many(*args)
-
-
-async def _keep_session(*_: object) -> bool:
+async def _keep_session(io: Port) -> bool:
     raise translate(
         Unavailable("the session was not saved, because this request could not read it")
     )

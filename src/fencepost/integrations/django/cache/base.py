@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, Final, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final, TypeAlias, TypeVar, TypeVarTuple
 from urllib.parse import quote
 
 from asgiref.sync import sync_to_async
@@ -26,17 +26,18 @@ from django.core.exceptions import SynchronousOnlyOperation
 from fencepost._core import forks
 from fencepost._core.outage import deferrable
 from fencepost.errors import OutcomeUnknown, Overloaded, ServerError, Unavailable
-from fencepost.integrations.django.cache import missed, options, protocol
+from fencepost.integrations.django.cache import missed, options
+from fencepost.integrations.django.cache.missed import OWES_NOTHING, Effect
 from fencepost.integrations.django.cache.protocol import Expiry
-from fencepost.integrations.django.cache.sessions import create_session
 from fencepost.observe import OnceAMinute
 from fencepost.port import Port, run_sync
 from fencepost.wire.factory import hedged
 
 T = TypeVar("T")
 F = TypeVar("F")
+Args = TypeVarTuple("Args")
 Timeout: TypeAlias = float | timedelta | None
-_Operation: TypeAlias = Callable[..., Coroutine[Any, Any, T]]
+Operation: TypeAlias = Callable[[Port, *Args], Coroutine[Any, Any, T]]
 
 log = logging.getLogger("fencepost.django")
 SERVER_FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded, ServerError)
@@ -87,54 +88,66 @@ class CacheBase(BaseCache):
             return "never"
         return max(math.ceil(seconds(timeout) * 1000), 0)
 
-    def _run(self, fallback: F, operation: _Operation[T], *args: Any) -> T | F:
+    def _run(
+        self,
+        fallback: F,
+        operation: Operation[*Args, T],
+        *args: *Args,
+        effect: Effect = OWES_NOTHING,
+    ) -> T | F:
         """Run an operation, and return ``fallback`` after a server failure that is ignored."""
         try:
-            with self._outage_rule(operation, args):
-                return run_sync(self._start(self._io, operation, args))
+            with self._outage_rule(effect):
+                return run_sync(self._start(self._io, operation, args, effect))
         except SERVER_FAILURES as error:
-            self._record_or_raise(error, operation, args)
+            self._record_or_raise(error, effect)
             return fallback
 
-    async def _arun(self, fallback: F, operation: _Operation[T], *args: Any) -> T | F:
+    async def _arun(
+        self,
+        fallback: F,
+        operation: Operation[*Args, T],
+        *args: *Args,
+        effect: Effect = OWES_NOTHING,
+    ) -> T | F:
         try:
-            with self._outage_rule(operation, args):
-                return await self._start(self._aio, operation, args)
+            with self._outage_rule(effect):
+                return await self._start(self._aio, operation, args, effect)
         except SynchronousOnlyOperation:  # Pickling met a lazy queryset, so nothing was sent.
-            return await sync_to_async(self._run)(fallback, operation, *args)
+            return await sync_to_async(
+                lambda: self._run(fallback, operation, *args, effect=effect)
+            )()
         except SERVER_FAILURES as error:
-            self._record_or_raise(error, operation, args)
+            self._record_or_raise(error, effect)
             return fallback
 
-    def _start(self, io: Port, operation: _Operation[T], args: Sequence[Any]) -> Awaitable[T]:
-        if operation is protocol.delete_matching or (
-            operation is protocol.delete and len(args[0]) > 1
-        ):
+    def _start(
+        self, io: Port, operation: Operation[*Args, T], args: tuple[*Args], effect: Effect
+    ) -> Awaitable[T]:
+        if effect.pattern or len(effect.deleted) > 1:
             return self._delete_on_all_nodes(io, lambda port: operation(port, *args))
         return operation(io, *args)
 
-    async def _delete_on_all_nodes(self, io: Port, delete: _Operation[T]) -> T:
+    async def _delete_on_all_nodes(self, io: Port, delete: Operation[T]) -> T:
         async with hedged(io, self._options.guard.client.endpoint, delete):
             return await delete(io)
 
-    def _outage_rule(self, operation: object, args: Sequence[Any]) -> AbstractContextManager[None]:
+    def _outage_rule(self, effect: Effect) -> AbstractContextManager[None]:
         """Let an invalidation whose failure would be ignored wait out a short restart."""
-        if self._options.ignore_exceptions and missed.waits_for_restart(operation, args):
-            return self._deferring(operation, args)
+        if self._options.ignore_exceptions and missed.waits_for_restart(effect):
+            return self._deferring(effect)
         return _PORT_RULE
 
     @contextmanager
-    def _deferring(self, operation: object, args: Sequence[Any]) -> Iterator[None]:
+    def _deferring(self, effect: Effect) -> Iterator[None]:
         guard = self._options.guard
-        owe = partial(missed.record, guard, operation, args)
-        with deferrable(), guard.health.if_interrupted(owe):
+        with deferrable(), guard.health.if_interrupted(partial(missed.record, guard, effect)):
             yield
 
-    def _record_or_raise(self, error: Exception, operation: object, args: Sequence[Any]) -> None:
-        if not self._ignores(error) or operation is create_session:
+    def _record_or_raise(self, error: Exception, effect: Effect) -> None:
+        if not self._ignores(error) or effect.must_raise:
             raise error
-        guard, refills = self._options.guard, self._options.invalidate_refills
-        missed.record(guard, operation, args, error, refills)
+        missed.record(self._options.guard, effect, error, self._options.invalidate_refills)
 
     def _ignores(self, error: Exception) -> bool:
         if self._options.ignore_exceptions and _failure_warning.due(self._io.now()):

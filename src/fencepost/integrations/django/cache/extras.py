@@ -17,6 +17,7 @@ from fencepost.errors import Refused
 from fencepost.integrations.django.cache import protocol, serializer
 from fencepost.integrations.django.cache.base import CacheBase, Timeout, seconds
 from fencepost.integrations.django.cache.lock import CacheLock
+from fencepost.integrations.django.cache.missed import Effect, touch_effect
 from fencepost.integrations.django.cache.protocol import MISSING
 
 if TYPE_CHECKING:
@@ -45,7 +46,9 @@ class ExtraMethods(CacheBase):
 
     def expire(self, key: Any, timeout: Timeout, version: int | None = None) -> bool:
         """Give a value a new timeout in seconds, and return whether it exists."""
-        return self._run(False, protocol.touch, self._key(key, version), self._expiry(timeout))
+        name = self._key(key, version)
+        expiry = self._expiry(timeout)
+        return self._run(False, protocol.touch, name, expiry, effect=touch_effect(name, expiry))
 
     def pexpire(self, key: Any, timeout: Timeout, version: int | None = None) -> bool:
         """Give a value a new timeout in milliseconds, and return whether it exists."""
@@ -111,7 +114,9 @@ class ExtraMethods(CacheBase):
         This scans the server, ``itersize`` keys at a time. ``prefix`` overrides ``KEY_PREFIX``.
         """
         glob = self._pattern(pattern, version, prefix)
-        return self._run(0, protocol.delete_matching, glob, _page_size(itersize))
+        return self._run(
+            0, protocol.delete_matching, glob, _page_size(itersize), effect=Effect(pattern=glob)
+        )
 
     async def adelete_pattern(
         self,
@@ -125,7 +130,9 @@ class ExtraMethods(CacheBase):
         This scans the server, ``itersize`` keys at a time. ``prefix`` overrides ``KEY_PREFIX``.
         """
         glob = self._pattern(pattern, version, prefix)
-        return await self._arun(0, protocol.delete_matching, glob, _page_size(itersize))
+        return await self._arun(
+            0, protocol.delete_matching, glob, _page_size(itersize), effect=Effect(pattern=glob)
+        )
 
     def lock(
         self,

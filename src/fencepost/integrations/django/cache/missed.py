@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from django.core.signals import request_started
 
@@ -31,6 +31,34 @@ _MAX_UNREAD: Final = 1000
 _unread: Final[ContextVar[dict[str, object] | None]] = ContextVar("fencepost_unread", default=None)
 
 
+class Effect(NamedTuple):
+    """What a call does to the stored values, which decides what its failure owes.
+
+    Attributes:
+        read: The keys that it reads.
+        deleted: The keys that it deletes.
+        replaced: The keys that it overwrites.
+        expiry: The TTL of the replaced keys. With 0, they are in fact deleted.
+        pattern: The glob pattern of the keys that it deletes.
+        must_raise: Whether a failure is raised even with ``IGNORE_EXCEPTIONS``.
+    """
+
+    read: Collection[str] = ()
+    deleted: Collection[str] = ()
+    replaced: Collection[str] = ()
+    expiry: protocol.Expiry = "never"
+    pattern: str = ""
+    must_raise: bool = False
+
+
+OWES_NOTHING: Final = Effect()
+
+
+def touch_effect(name: str, expiry: protocol.Expiry) -> Effect:
+    """Return the effect of giving a key a new TTL."""
+    return Effect(deleted=[name]) if expiry == 0 else OWES_NOTHING
+
+
 def record_read(guard: Guard, names: Collection[str]) -> None:
     """Remember that this thread or task could not read some keys, and during which outage."""
     earlier = _unread.get() or {}
@@ -38,37 +66,28 @@ def record_read(guard: Guard, names: Collection[str]) -> None:
     _unread.set(earlier | outages if len(earlier) < _MAX_UNREAD else outages)
 
 
-def waits_for_restart(operation: object, args: Sequence[Any]) -> bool:
-    """Return whether an operation of ``protocol`` is an invalidation rather than part of a read."""
-    if operation is protocol.set_many or operation is protocol.replace:
+def waits_for_restart(effect: Effect) -> bool:
+    """Return whether a call is an invalidation rather than part of a read."""
+    if effect.replaced:
         # After a failed read, a request may fill keys that it has not read, as cache_page does.
-        return args[-2] == 0 or not _unread.get()
-    if operation is protocol.touch:
-        return bool(args[1] == 0)
-    return operation is protocol.delete or operation is protocol.delete_matching
+        return effect.expiry == 0 or not _unread.get()
+    return bool(effect.deleted or effect.pattern)
 
 
-def record(
-    guard: Guard, operation: object, args: Sequence[Any], error: Exception, refills: bool = True
-) -> None:
-    """Owe the deletion of the values that a failed operation of ``protocol`` has outdated.
+def record(guard: Guard, effect: Effect, error: Exception, refills: bool = True) -> None:
+    """Owe the deletion of the values that a failed call has outdated.
 
     ``refills`` states whether a failed refill outdates its key.
     """
     owe = partial(guard.health.owe, _owed(guard), error=error)
-    if operation is protocol.get_many:
-        record_read(guard, args[0])
-    elif operation is protocol.contains:
-        record_read(guard, args[:1])
-    elif operation is protocol.delete:
-        owe(dict.fromkeys(args[0]))
-    elif operation is protocol.delete_matching:
-        owe({("pattern", args[0]): None})
-    elif operation is protocol.touch and args[1] == 0:
-        owe({args[0]: None})
-    elif operation is protocol.set_many or operation is protocol.replace:
-        names = args[0] if operation is protocol.set_many else args[:1]
-        if not refills and args[-2] != 0:  # A timeout of 0 is a deletion.
+    if effect.read:
+        record_read(guard, effect.read)
+    if effect.deleted:
+        owe(dict.fromkeys(effect.deleted))
+    if effect.pattern:
+        owe({("pattern", effect.pattern): None})
+    if names := effect.replaced:
+        if not refills and effect.expiry != 0:
             names = _without_refills(guard, names)
         if names:
             # In an outage, every read is a miss that leads to a set. Deletions need room too.

@@ -10,8 +10,6 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from fencepost.integrations.django.cache import protocol
-
 _SESSION_KEY: Final = re.compile(r"django\.contrib\.sessions\.cache(?!d_db)")
 
 
@@ -28,11 +26,6 @@ class UnreadSession(dict[str, Any]):
 def is_session(key: object) -> bool:
     """Return whether a key belongs to the session engine that has no database behind it."""
     return isinstance(key, str) and _SESSION_KEY.match(key) is not None
-
-
-async def create_session(*args: Any) -> bool:
-    """Run ``add``, whose failure must not be ignored here: Django would try 10,000 other keys."""
-    return await protocol.add(*args)
 
 
 def is_placeholder(key: object, value: object) -> bool:
