@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
@@ -22,6 +22,7 @@ from fencepost import Refused
 from fencepost._core.port import run_sync
 from fencepost.cache import AsyncCache, Cache
 from fencepost.cache.arguments import cache_key, tag_names
+from fencepost.cache.engine.groups import Step, invalidation_steps
 from fencepost.cache.engine.writes import Invalidation
 from fencepost.cache.format import revision_text
 from fencepost.cache.sessions.sqlalchemy import mark_written
@@ -165,33 +166,16 @@ def _deliver(session: Session, invalidations: dict[AnyCache, Invalidation]) -> N
         await_only(send_async(invalidations))
 
 
-@contextlib.asynccontextmanager
-async def _steps(invalidations: Mapping[AnyCache, Invalidation]) -> AsyncIterator[tuple[str, ...]]:
-    """Yield the methods to call in turn. Each must finish in all caches before the next begins.
-
-    One entry may be built from another, so all are blocked until all are gone. A single key needs no
-    block, but a single tag can cover both entries.
-    """
-    first, *others = invalidations.values()
-    if others or first.tags or len(first.keys) > 1:
-        async with contextlib.AsyncExitStack() as group:
-            for cache, invalidation in invalidations.items():
-                await group.enter_async_context(cache._in_group(invalidation))  # noqa: SLF001
-            yield "_block", "_send_invalidation", "_unblock"
-    else:
-        yield ("_send_invalidation",)
-
-
 def send(invalidations: Mapping[AnyCache, Invalidation]) -> None:
     """Apply invalidations to sync caches."""
     run_sync(_send_in_turn(invalidations))
 
 
 async def _send_in_turn(invalidations: Mapping[AnyCache, Invalidation]) -> None:
-    async with _steps(invalidations) as steps:
+    async with invalidation_steps(invalidations.items()) as steps:
         for step in steps:
             for cache, invalidation in invalidations.items():
-                await getattr(cache, step)(invalidation)
+                await step(cache, invalidation)
 
 
 async def send_async(invalidations: Mapping[AnyCache, Invalidation]) -> None:
@@ -208,10 +192,10 @@ async def run_to_end(work: Coroutine[Any, Any, None]) -> None:
 
 
 async def _send_async(invalidations: Mapping[AnyCache, Invalidation]) -> None:
-    async def run(step: str, cache: AnyCache, invalidation: Invalidation) -> None:
-        work = getattr(cache, step)(invalidation)
+    async def run(step: Step, cache: AnyCache, invalidation: Invalidation) -> None:
+        work = step(cache, invalidation)
         await (asyncio.to_thread(run_sync, work) if isinstance(cache, Cache) else work)
 
-    async with _steps(invalidations) as steps:
+    async with invalidation_steps(invalidations.items()) as steps:
         for step in steps:
             await asyncio.gather(*(run(step, *item) for item in invalidations.items()))
