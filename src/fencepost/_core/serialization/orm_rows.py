@@ -166,8 +166,8 @@ def fill(rows: list[tuple[Any, bool, dict[str, Any]]]) -> None:
     from sqlalchemy.orm import make_transient_to_detached
     from sqlalchemy.orm.attributes import set_committed_value
 
-    related = []
-    keyed = []
+    related: list[tuple[object, str, object]] = []
+    keyed: list[tuple[object, str, object]] = []
     for row, _, attributes in rows:
         links = mapper_of(type(row)).relationships
         for name, value in attributes.items():
