@@ -228,70 +228,130 @@ async def load_and_publish(
     state: RefreshState,
 ) -> Outcomes:
     """Load and publish the keys of ``state.leases``, and release the limiter slot."""
-    tokens = {lease.key: lease.token for lease in state.leases}
-    tags = known_tags(ctx, read, found)
-    previous = found.previous
-    candidates: dict[str, Candidate] = {}
-    private: dict[str, str] = {}
+    attempt = _Attempt(io, ctx, read, found, state)
     if state.load is not None:
-        state.load.stoppable, state.load.lost = True, ""
+        state.load.stoppable = True
+        state.load.lost = ""
     try:
-        # The second pass reads the versions of the loader's tags in advance.
-        for repeated in (False, True):
-            if repeated:
-                tags = (*tags, *ctx.implicit_tags)
-            versions, state.versions = state.versions or {}, None
-            if tags and versions.keys() != set(tags):
-                versions = await tag_versions(io, ctx, tags)
-            check = None if state.view is None else ViewCheck(io, ctx, state.view)
-            if check is not None and (private := private | await check.private_keys(tokens, tags)):
-                await release_keys(io, ctx, state, private)
-                if state.arrival and private == dict.fromkeys(tokens, OLD_SNAPSHOT):
-                    return dict.fromkeys(tokens, Rejected(OLD_SNAPSHOT))  # It can share a load.
-            elif check is not None and not (state.arrival or read.bulk):
-                state.arrival = await check.arrival(tokens, read)  # This needs no round trip.
-            state.loads += not repeated
-            if previous is not None and not has_current_tags(previous, read, versions):
-                previous = None  # NotModified would store it under the new versions.
-            candidates = await call_loader(io, ctx, tokens, load, read, previous)
-            if any(map(_private_reason, candidates.values())):
-                marked = {key: each.private for key, each in candidates.items() if each.private}
-                await release_keys(io, ctx, state, private := private | marked)
-            tags = next(iter(candidates.values())).tags  # The same for every key of a bulk load.
-            trusted = not (tags and state.leases) or await add_loader_tags(io, ctx, tags, versions)
-            if check is not None and state.leases:  # The loader may have written or added tags.
-                if private := private | await check.private_keys(tokens, tags):
-                    await release_keys(io, ctx, state, private)
-                for candidate in candidates.values():
-                    candidate.began = check.started  # A snapshot is only as current as its check.
-            if trusted or not state.leases:
+        for is_repeated in (False, True):
+            await attempt.check_view(is_repeated)
+            if attempt.can_share_a_load():
+                return attempt.rejected(OLD_SNAPSHOT)
+            if not is_repeated:
+                state.loads += 1
+            await attempt.load(load)
+            if attempt.has_trusted_tags or not state.leases:
                 break
     except Stopped as stopped:
-        return dict.fromkeys(tokens, Rejected(stopped.reason))
+        return attempt.rejected(stopped.reason)
     except UNREACHABLE as error:
-        if not candidates or state.raised_by_loader(error):
+        if not attempt.candidates or state.raised_by_loader(error):
             raise
         if state.view is None:
-            return await _unconfirmed(io, ctx, candidates, state, error)
+            return await _unconfirmed(io, ctx, attempt.candidates, state, error)
         await release_after(io, ctx, state, error)
-        private = dict.fromkeys(tokens, "unreachable")
+        attempt.private = dict.fromkeys(attempt.tokens, "unreachable")
     finally:
         state.release_slot()
         if state.load is not None:
             state.load.stoppable = False
-    if private:
-        outcomes = (
-            await _publish(io, ctx, candidates, read, versions, state) if state.leases else {}
-        )
-        for key, reason in private.items():
-            outcomes[key] = candidates[key].private_result(ctx, key, reason)
+    return await attempt.publish()
+
+
+class _Attempt:
+    """The three steps of ``load_and_publish``, and what they pass to each other.
+
+    The first two run once more if the loader has added a tag whose version cannot be trusted.
+
+    Attributes:
+        tokens: The lease token of each key, including the leases that have been released.
+        candidates: The loader's results.
+        private: The keys whose result reaches only this caller, each with the reason.
+        has_trusted_tags: Whether the version of each tag is known to predate the load.
+    """
+
+    def __init__(
+        self, io: Port, ctx: CacheContext, read: ReadOptions, found: Lookup, state: RefreshState
+    ) -> None:
+        self._io = io
+        self._ctx = ctx
+        self._read = read
+        self._state = state
+        self._tags = known_tags(ctx, read, found)
+        self._previous = found.previous
+        self._versions: dict[str, str] = {}
+        self._check: ViewCheck | None = None
+        self.tokens = {lease.key: lease.token for lease in state.leases}
+        self.candidates: dict[str, Candidate] = {}
+        self.private: dict[str, str] = {}
+        self.has_trusted_tags = False
+
+    async def check_view(self, is_repeated: bool) -> None:
+        """Read the versions of the tags, and release the keys that the view must not publish."""
+        state = self._state
+        if is_repeated:  # The tags are now those of the loader's result.
+            self._tags = (*self._tags, *self._ctx.implicit_tags)
+        self._versions = state.versions or {}
+        state.versions = None
+        if self._tags and self._versions.keys() != set(self._tags):
+            self._versions = await tag_versions(self._io, self._ctx, self._tags)
+        if state.view is None:
+            return
+        check = self._check = ViewCheck(self._io, self._ctx, state.view)
+        await self._make_private(await check.private_keys(self.tokens, self._tags))
+        if not (self.private or state.arrival or self._read.bulk):
+            state.arrival = await check.arrival(self.tokens, self._read)  # It needs no round trip.
+
+    def can_share_a_load(self) -> bool:
+        """Return whether the view was current when the caller arrived, and is outdated now."""
+        if not (self.private and self._state.arrival):
+            return False
+        return self.private == dict.fromkeys(self.tokens, OLD_SNAPSHOT)
+
+    async def load(self, load: Loader) -> None:
+        """Call the loader, and check the view again, because it may have written or added tags."""
+        io, ctx, state = self._io, self._ctx, self._state
+        previous = self._previous
+        if previous is not None and not has_current_tags(previous, self._read, self._versions):
+            self._previous = None  # NotModified would store it under the new versions.
+        candidates = await call_loader(io, ctx, self.tokens, load, self._read, self._previous)
+        self.candidates = candidates
+        if any(map(_private_reason, candidates.values())):
+            marked = {key: each.private for key, each in candidates.items() if each.private}
+            await self._make_private(marked)
+        self._tags = next(iter(candidates.values())).tags  # The same for every key of a bulk load.
+        if self._tags and state.leases:
+            self.has_trusted_tags = await add_loader_tags(io, ctx, self._tags, self._versions)
+        else:
+            self.has_trusted_tags = True
+        if self._check is not None and state.leases:
+            await self._make_private(await self._check.private_keys(self.tokens, self._tags))
+            for candidate in candidates.values():
+                candidate.began = self._check.started  # A snapshot is only as current as its check.
+
+    async def publish(self) -> Outcomes:
+        """Store the results whose leases remain, and return the outcome of every key."""
+        io, ctx, state = self._io, self._ctx, self._state
+        if not (self.has_trusted_tags or self.private):
+            await release_leases(io, ctx, state)
+            for key, candidate in self.candidates.items():
+                record(ctx, key, candidate, "rejected", self.tokens[key], "invalidated")
+            return self.rejected("invalidated")
+        outcomes: Outcomes = {}
+        if state.leases or not self.private:
+            outcomes = await _publish(io, ctx, self.candidates, self._read, self._versions, state)
+        for key, reason in self.private.items():
+            outcomes[key] = self.candidates[key].private_result(ctx, key, reason)
         return outcomes
-    if trusted:
-        return await _publish(io, ctx, candidates, read, versions, state)
-    await release_leases(io, ctx, state)
-    for key, candidate in candidates.items():
-        record(ctx, key, candidate, "rejected", tokens[key], "invalidated")
-    return dict.fromkeys(tokens, Rejected("invalidated"))
+
+    def rejected(self, reason: str) -> Outcomes:
+        """Return the same rejection for every key."""
+        return dict.fromkeys(self.tokens, Rejected(reason))
+
+    async def _make_private(self, reasons: dict[str, str]) -> None:
+        self.private |= reasons
+        if self.private:
+            await release_keys(self._io, self._ctx, self._state, self.private)
 
 
 async def _publish(
