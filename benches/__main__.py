@@ -17,6 +17,7 @@ from benches import (
     django_cache,
     environment,
     eviction,
+    functions,
     growth,
     idle,
     jobs,
@@ -27,6 +28,7 @@ from benches import (
     publish,
     reactions,
     small_server,
+    sync_jobs,
     tables,
 )
 from benches.peers import NotInstalled
@@ -37,9 +39,12 @@ SECTIONS = {  # The function that measures each section, and the software that i
     "cache": (cache.operations, ["valkey-glide"]),
     "busy_key": (cache.busy_key, []),
     "models": (models.run, ["cashews", "pydantic"]),
+    "sync_functions": (functions.run, [*functions.PEERS, *functions.LOCAL_PEERS]),
     "django": (django_cache.run, ["Django", "django-redis"]),
     "lock": (lock.run, []),
     "jobs": (jobs.run, jobs.PEERS),
+    "sync_jobs": (sync_jobs.throughput, [*sync_jobs.PEERS, "Django", "django-tasks"]),
+    "sync_memory": (sync_jobs.memory, sync_jobs.PEERS),
     "like_workers": (
         like_workers.run,
         ["PostgreSQL", "asyncpg", "psycopg", "SQLAlchemy", "Django"],

@@ -60,6 +60,8 @@ def update(sections: Mapping[str, Row]) -> None:
         comparisons.extend(row for row in rows if "ratios" in row and row not in comparisons)
         if names == ["conditions"]:
             text = tables.conditions(results)
+        elif names == ["summary"]:
+            text = tables.summary(results)
         else:
             text = tables.render(names[0], rows) if rows else "Not measured."
         return f"<!-- results: {match[1]} -->\n\n{text}\n\n<!-- end -->"

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +33,10 @@ class Settings:
     seconds: float
     traces: Path | None = None
 
+    def with_half_the_rounds(self) -> Settings:
+        """Return the settings for a section that has many contestants."""
+        return replace(self, rounds=max(self.rounds // 2, 2))
+
 
 def server_cpu(*urls: str) -> float:
     """Return the CPU seconds that some Redis servers have used so far."""
@@ -53,15 +57,19 @@ def _info_total(urls: Sequence[str], section: str, *fields: str) -> float:
     return total
 
 
+def python_for(library: str) -> Path:
+    """Return the interpreter of a library's environment, or this one if it has none."""
+    has_environment = (peers.REQUIREMENTS / f"{library}.txt").exists()
+    return peers.python_of(library) if has_environment else Path(sys.executable)
+
+
 @contextmanager
 def client_process(
     module: str, library: str, cpu: Callable[[], float] | None, arguments: Mapping[str, Any]
 ) -> Iterator[Contestant]:
     """Start a library's client from ``benches.clients``, in its own environment if it has one."""
-    has_environment = (peers.REQUIREMENTS / f"{library}.txt").exists()
-    python = peers.python_of(library) if has_environment else sys.executable
-    name = f"{module}:{library.lower().replace('-', '_')}"
-    command = [python, "-m", "benches.clients", name, json.dumps(arguments)]
+    name = f"{module}:{library.lower().replace('-', '_').replace('.', '_')}"
+    command = [python_for(library), "-m", "benches.clients", name, json.dumps(arguments)]
     pipe = subprocess.PIPE
     env = os.environ | {"PGAPPNAME": library}  # The check of plans tells the sides apart by it.
     with subprocess.Popen(
@@ -139,12 +147,14 @@ def compare(work: str, contestants: Mapping[str, Contestant], settings: Settings
 
 
 def _metrics(result: Round) -> Row:
-    return {
+    metrics = {
         "rate": result.calls / result.seconds,
         **({} if result.p99 is None else {"p99_ms": result.p99 * 1e3}),
         "client_us": result.client_cpu / result.calls * 1e6,
-        "server_us": result.server_cpu / result.calls * 1e6,
     }
+    if result.server_cpu is not None:
+        metrics["server_us"] = result.server_cpu / result.calls * 1e6
+    return metrics
 
 
 def _ratio(metric: str, ours: list[Row], theirs: list[Row]) -> list[float]:

@@ -15,6 +15,25 @@ UTILIZATION = 0.5
 OPERATIONS_PER_LIKE = 10
 CACHED_LIKES = 10**9
 
+SUMMARY = {  # The rows that open the page, with the descriptions that they have there.
+    "[Likes](#clicks-against-an-orm)": {
+        "Popular post, write-behind": "Clicks on one post, saved in batches",
+        "Popular post, committed": "Clicks on one post, each committed",
+    },
+    "[Cache](#one-sync-caller)": {
+        "Function, hits": "Hits of a function",
+        "Function, misses": "Misses of a function",
+    },
+    "[Locks](#locks-asyncio-jobs-http-and-django)": {
+        "Lock, 1 thread": "Acquire and release in one thread",
+    },
+    "[Jobs](#sync-jobs)": {
+        "No-op jobs, 10 threads": "No-op jobs in threads",
+        "No-op jobs, 2 processes": "No-op jobs in child processes",
+        "Django tasks, no-op": "No-op Django tasks",
+    },
+}
+
 
 def number(value: float, digits: int = 2) -> str:
     """Round to significant digits, without an exponent."""
@@ -35,6 +54,8 @@ def render(section: str, rows: Sequence[Row]) -> str:
         return _reactions(rows)
     if section == "small_server":
         return _small_server(rows)
+    if section == "sync_memory":
+        return _worker_memory(rows)
     if section.startswith("likes"):
         return _likes(rows)
     return special.get(section, _comparison)(rows)
@@ -44,18 +65,35 @@ def conditions(results: Mapping[str, Row]) -> str:
     """Describe the hardware, rounds and versions, and name the sections if they differ."""
     groups: dict[str, list[str]] = {}
     for name, result in results.items():
-        setup = "{machine}; {rounds} rounds of {seconds:g} s".format_map(result)
+        release = next(item for item in result["versions"] if item.startswith("fencepost "))
+        setup = release + " on {machine}; {rounds} rounds of {seconds:g} s".format_map(result)
         if result.get("runs", 1) > 1:
             setup += f"; the median of {result['runs']} runs"
         groups.setdefault(setup, []).append(name)
-    lines = [
-        f"- Machine{' for ' + ', '.join(names) if len(groups) > 1 else ''}: {setup}."
-        for setup, names in groups.items()
-    ]
-    steal = max((result.get("steal", 0) for result in results.values()), default=0)
-    lines.append(f"- Steal time: up to {steal:.0%} of the CPU in a section.")
-    versions = dict.fromkeys(item for result in results.values() for item in result["versions"])
-    return "\n".join([*lines, f"- Versions: {', '.join(versions)}."])
+    lines = []
+    for setup, names in sorted(groups.items(), key=lambda group: len(group[1])):
+        if len(lines) < len(groups) - 1:
+            sections = ", ".join(f"`{name}`" for name in names)
+        else:
+            sections = "All other sections" if lines else "All sections"
+        steal = max(results[name].get("steal", 0) for name in names)
+        versions = dict.fromkeys(item for name in names for item in results[name]["versions"])
+        others = ", ".join(item for item in versions if not item.startswith("fencepost "))
+        lines.append(f"- **{sections}:** {setup}; up to {steal:.0%} steal time. With {others}.")
+    return "\n".join(lines)
+
+
+def summary(results: Mapping[str, Row]) -> str:
+    """Return the throughput ratios of the rows in ``SUMMARY`` that have been measured."""
+    rows = {row.get("work"): row for result in results.values() for row in result["rows"]}
+    lines = []
+    for feature, works in SUMMARY.items():
+        for work, description in works.items():
+            if work in rows:
+                ratios = rows[work]["ratios"].items()
+                cells = [f"{number(ratio['rate'][1])}x {peer}" for peer, ratio in ratios]
+                lines.append([feature, description, ", ".join(cells)])
+    return _table(["Feature", "Work", "Throughput against each alternative"], lines, 3)
 
 
 def _table(header: Sequence[str], rows: Iterable[Sequence[str]], text_columns: int = 1) -> str:
@@ -189,6 +227,23 @@ def _small_server(rows: Sequence[Row]) -> str:
     ]
     columns = ["Front pages without SQL", "Swept items", "Sessions evicted", "Jobs refused"]
     return _table(["Policy", *columns, "Peak memory"], lines)
+
+
+def _worker_memory(rows: Sequence[Row]) -> str:
+    def cell(row: Row, key: str) -> str:
+        if key not in row:
+            return ""
+        mark = " (extrapolated)" if key in row["extrapolated"] else ""
+        return f"{number(row[key] / 1e6)} MB{mark}"
+
+    columns = {
+        "threads": "10 threads",
+        "processes": "2 processes",
+        "delayed": "Worker with 100,000 delayed jobs",
+        "server": "Those jobs in Valkey",
+    }
+    lines = [[row["work"], *(cell(row, key) for key in columns)] for row in rows]
+    return _table(["Library", *columns.values()], lines)
 
 
 def _sizing(rows: Sequence[Row]) -> str:

@@ -24,7 +24,8 @@ class Round:
     seconds: float
     client_cpu: float
     p99: float | None = None
-    server_cpu: float = 0.0
+    server_cpu: float | None = 0.0
+    """None if the work uses no server."""
     latencies: Sequence[float] = ()
 
 

@@ -1,0 +1,99 @@
+"""Decorators that cache a sync function on a server. Each round checks the number of loads."""
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from time import perf_counter
+from typing import Any
+
+from benches.clients import DEFAULTS, Round, RunRound, Stopwatch
+from benches.rounds import server_cpu
+
+TTL = 600
+VALUE = {"id": 7, "name": "user 7", "tags": ["a", "b"]}
+_KEYS = 100
+_loads = []
+
+
+def user(id: int) -> dict:
+    _loads.append(id)
+    return VALUE
+
+
+def page(id: int, number: int, size: int) -> dict:
+    return user(id)
+
+
+def _rounds(decorate: Callable[..., Any], url: str, workload: str) -> RunRound:
+    function, rest = (page, (1, 20)) if workload == "invalidate_page" else (user, ())
+    cached = decorate(function)
+    assert cached(0, *rest) == cached(0, *rest) == VALUE
+    cached.invalidate(0, *rest)
+    cached(0, *rest)
+    assert _loads == [0, 0]
+
+    operation = cached if workload in ("hit", "miss") else cached.invalidate
+    ids = itertools.cycle(range(_KEYS)) if workload == "hit" else itertools.count(1)
+    rate = 0.0
+
+    def run(seconds: float) -> Round:
+        nonlocal rate
+        if operation is not cached:
+            seconds /= 4  # Filling the entries takes several times as long as removing them.
+        calls = [(next(ids), *rest) for _ in range(max(int(rate * seconds), _KEYS))]
+        if workload != "miss":
+            for arguments in set(calls):
+                cached(*arguments)
+        _loads.clear()
+        cpu = server_cpu(url)
+        watch = Stopwatch()
+        for arguments in calls:
+            started = perf_counter()
+            operation(*arguments)
+            watch.latencies.append(perf_counter() - started)
+        result = watch.stop()
+        result.server_cpu = server_cpu(url) - cpu
+        assert len(_loads) == (len(calls) if workload == "miss" else 0)
+        rate = result.calls / result.seconds
+        return result
+
+    return partial(asyncio.to_thread, run)
+
+
+async def fencepost(url: str, workload: str) -> AsyncIterator[RunRound]:
+    from fencepost import Client
+
+    with Client.from_url(url, defaults=DEFAULTS) as client:
+        yield await asyncio.to_thread(
+            _rounds, client.cache("users", ttl=TTL).cached(), url, workload
+        )
+
+
+async def flask_caching(url: str, workload: str) -> AsyncIterator[RunRound]:
+    from flask import Flask
+    from flask_caching import Cache
+
+    app = Flask(__name__)
+    cache = Cache(app, config={"CACHE_TYPE": "RedisCache", "CACHE_REDIS_URL": url})
+
+    def key(*args: int) -> str:
+        return f"users:{args}"
+
+    def decorate(function: Callable[..., Any]) -> Any:
+        # memoize() would add a round trip to each call, for the function's version.
+        cached = cache.cached(TTL, make_cache_key=key)(function)
+        cached.invalidate = lambda *args: cache.delete(key(*args))
+        return cached
+
+    with app.app_context():
+        yield await asyncio.to_thread(_rounds, decorate, url, workload)
+
+
+async def dogpile_cache(url: str, workload: str) -> AsyncIterator[RunRound]:
+    from dogpile.cache import make_region
+
+    # distributed_lock would prevent stampedes between processes, and slow down each miss.
+    options = {"url": url, "redis_expiration_time": 2 * TTL}
+    region = make_region().configure("dogpile.cache.redis", TTL, options)
+    yield await asyncio.to_thread(_rounds, region.cache_on_arguments(), url, workload)

@@ -1,0 +1,34 @@
+"""One sync caller of a cached function, beside other decorators."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from benches.rounds import Row, Settings, compare_clients
+from support.servers.valkey import ServerProcess
+
+PEERS = ("Flask-Caching", "dogpile.cache")
+LOCAL_PEERS = ("cachetools",)
+WORKLOADS = {
+    "Function, hits": "hit",
+    "Function, misses": "miss",
+    "Invalidation, 1 argument": "invalidate_user",
+    "Invalidation, 3 arguments": "invalidate_page",
+}
+LOCAL_WORKLOADS = {
+    "In-process hits": "hit",
+    "In-process hits, keyword": "keyword",
+    "In-process misses": "miss",
+}
+
+
+def run(settings: Settings) -> Iterator[Row]:
+    """Measure functions that are cached on a server, and then in the process."""
+    settings = settings.with_half_the_rounds()
+    for work, workload in WORKLOADS.items():
+        with ServerProcess(port=0) as server:
+            yield compare_clients(
+                work, "functions", PEERS, settings, None, url=server.url, workload=workload
+            )
+    for work, workload in LOCAL_WORKLOADS.items():
+        yield compare_clients(work, "local", LOCAL_PEERS, settings, None, workload=workload)
