@@ -10,7 +10,7 @@ import pytest
 from django.core.cache.backends.base import BaseCache
 
 from fencepost import OutcomeUnknown
-from fencepost.integrations.django.cache import protocol
+from fencepost.integrations.django.cache import get_or_set, protocol
 from fencepost.testing import Cell, Faults, Scenario, expiry, explore
 from support.explore import clean, found, mutate_script
 from support.until import until
@@ -140,7 +140,7 @@ def readers_and_a_writer():
     source = Cell(1)
 
     async def reader(io):
-        await protocol.get_or_load(io, "k", source.get, 60_000, lease=0.001)
+        await get_or_set.get_or_load(io, "k", source.get, 60_000, lease=0.001)
 
     async def writer(io):
         with contextlib.suppress(OutcomeUnknown):

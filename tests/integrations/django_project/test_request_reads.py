@@ -19,7 +19,7 @@ from fencepost.cache import requests
 from fencepost.cache.arguments import DEFAULT_READ
 from fencepost.cache.protocol.context import TAG_EPOCH
 from fencepost.integrations.django import get_async_client, get_client
-from fencepost.integrations.django.cache import changes, protocol
+from fencepost.integrations.django.cache import changes, get_or_set
 from fencepost.observe import Refresh
 from fencepost.wire.cluster.slots import slot_of
 from integrations.django_project.forum.models import Member
@@ -351,7 +351,7 @@ def test_outdated_waiters_share_one_load(make_cache, monkeypatch):
     arrivals = []
     loads = []
     waiters = []
-    check_age = protocol._check_age
+    check_age = get_or_set._check_age
 
     async def record_arrival(*args):
         arrivals.append(proof := await check_age(*args))
@@ -367,7 +367,7 @@ def test_outdated_waiters_share_one_load(make_cache, monkeypatch):
         until_sync(lambda: len(arrivals) == 3)
         cache.delete("k")
 
-    monkeypatch.setattr(protocol, "_check_age", record_arrival)
+    monkeypatch.setattr(get_or_set, "_check_age", record_arrival)
     with ThreadPoolExecutor(3) as threads:
         cache.get_or_set("k", first_load)
     assert [each.result() for each in waiters] == ["page"] * 3

@@ -17,7 +17,7 @@ from fencepost._core.aio import clock
 from fencepost.cache import requests
 from fencepost.cache.protocol.view_check import Arrival
 from fencepost.integrations.django import get_client, transactions
-from fencepost.integrations.django.cache import backend, changes, failures, protocol
+from fencepost.integrations.django.cache import backend, changes, failures, get_or_set
 from support.releases import ALL_RELEASES, release_env
 from support.until import until
 
@@ -62,7 +62,7 @@ class Callers:
 
     async def end_lease(self):
         self.skipped += 2 * LEASE
-        get_client().command("PEXPIRE", self.name, protocol._GRACE_MS - 1000)
+        get_client().command("PEXPIRE", self.name, get_or_set._GRACE_MS - 1000)
         return await self.count_loads()
 
     async def fail_first_load(self):
@@ -92,7 +92,7 @@ class Callers:
 
 @pytest.fixture
 def callers(make_cache, monkeypatch):
-    monkeypatch.setattr(protocol, "_unstored", set())
+    monkeypatch.setattr(get_or_set, "_unstored", set())
     return Callers(make_cache(OPTIONS={"lease": LEASE}), monkeypatch)
 
 
@@ -100,7 +100,7 @@ async def test_one_waiter_takes_over_with_twice_the_lease(callers):
     assert await callers.start() == 1
     for loads in (2, 3):
         assert await callers.end_lease() == loads
-        lease_ms = get_client().command("PTTL", callers.name) - protocol._GRACE_MS
+        lease_ms = get_client().command("PTTL", callers.name) - get_or_set._GRACE_MS
         assert LEASE < lease_ms / 1000 <= 2 * LEASE
     callers.loads[-1].set_result("last")  # The other two loaders hang.
     await until(lambda: sum(task.done() for task in callers.tasks) == CALLERS - 2)
@@ -108,8 +108,8 @@ async def test_one_waiter_takes_over_with_twice_the_lease(callers):
 
 
 async def test_control_without_a_lease_for_the_successor(callers, monkeypatch):
-    monkeypatch.setattr(protocol, "_TAKEOVER_STEP", 0)
-    monkeypatch.setattr(protocol, "_SUCCESSOR_LEASES", 0)
+    monkeypatch.setattr(get_or_set, "_TAKEOVER_STEP", 0)
+    monkeypatch.setattr(get_or_set, "_SUCCESSOR_LEASES", 0)
     await callers.start()
     assert await callers.end_lease() == CALLERS
     await callers.finish()
@@ -186,7 +186,7 @@ async def test_outdated_waiters_wait_one_lease_once_the_upstream_is_down(callers
     io = callers.cache._aio
     arrival = Arrival(at=io.now() - 600, changed=io.now() - 1200, began=io.now() - 600)
     arguments = (callers.load, LEASE, asyncio.CancelledError, transactions.LoaderView(), arrival)
-    await callers.start(lambda: protocol._load_outdated(io, callers.name, *arguments, None))
+    await callers.start(lambda: get_or_set._load_outdated(io, callers.name, *arguments, None))
     callers.skipped += LEASE
     assert await callers.count_loads() == loads
     await callers.finish()
@@ -269,9 +269,9 @@ async def test_waiters_that_hold_more_take_over_sooner(
     view.age = lambda: age
     view.is_connected = is_connected
     monkeypatch.setattr(transactions, "LoaderView", lambda key: view)
-    monkeypatch.setattr(protocol, "_TAKEOVER_STEP", 300)
+    monkeypatch.setattr(get_or_set, "_TAKEOVER_STEP", 300)
     await callers.start()
-    turn = protocol._GRACE_MS - steps * 300_000
+    turn = get_or_set._GRACE_MS - steps * 300_000
     get_client().command("PEXPIRE", callers.name, turn + 150_000)
     assert await callers.count_loads() == 1
     get_client().command("PEXPIRE", callers.name, turn)
@@ -283,8 +283,8 @@ async def test_waiters_that_hold_more_take_over_sooner(
 async def test_load_without_a_lease_delays_nobody(callers, claims):
     io = callers.cache._aio
     for _ in range(claims):
-        await protocol._claim(io, callers.name, b"Lwriter", 0, None)
-    claim = await protocol._claim(io, callers.name, b"Lreader", LEASE, None)
+        await get_or_set._claim(io, callers.name, b"Lwriter", 0, None)
+    claim = await get_or_set._claim(io, callers.name, b"Lreader", LEASE, None)
     assert (claim.state, claim.stored) == (b"LOAD", b"Lwriter")
     assert not callers.polls
 
@@ -299,12 +299,12 @@ def test_view_sees_a_connection_outside_a_request(connect_database, sqlite_url):
 @pytest.mark.parametrize("ending", ["value", "error", "control"])
 async def test_one_outdated_waiter_takes_over(callers, monkeypatch, ending):
     if ending == "control":
-        monkeypatch.setattr(protocol, "_SUCCESSOR_LEASES", 0)
+        monkeypatch.setattr(get_or_set, "_SUCCESSOR_LEASES", 0)
     arrival = Arrival(at=clock() - 600, changed=clock() - 1200, began=clock() - 600)
     arguments = (callers.load, LEASE, asyncio.CancelledError, transactions.LoaderView(), arrival)
     io = callers.cache._aio
     assert (
-        await callers.start(lambda: protocol._load_outdated(io, callers.name, *arguments, None))
+        await callers.start(lambda: get_or_set._load_outdated(io, callers.name, *arguments, None))
         == 1
     )
     callers.skipped += 2 * LEASE

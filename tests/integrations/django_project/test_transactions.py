@@ -8,7 +8,7 @@ from django.core.cache.backends.base import BaseCache
 from django.db import connection, connections, transaction
 
 from fencepost.integrations.django import get_async_client, get_client
-from fencepost.integrations.django.cache import protocol
+from fencepost.integrations.django.cache import get_or_set
 from fencepost.integrations.django.transactions import open_transaction
 from integrations.django_project.forum.models import Member
 from support.until import until_sync
@@ -138,7 +138,7 @@ def test_outdated_waiters_share_a_load_unless_it_wrote(database, make_cache, mon
     cache = make_cache(OPTIONS={"lease": 3600})
     arrivals = []
     loads = []
-    check_age = protocol._check_age
+    check_age = get_or_set._check_age
 
     async def record_arrival(*args):
         arrivals.append(proof := await check_age(*args))
@@ -159,7 +159,7 @@ def test_outdated_waiters_share_a_load_unless_it_wrote(database, make_cache, mon
         count()
         return cache.get_or_set("k", report)
 
-    monkeypatch.setattr(protocol, "_check_age", record_arrival)
+    monkeypatch.setattr(get_or_set, "_check_age", record_arrival)
     requests = []
     with ThreadPoolExecutor(4) as threads:
         cache.get_or_set("k", first_load)
@@ -193,7 +193,7 @@ def test_writing_request_does_not_wait_for_a_load_that_is_never_stored(
     database, make_cache, caplog
 ):
     cache = make_cache(OPTIONS={"lease": 3600})
-    protocol._warn_uncommitted.cache_clear()
+    get_or_set._warn_uncommitted.cache_clear()
     with transaction.atomic():
         Member.objects.create()
         cache.get_or_set("k", count)

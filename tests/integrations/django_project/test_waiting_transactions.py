@@ -11,7 +11,7 @@ from django.db import OperationalError, connection, transaction
 
 from fencepost._core.aio import clock
 from fencepost.integrations.django import blocking, get_client, transactions
-from fencepost.integrations.django.cache import changes, protocol
+from fencepost.integrations.django.cache import changes, get_or_set
 from support.forks import in_child
 from support.until import until_sync
 
@@ -50,7 +50,7 @@ def wait(make_cache, monkeypatch):
     cache = make_cache(OPTIONS={"lease": LEASE})
     name = cache._key("k", None)
     command = get_client().command
-    command("SET", name, "Lother", "PX", 2 * protocol._GRACE_MS)
+    command("SET", name, "Lother", "PX", 2 * get_or_set._GRACE_MS)
     command("SET", f"{changes.of_waiters(name)}:lease", f"{2**52},{2**52};other", "EX", LEASE)
     skipped = []
 

@@ -28,8 +28,9 @@ from fencepost._core import atomic
 from fencepost._core.aio import clock
 from fencepost.cache import requests
 from fencepost.cache.statements import may_lock, may_write, session_locks_taken
-from fencepost.cache.view import SourceView, add_view_provider
+from fencepost.cache.view import add_view_provider
 from fencepost.integrations.django import blocking, driver_calls, undocumented
+from fencepost.integrations.django.waiter_view import WaiterView
 
 _INSERT: Final = re.compile(r"\s*INSERT(?: OR)?(?: IGNORE)? INTO ([^\s(]+)", re.IGNORECASE)
 _QUERY: Final = re.compile(r"[\s(]*(?:SELECT|WITH|INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
@@ -66,7 +67,7 @@ class Transaction:
     pid: int = field(default_factory=os.getpid)
 
 
-class LoaderView(SourceView):
+class LoaderView(WaiterView):
     """The transactions that the current context queries while this object exists.
 
     The caller's open transactions count towards the age too, because a loader can use what its
@@ -74,10 +75,6 @@ class LoaderView(SourceView):
 
     Args:
         key: The key that ``get_or_set`` loads.
-
-    Attributes:
-        is_connected: Whether the caller had an open connection.
-        writing: Whether the caller was in a transaction that had written.
     """
 
     def __init__(self, key: str | None = None) -> None:

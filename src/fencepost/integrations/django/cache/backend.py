@@ -21,6 +21,7 @@ from fencepost.integrations.django import transactions, undocumented
 from fencepost.integrations.django.cache import missed, protocol, serializer, sessions
 from fencepost.integrations.django.cache.base import SERVER_FAILURES, Operation, Timeout
 from fencepost.integrations.django.cache.extras import ContainerMethods, ExtraMethods
+from fencepost.integrations.django.cache.get_or_set import get_or_load
 from fencepost.integrations.django.cache.missed import OWES_NOTHING, Effect, touch_effect
 from fencepost.integrations.django.cache.protocol import MISSING, Expiry
 from fencepost.integrations.django.translation import translate
@@ -330,9 +331,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
         lease = self._options.lease
         view = transactions.LoaderView(name)
-        return protocol.get_or_load(
-            io, name, run, expiry, lease, cancelled, view, self._compressor, report
-        )
+        return get_or_load(io, name, run, expiry, lease, cancelled, view, self._compressor, report)
 
     def _set_operation(
         self, key: object, value: object, timeout: Timeout, version: int | None, nx: bool, xx: bool
