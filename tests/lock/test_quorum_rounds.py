@@ -9,7 +9,7 @@ import pytest
 from fencepost._core.port import run_sync
 from fencepost.errors import LockTimeout, OutcomeUnknown, Refused, Unavailable
 from fencepost.lock.protocol import WAITER_TTL, AcquireRequest, Grant, drift
-from fencepost.lock.quorum import protocol
+from fencepost.lock.quorum import admission, protocol
 from fencepost.lock.quorum.protocol import quorum_target
 from fencepost.lock.quorum.scripts import (
     Agreed,
@@ -20,7 +20,7 @@ from fencepost.lock.quorum.scripts import (
     Vote,
     Voting,
 )
-from fencepost.lock.quorum.tally import decided, poll_delay, renewal_outcome
+from fencepost.lock.quorum.tally import acquire_error, decided, poll_delay, renewal_outcome
 from fencepost.lock.scripts import Busy, Lost, Released, Renewed
 from support.worlds.lock import NullWaiter
 
@@ -164,3 +164,56 @@ def test_waiter_retries_when_a_majority_may_be_free() -> None:
     split = [denied(60_000), denied(60_000, "c"), Vote(1, "s")]
     assert 0 < poll_delay(2, split, 1, 60.0, 0.5) < 0.1
     assert 0 < poll_delay(2, [UNAVAILABLE, UNAVAILABLE, denied(1)], 1, 60.0, 0.5) < 1.0
+
+
+def quarantined(*seconds):
+    return [Quarantined(left * 1000, 0, 9, f"q{n}") for n, left in enumerate(seconds)]
+
+
+@pytest.mark.parametrize(
+    ("replies", "end"),
+    [
+        (quarantined(7), "for another 7 s"),
+        ([*quarantined(7, 7), None], "for another 7 s"),
+        ([*votes(1), *quarantined(0, 7)], "for another 7 s"),
+        ([*votes(1, 1), *quarantined(7), UNAVAILABLE], "for another 7 s"),
+        ([*quarantined(0, 0), None], "until a majority of the other"),
+        ([*votes(1), *quarantined(7), UNAVAILABLE], "until a majority of the other"),
+        ([*votes(1, 1), *quarantined(0), UNAVAILABLE, UNKNOWN], "until a majority of the other"),
+    ],
+)
+def test_error_names_what_a_quarantine_waits_for(replies, end):
+    target = quorum_target("t", "x", len(replies), 30.0)
+    error = acquire_error(target, target.requests, AcquireRequest("a", "me", 10, 0), replies)
+    assert isinstance(error, Unavailable)
+    assert f"quarantined {end}" in str(error)
+
+
+@pytest.mark.parametrize("third", [Voting(1, "c"), Quarantined(7000, 0, 9, "c"), UNAVAILABLE])
+def test_status_announces_only_an_admission_that_can_happen(third):
+    io = ScriptedFanout(([*quarantined(0), Voting(1, "b"), third], 0.0))
+    first, *_ = run_sync(admission.status(io, quorum_target("t", "x", 3, 30.0).requests))
+    assert ("by the next acquire" in first.trouble) == isinstance(third, Voting)
+
+
+class GradualFanout(ScriptedFanout):
+    """Delivers a round's replies in order, until the caller has enough."""
+
+    async def each(self, calls, enough, late=None):
+        so_far = [None] * len(calls)
+        for index, reply in enumerate(await super().each(calls, enough)):
+            if not enough(so_far):
+                so_far[index] = reply
+        return so_far
+
+
+def test_ended_lock_is_not_an_outage_while_one_server_is_down():
+    target = quorum_target("t", "x", 3, 30.0)
+    io = GradualFanout(([UNAVAILABLE, Lost(), Lost()], 0.0))
+    assert run_sync(target.release(io, "a", target.new_attempt(), lambda: None)) is False
+
+
+def test_busy_lock_is_not_an_outage_while_one_server_is_down():
+    denials = [Denial(Busy(5000, "other", 7, 0), server) for server in "bc"]
+    with pytest.raises(LockTimeout, match="held by 'other'"):
+        acquire(GradualFanout(([UNAVAILABLE, *denials], 0.0), ([Lost()] * 3, 0.0)))

@@ -57,9 +57,15 @@ def all_replied(replies: Replies) -> bool:
 
 
 def decided(replies: Replies, majority: int) -> bool:
-    """Return whether a voting round is won or can no longer be won."""
+    """Return whether a voting round is won, or is lost for a known reason: a rival or an outage."""
     votes = count(replies, Vote)
-    return votes >= majority or votes + replies.count(None) < majority
+    if votes >= majority:
+        return True
+    pending = replies.count(None)
+    if votes + pending >= majority:
+        return False
+    voting = votes + count(replies, Denial)
+    return voting >= majority or voting + pending < majority
 
 
 def quarantine_elapsed(reply: object) -> bool:
