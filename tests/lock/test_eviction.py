@@ -148,6 +148,13 @@ def test_using_any_lock_starts_a_sweep(client, monkeypatch, on_quorum):
         until_sync(lambda: not leftovers(client))
 
 
+def test_reservation_starts_a_sweep(client, monkeypatch):
+    crash(client, client.lock("dead"))
+    monkeypatch.setattr(sweep, "FIRST_DELAY", 0)
+    assert client.lock("other").try_reserve(600)
+    until_sync(lambda: not leftovers(client))
+
+
 def test_only_a_turn_that_removes_nothing_allows_a_longer_pause(client):
     crash(client, client.lock("dead"))
     pause_key, _ = lock_sweep_keys("fp")

@@ -107,6 +107,12 @@ async def test_name_that_cannot_be_filled_in_is_one_shared_lock(api, client, cap
         assert caplog.text.count("share one lock") == 1
 
 
+def test_name_that_cannot_be_filled_in_does_not_exclude_the_filled_in_name(client):
+    pay = client.lock("order:{order}")(lambda order: is_free(client.lock("order:42")))
+    assert not pay(42)
+    assert pay(type("Order", (), {"__str__": lambda _: "42"})())
+
+
 def test_field_that_an_inner_decorator_supplies_stays_literal(client):
     def held(session):
         return not is_free(client.lock("{session}"))

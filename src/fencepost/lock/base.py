@@ -2,7 +2,7 @@
 
 A decorator fills in a name such as ``"invoice:{number}"`` from the arguments of each call. Braces
 are also valid in a literal name. A name that cannot be filled in is therefore used as it is
-written, with a warning. That is safe, because the calls then share one lock.
+written, with a warning. Those calls share one lock, which does not exclude a filled-in name.
 """
 
 from __future__ import annotations
@@ -285,7 +285,8 @@ def name_template(name: str, function: Callable[..., Any]) -> NameTemplate | Non
 
 def _warn(name: str, function: Callable[..., Any], error: Exception) -> None:
     log.warning(
-        "the lock name %r cannot be filled in, so calls of %s share one lock with that name: %s",
+        "the lock name %r cannot be filled in, so calls of %s share one lock with that name, "
+        "which does not exclude the holder of a filled-in name: %s",
         name,
         function_name(function),
         error,

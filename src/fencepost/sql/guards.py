@@ -295,8 +295,8 @@ def connection_of(where: Session | Connection | ForeignConnection, table: Table)
     if not isinstance(where, Connection):
         from sqlalchemy.orm import Session, scoped_session
 
+        _reject_django(where, table)
         if not isinstance(where, Session | scoped_session):
-            _reject_django(where, table)
             # An async session would return a coroutine that is never awaited, and write nothing.
             raise Refused(
                 f"expected a sync Session or Connection, got {type(where).__name__}; with an async "
