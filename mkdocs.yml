@@ -28,6 +28,7 @@ hooks: [tools/site_hooks.py]
 
 plugins:
   - search
+  - offline
   - mkdocstrings:
       handlers:
         python:
@@ -57,12 +58,13 @@ nav:
   - tutorial.md
   - concepts.md
   - transactions.md
+  - recipes.md
   - Frameworks: [django-likes.md, fastapi.md, flask.md]
   - Likes: [adopting-likes.md, reactions.md, likes.md, like-store.md, flushers.md, campus.md]
   - Caching: [cache.md, cached-functions.md, cache-writes.md, near-cache.md, hotkeys.md, eviction.md]
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, cron.md]
-  - Integrations: [django.md, django-tasks.md, django-orm.md, sqlalchemy.md, migrating.md]
+  - Integrations: [django.md, django-tasks.md, django-guards.md, django-orm.md, sqlalchemy.md, migrating.md]
   - Production: [production.md, defaults.md, deployment.md, embedded.md, operations.md, stored-data.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
   - Testing: [testing.md, explorer.md]
   - Guarantees:
