@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
 SOURCE = Path(fencepost.__file__).parent
 PROTOCOLS = sorted([*SOURCE.rglob("protocol.py"), *SOURCE.glob("*/protocol/*.py")])
+PROTOCOLS += [
+    SOURCE / f"integrations/django/cache/{name}.py" for name in ("failures", "get_or_set")
+]
 assert PROTOCOLS
 
 
