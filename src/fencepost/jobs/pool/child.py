@@ -20,7 +20,6 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Coroutine, Sequence
-from pathlib import Path
 from types import FrameType
 from typing import Any, Final
 
@@ -183,7 +182,7 @@ class _Child:
 
     def _count_new_processes(self) -> int:
         """Count the running subprocesses that the previous call did not see."""
-        current = reaper.children_of(os.getpid()) | reaper.children_of(os.getppid())
+        current = reaper.children_and_siblings()
         new, self._known_processes = current - self._known_processes, current
         return sum(map(_is_left_running, new))
 
@@ -240,11 +239,10 @@ def _flush_output() -> None:
 
 def _resident_bytes() -> int:
     """Return the current resident memory on Linux, and the peak on other systems."""
-    try:
-        return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
-    except OSError:
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak if sys.platform == "darwin" else peak * 1024
+    if pages := reaper.read_proc("self/statm").split():
+        return int(pages[1]) * resource.getpagesize()
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak if sys.platform == "darwin" else peak * 1024
 
 
 class MainThread(HandlerThreads):

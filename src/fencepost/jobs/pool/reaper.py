@@ -20,6 +20,7 @@ KILL_SIGNAL = signal.SIGUSR1
 """Makes the reaper kill the child and all of its descendants."""
 TIME_LIMIT_SIGNAL = signal.SIGVTALRM
 """Interrupts the child's handler. Applications rarely use this signal themselves."""
+_LISTS_CHILDREN = Path("/proc/thread-self/children").exists()
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -39,21 +40,34 @@ def _prctl(option: int, value: int) -> None:
 def read_proc(path: str) -> bytes:
     """Return a file below ``/proc``, or nothing if its process has ended."""
     try:
-        return Path("/proc", path).read_bytes()
+        with open(f"/proc/{path}", "rb", buffering=0) as file:  # Path is slower.
+            return file.read()
     except OSError:
         return b""
 
 
 def children_of(pid: int) -> set[int]:
     """Return the direct children of a process. Without ``/proc``, the set is empty."""
-    if Path("/proc/thread-self/children").exists():
-        lists = (read_proc(f"{task}/children") for task in Path(f"/proc/{pid}/task").iterdir())
+    if _LISTS_CHILDREN:
+        threads = Path(f"/proc/{pid}/task").iterdir()
+        lists = (read_proc(f"{pid}/task/{thread.name}/children") for thread in threads)
         return set(map(int, b" ".join(lists).split()))
     return {
         int(path.name)
         for path in Path("/proc").glob("[0-9]*")
         if read_proc(f"{path.name}/stat").rpartition(b")")[2].split()[1:2] == [b"%d" % pid]
     }
+
+
+def children_and_siblings() -> set[int]:
+    """In a child, return its own children and those of its reaper."""
+    parent = os.getppid()
+    if _LISTS_CHILDREN:
+        try:
+            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # This reaps nothing.
+        except ChildProcessError:  # There are no children, and the reaper has only one thread.
+            return set(map(int, read_proc(f"{parent}/task/{parent}/children").split()))
+    return children_of(os.getpid()) | children_of(parent)
 
 
 def _wait_for_exit(child: int, signals: set[signal.Signals]) -> int:

@@ -463,7 +463,8 @@ class WorkerLoop:
     async def _sleep(self, until_due: float | None) -> None:
         """Wait for a finished job, a wake-up token, the next due job or the poll interval."""
         seconds = POLL_INTERVAL
-        if self._may_claim():
+        # A worker with a finished job polls at once. Taking a token would cost it a further poll.
+        if not self.attempts.acks and self._may_claim():
             self._connections.listen(self.wake, self._queue.context.keys.wake)
             seconds = seconds if until_due is None else min(seconds, until_due)
         else:
