@@ -12,6 +12,7 @@ declares or derives. ``Defaults.resolve`` does the first two steps, and ``option
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 
@@ -86,7 +87,11 @@ class Defaults:
             known = " or ".join(map(repr, names))
             raise Refused(f"defaults must be the string {known}, or None, got {brief(version)}")
         self.version = version
-        self._features = _options_of(first_name(version)) if version else {}
+
+    @functools.cached_property
+    def _features(self) -> dict[Feature, dict[str, Any]]:
+        # Django validates its version on every use of the settings, and needs no options for that.
+        return _options_of(first_name(self.version)) if self.version else {}
 
     def of(self, feature: Feature) -> Mapping[str, Any]:
         """Return the options that this version sets for ``feature``."""

@@ -64,8 +64,8 @@ class ArgumentConverter:
                 self._var_positional = name
             if kind is parameter.VAR_KEYWORD:
                 self._var_keyword = name
-        # Calls that bind and need no conversion, by their keyword names and scalar argument types.
-        self._plain_calls: set[tuple[Any, ...]] = set()
+        # Whether a valid call is plain, by its argument types and keyword names.
+        self._valid_calls: dict[tuple[Any, ...], bool] = {}
         self._exact_formats: dict[str, ExactFormat] = {}
         self._union_members: dict[str, set[Any]] = {}
         self._losses = {
@@ -107,8 +107,8 @@ class ArgumentConverter:
         shape: tuple[Any, ...] = tuple(map(type, args))
         if kwargs:
             shape += (*kwargs, *map(type, kwargs.values()))
-        if shape in self._plain_calls:
-            return True
+        if (plain := self._valid_calls.get(shape)) is not None:
+            return plain
         try:
             self._signature.bind(*args, **kwargs)
         except TypeError as error:
@@ -117,8 +117,8 @@ class ArgumentConverter:
             type(value) in _SCALARS and self._types[name] in (Any, type(value))
             for name, value in self._with_parameters(args, kwargs)
         )
-        if plain and len(self._plain_calls) < 100:
-            self._plain_calls.add(shape)
+        if len(self._valid_calls) < 100:
+            self._valid_calls[shape] = plain
         return plain
 
     def convert(self, body: Body, dropped: set[str]) -> tuple[tuple[Any, ...], dict[str, Any]]:

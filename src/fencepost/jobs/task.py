@@ -87,6 +87,8 @@ class Task(Generic[P, R]):
         options: The task's options.
     """
 
+    _verifies_arguments = True
+
     def __init__(
         self,
         queue: Any,
@@ -172,7 +174,7 @@ class Task(Generic[P, R]):
         max_body = self.binding.options.max_body
         digest = functools.partial(self._digest_call, args, kwargs) if self._is_compared else None
         record = header + pack(self.name, args, kwargs, max_body, metadata, digest)
-        if not plain and self.function is not remote_function:
+        if not plain and self._verifies_arguments and self.function is not remote_function:
             exact, ignored = self.converter.verify(record, (*args, *kwargs.values()))
             if exact or ignored:
                 metadata = Metadata(headers, [], exact, ignored, expires=expires, declared=declared)

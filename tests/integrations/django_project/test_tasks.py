@@ -522,3 +522,17 @@ def test_decorators_without_parentheses_name_the_cure(caplog):
         task_options(tasks.echo)
     cron(tasks.echo)
     assert "write @cron(" in caplog.text
+
+
+def test_patches_and_settings_apply_to_a_task_that_has_already_run(work, monkeypatch, set_options):
+    tasks.echo.enqueue(value=1)
+    work()
+    fits = tasks.echo.enqueue(1)
+    tasks.echo.enqueue(value=1)  # The replacement has no such parameter.
+    with monkeypatch.context() as patch:
+        patch.setattr(tasks, "echo", tasks.fail_until)
+        work()
+    assert (status(fits), fits.return_value, queue().count().dead) == ("SUCCESSFUL", fits.id, 1)
+    set_options(max_body=1000)
+    with pytest.raises(Refused):
+        tasks.echo.enqueue("x" * 1000)

@@ -233,23 +233,17 @@ class FencepostBackend(BaseTaskBackend):
             run_after=None if task.run_after is None else task.run_after.timestamp(),
         )
 
-    def _message(self, id: str, call: TaskCall) -> Message:
-        task = self._tasks(call.queue).job(call.path, _level(call.priority))
-        job = task.named(id, remember=_REMEMBER_ID)
-        if call.run_after is not None:
-            job = job.at(datetime.fromtimestamp(call.run_after, UTC))
-        return job.message(call)
-
     def _send(self, id: str, call: TaskCall) -> str:
         """Send a task. Return its id, or that of the task which it is known to duplicate."""
-        message = self._message(id, call)
+        tasks = self._tasks(call.queue)
+        message = tasks.message(id, call)
         ttl = UNFINISHED_TTL + max((call.run_after or 0) - call.enqueued_at, 0)
         if not _in_outbox_transaction():
             advice = _NOT_SENT
             try:
-                records.save(get_guard(), id, call, None, ttl)
+                records.save(tasks.guard, id, call, None, ttl)
                 advice = _MAY_RUN
-                [handle] = self.queue(call.queue).add_many([message])
+                [handle] = tasks.queue.add_many([message])
             except (Unavailable, OutcomeUnknown) as error:
                 if not isinstance(error, Denied) and _add_to_outbox(message):
                     return id
@@ -265,7 +259,7 @@ class FencepostBackend(BaseTaskBackend):
 
         def save_record() -> None:
             with contextlib.suppress(FencepostError):  # The worker creates a missing record.
-                records.save(get_guard(), id, call, None, ttl)
+                records.save(tasks.guard, id, call, None, ttl)
 
         connection = transaction.get_connection(project_settings()["OUTBOX"])
         if undocumented.in_atomic_block(connection):
@@ -298,7 +292,7 @@ class _DjangoTasks(Tasks):
         super().__init__()
         self.queue = queue
         self._sender = sender
-        self._guard = get_guard()
+        self.guard = get_guard()
         self._options = options
         self._outage_wait = outage_wait
         self._imported: set[str] = set()
@@ -341,9 +335,16 @@ class _DjangoTasks(Tasks):
         # This sends no task_finished, because the framework would report each replacement as an error.
         try:
             ttl = job.keep_ms / 1000
-            await asyncio.to_thread(records.finish_replaced, self._guard, job.id, ttl)
+            await asyncio.to_thread(records.finish_replaced, self.guard, job.id, ttl)
         except Exception as error:
             log.warning("the replacement of task %s was not recorded: %s", job.id, error)
+
+    def message(self, id: str, call: TaskCall) -> Message:
+        """Encode the job of an enqueued task."""
+        job = self.job(call.path, _level(call.priority)).named(id, remember=_REMEMBER_ID)
+        if call.run_after is not None:
+            job = job.at(datetime.fromtimestamp(call.run_after, UTC))
+        return job.message(call)
 
     def options_of(self, path: str, defaults: Mapping[str, Any]) -> dict[str, Any]:
         """Return the backend's options, overridden by ``defaults`` and then by the task's own."""
@@ -361,7 +362,7 @@ class _DjangoTasks(Tasks):
         if outage_wait is None:
             # A task without retries may not be safe to repeat, and postponing it would do that.
             outage_wait = _OUTAGE_WAIT if options.retries else 0
-        return Runner(self._guard, self._sender, options, outage_wait)
+        return Runner(self.guard, self._sender, options, outage_wait)
 
     def _create(self, name: str, level: int) -> SyncTask[..., Any]:
         given = self.options_of(name, {})
@@ -371,6 +372,8 @@ class _DjangoTasks(Tasks):
 
 
 class _DjangoTask(SyncTask[..., Any]):
+    _verifies_arguments = False  # The only argument is a TaskCall, which the backend has built.
+
     def _digest_call(
         self, args: Sequence[Any], kwargs: dict[str, Any], metadata: Metadata
     ) -> bytes:

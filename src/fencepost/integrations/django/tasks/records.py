@@ -47,6 +47,9 @@ class TaskCall(msgspec.Struct):
         task = import_string(self.path)
         if not isinstance(task, base.Task):
             raise TypeError(f"{self.path!r} is not a task; decorate it with @task")
+        declared = (task.priority, task.queue_name, task.backend)
+        if self.run_after is None and (self.priority, self.queue, self.backend) == declared:
+            return task  # Django would validate a copy again.
         return task.using(
             priority=self.priority,
             queue_name=self.queue,
@@ -76,11 +79,12 @@ class Attempt(msgspec.Struct):
 
 @dataclass
 class Record:
-    """A task's call and its attempts, oldest first."""
+    """A task's call and its attempts, oldest first. ``task`` is ``call.task()``, if it is known."""
 
     id: str
     call: TaskCall
     attempts: list[Attempt]
+    task: object = None
 
     def result(self, status: str, finished_at: float | None = None, value: str = "null") -> Any:
         """Build Django's ``TaskResult``. ``value`` is the return value as JSON."""
@@ -90,7 +94,7 @@ class Record:
             attempts += [attempt] * max(attempt.number - len(attempts), 1)
         errors = [attempt.error for attempt in attempts if attempt.error]
         result = base.TaskResult(
-            task=self.call.task(),
+            task=self.task or self.call.task(),
             id=self.id,
             status=base.TaskResultStatus(status),
             enqueued_at=_datetime(self.call.enqueued_at),

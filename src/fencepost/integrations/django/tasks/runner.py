@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import json
 import logging
 import os
 import socket
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any, Final
@@ -71,9 +72,10 @@ class Runner:
         job = this_job()
         job.name = call.path  # Release 0.2.0 stored one job name for all tasks.
         call.enqueued_at = call.enqueued_at or time.time()  # A schedule stores no time.
-        _require_known(call)
+        task = _known_task(call)
         attempt = Attempt(job.fence, f"{socket.gethostname()}:{os.getpid()}", time.time())
         record = self._start(job, call, attempt)
+        record.task = task
         if self.outage_wait:
             close_broken_connections()
         result = record.result("RUNNING")
@@ -180,16 +182,22 @@ def _reporting(id: str) -> Iterator[None]:
         log.exception("a signal receiver of task %s failed", id)
 
 
-def _require_known(call: TaskCall) -> None:
-    """Leave the job to a newer worker if this one lacks the task or one of its parameters."""
+def _known_task(call: TaskCall) -> object:
+    """Return the task. Leave the job to a newer worker if this one lacks it or a parameter."""
     try:
-        task, (args, kwargs) = call.task(), json.loads(call.arguments)
-        function = task.func
-        # A decorator may accept arguments that the function behind it does not.
-        if inspect.unwrap(function) is function:
-            lazy_signature(function).bind_partial(*[None] * task.takes_context, *args, **kwargs)
+        task = call.task()
+        args, kwargs = json.loads(call.arguments)
+        _check_parameters(task.func, task.takes_context + len(args), *kwargs)
     except (ImportError, TypeError) as error:
         raise UnknownTask(f"this worker cannot run the task {call.path!r}: {error}") from error
+    return task
+
+
+@functools.lru_cache(1024)
+def _check_parameters(function: Callable[..., object], positional: int, *keywords: str) -> None:
+    # A decorator may accept arguments that the function behind it does not.
+    if inspect.unwrap(function) is function:
+        lazy_signature(function).bind_partial(*[None] * positional, **dict.fromkeys(keywords))
 
 
 def _call(result: Any, options: TaskOptions) -> str:
