@@ -1,5 +1,6 @@
-"""Write a release's compatibility fixtures with its own code. Usage: ``record VERSION``."""
+"""Write a release's compatibility fixtures with its own code."""
 
+import argparse
 import contextlib
 import json
 import logging
@@ -120,6 +121,25 @@ def record(target, data, database):
     return names
 
 
+def dump_sqlite(file, target):
+    with contextlib.closing(sqlite3.connect(file)) as connection:
+        (target / "database.sql").write_text("\n".join(connection.iterdump()) + "\n", "utf-8")
+
+
+def record_reactions(target):
+    from compat.application_0_11 import KINDS, Forum
+
+    with tempfile.TemporaryDirectory() as scratch, start(Path(scratch, "server")) as server:
+        file = Path(scratch, "forum.sqlite3")
+        engine = create_engine(f"sqlite:///{file}")
+        with Client.from_url(server.url, budget=30, defaults="0.8") as client:
+            for name in KINDS:
+                Forum(client, engine, name, ttl=5 * DECADE).populate()
+        engine.dispose()
+        shutil.copytree(server.data / "appendonlydir", target / "appendonlydir")
+        dump_sqlite(file, target)
+
+
 def main(target):
     with (
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch,
@@ -127,8 +147,7 @@ def main(target):
     ):
         file = Path(scratch, "sqlite", "campus.sqlite3")
         names = record(target / "sqlite", Path(scratch, "sqlite"), f"sqlite:///{file}")
-        with contextlib.closing(sqlite3.connect(file)) as connection:
-            (target / "sqlite/database.sql").write_text("\n".join(connection.iterdump()) + "\n")
+        dump_sqlite(file, target / "sqlite")
         record(target / "postgres", Path(scratch, "postgres"), postgres.url())
         command = [postgres.programs / "pg_dump", "--inserts", "--no-owner", postgres.dsn()]
         dump = subprocess.check_output(command, text=True)
@@ -156,7 +175,11 @@ def lift_ttl_limit(version):
 
 
 if __name__ == "__main__":
-    (version,) = sys.argv[1:]
+    parser = argparse.ArgumentParser()
+    parser.add_argument("version", choices=ALL_RELEASES)
+    parser.add_argument("--reactions", action="store_true", help="record only the reactions")
+    arguments = parser.parse_args()
+    version = arguments.version
     if SOURCE == ROOT / "src":
         tree = release_tree(ALL_RELEASES[version])
         (tree / "checkout").symlink_to(ROOT)  # Stored tracebacks then omit the checkout's path.
@@ -164,4 +187,8 @@ if __name__ == "__main__":
         sys.exit(subprocess.call(sys.orig_argv, env=os.environ | {"PYTHONPATH": path}))
     logging.disable()  # Some jobs and saves are meant to fail.
     lift_ttl_limit(version)
-    main(Path(__file__).with_name(f"v{version}"))
+    folder = Path(__file__).with_name(f"v{version}")
+    if arguments.reactions:
+        record_reactions(folder / "reactions/sqlite")
+    else:
+        main(folder)

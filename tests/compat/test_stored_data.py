@@ -1,6 +1,7 @@
 """Data that each release stored opens whole, on SQLite and PostgreSQL."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from sqlalchemy.exc import PendingRollbackError
 
 from compat.application import DECADE, KEYS, ORDER, USERS, Shop, campus, observable_names
 from compat.application_0_4 import Library
+from compat.application_0_11 import KINDS, Forum
 from fencepost import Client, FenceRefused
 from fencepost.doctor.schemas import SCHEMA_MODULES, load_schema
 from fencepost.jobs import outbox
@@ -76,6 +78,14 @@ def rename_database(url, engine):
                 client.command("HSET", key, "owner", json.dumps(record))
 
 
+def hide_restart(client):
+    """Give the journals this server's identity, because a restart also starts a new epoch."""
+    info = client.command("INFO")
+    ids = [re.search(rb"%s:(\w+)" % name, info)[1] for name in (b"run_id", b"master_replid")]
+    for key in client.command("KEYS", "*}:E"):
+        client.command("HSET", key, "id", b":".join(ids))
+
+
 @pytest.fixture
 def client(embedded):
     with Client.from_url(embedded.url, budget=30) as client:
@@ -124,6 +134,15 @@ def test_library_data_is_whole(client, engine):
 def test_cached_likers_dead_letters_and_waiting_jobs_are_whole(embedded, engine):
     with Client.from_url(embedded.url, namespace="library", budget=30, defaults=NEWEST) as client:
         Library(client, engine).check()
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("fixture_folder", ["v0.11.1/reactions/sqlite"], indirect=True)
+def test_cached_pending_and_dead_lettered_reactions_are_whole(embedded, engine):
+    with Client.from_url(embedded.url, budget=30, defaults=NEWEST) as client:
+        hide_restart(client)
+        for name in KINDS:
+            Forum(client, engine, name).check()
 
 
 def test_campus_data_is_whole_and_observable_names_remain(
