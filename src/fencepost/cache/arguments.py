@@ -140,7 +140,7 @@ def callable_loader(load: object) -> Callable[..., object]:
     def advise(*_: object) -> NoReturn:
         raise TypeError(
             f"{type(load).__name__!r} object is not callable; pass a function that loads the "
-            "value, as in get(key, lambda: ...), or use peek(key) to read without loading"
+            "missing data, or read without loading: peek(key) returns None or an entry with a .value"
         )
 
     return advise

@@ -244,6 +244,9 @@ def test_key_of_a_collection_can_come_from_a_relationship(session, name):
     assert len(getattr(article, name)) == 2
     titles = getattr(round_trip(Article, article), name)
     assert {code: title.id for code, title in titles.items()} == {"en": 1, "fr": 2}
+    members_first = [*session.scalars(sa.select(Language)), article]
+    *_, copy = round_trip(list[Language | Article], members_first)
+    assert sorted(getattr(copy, name)) == ["en", "fr"]
 
 
 @pytest.mark.parametrize("make_codec", [annotated, Codec])
@@ -253,6 +256,11 @@ def test_refusal_names_the_column_of_a_related_row(make_codec):
 
     with pytest.raises(Refused, match=r"in Language\.code, .*Code"):
         make_codec(Title).encode(Title(language=Language(code=Code())))
+
+
+def test_refusal_of_an_undeclared_row_blames_no_column():
+    with pytest.raises(Refused, match="Language is not"):
+        Codec(object).encode(Language(code=Size.SMALL))
 
 
 def test_closures_with_one_annotation_share_its_fingerprint(monkeypatch):

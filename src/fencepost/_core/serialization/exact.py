@@ -185,12 +185,13 @@ class _Encoder:
         if hasattr(cls, "model_validate"):
             for row, state in zip(rows, attributes, strict=True):
                 state.update(instances.model_state(row))
+        class_name = self._format.name_of(cls)
         try:
             nodes = self._attributes(cls, attributes)
         except TypeError:
             self._raise_for_attribute(cls, attributes)
             raise
-        return zip(repeat(self._format.name_of(cls)), persistent, nodes)
+        return zip(repeat(class_name), persistent, nodes)
 
     def _raise_for_attribute(self, cls: type, attributes: Column) -> None:
         """Encode the attributes of rows one name at a time, to name the one that fails."""

@@ -164,29 +164,48 @@ def create(cls: Any) -> Any:
 def fill(rows: list[tuple[Any, bool, dict[str, Any]]]) -> None:
     """Give empty rows what ``split`` returned. The rows may refer to each other."""
     from sqlalchemy.orm import make_transient_to_detached
-    from sqlalchemy.orm.attributes import set_committed_value
 
-    related: list[tuple[object, str, object]] = []
-    keyed: list[tuple[object, str, object]] = []
+    related = []
     for row, _, attributes in rows:
         links = mapper_of(type(row)).relationships
         for name, value in attributes.items():
             if name in links:
-                is_keyed = type(value) is list and links[name].collection_class not in (None, list)
-                (keyed if is_keyed else related).append((row, name, value))
+                related.append((row, links[name], value))
             elif name.startswith("__pydantic_"):
                 object.__setattr__(row, name, value)
             else:
                 vars(row)[name] = value
-    # A dict or set of rows comes last, because its keys can read their columns and relationships.
-    # Those can be such collections too, and a row precedes the rows that only it refers to.
-    for row, name, value in (*related, *reversed(keyed)):
-        set_committed_value(row, name, value)
+    _set_relationships(related)
     for row, persistent, _ in rows:
         if persistent:  # Reading an unloaded relationship now raises instead of looking empty.
             make_transient_to_detached(row)
             state = getattr(row, STATE)
             state.fencepost_changes = _UnsavedChanges(type(row), state.committed_state)
+
+
+def _set_relationships(related: list[tuple[object, Any, object]]) -> None:
+    """Set each row's relationship. Sets and dicts come last, because their keys can read the others."""
+    from sqlalchemy.orm.attributes import set_committed_value
+
+    sets = []
+    dicts = []
+    for row, link, value in related:
+        if type(value) is not list or link.collection_class in (None, list):
+            set_committed_value(row, link.key, value)
+        elif link.collection_class is set:
+            sets.append((row, link, value))
+        else:
+            dicts.append((row, link, value))
+    for row, link, value in sets:
+        set_committed_value(row, link.key, value)
+    # A key can read another dict. Each pass completes at least one more of these relationships.
+    for passes_left in reversed(range(len({link for _, link, _ in dicts}))):
+        for row, link, value in dicts:
+            try:
+                set_committed_value(row, link.key, value)
+            except Exception:  # An application's key function may raise anything.
+                if not passes_left:
+                    raise
 
 
 class _UnsavedChanges:
