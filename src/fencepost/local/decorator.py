@@ -247,7 +247,7 @@ class CallKeys:
         for value in values:
             kind: Any = type(value)
             if kind not in PLAIN_TYPES and (
-                kind.__eq__ is not object.__eq__ or kind.__hash__ is not object.__hash__
+                kind.__eq__ is not object.__eq__ or kind.__hash__ is None
             ):
                 return self._detailed_key(arguments, form)
         if variant is None:
