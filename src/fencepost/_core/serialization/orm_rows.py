@@ -187,25 +187,19 @@ def _set_relationships(related: list[tuple[object, Any, object]]) -> None:
     """Set each row's relationship. Sets and dicts come last, because their keys can read the others."""
     from sqlalchemy.orm.attributes import set_committed_value
 
-    sets = []
-    dicts = []
+    keyed = []
     for row, link, value in related:
         if type(value) is not list or link.collection_class in (None, list):
             set_committed_value(row, link.key, value)
-        elif link.collection_class is set:
-            sets.append((row, link, value))
         else:
-            dicts.append((row, link, value))
-    for row, link, value in sets:
-        set_committed_value(row, link.key, value)
-    # A key can read another dict. Each pass completes at least one more of these relationships.
-    for passes_left in reversed(range(len({link for _, link, _ in dicts}))):
-        for row, link, value in dicts:
-            try:
+            keyed.append((row, link, value))
+    if len({link for _, link, _ in keyed}) > 1:
+        # A key can read another set or dict, which can come before or after its own.
+        for row, link, value in reversed(keyed):
+            with contextlib.suppress(Exception):  # The next pass raises an error that remains.
                 set_committed_value(row, link.key, value)
-            except Exception:  # An application's key function may raise anything.
-                if not passes_left:
-                    raise
+    for row, link, value in keyed:
+        set_committed_value(row, link.key, value)
 
 
 class _UnsavedChanges:
