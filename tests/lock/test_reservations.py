@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from fencepost import OutcomeUnknown, Quorum, Refused
+from fencepost import OutcomeUnknown, Quorum, Refused, Unavailable
 from fencepost.lock.protocol import AcquireAttempt
 from fencepost.observe import LeaseEnded
 from support.adapters.lock import QuorumAdapter, each_api
@@ -138,3 +138,15 @@ async def test_failed_release_is_retried_in_the_background(proxied, proxy, rival
         await proxied.call(proxied.lock().release_reservation, reservation)
     await proxied.settled()
     assert await rival.keys() == set()
+
+
+@pytest.mark.parametrize("first", [OutcomeUnknown, Unavailable])
+def test_failed_retry_does_not_hide_a_lost_reply(client, monkeypatch, first):
+    errors = iter([first("first"), Unavailable("nothing was sent")])
+
+    def fail(*_):
+        raise next(errors)
+
+    monkeypatch.setattr("fencepost.lock.protocol.LockTarget.acquire_call", fail)
+    with pytest.raises(first):
+        client.lock("x").try_reserve(600)

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from fencepost._core.port import Waiter
-from fencepost.errors import LockTimeout, Refused
+from fencepost.errors import LockTimeout, OutcomeUnknown, Overloaded, Refused, Unavailable
 from fencepost.lock.context import LockContext
 from fencepost.lock.protocol import AcquireCleanup, AcquireRequest, LockTarget
 
@@ -36,6 +36,11 @@ async def reserve(
             renewer.clean_up(AcquireCleanup(target, attempt), request.ttl)
         if isinstance(error, LockTimeout):
             return None
+        if progress.in_doubt and isinstance(error, Unavailable | Overloaded):  # The retry failed.
+            raise OutcomeUnknown(
+                f"lock {target.name!r} may have been reserved, because a reply was lost; "
+                "it is released in the background while this client stays open"
+            ) from error
         raise
     return f"reservation-{progress.any_in_flight():d}-{grant.attempt or request.attempt}"
 

@@ -163,8 +163,13 @@ def test_tables_need_the_setting_and_a_migration(sqlite_url, configure, connect_
     configure(FENCEPOST={**settings.FENCEPOST, "GUARDS": ["default"]})
     assert not tables_are_current("default")
     call_command("flush", interactive=False)
-    with pytest.raises(Refused, match="migrate"):
-        atomically(guards.once, "a")
+    with transaction.atomic():
+        with pytest.raises(Refused, match="255"):
+            guards.once("")
+        assert not transaction.get_rollback()
+        with pytest.raises(Refused, match="migrate"):
+            guards.once("a")
+        assert transaction.get_rollback()
 
 
 @on_sqlite

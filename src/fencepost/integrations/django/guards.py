@@ -134,6 +134,10 @@ def _apply(guard: Callable[[Connection], T], using: str | None) -> T:
         return guard(cast("Connection", connection))
     except exc.DBAPIError as error:
         original = error.__cause__ or error
+    except Refused as error:
+        if not isinstance(error.__context__, exc.DBAPIError):
+            raise
+        original = error  # It explains a statement that failed on a missing table.
     # After a lock timeout or a deadlock, MySQL would commit later statements without the guard.
     if undocumented.in_atomic_block(connections[alias]):
         transaction.set_rollback(True, alias)
