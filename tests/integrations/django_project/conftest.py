@@ -18,7 +18,7 @@ from django.utils.functional import empty
 from sqlalchemy import make_url
 
 from fencepost.integrations.django import clients
-from fencepost.integrations.django.database import get_engine
+from fencepost.integrations.django.db.database import get_engine
 
 CACHE = "fencepost.integrations.django.FencepostCache"
 TASKS = {

@@ -16,8 +16,8 @@ from django.utils import timezone
 from sqlalchemy.event import listens_for
 
 from fencepost import Refused
-from fencepost.integrations.django import destination
-from fencepost.integrations.django.database import _create_engine, check_destination, get_engine
+from fencepost.integrations.django.db import destination
+from fencepost.integrations.django.db.database import _create_engine, check_destination, get_engine
 from fencepost.integrations.django.likes import get_likes, store_of
 from fencepost.journal.protocol import ShardId
 from integrations.django_project.forum.models import Heart, Member, Photo

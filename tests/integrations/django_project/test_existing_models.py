@@ -18,8 +18,8 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from fencepost import Refused
-from fencepost.integrations.django.like_models import LikeModels
 from fencepost.integrations.django.likes import get_async_likes, get_likes, store_of
+from fencepost.integrations.django.orm.like_models import LikeModels
 from fencepost.likes import LikeStatus
 from fencepost.likes.store import Change, ItemBatch, ShardId
 from fencepost.testing.django import FencepostTestMixin

@@ -18,7 +18,7 @@ from django.utils import timezone
 from fencepost import FenceRefused, Refused
 from fencepost.integrations.django import guards
 from fencepost.integrations.django.apps import create_tables, tables_are_current
-from fencepost.integrations.django.database import get_engine
+from fencepost.integrations.django.db.database import get_engine
 from fencepost.jobs import outbox, this_job
 from fencepost.sql import guards as sql_guards
 from integrations.django_project.like_site import SERVERS, on_sqlite

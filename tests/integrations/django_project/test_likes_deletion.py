@@ -6,8 +6,8 @@ from django.db import connection, transaction
 from django.db.models import ProtectedError
 
 from fencepost import ConfigMismatch, Refused, ServerError, Unavailable
-from fencepost.integrations.django import like_signals
 from fencepost.integrations.django.likes import get_likes, store_of
+from fencepost.integrations.django.receivers import like_signals
 from fencepost.likes import LikeStatus
 from fencepost.wire.retry import blame_server
 from integrations.django_project.forum.models import Comment, Guest, Heart, Member, Photo, Post

@@ -20,7 +20,7 @@ from django.test.utils import CaptureQueriesContext
 
 from fencepost import Refused
 from fencepost.integrations.django.checks import check_like_tables, check_settings
-from fencepost.integrations.django.database import get_engine
+from fencepost.integrations.django.db.database import get_engine
 from fencepost.integrations.django.likes import get_async_reactions, get_likes, get_reactions
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.integrations.django.management.commands import fencepost_likes

@@ -16,8 +16,9 @@ from django.db import connection, transaction
 from fencepost._core.aio import clock
 from fencepost.cache import requests
 from fencepost.cache.protocol.view_check import Arrival
-from fencepost.integrations.django import get_client, transactions
+from fencepost.integrations.django import get_client
 from fencepost.integrations.django.cache import backend, changes, failures, get_or_set
+from fencepost.integrations.django.db import transactions
 from support.releases import ALL_RELEASES, release_env
 from support.until import until
 

@@ -12,9 +12,9 @@ from django.db.models.deletion import Collector
 from django.db.models.signals import post_delete, pre_delete
 from django.test.utils import CaptureQueriesContext
 
-from fencepost.integrations.django import deletion_batches, like_signals, third_keys
-from fencepost.integrations.django.like_models import LikeModels
 from fencepost.integrations.django.likes import get_reactions
+from fencepost.integrations.django.orm.like_models import LikeModels
+from fencepost.integrations.django.receivers import deletion_batches, like_signals, third_keys
 from integrations.django_project.like_site import on_servers, on_sqlite
 from integrations.own_view import OPTIONS
 

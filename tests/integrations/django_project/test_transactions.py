@@ -9,7 +9,7 @@ from django.db import connection, connections, transaction
 
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.integrations.django.cache import get_or_set
-from fencepost.integrations.django.transactions import open_transaction
+from fencepost.integrations.django.db.transactions import open_transaction
 from integrations.django_project.forum.models import Member
 from support.until import until_sync
 

@@ -8,7 +8,8 @@ import pytest
 from django.db import NotSupportedError, transaction
 from django.db.models import QuerySet
 
-from fencepost.integrations.django import transactions, undocumented
+from fencepost.integrations.django import undocumented
+from fencepost.integrations.django.db import transactions
 from fencepost.integrations.django.likes import get_likes
 from integrations.django_project.forum.models import Member
 from integrations.django_project.like_site import counts, liked_post, members, on_sqlite

@@ -10,8 +10,9 @@ import sqlalchemy as sa
 from django.db import OperationalError, connection, transaction
 
 from fencepost._core.aio import clock
-from fencepost.integrations.django import blocking, get_client, transactions
+from fencepost.integrations.django import get_client
 from fencepost.integrations.django.cache import changes, get_or_set
+from fencepost.integrations.django.db import blocking, transactions
 from support.forks import in_child
 from support.until import until_sync
 

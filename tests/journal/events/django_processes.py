@@ -6,7 +6,8 @@ from django.conf import settings
 from django.core.management import call_command
 from django.test import override_settings
 
-from fencepost.integrations.django import clients, database
+from fencepost.integrations.django import clients
+from fencepost.integrations.django.db import database
 from fencepost.integrations.django.likes import cache_of
 from integrations.django_project import conftest as project
 from journal.events.drivers import EVERY_DATABASE

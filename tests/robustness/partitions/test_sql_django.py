@@ -40,7 +40,7 @@ def database(request, network):
 
 @pytest.fixture
 def engine(database):
-    from fencepost.integrations.django.database import get_engine
+    from fencepost.integrations.django.db.database import get_engine
 
     yield get_engine()
     get_engine().dispose()

@@ -17,7 +17,6 @@ from django.db import connections
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.db.models.signals import post_migrate
 
-from fencepost.integrations.django import like_signals
 from fencepost.integrations.django.checks import (
     check_eviction,
     check_like_tables,
@@ -25,7 +24,8 @@ from fencepost.integrations.django.checks import (
     check_shared_database,
 )
 from fencepost.integrations.django.clients import guarded_databases, project_settings
-from fencepost.integrations.django.like_models import LikeModels, database_of, has_kinds
+from fencepost.integrations.django.orm.like_models import LikeModels, database_of, has_kinds
+from fencepost.integrations.django.receivers import like_signals
 
 
 class FencepostConfig(AppConfig):
@@ -62,7 +62,7 @@ def _import_features() -> None:
 def create_tables(using: str, **_: object) -> None:
     """Create or upgrade the tables that the configured features need in one database."""
     if schemas := _schemas(using):
-        from fencepost.integrations.django.database import get_engine
+        from fencepost.integrations.django.db.database import get_engine
         from fencepost.sql import migrations
 
         migrations.upgrade(get_engine(using), *schemas)
@@ -72,7 +72,7 @@ def tables_are_current(using: str) -> bool:
     """Return whether ``create_tables`` has nothing to do."""
     if not (schemas := _schemas(using)):
         return True
-    from fencepost.integrations.django.database import get_engine
+    from fencepost.integrations.django.db.database import get_engine
 
     with get_engine(using).connect() as connection:
         statuses = [schema.status(connection) for schema in schemas]

@@ -15,7 +15,7 @@ from fencepost.errors import FencepostError, Refused
 from fencepost.integrations.django import locations
 from fencepost.integrations.django.clients import get_client, guarded_databases, project_settings
 from fencepost.integrations.django.fields import ProtectedField
-from fencepost.integrations.django.like_models import LikeModels
+from fencepost.integrations.django.orm.like_models import LikeModels
 from fencepost.port import Call, run_sync
 from fencepost.wire import eviction
 from fencepost.wire.endpoint import one_key_per_primary
@@ -30,7 +30,7 @@ def check_settings(**_: object) -> list[Any]:
 
             relay()
         for alias in guarded_databases():
-            from fencepost.integrations.django.database import get_engine
+            from fencepost.integrations.django.db.database import get_engine
 
             get_engine(alias)  # This rejects an unsupported database.
         for name in config.get("LIKES", ()):

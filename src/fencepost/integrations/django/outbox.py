@@ -9,7 +9,7 @@ from django.db import connections
 
 from fencepost.errors import Refused
 from fencepost.integrations.django.clients import get_client, project_settings
-from fencepost.integrations.django.database import get_engine
+from fencepost.integrations.django.db.database import get_engine
 from fencepost.jobs import Message
 from fencepost.jobs.outbox import Relay, insert_statement
 from fencepost.jobs.outbox.tables import DELIVERED

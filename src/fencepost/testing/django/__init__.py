@@ -16,8 +16,9 @@ from django.core.cache import caches
 from django.test import override_settings
 
 from fencepost import AsyncClient, Client
-from fencepost.integrations.django import clients, like_deletions, locations
+from fencepost.integrations.django import clients, locations
 from fencepost.integrations.django.cache.transition import OldCache
+from fencepost.integrations.django.orm import like_deletions
 from fencepost.testing.attach import attach, close, reopen
 from fencepost.testing.scratch import ScratchServer
 

@@ -11,7 +11,7 @@ from typing import Any
 from django.db import connections
 from sqlalchemy import Connection, Engine, NullPool
 
-from fencepost.integrations.django.database import get_engine
+from fencepost.integrations.django.db.database import get_engine
 
 
 def borrow(using: str) -> Connection:

@@ -17,9 +17,9 @@ from django.utils import timezone
 
 from fencepost._context import ClientContext
 from fencepost.integrations.django import likes as registry
-from fencepost.integrations.django.like_models import LikeModels, evaluate
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.integrations.django.likes.values import per_like
+from fencepost.integrations.django.orm.like_models import LikeModels, evaluate
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import Durability, LikeOptions, LikeResult
 from fencepost.likes.base import engine_of, set_engine

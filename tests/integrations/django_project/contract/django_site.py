@@ -7,7 +7,7 @@ from django.db import connection, transaction
 from django.test import override_settings
 
 from fencepost.integrations.django import get_async_client, get_client
-from fencepost.integrations.django.database import get_engine
+from fencepost.integrations.django.db.database import get_engine
 from fencepost.integrations.django.likes import (
     get_async_likes,
     get_async_reactions,

@@ -17,13 +17,14 @@ from django.core.exceptions import SynchronousOnlyOperation
 from fencepost._core.aio import clock
 from fencepost.cache.protocol.context import CacheRecorder, Loader, RefreshRecord
 from fencepost.errors import Refused, Unavailable
-from fencepost.integrations.django import transactions, undocumented
+from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.cache import missed, protocol, serializer, sessions
 from fencepost.integrations.django.cache.base import SERVER_FAILURES, Operation, Timeout
 from fencepost.integrations.django.cache.extras import ContainerMethods, ExtraMethods
 from fencepost.integrations.django.cache.get_or_set import get_or_load
 from fencepost.integrations.django.cache.missed import OWES_NOTHING, Effect, touch_effect
 from fencepost.integrations.django.cache.protocol import MISSING, Expiry
+from fencepost.integrations.django.db import transactions
 from fencepost.integrations.django.translation import translate
 from fencepost.observe import Hook
 from fencepost.port import Cancelled, Port, run_sync

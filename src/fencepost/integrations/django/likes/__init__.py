@@ -7,11 +7,11 @@ from typing import Any, Final
 from django.core.exceptions import ImproperlyConfigured
 
 from fencepost.integrations.django.clients import get_async_client, get_client, get_guard
-from fencepost.integrations.django.database import get_engine
-from fencepost.integrations.django.like_models import LikeModels, database_of, has_kinds
+from fencepost.integrations.django.db.database import get_engine
 from fencepost.integrations.django.likes.api import AsyncModelLikes, ModelLikes
 from fencepost.integrations.django.likes.reactions import AsyncModelReactions, ModelReactions
 from fencepost.integrations.django.likes.store import ModelStore
+from fencepost.integrations.django.orm.like_models import LikeModels, database_of, has_kinds
 from fencepost.likes import LikeOptions
 
 __all__ = [

@@ -11,7 +11,7 @@ from django.db import models
 from django.utils.functional import LazyObject
 
 from fencepost.errors import Refused
-from fencepost.integrations.django.like_models import LikeModels
+from fencepost.integrations.django.orm.like_models import LikeModels
 from fencepost.likes.store import Id
 
 if TYPE_CHECKING:

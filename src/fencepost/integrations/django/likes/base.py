@@ -12,7 +12,6 @@ from django.db import transaction
 from fencepost._context import SyncContext
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused
-from fencepost.integrations.django import like_deletions
 from fencepost.integrations.django.likes.arguments import (
     Arguments,
     Item,
@@ -22,6 +21,7 @@ from fencepost.integrations.django.likes.arguments import (
 )
 from fencepost.integrations.django.likes.atomic import AtomicBlock
 from fencepost.integrations.django.likes.store import ModelStore
+from fencepost.integrations.django.orm import like_deletions
 from fencepost.likes import LikeOptions, LikeStatus
 from fencepost.likes.aio import AsyncLikesBase
 from fencepost.likes.base import LikesBase, engine_of

@@ -19,7 +19,7 @@ from sqlalchemy.exc import DBAPIError
 from fencepost._core import atomic
 from fencepost._core.sync import shielded
 from fencepost.integrations.django import undocumented
-from fencepost.integrations.django.database import check_destination, wrapper_of
+from fencepost.integrations.django.db.database import check_destination, wrapper_of
 from fencepost.likes.sql.writing.rows import AFTER_COMMIT
 from fencepost.sql import transactions
 from fencepost.sql.user_code import conflicts

@@ -14,7 +14,7 @@ from django.conf import settings
 from django.db.models import Exists, F, IntegerField, OuterRef, Q, Value
 
 from fencepost._core.iterables import batches, grouped
-from fencepost.integrations.django.like_models import LikeModels
+from fencepost.integrations.django.orm.like_models import LikeModels
 from fencepost.likes.sql.mapping.times import MICROSECONDS, UNIX_EPOCH, unix_time
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like, Listed
 

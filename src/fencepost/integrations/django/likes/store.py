@@ -18,9 +18,9 @@ from sqlalchemy.exc import SQLAlchemyError
 from fencepost._core.iterables import batches, grouped
 from fencepost.errors import FencepostError
 from fencepost.integrations.django import undocumented
-from fencepost.integrations.django.database import check_destination, get_engine
-from fencepost.integrations.django.like_models import LikeModels, Pairs
+from fencepost.integrations.django.db.database import check_destination, get_engine
 from fencepost.integrations.django.likes import orm, queries, tables, values
+from fencepost.integrations.django.orm.like_models import LikeModels, Pairs
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import SqlLikes
 from fencepost.likes.base import require_kinds

@@ -13,7 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, models
 from django.db.backends.utils import split_identifier
 
-from fencepost.integrations.django.like_models import LikeModels, is_text
+from fencepost.integrations.django.orm.like_models import LikeModels, is_text
 
 _COLUMN_TYPES: Final = (  # Subclasses precede their bases.
     (models.BigIntegerField, sa.BigInteger()),

@@ -10,7 +10,7 @@ from django.core.exceptions import FieldError, ImproperlyConfigured
 from django.db import models
 
 from fencepost._core.iterables import batches
-from fencepost.integrations.django.like_models import LikeModels, Pairs
+from fencepost.integrations.django.orm.like_models import LikeModels, Pairs
 from fencepost.likes.sql.mapping.values import takes_pair
 
 Compute = Callable[[Pairs], list[Any]]

@@ -29,8 +29,9 @@ from fencepost._core.aio import clock
 from fencepost.cache import requests
 from fencepost.cache.statements import may_lock, may_write, session_locks_taken
 from fencepost.cache.view import add_view_provider
-from fencepost.integrations.django import blocking, driver_calls, undocumented
-from fencepost.integrations.django.waiter_view import WaiterView
+from fencepost.integrations.django import undocumented
+from fencepost.integrations.django.db import blocking, driver_calls
+from fencepost.integrations.django.db.waiter_view import WaiterView
 
 _INSERT: Final = re.compile(r"\s*INSERT(?: OR)?(?: IGNORE)? INTO ([^\s(]+)", re.IGNORECASE)
 _QUERY: Final = re.compile(r"[\s(]*(?:SELECT|WITH|INSERT|UPDATE|DELETE)\b", re.IGNORECASE)

@@ -21,7 +21,7 @@ from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from sqlalchemy import URL, Connection, Engine, NullPool, QueuePool, create_engine, event
 from sqlalchemy.exc import DisconnectionError
 
-from fencepost.integrations.django.destination import Destination
+from fencepost.integrations.django.db.destination import Destination
 from fencepost.sql.connections import connecting, sockets
 
 _DRIVERS: Final = {

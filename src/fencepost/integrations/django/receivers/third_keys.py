@@ -15,15 +15,16 @@ from typing import Any
 from django.db import models
 
 from fencepost._core.iterables import batches
-from fencepost.integrations.django import deletion_batches, undocumented
-from fencepost.integrations.django.like_deletions import (
+from fencepost.integrations.django import undocumented
+from fencepost.integrations.django.orm.like_deletions import (
     CASCADES,
     item_of,
     items_by_key,
     lock_items_by_key,
     noted_in_deletion,
 )
-from fencepost.integrations.django.like_models import LikeModels
+from fencepost.integrations.django.orm.like_models import LikeModels
+from fencepost.integrations.django.receivers import deletion_batches
 
 
 def keys_of(schema: LikeModels) -> list[Any]:

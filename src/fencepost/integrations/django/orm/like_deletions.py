@@ -10,7 +10,7 @@ from django.db import models
 from django.db.models import F
 
 from fencepost.integrations.django import undocumented
-from fencepost.integrations.django.like_models import LikeModels
+from fencepost.integrations.django.orm.like_models import LikeModels
 
 CASCADES: Final = (models.CASCADE, getattr(models, "DB_CASCADE", models.CASCADE))
 

@@ -22,9 +22,9 @@ from django.db import connections, models, router, transaction
 from django.db.models.signals import m2m_changed, post_delete, post_save, pre_delete, pre_save
 
 from fencepost._core.iterables import batches
-from fencepost.integrations.django import deletion_batches, third_keys, undocumented
+from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.clients import project_settings
-from fencepost.integrations.django.like_deletions import (
+from fencepost.integrations.django.orm.like_deletions import (
     CASCADES,
     Deletions,
     after_commit,
@@ -32,7 +32,8 @@ from fencepost.integrations.django.like_deletions import (
     lock_liked_items,
     noted_in_deletion,
 )
-from fencepost.integrations.django.like_models import LikeModels
+from fencepost.integrations.django.orm.like_models import LikeModels
+from fencepost.integrations.django.receivers import deletion_batches, third_keys
 
 T = TypeVar("T")
 _receivers: Final = contextlib.ExitStack()
@@ -284,6 +285,9 @@ def _stored(like: Any) -> Any:
 
 class LikeQuerySet(models.QuerySet):
     """The queryset of ``AbstractLike``. Build a custom manager on it."""
+
+    # Migrations and cached querysets store this path, and earlier releases must find it too.
+    __module__ = "fencepost.integrations.django.like_signals"
 
     def delete(self) -> Any:
         """Delete the likes and recount their items."""

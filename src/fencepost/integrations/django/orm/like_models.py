@@ -24,9 +24,9 @@ from fencepost._core.defaults import Defaults
 from fencepost._core.iterables import batches
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.clients import project_settings, reject_unknown
+from fencepost.integrations.django.db.transactions import open_transaction
 from fencepost.integrations.django.fields import ProtectedField
-from fencepost.integrations.django.like_kinds import KIND_SETTINGS, ModelKinds, is_unsigned
-from fencepost.integrations.django.transactions import open_transaction
+from fencepost.integrations.django.orm.like_kinds import KIND_SETTINGS, ModelKinds, is_unsigned
 
 Pairs = list[Any]
 """Likes as (item, user), or reactions as (item, user, kind)."""
