@@ -24,7 +24,7 @@ pytest.register_assert_rewrite(
 )
 
 from fencepost import Client
-from fencepost.cache import requests
+from fencepost.cache.views import requests
 from fencepost.lock import sweep
 from fencepost.testing import ScratchServer
 from support.defaults import NEWEST

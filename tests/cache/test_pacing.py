@@ -13,7 +13,8 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from fencepost import AsyncClient
-from fencepost.cache import pacing, sessions
+from fencepost.cache import pacing
+from fencepost.cache.views import sessions
 from support.backlog import FILLER, LIMIT, pressed, values_in
 from support.until import TIMEOUT, until_sync
 

@@ -7,7 +7,8 @@ import threading
 import pytest
 
 from fencepost._core.aio import clock
-from fencepost.cache import Loaded, NearOptions, SourceView, view
+from fencepost.cache import Loaded, NearOptions, SourceView
+from fencepost.cache.views import view
 from fencepost.errors import Overloaded, Refused, Unavailable
 from support.adapters.cache import Loader, both_apis, joined, only_async, only_threads, put
 from support.until import until

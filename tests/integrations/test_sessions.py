@@ -16,8 +16,8 @@ from sqlalchemy.pool import AsyncAdaptedQueuePool
 from fencepost import AsyncClient, Refused
 from fencepost._core.port import run_sync
 from fencepost.cache.engine.writes import Invalidation
-from fencepost.cache.sessions import sqlalchemy as tracking
-from fencepost.cache.statements import may_write
+from fencepost.cache.views.sessions import sqlalchemy as tracking
+from fencepost.cache.views.statements import may_write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from support.releases import RELEASES, release_env
 from support.servers.databases import async_url

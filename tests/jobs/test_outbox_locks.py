@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, delete, event, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
-import fencepost.cache.sessions.sqlalchemy  # noqa: F401  # Its listeners apply to every engine.
+import fencepost.cache.views.sessions.sqlalchemy  # noqa: F401  # Its listeners apply to every engine.
 from fencepost._core.port import run_sync
 from fencepost.errors import LockTimeout, Unavailable
 from fencepost.jobs import RateLimit, outbox

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from fencepost.cache.protocol.lease import LoadContext, UnderWay, this_load
     from fencepost.cache.protocol.write import WriteResult, Written
     from fencepost.cache.sync import Cache
-    from fencepost.cache.view import SourceView
+    from fencepost.cache.views.view import SourceView
     from fencepost.cache.write_behind import (
         AsyncBehind,
         AsyncWriteBehind,
@@ -64,7 +64,7 @@ else:
         "WriteResult": "fencepost.cache.protocol.write",
         "Written": "fencepost.cache.protocol.write",
         "Cache": "fencepost.cache.sync",
-        "SourceView": "fencepost.cache.view",
+        "SourceView": "fencepost.cache.views.view",
         "AsyncBehind": "fencepost.cache.write_behind",
         "AsyncWriteBehind": "fencepost.cache.write_behind",
         "Behind": "fencepost.cache.write_behind",

@@ -10,8 +10,8 @@ from fencepost._core import keys, validate
 from fencepost._core.text import brief
 from fencepost._core.validate import Duration
 from fencepost.cache.format import NO_REVISION, TOKEN_CHARS, Header, encode
-from fencepost.cache.sessions import view_of
-from fencepost.cache.view import SourceView
+from fencepost.cache.views.sessions import view_of
+from fencepost.cache.views.view import SourceView
 from fencepost.errors import Refused
 
 MAX_KEY_CHARS: Final = 4096

@@ -21,8 +21,8 @@ from fencepost.cache.functions.keys import KeyOf as KeyOf
 from fencepost.cache.functions.templates import tag_filler
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.scope import KeyScope
-from fencepost.cache.sessions import is_session, track_sessions, view_factory, view_of
-from fencepost.cache.view import SourceView, combine
+from fencepost.cache.views.sessions import is_session, track_sessions, view_factory, view_of
+from fencepost.cache.views.view import SourceView, combine
 from fencepost.errors import Refused
 from fencepost.local.decorator import object_first
 

@@ -24,7 +24,7 @@ from typing import Final
 from fencepost._core import atomic
 from fencepost._core.aio import AsyncPort
 from fencepost._core.port import Port, run_sync
-from fencepost.cache import sessions
+from fencepost.cache.views import sessions
 from fencepost.errors import FencepostError
 from fencepost.journal.flushing.backpressure import POLL_INTERVAL, Backpressure, Level
 from fencepost.journal.flushing.standby import has_leader

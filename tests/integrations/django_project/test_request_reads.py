@@ -15,9 +15,9 @@ from django.test import AsyncClient, Client
 from django.urls import path
 
 from fencepost._core.port import run_sync
-from fencepost.cache import requests
 from fencepost.cache.arguments import DEFAULT_READ
 from fencepost.cache.protocol.context import TAG_EPOCH
+from fencepost.cache.views import requests
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.integrations.django.cache import changes, get_or_set
 from fencepost.observe import Refresh

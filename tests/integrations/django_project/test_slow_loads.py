@@ -14,8 +14,8 @@ from django.conf import settings
 from django.db import connection, transaction
 
 from fencepost._core.aio import clock
-from fencepost.cache import requests
 from fencepost.cache.protocol.view_check import Arrival
+from fencepost.cache.views import requests
 from fencepost.integrations.django import get_client
 from fencepost.integrations.django.cache import backend, changes, failures, get_or_set
 from fencepost.integrations.django.db import transactions

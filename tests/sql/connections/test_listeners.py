@@ -4,7 +4,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-import fencepost.cache.sessions.sqlalchemy
+import fencepost.cache.views.sessions.sqlalchemy
 import fencepost.sql.user_code.save_many  # noqa: F401  These two modules listen on the Engine class.
 from fencepost.sql.transactions import autocommit, autocommit_async
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import httpx
 
-from fencepost.cache.sessions.sqlalchemy import _SessionView
+from fencepost.cache.views.sessions.sqlalchemy import _SessionView
 
 sys.path.insert(0, str(Path(__file__).parents[3] / "examples"))
 import fastapi_library as library

@@ -35,7 +35,7 @@ from fencepost.cache.protocol.context import (
 )
 from fencepost.cache.protocol.lease import release_leases
 from fencepost.cache.scope import ALL_KEYS
-from fencepost.cache.sessions import track_sessions
+from fencepost.cache.views.sessions import track_sessions
 from fencepost.errors import ClientClosed, ConfigMismatch, Overloaded, ServerError, Unavailable
 from fencepost.observe import CacheBypassed, OnceAMinute
 from fencepost.wire.health import RECOVERED

@@ -16,7 +16,7 @@ from fencepost._core import undocumented
 from fencepost._core.atomic import Transaction
 from fencepost._core.iterables import grouped
 from fencepost.cache.protocol.write import WriteState
-from fencepost.cache.statements import may_write
+from fencepost.cache.views.statements import may_write
 
 Settle = Callable[[Mapping[str, int | None], Mapping[str, str]], None]
 """Runs ``write.settle`` for one cache, on the thread of a transaction that has ended."""

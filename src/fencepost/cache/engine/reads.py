@@ -50,7 +50,7 @@ from fencepost.cache.protocol.refresh import (
     refresh_keys,
 )
 from fencepost.cache.protocol.view_check import Arrival, ViewCheck
-from fencepost.cache.view import current_view
+from fencepost.cache.views.view import current_view
 from fencepost.errors import RefreshRejected, ServerError, Unavailable, WaitTimeout
 
 T = TypeVar("T")

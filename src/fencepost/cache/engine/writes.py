@@ -27,7 +27,6 @@ from fencepost._core.aio import AsyncPort, clock
 from fencepost._core.outage import IndependentSteps, deferrable, is_temporary
 from fencepost._core.port import Port, run_sync
 from fencepost._core.validate import Key
-from fencepost.cache import requests
 from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
 from fencepost.cache.engine import provisional
 from fencepost.cache.engine.base import CacheBase
@@ -39,6 +38,7 @@ from fencepost.cache.protocol.context import TAG_EPOCH
 from fencepost.cache.protocol.publish import Candidate
 from fencepost.cache.protocol.write import OutageRule, WriteResult, WriteState, revision_of
 from fencepost.cache.scope import KeyScope
+from fencepost.cache.views import requests
 from fencepost.errors import (
     ClientClosed,
     FencepostError,

@@ -27,7 +27,7 @@ from fencepost.cache.functions.identity import FunctionIdentity, used_variables
 from fencepost.cache.functions.parameters import Parameters
 from fencepost.cache.functions.templates import KeyShape
 from fencepost.cache.scope import MAX_MATCHED_LENGTH, KeyScope
-from fencepost.cache.sessions import is_session
+from fencepost.cache.views.sessions import is_session
 from fencepost.errors import Refused
 from fencepost.observe import log
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from fencepost._core.serialization.call_keys import CallSignature, encode_argument
 from fencepost._core.serialization.hints import deferred_hints
-from fencepost.cache.sessions import view_factory
+from fencepost.cache.views.sessions import view_factory
 from fencepost.errors import Refused
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]

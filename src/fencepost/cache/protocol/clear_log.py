@@ -18,8 +18,8 @@ import msgspec
 
 from fencepost._core.port import Port
 from fencepost._core.script import Call
-from fencepost.cache.requests import EarlierReads, note_changes
 from fencepost.cache.scripts import SCRIPTS
+from fencepost.cache.views.requests import EarlierReads, note_changes
 
 S = TypeVar("S")
 _MAX_SCOPE_CHARS: Final = 500

@@ -23,7 +23,7 @@ from fencepost._core.script import Call
 from fencepost._core.serialization.codec import Codec
 from fencepost.cache.format import TOKEN_CHARS
 from fencepost.cache.scripts import SCRIPTS, Scripts
-from fencepost.cache.view import SourceView
+from fencepost.cache.views.view import SourceView
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.observe import Event, Hook, OnceAMinute, Refresh, log
 

@@ -25,7 +25,7 @@ from fencepost.cache.protocol.context import (
 )
 from fencepost.cache.protocol.view_check import Arrival
 from fencepost.cache.scripts import Lost
-from fencepost.cache.view import SourceView
+from fencepost.cache.views.view import SourceView
 from fencepost.errors import FencepostError, LeaseLost, WaitTimeout
 
 T = TypeVar("T")

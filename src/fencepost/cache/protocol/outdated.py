@@ -19,7 +19,7 @@ from fencepost.cache.protocol.lease import LoadLease, RefreshState, renewing
 from fencepost.cache.protocol.lookup import Lookup, Result
 from fencepost.cache.protocol.publish import Candidate, load_without_lease
 from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, Arrival, ViewCheck
-from fencepost.cache.view import SourceView
+from fencepost.cache.views.view import SourceView
 from fencepost.errors import FencepostError
 
 

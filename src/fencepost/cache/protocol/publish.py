@@ -45,8 +45,8 @@ from fencepost.cache.protocol.lease import (
 from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, Result, has_current_tags
 from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, REQUEST_STATE, UNCOMMITTED, ViewCheck
 from fencepost.cache.scripts import Older, Published, Rejected
-from fencepost.cache.sessions import earlier_rows
-from fencepost.cache.view import current_view
+from fencepost.cache.views.sessions import earlier_rows
+from fencepost.cache.views.view import current_view
 from fencepost.errors import FencepostError, Refused
 
 Outcomes = dict[str, Result | Rejected]

@@ -22,7 +22,7 @@ from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.protocol.clear_log import missed_scopes
 from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext, raise_errors
 from fencepost.cache.scope import ALL_KEYS, KeyScope
-from fencepost.cache.view import SourceView
+from fencepost.cache.views.view import SourceView
 
 UNCOMMITTED: Final = "uncommitted"
 OLD_SNAPSHOT: Final = "old_snapshot"

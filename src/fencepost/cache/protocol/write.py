@@ -29,7 +29,6 @@ from fencepost._core.keys import CacheKeys
 from fencepost._core.outage import IndependentSteps, deferrable, is_temporary
 from fencepost._core.port import Port
 from fencepost._core.script import Call
-from fencepost.cache import requests
 from fencepost.cache.arguments import DEFAULT_READ, ReadOptions, check_header_size
 from fencepost.cache.entry import Loaded
 from fencepost.cache.format import (
@@ -43,6 +42,7 @@ from fencepost.cache.protocol.context import TAG_EPOCH, UNREACHABLE, CacheContex
 from fencepost.cache.protocol.lookup import GONE, Result, lookup
 from fencepost.cache.protocol.publish import Candidate, tag_versions
 from fencepost.cache.scripts import Invalidated, Older, Published, Touched
+from fencepost.cache.views import requests
 from fencepost.errors import FencepostError, RefreshRejected, Refused
 
 

@@ -37,7 +37,7 @@ from sqlalchemy.orm import (
 from sqlalchemy.orm.attributes import get_history, instance_state
 
 from fencepost._core import sql_limits, undocumented
-from fencepost.cache.sessions.sqlalchemy import autocommits, session_of
+from fencepost.cache.views.sessions.sqlalchemy import autocommits, session_of
 from fencepost.integrations.sqlalchemy._deletions import (
     _Tracker,
     followers_of,

@@ -25,7 +25,7 @@ from fencepost.cache.arguments import cache_key, tag_names
 from fencepost.cache.engine.groups import Step, invalidation_steps
 from fencepost.cache.engine.writes import Invalidation
 from fencepost.cache.format import revision_text
-from fencepost.cache.sessions.sqlalchemy import mark_written
+from fencepost.cache.views.sessions.sqlalchemy import mark_written
 
 _INFO_KEY: Final = "fencepost.invalidations"
 AnyCache: TypeAlias = Cache[Any] | AsyncCache[Any]

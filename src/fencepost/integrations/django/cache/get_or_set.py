@@ -31,7 +31,7 @@ from fencepost.cache.protocol.context import raise_errors
 from fencepost.cache.protocol.handoff import Handoff
 from fencepost.cache.protocol.lease import SHARED_LOADS
 from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, UNCOMMITTED, Arrival
-from fencepost.cache.requests import EarlierReads, Request
+from fencepost.cache.views.requests import EarlierReads, Request
 from fencepost.errors import FencepostError
 from fencepost.integrations.django.cache import changes, failures, serializer
 from fencepost.integrations.django.cache.changes import REMEMBER_MS

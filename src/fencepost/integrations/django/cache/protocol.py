@@ -15,7 +15,7 @@ from fencepost._core.iterables import batches
 from fencepost._core.outage import IndependentSteps, with_fallback
 from fencepost._core.script import load_script
 from fencepost.cache.protocol.clear_log import encode_scope, note_clear
-from fencepost.cache.requests import note_changes
+from fencepost.cache.views.requests import note_changes
 from fencepost.errors import OutcomeUnknown, Refused, ServerError, Unavailable
 from fencepost.integrations.django.cache import changes, serializer
 from fencepost.integrations.django.cache.changes import REMEMBER_MS

@@ -26,9 +26,9 @@ from django.db.backends.signals import connection_created
 
 from fencepost._core import atomic
 from fencepost._core.aio import clock
-from fencepost.cache import requests
-from fencepost.cache.statements import may_lock, may_write, session_locks_taken
-from fencepost.cache.view import add_view_provider
+from fencepost.cache.views import requests
+from fencepost.cache.views.statements import may_lock, may_write, session_locks_taken
+from fencepost.cache.views.view import add_view_provider
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.db import blocking, driver_calls
 from fencepost.integrations.django.db.waiter_view import WaiterView

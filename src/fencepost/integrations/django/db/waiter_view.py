@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 
-from fencepost.cache.view import SourceView
+from fencepost.cache.views.view import SourceView
 
 
 class WaiterView(SourceView):

@@ -26,8 +26,8 @@ from fencepost._core import undocumented
 from fencepost._core.aio import clock
 from fencepost._core.serialization.orm_rows import is_pristine
 from fencepost._core.serialization.values import rows_in
-from fencepost.cache.statements import changes_rows, may_lock, may_write
-from fencepost.cache.view import SourceView
+from fencepost.cache.views.statements import changes_rows, may_lock, may_write
+from fencepost.cache.views.view import SourceView
 from fencepost.observe import log
 from fencepost.sql.connections import driver_calls
 

@@ -10,8 +10,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from fencepost.cache.requests import EarlierReads
-from fencepost.cache.statements import may_write as may_write
+from fencepost.cache.views.requests import EarlierReads
+from fencepost.cache.views.statements import may_write as may_write
 
 
 class SourceView(ABC):

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
-from fencepost.cache.view import SourceView
+from fencepost.cache.views.view import SourceView
 from fencepost.errors import Refused
 
 _ADAPTER: Final = f"{__name__}.sqlalchemy"
@@ -18,7 +18,7 @@ def track_sessions() -> bool:
     version = getattr(sys.modules.get("sqlalchemy"), "__version__", "0.")
     if version.startswith(("0.", "1.")):
         return False
-    import fencepost.cache.sessions.sqlalchemy  # noqa: F401
+    import fencepost.cache.views.sessions.sqlalchemy  # noqa: F401
 
     return True
 
@@ -30,7 +30,7 @@ def view_factory(kind: type) -> Callable[[Any], SourceView] | None:
         return lambda view: view
     if not track_sessions():
         return None
-    from fencepost.cache.sessions.sqlalchemy import factory_for
+    from fencepost.cache.views.sessions.sqlalchemy import factory_for
 
     return factory_for(kind)
 
@@ -44,7 +44,7 @@ def earlier_rows(view: SourceView | None) -> Any:
 
 @functools.cache
 def _observer_class() -> Callable[[SourceView | None], Any]:
-    from fencepost.cache.sessions.sqlalchemy import LoadObserver
+    from fencepost.cache.views.sessions.sqlalchemy import LoadObserver
 
     return LoadObserver
 
@@ -53,7 +53,7 @@ def caller_has_work() -> bool:
     """Return whether the current thread or task has changes or row locks that are not committed."""
     if not track_sessions():
         return False
-    from fencepost.cache.sessions.sqlalchemy import context_has_work
+    from fencepost.cache.views.sessions.sqlalchemy import context_has_work
 
     return context_has_work()
 
