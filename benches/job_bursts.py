@@ -15,7 +15,7 @@ from benches.clients import DEFAULTS
 from benches.rounds import server_cpu
 from fencepost import Client
 from fencepost.jobs import ConcurrencyLimit, RateLimit
-from fencepost.jobs.record import unpack
+from fencepost.jobs.encoding.record import unpack
 from support.servers.valkey import ServerProcess
 
 

@@ -16,8 +16,8 @@ from typing import Any
 
 from fencepost._core.keys import job_keys
 from fencepost.jobs import CancelResult
+from fencepost.jobs.encoding.record import head, pack
 from fencepost.jobs.protocol import Ack, NewJob, QueueContext, WorkerIdentity, add, cancel, turn
-from fencepost.jobs.record import head, pack
 from fencepost.testing import Rows, Scenario, SimPort, View, tick
 
 QUEUE = QueueContext("seats", job_keys("example", "seats"))

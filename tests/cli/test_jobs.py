@@ -20,8 +20,8 @@ from fencepost import Client
 from fencepost._core.keys import job_keys
 from fencepost.cli import main
 from fencepost.jobs import Backoff, RateLimit
+from fencepost.jobs.encoding.record import with_metadata
 from fencepost.jobs.protocol import WorkerIdentity
-from fencepost.jobs.record import with_metadata
 from support.until import until_sync
 from support.worlds.jobs import QueueDriver
 

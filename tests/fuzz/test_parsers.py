@@ -15,8 +15,8 @@ import pytest
 from fencepost import Refused
 from fencepost._core.serialization.codec import Codec, Undecodable
 from fencepost.cache import format as entry_format
-from fencepost.jobs import record
 from fencepost.jobs.cron.expression import Cron
+from fencepost.jobs.encoding import record
 from fencepost.likes.protocol.lists import read_cursor, write_cursor
 from fencepost.wire.config import parse_endpoint
 from support.values import EXAMPLES, NOON

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.msgpack import Ext, encode
 
-from fencepost.jobs import record
+from fencepost.jobs.encoding import record
 from support.values import NOON
 
 CORRUPT_RESULTS = {

@@ -17,7 +17,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fencepost import Refused
-from fencepost.jobs import Backoff, JobFailed, Retry, Snooze, TaskOptions, record
+from fencepost.jobs import Backoff, JobFailed, Retry, Snooze, TaskOptions
+from fencepost.jobs.encoding import record
 
 if TYPE_CHECKING:
     from numbers import Number

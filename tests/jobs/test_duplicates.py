@@ -14,8 +14,8 @@ from msgspec.msgpack import Ext
 from sqlalchemy import create_engine
 
 from fencepost.jobs import Backoff, outbox, this_job
-from fencepost.jobs.digest import call_digest
-from fencepost.jobs.record import unpack
+from fencepost.jobs.encoding.digest import call_digest
+from fencepost.jobs.encoding.record import unpack
 from fencepost.jobs.scripts import SCRIPTS
 from fencepost.testing import AsyncDueJobs, DueJobs
 from support.explore import mutate
@@ -155,7 +155,7 @@ def test_processes_compute_the_same_digests(server_url):
     program = f"""
 import dataclasses, enum, pydantic
 from fencepost import Client
-from fencepost.jobs.record import unpack
+from fencepost.jobs.encoding.record import unpack
 
 NAMES = set("abcdefg")
 Channel = enum.Enum("Channel", sorted(NAMES))

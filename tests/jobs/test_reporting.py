@@ -14,9 +14,9 @@ import pytest
 from sqlalchemy import create_engine
 
 from fencepost.jobs import Backoff, outbox, this_job
-from fencepost.jobs import log_thread as module
-from fencepost.jobs.log import log
-from fencepost.jobs.log_thread import deferred, log_thread
+from fencepost.jobs.logs import log_thread as module
+from fencepost.jobs.logs.log import log
+from fencepost.jobs.logs.log_thread import deferred, log_thread
 from support.until import until_sync
 
 tenant = contextvars.ContextVar("tenant", default="")
@@ -232,7 +232,7 @@ def test_process_handles_its_records_at_exit_and_leaves_a_handler_that_hangs():
     program = """
 import logging, threading, time
 from fencepost.jobs import log_thread
-from fencepost.jobs.log import log
+from fencepost.jobs.logs.log import log
 
 class Mail(logging.Handler):
     def emit(self, record):

@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 from fencepost.jobs import Backoff, this_job
-from fencepost.jobs.record import UnknownTask
+from fencepost.jobs.encoding.record import UnknownTask
 from support.until import until_sync
 
 KINDS = {

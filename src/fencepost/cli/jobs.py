@@ -24,9 +24,9 @@ from fencepost.dashboard.text import utc
 from fencepost.jobs import Jobs, JobStatus, inspect, protocol
 from fencepost.jobs.cron import registry
 from fencepost.jobs.dead import replay_dead
+from fencepost.jobs.encoding.record import Unreadable, unpack_value
 from fencepost.jobs.inspect import STATES, HistoryEntry, JobSummary
 from fencepost.jobs.protocol import QueueContext
-from fencepost.jobs.record import Unreadable, unpack_value
 from fencepost.jobs.worker.api import MAX_SILENCE, name_prefix
 from fencepost.jobs.worker.renewer import LONG_RUN
 

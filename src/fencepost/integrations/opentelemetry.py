@@ -39,7 +39,7 @@ from fencepost.integrations._metrics.model import (
 )
 from fencepost.integrations._metrics.process import LocalCaches
 from fencepost.jobs import AsyncJobs, Cancel, Job, Jobs, Snooze
-from fencepost.jobs.log import ThrottledLog
+from fencepost.jobs.logs.log import ThrottledLog
 from fencepost.observe import Event, Refresh
 
 __all__ = ["instrument"]

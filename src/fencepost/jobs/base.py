@@ -24,7 +24,7 @@ from fencepost.jobs.cron.schedule import (
 )
 from fencepost.jobs.dead import DeadHook, DeadHookTask
 from fencepost.jobs.hooks import LifecycleHook, Middleware, SendHook
-from fencepost.jobs.log import log
+from fencepost.jobs.logs.log import log
 from fencepost.jobs.options import (
     QueueOptions,
     ScheduleKwargs,

@@ -10,10 +10,10 @@ from fencepost._core.keys import job_keys, unescape
 from fencepost.errors import OutcomeUnknown
 from fencepost.jobs import protocol
 from fencepost.jobs.destination import Destination
+from fencepost.jobs.encoding.record import expiry_of, unpack_for_display, with_direct_mark
 from fencepost.jobs.hooks import Hooks
 from fencepost.jobs.options import QueueOptions
 from fencepost.jobs.protocol import Added, NewJob, QueueContext
-from fencepost.jobs.record import expiry_of, unpack_for_display, with_direct_mark
 from fencepost.observe.jobs import JobSent
 
 _CLOCK_ERROR_MS: Final = 50

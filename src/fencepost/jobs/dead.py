@@ -20,10 +20,10 @@ from fencepost._core.validate import Key
 from fencepost.errors import Refused
 from fencepost.jobs import protocol
 from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.encoding.record import Body, Metadata, Unreadable, unpack, unpack_for_display
 from fencepost.jobs.job import Job
-from fencepost.jobs.log import log
+from fencepost.jobs.logs.log import log
 from fencepost.jobs.options import TaskOptions
-from fencepost.jobs.record import Body, Metadata, Unreadable, unpack, unpack_for_display
 from fencepost.jobs.scripts import DeadRecord, parse_counts
 from fencepost.jobs.task import Task, stored_id
 

@@ -21,7 +21,7 @@ from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.keys import JobKeys, job_keys
 from fencepost._core.services import Service, Stage
-from fencepost.jobs.log import log
+from fencepost.jobs.logs.log import log
 from fencepost.wire.factory import open_sync
 
 _USED_FIELD: Final = "outbox"

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 from fencepost._core.aio import call_function
 from fencepost.errors import Refused
 from fencepost.jobs.job import Job
-from fencepost.jobs.log import log
+from fencepost.jobs.logs.log import log
 
 Middleware: TypeAlias = Callable[
     [Job],

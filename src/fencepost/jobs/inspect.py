@@ -11,9 +11,9 @@ from fencepost._core import commands
 from fencepost._core.iterables import batches
 from fencepost._core.keys import unescape
 from fencepost._core.port import Port
+from fencepost.jobs.encoding.record import Body, unpack_for_display
 from fencepost.jobs.limits import PARKED
 from fencepost.jobs.protocol import MAX_BATCH, QueueContext, server_time_ms
-from fencepost.jobs.record import Body, unpack_for_display
 from fencepost.jobs.scripts import NO_FAILURES, TRACEBACK_SEPARATOR, Counts, parse_counts
 
 STATES: Final = ("due", "ready", "running", "dead")

@@ -11,7 +11,7 @@ from typing import Any, Literal, TypeAlias
 from fencepost._core import validate
 from fencepost.jobs import inspect
 from fencepost.jobs.binding import QueueBinding
-from fencepost.jobs.record import Body
+from fencepost.jobs.encoding.record import Body
 
 ListedState: TypeAlias = Literal["due", "ready", "running", "dead"]
 

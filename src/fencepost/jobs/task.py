@@ -17,16 +17,10 @@ from fencepost._core.keys import bounded, unescape
 from fencepost._core.serialization.hints import lazy_signature
 from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
-from fencepost.jobs.arguments import ArgumentConverter, unknown_fields
 from fencepost.jobs.binding import QueueBinding
-from fencepost.jobs.digest import call_digest, with_exact_copies
-from fencepost.jobs.job import Job
-from fencepost.jobs.key_functions import compute_key
-from fencepost.jobs.limits import DEBOUNCED, TaskLimit, ordering_key, stamp_of, task_limits
-from fencepost.jobs.log import log
-from fencepost.jobs.options import MAX_DELAY, TaskOptions, as_seconds, total_delay, unix_ms
-from fencepost.jobs.protocol import NewJob, ms
-from fencepost.jobs.record import (
+from fencepost.jobs.encoding.arguments import ArgumentConverter, unknown_fields
+from fencepost.jobs.encoding.digest import call_digest, with_exact_copies
+from fencepost.jobs.encoding.record import (
     Body,
     Metadata,
     Unreadable,
@@ -36,6 +30,12 @@ from fencepost.jobs.record import (
     with_limits,
     with_metadata,
 )
+from fencepost.jobs.job import Job
+from fencepost.jobs.key_functions import compute_key
+from fencepost.jobs.limits import DEBOUNCED, TaskLimit, ordering_key, stamp_of, task_limits
+from fencepost.jobs.logs.log import log
+from fencepost.jobs.options import MAX_DELAY, TaskOptions, as_seconds, total_delay, unix_ms
+from fencepost.jobs.protocol import NewJob, ms
 
 if TYPE_CHECKING:
     from fencepost.jobs.cron.schedule import Schedule

@@ -10,8 +10,9 @@ from django.conf import settings
 from django.db import connections
 
 from fencepost.integrations.django.tasks.framework import LOGGER, exceptions, signals, task_backends
-from fencepost.jobs import Backoff, log_thread
+from fencepost.jobs import Backoff
 from fencepost.jobs.details import details_key
+from fencepost.jobs.logs import log_thread
 from integrations.django_project.forum import tasks
 from integrations.django_project.forum.models import Member
 from support.until import until_sync

@@ -25,7 +25,8 @@ import sqlalchemy as sa
 from fencepost import AsyncClient, Client, Unavailable
 from fencepost._core import commands, services
 from fencepost.cache import NearOptions
-from fencepost.jobs import destination, log_thread
+from fencepost.jobs import destination
+from fencepost.jobs.logs import log_thread
 from fencepost.journal.flushing import background
 from fencepost.journal.pairing import presence
 from fencepost.likes import LikeOptions, SqlLikes

@@ -8,8 +8,8 @@ from typing import Any
 from fencepost._core.keys import job_keys
 from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
+from fencepost.jobs.encoding.record import head, pack, with_limits
 from fencepost.jobs.protocol import Ack, Added, NewJob, QueueContext, WorkerIdentity
-from fencepost.jobs.record import head, pack, with_limits
 from fencepost.jobs.scripts import SCRIPTS, Claim, PollResult, Scripts
 from support.keys import keys_like
 

@@ -32,8 +32,8 @@ from fencepost._core import commands
 from fencepost._core.keys import job_keys
 from fencepost._core.port import Port
 from fencepost._core.script import Script, load_script
+from fencepost.jobs.encoding.record import unpack_for_display
 from fencepost.jobs.protocol import POLL_INTERVAL, batch_length, ms, room_in, server_time_ms
-from fencepost.jobs.record import unpack_for_display
 
 MAX_READ_AGE: Final = 600.0
 """Seconds after which the server rejects rows that a relay has read. ``relay.lua`` repeats it."""

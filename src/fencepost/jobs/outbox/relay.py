@@ -21,8 +21,8 @@ from fencepost._core.validate import Duration, Key
 from fencepost.errors import ClientClosed, LeaseLost, LockTimeout, Refused, ServerError
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.destination import serves
-from fencepost.jobs.log import ThrottledLog, log
-from fencepost.jobs.log_thread import deferred, log_thread
+from fencepost.jobs.logs.log import ThrottledLog, log
+from fencepost.jobs.logs.log_thread import deferred, log_thread
 from fencepost.jobs.outbox import protocol
 from fencepost.jobs.outbox.protocol import Route, Row
 from fencepost.jobs.outbox.store import AsyncStore, SyncStore

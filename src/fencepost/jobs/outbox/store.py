@@ -28,7 +28,7 @@ from sqlalchemy.exc import DBAPIError
 
 from fencepost._core.aio import run_to_completion
 from fencepost.errors import Unavailable
-from fencepost.jobs.log import ThrottledLog
+from fencepost.jobs.logs.log import ThrottledLog
 from fencepost.jobs.outbox.protocol import Route, Row
 from fencepost.jobs.outbox.tables import DELIVERED, IS_DELIVERED, NowMs, outbox
 from fencepost.sql.connections import engines

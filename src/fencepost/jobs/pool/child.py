@@ -28,9 +28,10 @@ import msgspec
 from fencepost._core.aio import clock, new_task
 from fencepost._core.background import BackgroundThread
 from fencepost.jobs.base import QueueBase
+from fencepost.jobs.encoding.record import Unreadable, parse_header, unpack
 from fencepost.jobs.job import Job
-from fencepost.jobs.log import log
-from fencepost.jobs.log_thread import deferred, log_thread
+from fencepost.jobs.logs.log import log
+from fencepost.jobs.logs.log_thread import deferred, log_thread
 from fencepost.jobs.pool import messages, reaper
 from fencepost.jobs.pool.messages import (
     LENGTH,
@@ -44,7 +45,6 @@ from fencepost.jobs.pool.messages import (
 )
 from fencepost.jobs.pool.reaper import TIME_LIMIT_SIGNAL
 from fencepost.jobs.pool.supervisor import EXIT_TIMEOUT, FLUSH_TIME
-from fencepost.jobs.record import Unreadable, parse_header, unpack
 from fencepost.jobs.worker.execution import CallResult, HandlerThreads, LocalExecutor
 from fencepost.jobs.worker.outcome import unreadable
 from fencepost.jobs.worker.queries import cancel_queries

@@ -20,8 +20,9 @@ import msgspec
 from fencepost._core.aio import clock, new_task
 from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost._core.backoff import Backoff
+from fencepost.jobs.encoding.record import Body
 from fencepost.jobs.job import Job
-from fencepost.jobs.log import ThrottledLog, log
+from fencepost.jobs.logs.log import ThrottledLog, log
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.pool import messages, reaper
 from fencepost.jobs.pool.messages import (
@@ -35,7 +36,6 @@ from fencepost.jobs.pool.messages import (
     Setup,
     StartQueue,
 )
-from fencepost.jobs.record import Body
 from fencepost.jobs.scripts import Claim, Counts
 from fencepost.jobs.task import Task
 from fencepost.jobs.worker.outcome import MAX_TRACEBACK_LENGTH, RETURNED, Outcome, crashed, raised

@@ -11,11 +11,11 @@ from typing import Any, Final, Protocol
 
 from fencepost._core.aio import clock, new_task
 from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.encoding.record import Metadata, parse_header, unpack, with_metadata
 from fencepost.jobs.job import Job
-from fencepost.jobs.log_thread import log_thread
+from fencepost.jobs.logs.log_thread import log_thread
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.protocol import Ack
-from fencepost.jobs.record import Metadata, parse_header, unpack, with_metadata
 from fencepost.jobs.scripts import NO_FAILURES, Claim
 from fencepost.jobs.task import Task, Tasks
 from fencepost.jobs.verdicts import (

@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 
 from fencepost._core.aio import clock
 from fencepost.jobs.job import Job
-from fencepost.jobs.log import ThrottledLog
+from fencepost.jobs.logs.log import ThrottledLog
 
 PROBE_TIMEOUT: Final = 1.0
 """Seconds that the loop gets to run a callback. The whole process may just have been paused."""

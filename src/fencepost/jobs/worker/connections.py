@@ -17,7 +17,7 @@ from fencepost._core.aio import AsyncPort
 from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost._core.script import Call
 from fencepost.errors import FencepostError, ServerError
-from fencepost.jobs.log import log
+from fencepost.jobs.logs.log import log
 from fencepost.jobs.protocol import POLL_INTERVAL
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.factory import open_async, open_sync

@@ -21,8 +21,8 @@ from fencepost._core import forks
 from fencepost._core.aio import call_in_worker, close_connections
 from fencepost.errors import LeaseLost
 from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.encoding.record import Body, UnknownTask
 from fencepost.jobs.job import Job, current_job
-from fencepost.jobs.record import Body, UnknownTask
 from fencepost.jobs.task import Task
 from fencepost.jobs.verdicts import (
     Verdict,

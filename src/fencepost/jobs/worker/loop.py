@@ -21,8 +21,8 @@ from fencepost.errors import ClientClosed, FencepostError, Overloaded, Refused
 from fencepost.jobs import protocol
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.job import Job
-from fencepost.jobs.log import log
-from fencepost.jobs.log_thread import deferred, log_thread
+from fencepost.jobs.logs.log import log
+from fencepost.jobs.logs.log_thread import deferred, log_thread
 from fencepost.jobs.protocol import POLL_INTERVAL, PollOptions, WorkerIdentity
 from fencepost.jobs.scripts import PollResult
 from fencepost.jobs.worker.attempts import Attempts

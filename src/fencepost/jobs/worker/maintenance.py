@@ -13,7 +13,7 @@ from fencepost.errors import FencepostError
 from fencepost.jobs import protocol
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.cron import registry
-from fencepost.jobs.log import ThrottledLog
+from fencepost.jobs.logs.log import ThrottledLog
 from fencepost.jobs.task import Task, Tasks
 from fencepost.jobs.worker.idle import CLEANUP_INTERVAL
 

@@ -14,10 +14,15 @@ import msgspec
 from fencepost._core.keys import unescape
 from fencepost._core.serialization.values import minimum_size
 from fencepost.errors import Refused
+from fencepost.jobs.encoding.record import (
+    error_message,
+    pack_missing_value,
+    pack_value,
+    parse_header,
+)
 from fencepost.jobs.job import Cancel, Job, Retry, Snooze
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.protocol import Ack, ms
-from fencepost.jobs.record import error_message, pack_missing_value, pack_value, parse_header
 from fencepost.jobs.scripts import TRACEBACK_SEPARATOR
 from fencepost.jobs.verdicts import (
     CANCELLATIONS,

@@ -15,7 +15,7 @@ import struct
 import sys
 from typing import Any, Final
 
-from fencepost.jobs.log import log
+from fencepost.jobs.logs.log import log
 
 _ACTIVE: Final = 1  # This is libpq's PQTRANS_ACTIVE.
 _CANCEL_REQUEST: Final = 80877102  # The code of that message in the PostgreSQL protocol.

@@ -21,8 +21,8 @@ from fencepost._core.sync import SyncPort
 from fencepost.errors import FencepostError
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job
-from fencepost.jobs.log import ThrottledLog, log
-from fencepost.jobs.log_thread import deferred
+from fencepost.jobs.logs.log import ThrottledLog, log
+from fencepost.jobs.logs.log_thread import deferred
 from fencepost.jobs.protocol import (
     MAX_BATCH,
     Ack,

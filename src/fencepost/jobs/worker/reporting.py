@@ -16,7 +16,7 @@ from fencepost._core.aio import clock
 from fencepost._core.keys import unescape
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job
-from fencepost.jobs.log import ThrottledLog
+from fencepost.jobs.logs.log import ThrottledLog
 from fencepost.jobs.protocol import Ack
 from fencepost.jobs.scripts import PollResult
 from fencepost.jobs.verdicts import (

@@ -22,7 +22,7 @@ import msgspec
 
 from fencepost._core.aio import clock
 from fencepost.jobs.job import Job
-from fencepost.jobs.log import ThrottledLog
+from fencepost.jobs.logs.log import ThrottledLog
 from fencepost.jobs.protocol import Ack, QueueContext
 from fencepost.jobs.worker.queries import cancel_queries
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from fencepost._core.port import Port
 from fencepost.jobs.cron.schedule import Schedule, ScheduleState, enqueue_due
-from fencepost.jobs.log import ThrottledLog
+from fencepost.jobs.logs.log import ThrottledLog
 from fencepost.jobs.protocol import QueueContext
 
 

@@ -16,8 +16,8 @@ from types import CoroutineType
 from typing import Any, Final, TypeVar
 
 from fencepost.jobs.job import current_job
-from fencepost.jobs.log import log
-from fencepost.jobs.log_thread import deferred
+from fencepost.jobs.logs.log import log
+from fencepost.jobs.logs.log_thread import deferred
 
 T = TypeVar("T")
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)

@@ -20,9 +20,9 @@ from fencepost._core import commands
 from fencepost._core.aio import clock
 from fencepost._core.iterables import batches
 from fencepost._core.port import Port
+from fencepost.jobs.encoding.record import unpack_for_display
 from fencepost.jobs.limits import ordering_key
 from fencepost.jobs.protocol import MAX_BATCH, QueueContext, ms
-from fencepost.jobs.record import unpack_for_display
 from fencepost.jobs.task import Tasks
 
 DECLARE_INTERVAL: Final = 3.0

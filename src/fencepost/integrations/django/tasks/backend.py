@@ -53,10 +53,10 @@ from fencepost.integrations.django.tasks.runner import (
 from fencepost.integrations.django.translation import translating
 from fencepost.jobs import ConcurrencyLimit, Job, JobFailed, JobHandle, Jobs, JobStatus, Message
 from fencepost.jobs.details import delete_details
-from fencepost.jobs.digest import call_digest
+from fencepost.jobs.encoding.digest import call_digest
+from fencepost.jobs.encoding.record import Metadata, unpack
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.protocol import with_advice
-from fencepost.jobs.record import Metadata, unpack
 from fencepost.jobs.task import Task, Tasks
 from fencepost.jobs.task_api import SyncTask
 from fencepost.jobs.worker.outcome import REPLACED_BY

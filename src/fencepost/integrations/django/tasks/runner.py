@@ -31,10 +31,10 @@ from fencepost.integrations.django.tasks.framework import LOGGER, base, normaliz
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Attempt, Record, TaskCall
 from fencepost.integrations.django.undocumented import raised_while_connecting
 from fencepost.jobs import Cancel, Job, JobFailed, Snooze, this_job
-from fencepost.jobs.log_thread import log_thread
+from fencepost.jobs.encoding.record import UnknownTask, error_message
+from fencepost.jobs.logs.log_thread import log_thread
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.protocol import is_transient
-from fencepost.jobs.record import UnknownTask, error_message
 from fencepost.jobs.worker.outcome import format_traceback, will_retry
 from fencepost.jobs.worker.time_limits import Interrupted, time_limit_error
 from fencepost.observe import OnceAMinute

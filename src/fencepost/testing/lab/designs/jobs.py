@@ -14,8 +14,8 @@ from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
 from fencepost.jobs.cron.expression import Cron
 from fencepost.jobs.cron.schedule import Schedule, ScheduleState, enqueue_due
+from fencepost.jobs.encoding.record import head, pack, pack_value, unpack_value
 from fencepost.jobs.protocol import Ack, NewJob, QueueContext, WorkerIdentity
-from fencepost.jobs.record import head, pack, pack_value, unpack_value
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.stage import Stage
 from fencepost.testing.lab.story import Check, Verdict, verdict

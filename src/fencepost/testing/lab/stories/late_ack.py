@@ -5,8 +5,8 @@ from __future__ import annotations
 from fencepost._core.keys import job_keys
 from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
+from fencepost.jobs.encoding.record import head, pack
 from fencepost.jobs.protocol import Ack, NewJob, QueueContext, WorkerIdentity
-from fencepost.jobs.record import head, pack
 from fencepost.jobs.scripts import JobStatus, PollResult
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.peers import queues

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.msgpack import Ext
 
 from fencepost._core.serialization.hints import field_names
-from fencepost.jobs.record import collect_zones, to_plain
+from fencepost.jobs.encoding.record import collect_zones, to_plain
 
 DIGEST_SIZE: Final = 16
 """The length of a digest in bytes. ``_duplicate.lua`` repeats it."""

@@ -33,7 +33,7 @@ from fencepost._core.aio import call_in_worker, clock, close_connections
 from fencepost._core.background import BackgroundThread
 from fencepost._core.services import Service, Stage, of_process
 from fencepost.jobs.job import current_job
-from fencepost.jobs.log_handlers import handle_separately, retire_busy_handlers
+from fencepost.jobs.logs.log_handlers import handle_separately, retire_busy_handlers
 
 MAX_BACKLOG: Final = 1000
 """Number of waiting records beyond which new ones are dropped. A job's thread waits at half of it."""

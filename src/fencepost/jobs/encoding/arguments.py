@@ -33,8 +33,8 @@ from fencepost._core.serialization.exact import ExactFormat, _Decoder
 from fencepost._core.serialization.hints import declared_types, field_names, resolve_hints
 from fencepost._core.serialization.values import LossLog, differences
 from fencepost.errors import Refused
-from fencepost.jobs.log import log
-from fencepost.jobs.record import Body, Unreadable, error_message, from_plain, unpack
+from fencepost.jobs.encoding.record import Body, Unreadable, error_message, from_plain, unpack
+from fencepost.jobs.logs.log import log
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 
