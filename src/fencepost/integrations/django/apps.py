@@ -24,7 +24,8 @@ from fencepost.integrations.django.checks import (
     check_shared_database,
 )
 from fencepost.integrations.django.clients import guarded_databases, project_settings
-from fencepost.integrations.django.orm.like_models import LikeModels, database_of, has_kinds
+from fencepost.integrations.django.orm.like_models import LikeModels
+from fencepost.integrations.django.orm.like_settings import database_of, has_kinds
 from fencepost.integrations.django.receivers import like_signals
 
 

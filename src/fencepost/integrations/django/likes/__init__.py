@@ -11,7 +11,8 @@ from fencepost.integrations.django.db.database import get_engine
 from fencepost.integrations.django.likes.api import AsyncModelLikes, ModelLikes
 from fencepost.integrations.django.likes.reactions import AsyncModelReactions, ModelReactions
 from fencepost.integrations.django.likes.store import ModelStore
-from fencepost.integrations.django.orm.like_models import LikeModels, database_of, has_kinds
+from fencepost.integrations.django.orm.like_models import LikeModels
+from fencepost.integrations.django.orm.like_settings import database_of, has_kinds
 from fencepost.likes import LikeOptions
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""The models that ``FENCEPOST["LIKES"]`` names. Reading them does not need the ``sql`` extra."""
+"""Queries on the models that ``FENCEPOST["LIKES"]`` names."""
 
 # Django documents Model._meta and Model._base_manager as public API.
 # ruff: noqa: SLF001
@@ -6,35 +6,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from functools import cached_property, partial, reduce
-from inspect import iscoroutinefunction
+from functools import reduce
 from operator import or_
 from typing import Any, Final
 
-from django.apps import apps
-from django.core.exceptions import FieldDoesNotExist, ImproperlyConfigured
-from django.db import connections, models, router, transaction
+from django.db import connections, models, transaction
 from django.db.models.deletion import Collector
 from django.db.models.functions import Cast, Coalesce, Concat, Greatest, Replace, Substr
 from django.db.models.lookups import Exact
 from django.utils import timezone
-from django.utils.module_loading import import_string
 
-from fencepost._core.defaults import Defaults
 from fencepost._core.iterables import batches
 from fencepost.integrations.django import undocumented
-from fencepost.integrations.django.clients import project_settings, reject_unknown
 from fencepost.integrations.django.db.transactions import open_transaction
-from fencepost.integrations.django.fields import ProtectedField
-from fencepost.integrations.django.orm.like_kinds import KIND_SETTINGS, ModelKinds, is_unsigned
+from fencepost.integrations.django.orm.like_kinds import ModelKinds, is_unsigned
+from fencepost.integrations.django.orm.like_settings import LikeSettings
 
 Pairs = list[Any]
 """Likes as (item, user), or reactions as (item, user, kind)."""
-_SETTINGS: Final = (
-    *("MODEL", "ITEM", "ITEM_MODEL", "USER", "COUNT", "LIKED_AT", "LIKED_AT_UNIT"),
-    *("WHERE", "VALUES", "ON_UNLIKE", "ON_FLUSH", "PRESERVE_ONUPDATE", "RECOUNT", "OPTIONS"),
-    *KIND_SETTINGS,
-)
 _EXACT_TEXT: Final = {
     "mysql": "CAST(CONVERT(%(expressions)s USING utf8mb4) AS BINARY)",
     "postgresql": '(%(expressions)s COLLATE "C")',
@@ -42,147 +31,8 @@ _EXACT_TEXT: Final = {
 }
 
 
-class LikeModels:
-    """The fields of one like or reaction cache, and queries on the caller's own connection.
-
-    Attributes:
-        item: The like model's field that holds the item's id.
-        content_type: Its content type field, if ``ITEM`` is a generic foreign key.
-        target: The field of ``item_model`` that ``item`` refers to.
-        item_id: The same id in the table that a flush locks, which also holds the count.
-        kinds: The kind field and its settings, or None for plain likes.
-        totals: All of the item's fields that hold a count or the score.
-        unique_sets: The fields of each unique key that includes the item and the user.
-        converts_rows: Whether a flush may turn another row, such as a downvote, into a like.
-        recounts: The totals that fencepost sets after the ORM has changed like rows.
-        recounts_edits: Whether that includes saving and deleting the rows of a plain model.
-        recounts_cascades: Whether a cascade through a third foreign key sets any total.
-
-    Raises:
-        ImproperlyConfigured: The setting does not match the models.
-    """
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.config = config = _config(name)
-        self.model = model = _model(name, "MODEL")
-        self.using = database_of(name)
-        self.item = _field(model, config["ITEM"])
-        self.user = _field(model, config.get("USER", "user"))
-        self.content_type = None
-        if isinstance(self.item, models.ForeignKey):
-            self.item_model = self.item.related_model
-            self.target = self.item.target_field
-        elif "ITEM_MODEL" in config:
-            if hasattr(self.item, "ct_field"):
-                self.content_type = _field(model, self.item.ct_field)
-                self.item = _field(model, self.item.fk_field)
-            self.item_model = _model(name, "ITEM_MODEL")
-            self.target = self.item_model._meta.pk
-        else:
-            raise ImproperlyConfigured(
-                f"ITEM names {self.item}, which is not a ForeignKey, so ITEM_MODEL must name the "
-                "model whose primary keys it holds"
-            )
-        self.liked_at = _field(model, config["LIKED_AT"]) if config.get("LIKED_AT") else None
-        self.liked_at_unit = config.get("LIKED_AT_UNIT")
-        self.where = _by_field(model, config, "WHERE")
-        self.values = _by_field(model, config, "VALUES")
-        self.on_unlike = _by_field(model, config, "ON_UNLIKE")
-        self.kinds = self._resolve_kinds()
-        self._resolve_totals()
-        self._resolve_keys()
-        self.is_abstract_like = hasattr(model, "_is_abstract_like")
-        # With an ordinary count field, the project's own code adjusts it.
-        self.recounts = [
-            field
-            for field in self.totals
-            if self.is_abstract_like or isinstance(field, ProtectedField)
-        ]
-        defaults = Defaults(project_settings().get("DEFAULTS")).of("django_likes")
-        self.recounts_edits = config.get("RECOUNT", defaults.get("recount") or bool(self.kinds))
-        self.recounts_cascades = bool(self.recounts and config.get("RECOUNT", True))
-        if not isinstance(self.recounts_edits, bool):
-            raise ImproperlyConfigured(
-                f"RECOUNT must be True or False, got {self.recounts_edits!r}"
-            )
-
-    def _resolve_kinds(self) -> ModelKinds | None:
-        config = self.config
-        if not has_kinds(self.name):
-            for key in filter(config.get, KIND_SETTINGS):
-                raise ImproperlyConfigured(f"{key} needs KIND, the field that holds a row's kind")
-            return None
-        field = _field(self.model, config["KIND"])
-        if field in (self.item, self.user, self.liked_at, *self.where, *self.values):
-            raise ImproperlyConfigured(f"KIND names {field}, so remove it from the other settings")
-        return ModelKinds(
-            config, field, self.on_unlike.get(field), partial(_field, self.item_model)
-        )
-
-    def _resolve_totals(self) -> None:
-        kinds = self.kinds
-        usual = any(field.name == "like_count" for field in self.item_model._meta.concrete_fields)
-        count = self.config.get("COUNT", "like_count" if usual and not kinds else None)
-        self.count: Any = None if count is None else _field(self.item_model, count)
-        named = [self.count, kinds.score, *kinds.counts.values()] if kinds else [self.count]
-        self.totals: list[Any] = [field for field in dict.fromkeys(named) if field is not None]
-        if len({field.model for field in self.totals}) > 1:
-            raise ImproperlyConfigured(
-                "COUNT, COUNTS and SCORE must name fields of one table; update others in ON_FLUSH"
-            )
-        # With multi-table inheritance, the totals may be in a parent's table.
-        self.item_id = self.target
-        if self.totals and self.target.primary_key:
-            self.item_id = self.totals[0].model._meta.pk
-
-    def _resolve_keys(self) -> None:
-        model = self.model
-        pair = {self.item, self.user}
-        fixed = {*pair, *self.where, self.content_type}
-        self.unique_sets = [key for key in _unique_sets(model) if pair <= key]
-        self.is_unique = any(key <= fixed for key in self.unique_sets)
-        has_partial_key = any(
-            isinstance(each, models.UniqueConstraint) and each.condition
-            for each in model._meta.constraints
-        )
-        self.converts_rows = bool(self.where) and (
-            has_partial_key or any(self.where.keys() - key for key in self.unique_sets)
-        )
-        if (kinds := self.kinds) is None:
-            return
-        # A key does not limit the rows that have NULL in one of its fields.
-        fixed -= {field for field, value in self.where.items() if value is None}
-        if kinds.multiple and any(key <= fixed for key in self.unique_sets):
-            raise ImproperlyConfigured(
-                f"a unique key of {model._meta.label} allows one row per item and user; remove "
-                f"MULTIPLE, or add {kinds.field.name} to that key"
-            )
-        self.is_unique = any(key <= {*fixed, kinds.field} for key in self.unique_sets)
-        self.converts_rows |= kinds.field.null or kinds.removed is not None
-
-    @cached_property
-    def hook(self) -> Any:
-        """The ``ON_FLUSH`` function, or None."""
-        hook = self.config.get("ON_FLUSH")
-        try:
-            hook = import_string(hook) if isinstance(hook, str) else hook
-        except ImportError as error:
-            raise ImproperlyConfigured(f"ON_FLUSH cannot be imported: {error}") from error
-        if hook is not None and (not callable(hook) or iscoroutinefunction(hook)):
-            raise ImproperlyConfigured(f"ON_FLUSH must name a plain function, got {hook!r}")
-        return hook
-
-    @property
-    def has_dependents(self) -> bool:
-        """Whether Django must handle other rows when a like is deleted."""
-        meta = self.model._meta
-        fields = meta.get_fields(include_hidden=True)
-        reverse = [field for field in fields if field.auto_created and not field.concrete]
-        keys = [field for field in reverse if field.one_to_one or field.one_to_many]
-        return any(key.on_delete is not models.DO_NOTHING for key in keys) or any(
-            hasattr(field, "bulk_related_objects") for field in meta.private_fields
-        )
+class LikeModels(LikeSettings):
+    """The queries of one like or reaction cache, on the caller's own connection."""
 
     @property
     def connection(self) -> Any:
@@ -447,65 +297,3 @@ def _as_text(item: Any, target: Any) -> Any:
             spelled, models.Value("-"), Substr(digits, start, length), output_field=text
         )
     return spelled
-
-
-def database_of(name: str) -> str:
-    """Return the alias of the database to which the routers write these likes."""
-    return str(router.db_for_write(_model(name, "MODEL")))
-
-
-def has_kinds(name: str) -> bool:
-    """Return whether an entry of ``LIKES`` is a reaction cache."""
-    return _config(name).get("KIND") is not None
-
-
-def _config(name: str) -> Mapping[str, Any]:
-    setting = f"FENCEPOST['LIKES'][{name!r}]"
-    config: Mapping[str, Any] = project_settings().get("LIKES", {}).get(name, {})
-    reject_unknown(setting, config, _SETTINGS)
-    if "MODEL" not in config or "ITEM" not in config:
-        raise ImproperlyConfigured(f"{setting} must define MODEL and ITEM")
-    return config
-
-
-def _model(name: str, key: str) -> Any:
-    label = _config(name)[key]
-    try:
-        return apps.get_model(label)._meta.concrete_model
-    except (LookupError, ValueError):
-        raise ImproperlyConfigured(
-            f"{key} must name an installed model as 'app_label.Model', got {label!r}"
-        ) from None
-
-
-def _field(model: Any, name: str) -> Any:
-    try:
-        return model._meta.get_field(name)
-    except FieldDoesNotExist as error:
-        raise ImproperlyConfigured(f"{error}; check FENCEPOST['LIKES']") from None
-
-
-def _by_field(model: Any, config: Mapping[str, Any], key: str) -> dict[Any, Any]:
-    values = config.get(key) or {}
-    if not isinstance(values, Mapping):
-        raise ImproperlyConfigured(
-            f"{key} must be a dict of field names and values, got {values!r}"
-        )
-    found = {_field(model, name): value for name, value in values.items()}
-    for field, value in found.items():
-        is_path = key == "VALUES" and type(value) is models.F
-        if (hasattr(value, "resolve_expression") and not is_path) or not getattr(
-            field, "concrete", False
-        ):
-            raise ImproperlyConfigured(
-                f"{key} needs ordinary fields and values, but {field} is given {value!r}. VALUES "
-                "also takes F() and functions of the item and the user"
-            )
-    return found
-
-
-def _unique_sets(model: Any) -> list[set[Any]]:
-    meta = model._meta
-    groups = [unique.fields for unique in meta.total_unique_constraints if not unique.deferrable]
-    groups += meta.unique_together
-    return [set(meta.pk_fields), *(set(map(meta.get_field, group)) for group in groups)]
