@@ -212,7 +212,7 @@ def test_deletion_updates_redis_once_and_leaves_no_receiver(chat, monkeypatch, r
     chat.start()
     chat.declare(**settings.FENCEPOST["LIKES"]["chat"], RECOUNT=recount)
     receivers = [*post_delete.receivers]
-    monkeypatch.setattr(like_signals, "_submit", submitted.append)
+    monkeypatch.setattr(like_signals, "submit", submitted.append)
     chat.Account.objects.get(pk=1).delete()
     assert [(each.users, each.changed) for each in submitted] == [({1}, set(IDS))]
     assert post_delete.receivers == receivers
