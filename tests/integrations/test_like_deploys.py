@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from fencepost import Client
-from fencepost.integrations.sqlalchemy import _deletions, track_changes
+from fencepost.integrations.sqlalchemy import _tracker, track_changes
 from integrations.own_view import OPTIONS, Site, shown
 
 with_control = pytest.mark.parametrize("takes_step", [True, pytest.param(False, id="control")])
@@ -30,7 +30,7 @@ class Process:
 
 @pytest.fixture
 def site(database_url, monkeypatch):
-    monkeypatch.setattr(_deletions, "_trackers", {})
+    monkeypatch.setattr(_tracker, "_trackers", {})
     site = Site(database_url)
     site.count_in_listeners()
     site.notified = []
@@ -86,7 +86,7 @@ def test_invalidate_all_shows_the_clicks_of_processes_without_tracking(
     new = start("own view")
     assert shown(new.likes) == set()
     with monkeypatch.context() as old_process:
-        old_process.setattr(_deletions, "_trackers", {})
+        old_process.setattr(_tracker, "_trackers", {})
         site.click(1, 1)
     if takes_step:
         new.likes.invalidate_all()

@@ -11,7 +11,7 @@ from sqlalchemy.orm import DeclarativeBase, Session, mapped_column, relationship
 from werkzeug.local import LocalProxy
 
 from fencepost import AsyncClient, Client, Refused
-from fencepost.integrations.sqlalchemy import _deletions, track_deletions
+from fencepost.integrations.sqlalchemy import _tracker, track_deletions
 from fencepost.likes import AsyncSqlLikes, LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.base import engine_of
 from support.servers.databases import async_url
@@ -78,7 +78,7 @@ def style():
 @pytest.fixture
 def site(client, database_url, style, monkeypatch):
     """Three users with a post each. User 1 has a pending like, and so has post 1."""
-    monkeypatch.setattr(_deletions, "_trackers", {})
+    monkeypatch.setattr(_tracker, "_trackers", {})
     site = define_models(style)
     site.engine = sa.create_engine(database_url)
     if style == "database" and site.engine.name == "sqlite":
@@ -138,7 +138,7 @@ def test_user_is_deleted_with_posts_comments_and_likes(site):
 @on_sqlite
 @pytest.mark.parametrize("style", ["cascade"])
 def test_control_deletion_in_an_untracked_database_leaves_the_counts(site, caplog):
-    _deletions._warn_about_address.cache_clear()
+    _tracker._warn_about_address.cache_clear()
     track_deletions(site.likes, bind=sa.create_engine("sqlite://"))
     delete_user(site)
     assert site.likes.status(2).count == 2
@@ -182,7 +182,7 @@ def test_cascades_of_the_database_are_followed(site, model):
 @on_sqlite
 @pytest.mark.parametrize("style", ["database"])
 def test_control_cascade_that_is_not_followed_leaves_the_item_cached(site, monkeypatch):
-    monkeypatch.setattr(_deletions._Tracker, "expect_cascade", lambda *_: None)
+    monkeypatch.setattr(_tracker.Tracker, "expect_cascade", lambda *_: None)
     track_deletions(site.likes)
     site.likes.like(3, 2)
     site.likes.drain(60)

@@ -12,7 +12,7 @@ from fencepost import AsyncClient, Client, Refused
 from fencepost.integrations import prometheus
 from fencepost.integrations.fastapi import lifespan
 from fencepost.integrations.flask import FlaskClient
-from fencepost.integrations.sqlalchemy import _deletions, track_changes, track_deletions
+from fencepost.integrations.sqlalchemy import _tracker, track_changes, track_deletions
 from fencepost.likes import AsyncSqlLikes
 from fencepost.observe import Flushed, SetAside
 from support.worlds.forum import LIKES, OPTIONS, VOTES, Emoji, Forum, Post, User, Vote
@@ -20,7 +20,7 @@ from support.worlds.forum import LIKES, OPTIONS, VOTES, Emoji, Forum, Post, User
 
 @pytest.fixture(autouse=True)
 def _own_trackers(monkeypatch):
-    monkeypatch.setattr(_deletions, "_trackers", {})
+    monkeypatch.setattr(_tracker, "_trackers", {})
 
 
 @pytest.fixture

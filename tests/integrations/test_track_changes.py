@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, backref, mapped_column, registry, relationship
 
 from fencepost import AsyncClient, Client, Refused
-from fencepost.integrations.sqlalchemy import _deletions, track_changes, track_deletions
+from fencepost.integrations.sqlalchemy import _deletions, _tracker, track_changes, track_deletions
 from fencepost.likes import AsyncSqlLikes, LikeStatus, SqlLikes
 from fencepost.likes.loading import sweeper
 from integrations.own_view import OPTIONS, POSTS, USERS, Site, shown
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.anyio
 
 @pytest.fixture(autouse=True)
 def _own_trackers(monkeypatch):
-    monkeypatch.setattr(_deletions, "_trackers", {})
+    monkeypatch.setattr(_tracker, "_trackers", {})
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Session, registry
 from sqlalchemy.orm.exc import UnmappedColumnError
 
-from fencepost.integrations.sqlalchemy import _changes, _deletions, track_changes
+from fencepost.integrations.sqlalchemy import _changes, _tracker, track_changes
 from fencepost.likes import SqlLikes
 from fencepost.likes.sql.mapping.mapped import mapped_column
 from integrations.own_view import OPTIONS
@@ -46,7 +46,7 @@ def family(base, inheritance, name, *columns):
 def site(request, client, tmp_path, monkeypatch):
     class Base(DeclarativeBase): ...
 
-    monkeypatch.setattr(_deletions, "_trackers", {})
+    monkeypatch.setattr(_tracker, "_trackers", {})
     post, *other_items = family(Base, request.param, "items", "number")
     user, *other_users = family(Base, request.param, "users", "number")
     like, *other_likes = family(Base, request.param, "likes", "post_id", "user_id")

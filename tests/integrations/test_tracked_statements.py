@@ -10,7 +10,12 @@ from sqlalchemy.orm import DeclarativeBase, Session, aliased, mapped_column, rel
 
 from fencepost import AsyncClient
 from fencepost._core import undocumented
-from fencepost.integrations.sqlalchemy import _changes, _deletions, track_changes, track_deletions
+from fencepost.integrations.sqlalchemy import (
+    _changes,
+    _tracker,
+    track_changes,
+    track_deletions,
+)
 from fencepost.likes import AsyncSqlLikes
 from integrations.own_view import OPTIONS, POSTS, Site, shown
 from support.servers.databases import async_url
@@ -23,7 +28,7 @@ pytestmark = pytest.mark.anyio
 @pytest.fixture(autouse=True)
 def warnings(monkeypatch, caplog):
     """A function that takes the warnings logged so far. A test must leave none."""
-    monkeypatch.setattr(_deletions, "_trackers", {})
+    monkeypatch.setattr(_tracker, "_trackers", {})
     _changes._warn_about_statement.cache_clear()
     _changes._warn_about_failure.cache_clear()
     _changes._warn_about_user.cache_clear()
@@ -43,13 +48,13 @@ def warnings(monkeypatch, caplog):
 def invalidated(monkeypatch):
     """The items of each invalidation that tracking has sent."""
     calls = []
-    invalidate = _deletions._Tracker.invalidate
+    invalidate = _tracker.Tracker.invalidate
 
     def record(tracker, items, **options):
         calls.append(set(items))
         invalidate(tracker, items, **options)
 
-    monkeypatch.setattr(_deletions._Tracker, "invalidate", record)
+    monkeypatch.setattr(_tracker.Tracker, "invalidate", record)
     return calls
 
 

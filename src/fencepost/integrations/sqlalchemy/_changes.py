@@ -38,13 +38,6 @@ from sqlalchemy.orm.attributes import get_history, instance_state
 
 from fencepost._core import sql_limits, undocumented
 from fencepost.cache.views.sessions.sqlalchemy import autocommits, session_of
-from fencepost.integrations.sqlalchemy._deletions import (
-    _Tracker,
-    followers_of,
-    in_database,
-    is_removing,
-    trackers_of,
-)
 from fencepost.integrations.sqlalchemy._statements import (
     UNKNOWN,
     deletes_by,
@@ -52,6 +45,13 @@ from fencepost.integrations.sqlalchemy._statements import (
     keeps_columns,
     table_names,
     written_values,
+)
+from fencepost.integrations.sqlalchemy._tracker import (
+    Tracker,
+    followers_of,
+    in_database,
+    is_removing,
+    trackers_of,
 )
 from fencepost.likes.sql.mapping.mapped import attribute_of, mapped_column
 from fencepost.likes.store import Id
@@ -64,7 +64,7 @@ _FORGET_USER: Final = "call forget_user() before the transaction if it deletes a
 _USE_SESSION: Final = "run it in a session"
 _USE_ASYNC: Final = "run it in an AsyncSession, because the like cache is async"
 # All flushes of one transaction or savepoint share an invalidation.
-_changed: Final = WeakKeyDictionary[SessionTransaction, dict[_Tracker, set[Id]]]()
+_changed: Final = WeakKeyDictionary[SessionTransaction, dict[Tracker, set[Id]]]()
 
 
 @cache
@@ -120,11 +120,11 @@ def _after_flush_postexec(session: Session, _: object) -> None:
         _note(session, tracker, _stored_value(connection, holder, column))
 
 
-def _maps_likes(tracker: _Tracker, mapper: Mapper[Any]) -> bool:
+def _maps_likes(tracker: Tracker, mapper: Mapper[Any]) -> bool:
     return tracker.follows_changes and _can_hold_likes(tracker, mapper)
 
 
-def _can_hold_likes(tracker: _Tracker, mapper: Mapper[Any]) -> bool:
+def _can_hold_likes(tracker: Tracker, mapper: Mapper[Any]) -> bool:
     column = tracker.tables.like_item
     if mapped_column(mapper, column) is None:
         return False
@@ -132,13 +132,13 @@ def _can_hold_likes(tracker: _Tracker, mapper: Mapper[Any]) -> bool:
     return mapper.polymorphic_on is None or attribute_of(mapper, column) is not None
 
 
-def _writes_likes(tracker: _Tracker, mapper: Mapper[Any]) -> bool:
+def _writes_likes(tracker: Tracker, mapper: Mapper[Any]) -> bool:
     if not tracker.follows_changes:
         return False
     return _maps_likes(tracker, mapper) or bool(_collections(tracker, mapper))
 
 
-def _collections(tracker: _Tracker, mapper: Mapper[Any]) -> list[RelationshipProperty[Any]]:
+def _collections(tracker: Tracker, mapper: Mapper[Any]) -> list[RelationshipProperty[Any]]:
     """Return a mapper's many-to-many relationships that write to the like table."""
     table = tracker.tables.likes.fullname
     return [
@@ -149,7 +149,7 @@ def _collections(tracker: _Tracker, mapper: Mapper[Any]) -> list[RelationshipPro
 
 
 def _item_holders(
-    tracker: _Tracker, mapper: Mapper[Any], objects: list[object]
+    tracker: Tracker, mapper: Mapper[Any], objects: list[object]
 ) -> Iterator[tuple[object, Any]]:
     """Yield the object and the column that hold the item of each like that ``objects`` wrote."""
     like_item = tracker.tables.like_item
@@ -213,9 +213,7 @@ def _after_execute(
         _warn_about_failure(repr(error))
 
 
-def _followers(
-    connection: Connection, statement: Any, options: Mapping[str, Any]
-) -> list[_Tracker]:
+def _followers(connection: Connection, statement: Any, options: Mapping[str, Any]) -> list[Tracker]:
     """Return the trackers whose likes a statement may write, unless they learn that in another way."""
     tables = table_names(statement.table)
     candidates = [
@@ -241,7 +239,7 @@ def _is_accounted_for(connection: Connection, options: Mapping[str, Any]) -> boo
     return "compiled_cache" in options and undocumented.is_writing_objects(session_of(connection))
 
 
-def _may_write_likes(tracker: _Tracker, statement: Any) -> bool:
+def _may_write_likes(tracker: Tracker, statement: Any) -> bool:
     """Return False for a statement on a class that only shares the like table."""
     try:
         mapper = inspect(statement.entity_description["entity"]).mapper
@@ -250,9 +248,7 @@ def _may_write_likes(tracker: _Tracker, statement: Any) -> bool:
     return any(_can_hold_likes(tracker, each) for each in mapper.self_and_descendants)
 
 
-def _keeps_likes(
-    tracker: _Tracker, statement: Any, parameters: Sequence[Mapping[str, Any]]
-) -> bool:
+def _keeps_likes(tracker: Tracker, statement: Any, parameters: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether a statement only updates columns that no page shows, such as ``seen``."""
     tables = tracker.tables
     if any(isinstance(value, ClauseElement) for value in tables.where.values()):
@@ -264,7 +260,7 @@ def _keeps_likes(
 
 
 def _follow(
-    tracker: _Tracker,
+    tracker: Tracker,
     connection: Connection,
     statement: Any,
     parameters: Sequence[Mapping[str, Any]],
@@ -299,7 +295,7 @@ def _follow(
 
 
 def _check_deletion(
-    tracker: _Tracker,
+    tracker: Tracker,
     statement: Delete,
     parameters: Sequence[Mapping[str, Any]],
     result: CursorResult[Any],
@@ -348,7 +344,7 @@ def _warn_about_failure(error: str) -> None:
     )
 
 
-def _note(session: Session, tracker: _Tracker, *items: Any) -> None:
+def _note(session: Session, tracker: Tracker, *items: Any) -> None:
     """Invalidate items if the current transaction commits."""
     transaction = session.get_nested_transaction() or session.get_transaction()
     if all(item is None for item in items) or transaction is None:

@@ -6,7 +6,8 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from fencepost.integrations.sqlalchemy._changes import listen_to_flushes, listen_to_statements
-from fencepost.integrations.sqlalchemy._deletions import register
+from fencepost.integrations.sqlalchemy._deletions import listen_to_deletions
+from fencepost.integrations.sqlalchemy._tracker import register
 from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
 from fencepost.likes.sql.mapping.tables import ColumnRef
 
@@ -42,6 +43,7 @@ def track_deletions(
         Refused: An argument is invalid.
     """
     register(likes, user, bind)
+    listen_to_deletions()
     listen_to_statements()
 
 
@@ -78,5 +80,6 @@ def track_changes(
         Refused: An argument is invalid.
     """
     register(likes, user, bind).follows_changes = True
+    listen_to_deletions()
     listen_to_flushes()
     listen_to_statements()
