@@ -18,8 +18,8 @@ import pytest
 from fencepost import Client, ClientClosed, OutcomeUnknown, ServerError, Unavailable
 from fencepost._core import commands
 from fencepost._core.script import Script, read_contract
-from fencepost.wire.sync import server as sync_server
-from fencepost.wire.sync.server import MAX_BATCH, MAX_DIRECT, Batch, Combiner
+from fencepost.wire.sync import combiner as combining
+from fencepost.wire.sync.combiner import MAX_BATCH, MAX_DIRECT, Batch, Combiner
 from support.servers.valkey import ServerProcess
 from support.until import until_sync
 
@@ -136,7 +136,7 @@ def test_newest_batch_goes_first_unless_oldest_is_starving(
     max_wait: float,
     first: int,
 ) -> None:
-    monkeypatch.setattr(sync_server, "_MAX_WAIT", max_wait)
+    monkeypatch.setattr(combining, "_MAX_WAIT", max_wait)
     for number in range(MAX_BATCH + 1):
         assert combiner.begin(number) is not None
     end_all(combiner)
@@ -193,13 +193,13 @@ def test_threads_wake_one_by_one_unless_that_is_slow(
     combiner: Combiner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     batch = next(batch for batch in [combiner.begin(number) for number in range(5)] if batch)
-    monkeypatch.setattr(sync_server, "_SLOW_WAKEUP", TIMEOUT)
+    monkeypatch.setattr(combining, "_SLOW_WAKEUP", TIMEOUT)
     end_all(combiner)
     assert pending_wakeups(batch) == 1
     assert batch.wait(0) == 0
     combiner.end(batch, TIMEOUT)
     assert pending_wakeups(batch) == 1
-    monkeypatch.setattr(sync_server, "_SLOW_WAKEUP", -1)
+    monkeypatch.setattr(combining, "_SLOW_WAKEUP", -1)
     assert batch.wait(1) == 1
     combiner.end(batch, TIMEOUT)
     assert pending_wakeups(batch) == 3
@@ -220,7 +220,7 @@ def test_recursion_error_in_sender_wakes_its_batch() -> None:
 
     outcomes = set()
     for depth in range(sys.getrecursionlimit()):
-        combiner, batch = Combiner(Exchange()), Batch(sync_server._WakePipe())
+        combiner, batch = Combiner(Exchange()), Batch(combining._WakePipe())
         batch.calls.append("other")
         with contextlib.suppress(RecursionError):
             fetch(combiner, batch, depth)
@@ -237,7 +237,7 @@ def test_read_is_direct_when_no_pipe_can_be_opened(
     def full() -> None:
         raise OSError(errno.EMFILE, "too many open files")
 
-    monkeypatch.setattr(sync_server, "pipe", full)
+    monkeypatch.setattr(combining, "pipe", full)
     assert combiner.begin("more") is None
     combiner.end(None, TIMEOUT)
     end_all(combiner)

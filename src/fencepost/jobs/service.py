@@ -206,7 +206,7 @@ async def _wait_for_first_round(relays: Sequence[AnyRelay]) -> None:
     """Let the relays go first, because a debounced row yields only to a job that has not started."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_RELAY_HEAD_START):
-            while any(getattr(relay, "_in_first_round", False) for relay in relays):  # noqa: ASYNC110 - A relay may run in a thread.
+            while any(relay._in_first_round for relay in relays):  # noqa: ASYNC110, SLF001 - A relay may run in a thread.
                 await asyncio.sleep(0.005)
 
 
