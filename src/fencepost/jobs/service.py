@@ -62,6 +62,8 @@ class ServiceOptions:
 class AnyRelay(Protocol):
     """A sync or async outbox relay."""
 
+    _in_first_round: bool
+
     def once(self) -> object:
         """Deliver one batch."""
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import models
 
-from fencepost.integrations.django.receivers.like_signals import LikeQuerySet, change_like
+from fencepost.integrations.django.receivers.like_writes import LikeQuerySet, change_like
 
 __all__ = ["AbstractLike", "LikeQuerySet"]
 
