@@ -12,13 +12,13 @@ from support.loops import ASYNCIO, UVLOOP
 BRANCH_ON_THE_LOOP = ("tests/wire/", "tests/lock/test_cancel.py", "tests/test_support.py")
 """The transports and cancellation are the only code that meets the event loop's implementation."""
 SHARED_BY_BOTH_APIS = (
-    "tests/cache/test_explain.py",
-    "tests/cache/test_freshness.py",
-    "tests/cache/test_invalidation.py",
+    "tests/cache/protocol/test_explain.py",
+    "tests/cache/protocol/test_lookup.py",
+    "tests/cache/protocol/test_invalidation.py",
     "tests/cache/test_option_effects.py",
-    "tests/cache/test_rejection.py",
-    "tests/cache/test_unreadable.py",
-    "tests/cache/test_updates.py",
+    "tests/cache/protocol/test_publish.py",
+    "tests/cache/protocol/test_unreadable.py",
+    "tests/cache/engine/test_writes.py",
     "tests/journal/pairing/",
     "tests/likes/loading/",
     "tests/likes/protocol/test_dead_letters.py",

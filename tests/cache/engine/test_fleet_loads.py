@@ -21,7 +21,7 @@ from support.servers.proxy import Proxy
 from support.servers.valkey import ServerProcess
 from support.until import until
 
-TESTS = Path(__file__).parent.parent
+TESTS = Path(__file__).parents[2]
 
 
 async def permits_in_use(api: CacheAdapter) -> int:

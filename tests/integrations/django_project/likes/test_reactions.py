@@ -1,4 +1,4 @@
-"""What Django adds to reactions. ``test_like_contract.py`` covers their operations."""
+"""What Django adds to reactions. ``test_contract.py`` covers their operations."""
 
 import io
 import threading

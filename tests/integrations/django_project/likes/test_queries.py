@@ -12,7 +12,7 @@ from fencepost.integrations.django.likes import get_likes, store_of
 from fencepost.likes import LikeStatus
 from integrations.django_project.forum.models import Post
 from integrations.django_project.like_site import liked_post, members, on_every_database, on_sqlite
-from integrations.django_project.test_existing_models import site
+from integrations.django_project.orm.test_like_models import site
 
 __all__ = ["site"]
 
