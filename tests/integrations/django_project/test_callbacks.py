@@ -11,11 +11,12 @@ from concurrent.futures import Future
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
+from django.conf import settings
 from django.core.cache import cache as backend
 from django.db import connection, connections, transaction
 
 from fencepost._core import sync
-from fencepost.integrations.django import get_async_client, get_client, outbox
+from fencepost.integrations.django import get_async_client, get_client, guards, outbox
 from fencepost.integrations.django.likes import get_async_likes, get_likes
 from fencepost.observe import Refresh, WritesSaved
 from integrations.django_project.forum.models import Member, Photo, Post
@@ -34,6 +35,11 @@ def read():
 def hold_lock(_):
     with get_client().lock("lock"):
         read()
+
+
+def reserve_lock(_):
+    lock = get_client().lock("reserved")
+    assert lock.release_reservation(lock.try_reserve(600))
 
 
 def send_through_the_outbox(_):
@@ -60,6 +66,8 @@ FEATURES = {
     "write-behind": lambda _: get_client().cache("other", shards=1).behind(len).set(1, 1),
     "get_or_set": lambda _: backend.get_or_set(new_key(), read),
     "lock": hold_lock,
+    "reservation": reserve_lock,
+    "once": lambda _: guards.once(f"effect:{new_key()}"),
     "send": lambda _: get_client().jobs("idle").task("note").send(),
     "outbox": send_through_the_outbox,
     "status": lambda like: get_likes("posts").status(*like),
@@ -88,6 +96,7 @@ class Site:
     """Calls every feature between two writes of one transaction."""
 
     def __init__(self, configure):
+        configure(FENCEPOST={**settings.FENCEPOST, "GUARDS": ["default"]})
         self.configure = configure
         self.running = contextlib.ExitStack()
         self.thread = Future()
