@@ -63,6 +63,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "1.0.0rc3"
+__version__ = "1.0.0rc4"
 
 _moved.install()
