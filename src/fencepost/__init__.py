@@ -1,4 +1,16 @@
-"""fencepost: caching and coordination that stays correct when processes pause, crash and race."""
+"""fencepost: caching and coordination that stays correct when processes pause, crash and race.
+
+Start with ``client``, which creates the features: ``cache``, ``likes``, ``jobs``, ``lock``,
+``election`` and ``hotkeys``. They raise ``errors``, and report the events of ``observe``. ``local``
+is an in-process cache, ``quorum`` locks on several servers, and ``port`` runs your own protocols.
+
+``integrations`` adapts frameworks, and ``testing`` supports tests. Operators use ``cli``,
+``dashboard``, ``doctor`` and ``resharding``. ``server`` is the embedded server, and ``campus`` is
+an application built on fencepost.
+
+Features reach their client through ``_context``, and share ``sql``, ``journal``, ``wire`` and
+``_core``. ``_lazy`` imports them on first use, and ``_moved`` keeps earlier import paths working.
+"""
 
 from typing import TYPE_CHECKING
 

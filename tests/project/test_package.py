@@ -1,7 +1,8 @@
-"""The wheel is complete, its modules form no import cycle, and links in the docs resolve."""
+"""The wheel is complete, its modules are introduced and form no cycle, and doc links resolve."""
 
 from __future__ import annotations
 
+import ast
 import graphlib
 import os
 import re
@@ -137,6 +138,35 @@ def test_modules_have_no_import_cycle():
     imports["fencepost.errors"].add("fencepost.client")
     with pytest.raises(graphlib.CycleError):
         graphlib.TopologicalSorter(imports).prepare()
+
+
+# -- the folders
+
+
+def unintroduced_modules(folder: Path) -> set[str]:
+    """Return the modules and subpackages that a docstring omits, if its folder has more than five."""
+    modules = {path.stem for path in folder.glob("*.py") if not path.stem.startswith("__")}
+    modules |= {path.parent.name for path in folder.glob("*/__init__.py")}
+    if len(modules) <= 5:
+        return set()
+    docstring = ast.get_docstring(ast.parse((folder / "__init__.py").read_bytes())) or ""
+    return modules - set(re.findall(r"``(\w+)(?:\.py|/)?``", docstring))
+
+
+def test_an_unintroduced_module_is_detected(tmp_path: Path) -> None:
+    (tmp_path / "__init__.py").write_text('"""``a``, ``b``, ``c``, ``d.py`` and e."""')
+    for name in "abcde":
+        (tmp_path / f"{name}.py").touch()
+    assert unintroduced_modules(tmp_path) == set()
+    (tmp_path / "f").mkdir()
+    (tmp_path / "f" / "__init__.py").touch()
+    assert unintroduced_modules(tmp_path) == {"e", "f"}
+
+
+def test_large_folders_introduce_their_modules() -> None:
+    found = {path: unintroduced_modules(path.parent) for path in PACKAGE.rglob("__init__.py")}
+    assert len(found) > 10
+    assert {path: modules for path, modules in found.items() if modules} == {}
 
 
 # -- the pages

@@ -1,5 +1,17 @@
 """Ports, scripts, keys and codecs that all features share. This package does no network I/O.
 
+``port`` is the I/O interface of protocols, which ``sync`` and ``aio`` implement. ``script`` and
+``commands`` build calls, ``keys`` names keys, and ``serialization`` encodes values. ``fenced``
+describes the holder of a token.
+
+``services`` lists a client's background work, which ``background`` repeats with ``backoff``.
+``group_commit`` and ``tick_batch`` combine concurrent calls, and ``sampling`` samples accesses for
+hot keys.
+
+``validate`` checks arguments, ``typed`` corrects pasted settings, and ``text`` makes untrusted text
+safe to print. ``iterables`` walks lists and exceptions, ``root_path`` serves ASGI under a prefix,
+and ``unix`` rejects Windows. ``undocumented`` holds the private attributes of other libraries.
+
 ``forks`` resets a child's state, also after a fork without Python's hooks, and ``uwsgi`` explains
 why no thread may run in uWSGI's master. ``option`` declares an option with its default and range,
 and ``defaults`` is the table behind ``defaults=``. ``outage`` says how a call behaves while Redis

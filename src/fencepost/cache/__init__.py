@@ -1,4 +1,11 @@
-"""A read-through cache with stampede protection, in which outdated loads cannot store values."""
+"""A read-through cache with stampede protection, in which outdated loads cannot store values.
+
+``sync``, ``aio``, ``decorator`` and ``write_behind`` are the APIs. ``engine`` is their in-process
+logic, and ``protocol`` orders the calls of ``scripts``. ``functions`` chooses the keys of cached
+functions, ``near`` and ``hot`` relieve the server, and ``pacing`` slows writers. ``options`` and
+``arguments`` validate input. ``entry`` and ``format`` define an entry, ``scope`` is what a clear
+covers, and ``views`` knows what a loader can see of its database.
+"""
 
 # `view` decides whether a loader has read outdated data. For that, `sessions` observes SQLAlchemy,
 # and `requests` dates the reads of a Django request.

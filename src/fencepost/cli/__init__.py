@@ -1,4 +1,14 @@
-"""The ``fencepost`` command. Each subcommand has its own module."""
+"""The ``fencepost`` command. Each subcommand has its own module.
+
+``main`` lists the subcommands. ``cache``, ``likes``, ``jobs``, ``locks`` and ``quorum`` manage a
+feature. ``doctor``, ``dashboard`` and ``top`` inspect a deployment, and ``db``, ``backup`` and
+``growth`` maintain its data. ``record`` and ``simulate`` compare eviction policies, and ``explore``
+and ``lab`` run races. ``serve`` runs campus. ``jobs_work`` runs workers, whose children run
+``jobs_child``.
+
+Commands share the options in ``params``, ``server`` and ``campus``, and print through ``output``
+and ``log``. Those for likes and write-behind also share ``likes_runner`` and ``dead_letters``.
+"""
 
 import sys
 from typing import Any, Final

@@ -1,4 +1,8 @@
-"""Detect the most requested cache keys and liked items across all processes."""
+"""Detect the most requested cache keys and liked items across all processes.
+
+``api`` takes ``options``. ``meter`` counts one process's calls, and ``protocol`` merges the counts
+with ``scripts``. ``server`` reads the server's own statistics.
+"""
 
 from fencepost.hotkeys.api import AsyncHotKeys, HotKeys
 from fencepost.hotkeys.options import HotKeysOptions

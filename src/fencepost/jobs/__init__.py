@@ -1,4 +1,14 @@
-"""Background jobs with delays, retries, schedules and at-least-once delivery."""
+"""Background jobs with delays, retries, schedules and at-least-once delivery.
+
+``api`` and ``base`` are the queue, which shares a ``binding`` with its parts. ``task_api`` and
+``task`` define tasks, with ``options``, ``limits``, ``key_functions``, ``hooks`` and ``cron``.
+``encoding`` turns a call into bytes, and ``protocol`` stores it with ``scripts``. ``outbox`` sends
+it from SQL to its ``destination``.
+
+``service`` is the process around a ``worker``, which runs each ``job`` itself or in a ``pool``, and
+reports ``verdicts`` and ``logs``. ``handles``, ``inspect``, ``listing`` and ``dead`` read and
+manage jobs. ``details`` names a Django task's extra key.
+"""
 
 # `cron.registry` publishes the schedules for the command line and the dashboard. `log_thread`
 # passes the log records of workers and relays to their handlers, so that no handler can affect a

@@ -7,6 +7,9 @@ entries, saves them under a fencing token that the source checks, and then ackno
 ``protocol`` opens shards. A process's first call opens those of one server in shared round trips,
 unless they need a write. ``flushing`` saves changes, ``policy`` handles those that fail, and
 ``pairing`` checks that a process has the right database and server.
+
+``scripts`` loads the shared Lua. ``stalls`` shares why changes wait, ``loss`` logs possible losses,
+and ``restarts`` recognizes a clean restart of the embedded server.
 """
 
 from typing import TYPE_CHECKING

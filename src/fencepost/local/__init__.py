@@ -1,4 +1,9 @@
-"""A bounded in-process cache with a choice of eviction policies."""
+"""A bounded in-process cache with a choice of eviction policies.
+
+``cache`` and ``decorator`` are the API, ``store`` holds each ``entry``, and ``singleflight`` shares
+loads. The policies are ``lru``, ``lfu``, ``s3fifo`` and ``wtinylfu``. ``simulate`` compares them on
+keys that ``record`` writes and ``trace`` reads.
+"""
 
 from fencepost.local.cache import LocalCache, LocalStats
 

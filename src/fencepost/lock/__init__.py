@@ -1,4 +1,11 @@
-"""Distributed locks, semaphores and read/write locks, with renewed leases and fencing tokens."""
+"""Distributed locks, semaphores and read/write locks, with renewed leases and fencing tokens.
+
+``mutex``, ``semaphore``, ``rwlock``, ``multi`` and ``reservation`` are the APIs. ``base`` acquires
+a ``lease`` with ``options``, and ``manager`` ties it to a block. ``protocol`` runs ``scripts`` on
+one server, ``shared`` allows several holders, and ``quorum`` uses several servers. Locks reach
+their client's ``services`` through ``context``. ``fenced`` checks tokens in Redis, and ``sweep``
+cleans up after crashes.
+"""
 
 from fencepost._core.fenced import Fenced
 from fencepost.lock.fenced import AsyncFencedScript, FencedScript

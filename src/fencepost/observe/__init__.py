@@ -2,6 +2,9 @@
 
 Every event is a frozen dataclass. A listener runs in the thread or event loop where the event
 occurs, so it must return quickly. If a listener raises, the exception is logged once per event type.
+
+``base`` delivers the events of ``cache``, ``likes``, ``jobs``, ``locks``, ``hotkeys`` and
+``connections``. ``components`` lets monitoring code find the objects that use a client.
 """
 
 from typing import TYPE_CHECKING

@@ -2,6 +2,15 @@
 
 Applications use ``fencepost.sql.guards`` (fencing checks and idempotency keys) and
 ``fencepost.sql.gate`` (the fencing check for write-behind). The other modules are internal.
+
+``transactions`` runs a function on the application's ``connections``, and ``failures`` classifies
+its errors. ``controls`` finds their cause, ``user_code`` runs hooks, and ``idle`` bounds a frozen
+process's locks. ``dialects`` and ``types`` hide the differences between databases.
+
+``fence`` stores the tokens that ``gate`` checks, and ``leases`` and ``owner`` pair a journal with
+its database. ``foreign`` runs ``guards`` in a transaction that SQLAlchemy does not manage.
+``migrations`` applies ``revisions``, ``roles`` checks privileges, and ``urls`` opens a command's
+database.
 """
 
 from typing import TYPE_CHECKING

@@ -6,6 +6,11 @@
     scenario = Scenario(actors={"reader": read, "writer": write}, final=check_cache)
     explore(scenario).check()
     replay(scenario, "reader.claim writer.save writer.invalidate reader.publish").check()
+
+``plugin`` and ``django`` set up an application's tests. ``scratch`` and ``database`` give it
+storage, ``attach`` redirects its client, and ``due`` runs its delayed jobs. ``proxy`` injects
+faults between RESP ``frames``. ``explorer`` runs protocols in ``sim``, with ``models`` of SQL.
+``linearizability`` checks histories, and ``lab`` demonstrates races.
 """
 
 import importlib

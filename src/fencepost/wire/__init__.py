@@ -8,6 +8,13 @@ invalidation messages. ``retry`` decides for all of them which calls may be sent
 invalidations. ``sharing`` shares open connections when a server refuses more, and ``background``
 combines the calls of background threads. ``tcp`` keeps the kernel from delivering a request late.
 ``sentinel`` follows the highest configuration epoch.
+
+``config`` turns a ``url`` into ``options`` and an ``endpoint``, which returns an ``address``.
+``factory`` then chooses a ``transport``. Transports share the retry loop in ``base``, the
+``handshake``, the encoding in ``resp`` and the errors in ``failures``.
+
+``fanout`` calls the servers of a quorum, and ``replication`` waits for replicas. ``eviction``
+checks the memory policy, ``notices`` keeps warnings from repeating, and ``recording`` traces reads.
 """
 
 from typing import TYPE_CHECKING

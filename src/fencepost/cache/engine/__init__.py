@@ -1,4 +1,10 @@
-"""In-process cache logic that the sync and async APIs share."""
+"""In-process cache logic that the sync and async APIs share.
+
+``reads`` reads one key, ``bulk`` reads many, and ``writes`` changes entries. They share ``base``
+and ``local_state``. ``singleflight`` shares a refresh among callers, and ``limiter`` and
+``timeout`` bound the loads. ``groups`` invalidates in several caches together, and ``provisional``
+follows writes in a Django transaction.
+"""
 
 from typing import TYPE_CHECKING
 

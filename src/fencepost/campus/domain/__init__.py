@@ -1,1 +1,12 @@
-"""Activities, seats and their tables."""
+"""Activities, seats and their tables.
+
+``activities`` is the SQL for activities, and ``catalogue`` caches it. ``schedule`` orders them,
+``search`` matches text, ``edits`` merges concurrent changes, and ``samples`` fills a new
+installation.
+
+``reservations`` holds seats with the SQL in ``seats``. ``bookings`` lists their holders, and
+``change_notices`` tells them of changes. ``periodic`` has the leader's tasks.
+
+``tables``, ``booking_tables`` and ``detail_tables`` have their migrations in ``revisions``,
+``booking_revisions`` and ``detail_revisions``.
+"""

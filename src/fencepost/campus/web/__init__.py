@@ -1,1 +1,6 @@
-"""HTTP support that the API and the pages share."""
+"""HTTP support that the API and the pages share.
+
+A request passes through ``connection`` and ``middleware``. ``request`` holds a page's context, and
+``forms`` validates input. ``render`` fills templates, ``fragments`` caches their common parts, and
+``paths`` handles the URL prefix.
+"""

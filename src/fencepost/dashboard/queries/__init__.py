@@ -2,4 +2,8 @@
 
 They need only a client and never import the application's code. Each is a coroutine over the client's
 port, so a sync client runs it with ``run_sync``.
+
+``discovery`` finds what a namespace holds, and ``queues``, ``locks`` and ``journals`` read its
+state. ``cache`` explains and invalidates entries, and ``dead_letters`` lists, replays and discards
+failures.
 """

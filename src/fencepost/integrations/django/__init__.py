@@ -2,6 +2,12 @@
 
 The modules ``tasks``, ``outbox``, ``guards`` and ``likes`` have further dependencies and are imported
 separately.
+
+Django loads ``apps``, ``checks``, ``cache``, ``models``, ``fields`` and ``management``. A worker's
+children run ``worker_child``. ``orm`` describes like models, ``receivers`` follows their writes,
+and ``db`` follows connections. ``clients`` and ``locations`` read the settings. ``outages``,
+``translation`` and ``errors`` handle server failures, and ``undocumented`` holds Django's private
+attributes.
 """
 
 from typing import TYPE_CHECKING

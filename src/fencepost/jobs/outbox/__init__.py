@@ -10,6 +10,9 @@ row until then.
 
 A relay recognizes its server's rows even under another address. For that purpose, a process's first
 ``add`` stores its address on the server, which can take up to 0.5 s.
+
+``api`` adds rows, and ``relay`` moves them with ``protocol`` and ``store``. ``tables`` and
+``revisions`` define the table.
 """
 
 from fencepost.jobs.outbox.api import add, backlog, insert_statement, keep_result, once

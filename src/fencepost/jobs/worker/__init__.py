@@ -4,4 +4,12 @@
 ``outcome`` turns a result into a verdict. ``restart`` replaces a process that has a hung thread,
 and ``queries`` cancels its SQL. Without work, the plain commands of ``idle`` replace each timed
 poll. A new kind of work for ``turn.lua`` must therefore be visible to that check too.
+
+``api`` has the public workers, which share ``connections`` and ``slots``, and stop on ``signals``.
+``scheduler`` enqueues scheduled runs, ``sorter`` computes the limits of jobs, and ``maintenance``
+recovers orphans.
+
+``time_limits`` stops a slow handler, ``blocked_loop`` reports a blocking one, and ``isolation``
+finds one that kills its worker. ``reporting`` counts and logs activity, and ``django_caches`` gives
+jobs their cache connections.
 """

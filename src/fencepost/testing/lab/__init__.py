@@ -7,6 +7,9 @@ Each ``Story`` runs one race against a common design, a common fix and fencepost
             print(result.column.title, result.verdict.text)
 
 ``fencepost lab`` prints the results or writes them to an interactive page.
+
+``story`` defines a race, and ``stories`` lists them. Each runs ``designs`` on a ``stage``, and
+``peers`` runs other libraries. ``terminal`` and ``page`` show the results.
 """
 
 from __future__ import annotations

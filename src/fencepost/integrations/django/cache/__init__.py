@@ -1,4 +1,14 @@
-"""The Django cache backend."""
+"""The Django cache backend.
+
+``backend`` is Django's API, and ``extras``, ``lock`` and ``raw`` add that of django-redis. ``base``
+has their keys and failure policy, ``options`` reads the settings, and ``serializer`` signs values.
+
+``protocol`` has the operations, and ``get_or_set`` handles a miss. ``changes`` remembers when an
+entry changed, and ``failures`` counts slow failed loads.
+
+``missed`` deletes what a failed change has left, and ``sessions`` keeps users signed in during an
+outage. ``transition`` moves a live site from another backend.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,9 @@
-"""The race demonstrations, in display order."""
+"""The race demonstrations, in display order.
+
+``cache_loads`` and ``cache_writes`` concern caches, ``likes`` and ``like_workers`` concern likes,
+and ``jobs`` and ``late_ack`` concern queues. ``paused_holder`` and ``quorum`` concern locks. In
+``lost_reply``, a request is sent twice.
+"""
 
 from __future__ import annotations
 
