@@ -24,7 +24,7 @@ SUMMARY = {  # The rows that open the page, with the descriptions that they have
         "Function, hits": "Hits of a function",
         "Function, misses": "Misses of a function",
     },
-    "[Locks](#locks-asyncio-jobs-http-and-django)": {
+    "[Locks](#locks-jobs-http-and-django)": {
         "Lock, 1 thread": "Acquire and release in one thread",
     },
     "[Jobs](#sync-jobs)": {
