@@ -11,6 +11,7 @@ does not import Django, and is not in the integration, because native jobs use D
 from __future__ import annotations
 
 import contextlib
+import inspect
 import pkgutil
 import sys
 import threading
@@ -31,7 +32,7 @@ class DjangoCaches(threading.local):
         self._redis_backends: dict[str, object] = {}
         self._memcached_aliases: list[str] = []
 
-    def for_job(self) -> contextlib.AbstractContextManager[object, None]:
+    def for_job(self, *, on_loop: bool = False) -> contextlib.AbstractContextManager[object, None]:
         """Put the backends into a job's context, and return the cleanup for its end."""
         caches = getattr(sys.modules.get("django.core.cache"), "caches", None)
         if caches is None or not sys.modules["django.conf"].settings.configured:
@@ -40,7 +41,9 @@ class DjangoCaches(threading.local):
             self._configure(caches)
         # A backend that already exists belongs to the code that started the worker.
         for alias, backend in self._redis_backends.items():
-            if not cache_backend_exists(caches, alias):
+            # The jobs of an event loop overlap, so they could exhaust a limited pool together.
+            may_share = not (on_loop and _limits_connections(caches.settings[alias]))
+            if may_share and not cache_backend_exists(caches, alias):
                 caches[alias] = backend
         cleanup: contextlib.ExitStack[None] = contextlib.ExitStack()
         for alias in self._memcached_aliases:
@@ -54,11 +57,22 @@ class DjangoCaches(threading.local):
         self._memcached_aliases = []
         for alias, config in caches.settings.items():
             with contextlib.suppress(Exception):  # Only a job that uses a broken cache may fail.
-                modules = {cls.__module__ for cls in pkgutil.resolve_name(config["BACKEND"]).mro()}
-                if _REDIS in modules:
+                backend_class = pkgutil.resolve_name(config["BACKEND"])
+                modules = {cls.__module__ for cls in backend_class.mro()}
+                if _REDIS in modules and not _has_own_coroutines(backend_class):
                     self._redis_backends[alias] = caches.create_connection(alias)  # It is lazy.
                 elif _MEMCACHED in modules:
                     self._memcached_aliases.append(alias)
+
+
+def _limits_connections(config: dict[str, object]) -> bool:
+    return any("max_connections" in str(config.get(name)) for name in ("OPTIONS", "LOCATION"))
+
+
+def _has_own_coroutines(backend_class: type) -> bool:
+    """Return whether a subclass may keep a client that is bound to one job's event loop."""
+    methods = inspect.getmembers(backend_class, inspect.iscoroutinefunction)
+    return any(not method.__module__.startswith("django.") for _, method in methods)
 
 
 def _close(caches: Any, alias: str) -> None:

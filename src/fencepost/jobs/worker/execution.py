@@ -163,7 +163,7 @@ class LocalExecutor:
         try:
             try:
                 if task.is_async or self._hooks.async_middleware:
-                    with self._threads.caches.for_job():
+                    with self._threads.caches.for_job(on_loop=True):
                         value = await call(job, task)
                 else:
                     value = await call(job, task)

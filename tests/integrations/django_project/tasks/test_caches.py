@@ -1,12 +1,15 @@
 """The connections that jobs open through Django's own cache backends."""
 
 import asyncio
+import contextvars
 
 import pytest
-from django.core.cache import cache
+from django.core.cache import cache, caches
 from django.core.cache.backends.memcached import BaseMemcachedCache
+from django.core.cache.backends.redis import RedisCache
 
 from fencepost.jobs.worker import django_caches
+from fencepost.jobs.worker.django_caches import DjangoCaches
 
 REDIS = "django.core.cache.backends.redis.RedisCache"
 both_kinds = pytest.mark.parametrize("is_async", [False, True])
@@ -80,3 +83,32 @@ def test_memcached_is_closed_even_after_a_failure(configure, client, is_async):
 
     run_jobs(client, fail, is_async)
     assert events == ["used", "closed"] * 3
+
+
+class Subclass(RedisCache):
+    pass
+
+
+class AsyncSubclass(RedisCache):
+    async def aget(self, key): ...
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "on_loop", "is_shared"),
+    [
+        ("Subclass", {}, True, True),
+        ("Subclass", {"max_connections": 2}, False, True),
+        ("Subclass", {"max_connections": 2}, True, False),
+        ("AsyncSubclass", {}, False, False),
+    ],
+)
+def test_jobs_share_no_backend_that_could_fail_them(configure, name, options, on_loop, is_shared):
+    configure(CACHES={"default": {"BACKEND": f"{__name__}.{name}", "OPTIONS": options}})
+    thread = DjangoCaches()
+
+    def job():
+        with thread.for_job(on_loop=on_loop):
+            return caches["default"]
+
+    first, second = (contextvars.Context().run(job) for _ in range(2))
+    assert (first is second) == is_shared
