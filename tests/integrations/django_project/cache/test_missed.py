@@ -57,6 +57,9 @@ def test_old_value_is_gone_before_calls_resume(own_server, lenient, method, is_a
     call = async_to_sync(getattr(lenient, f"a{method}")) if is_async else getattr(lenient, method)
     call(*CHANGES[method])
     recover(own_server)
+    assert lenient.get("k") is None
+    # A pipeline that loses its replies records no outage, so its deletions may still be owed.
+    until_sync(lambda: not get_guard().health.failing)
     assert lenient.get_many(["k", "other"]) == ({} if method == "clear" else {"other": "kept"})
 
 
