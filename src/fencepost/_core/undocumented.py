@@ -11,6 +11,7 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 
 # The modules whose listeners only observe, and set nothing in a transaction.
@@ -222,6 +223,20 @@ def add_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> Callabl
 def cache_backend_exists(caches: object, alias: str) -> bool:
     """Return whether the current context has created a cache backend, or else False."""
     return hasattr(getattr(caches, "_connections", None), alias)
+
+
+def wrap_cache_client_class(backend: Any, wrapper: Callable[..., object]) -> None:
+    """Make a ``RedisCache`` get its client from ``wrapper(class, ...)``, or else create its own."""
+    if client_class := getattr(backend, "_class", None):
+        backend._class = partial(wrapper, client_class)  # noqa: SLF001
+
+
+def reuse_cache_pools(client: Any, earlier: Any) -> None:
+    """Give a ``RedisCacheClient`` the pools of one with the same settings, or else keep its own."""
+    settings = attrgetter("__class__", "_servers", "_pool_class", "_pool_options")
+    with contextlib.suppress(AttributeError):
+        if settings(client) == settings(earlier):
+            client._pools = earlier._pools  # noqa: SLF001
 
 
 # Drivers

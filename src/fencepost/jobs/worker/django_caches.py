@@ -2,7 +2,8 @@
 
 Django keeps its cache backends in a context variable, and each job has a new context. A job would
 therefore connect again, and leave its connection to the garbage collector. Instead, the jobs of a
-thread share each ``RedisCache``, and a memcached backend is closed after its job.
+thread share the pools of each ``RedisCache``, and a memcached backend is closed after its job.
+Jobs share nothing else, because a backend, its client and its serializer can hold a tenant's state.
 
 Other backends are left alone. Most share a pool, and some are bound to an event loop. This module
 does not import Django, and is not in the integration, because native jobs use Django too.
@@ -15,13 +16,45 @@ import inspect
 import pkgutil
 import sys
 import threading
+from collections.abc import Callable
 from typing import Any, Final
 
-from fencepost._core.undocumented import cache_backend_exists
+from fencepost._core.undocumented import (
+    cache_backend_exists,
+    reuse_cache_pools,
+    wrap_cache_client_class,
+)
 
 _REDIS: Final = "django.core.cache.backends.redis"
 _MEMCACHED: Final = "django.core.cache.backends.memcached"
 _WITHOUT_DJANGO: Final = contextlib.nullcontext()
+
+
+class _RedisBackends:
+    """Creates backends of one alias that share their connection pools."""
+
+    def __init__(self, caches: Any, alias: str, backend_class: type[object]) -> None:
+        self._caches = caches
+        self._alias = alias
+        self._has_own_constructor = backend_class.__init__.__module__ != _REDIS
+        self._latest_client: object = None
+
+    def create(self) -> object:
+        """Return a new backend. A subclass's constructor may need the job's tenant, so it waits."""
+        if self._has_own_constructor:
+            return sys.modules["django.utils.functional"].SimpleLazyObject(self._create_now)
+        return self._create_now()
+
+    def _create_now(self) -> object:
+        backend = self._caches.create_connection(self._alias)
+        wrap_cache_client_class(backend, self._create_client)
+        return backend
+
+    def _create_client(self, create: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
+        client = create(*args, **kwargs)
+        reuse_cache_pools(client, self._latest_client)
+        self._latest_client = client
+        return client
 
 
 class DjangoCaches(threading.local):
@@ -29,7 +62,7 @@ class DjangoCaches(threading.local):
 
     def __init__(self) -> None:
         self._settings: object = None
-        self._redis_backends: dict[str, object] = {}
+        self._redis_backends: dict[str, _RedisBackends] = {}
         self._memcached_aliases: list[str] = []
 
     def for_job(self, *, on_loop: bool = False) -> contextlib.AbstractContextManager[object, None]:
@@ -40,11 +73,11 @@ class DjangoCaches(threading.local):
         if caches.settings is not self._settings:  # A test can override them.
             self._configure(caches)
         # A backend that already exists belongs to the code that started the worker.
-        for alias, backend in self._redis_backends.items():
+        for alias, backends in self._redis_backends.items():
             # The jobs of an event loop overlap, so they could exhaust a limited pool together.
             may_share = not (on_loop and _limits_connections(caches.settings[alias]))
             if may_share and not cache_backend_exists(caches, alias):
-                caches[alias] = backend
+                caches[alias] = backends.create()
         cleanup: contextlib.ExitStack[None] = contextlib.ExitStack()
         for alias in self._memcached_aliases:
             if not cache_backend_exists(caches, alias):
@@ -60,7 +93,9 @@ class DjangoCaches(threading.local):
                 backend_class = pkgutil.resolve_name(config["BACKEND"])
                 modules = {cls.__module__ for cls in backend_class.mro()}
                 if _REDIS in modules and not _has_own_coroutines(backend_class):
-                    self._redis_backends[alias] = caches.create_connection(alias)  # It is lazy.
+                    backends = _RedisBackends(caches, alias, backend_class)
+                    backends.create()  # Invalid settings raise here, and not in every job.
+                    self._redis_backends[alias] = backends
                 elif _MEMCACHED in modules:
                     self._memcached_aliases.append(alias)
 

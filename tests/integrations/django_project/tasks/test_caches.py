@@ -40,8 +40,8 @@ def run_jobs(client, function, is_async=False):
 def test_jobs_of_a_thread_share_a_connection(
     configure, client, server_url, monkeypatch, is_async, protected
 ):
-    broken = {"BACKEND": "missing.Cache"}
-    configure(CACHES={"unused": broken, "default": {"BACKEND": REDIS, "LOCATION": server_url}})
+    unused = {"missing": {"BACKEND": "missing.Cache"}, "invalid": {"BACKEND": REDIS, "OPTIONS": 1}}
+    configure(CACHES={**unused, "default": {"BACKEND": REDIS, "LOCATION": server_url}})
     if not protected:
         monkeypatch.setattr(django_caches, "_REDIS", "")
     pools = []
@@ -102,13 +102,68 @@ class AsyncSubclass(RedisCache):
         ("AsyncSubclass", {}, False, False),
     ],
 )
-def test_jobs_share_no_backend_that_could_fail_them(configure, name, options, on_loop, is_shared):
+def test_jobs_share_no_pool_that_could_fail_them(configure, name, options, on_loop, is_shared):
     configure(CACHES={"default": {"BACKEND": f"{__name__}.{name}", "OPTIONS": options}})
     thread = DjangoCaches()
 
     def job():
         with thread.for_job(on_loop=on_loop):
-            return caches["default"]
+            return caches["default"]._cache._pools
 
     first, second = (contextvars.Context().run(job) for _ in range(2))
     assert (first is second) == is_shared
+
+
+@both_kinds
+def test_change_to_a_backend_stays_in_its_job(configure, client, is_async):
+    configure(CACHES={"default": {"BACKEND": REDIS}})
+
+    def extend_prefix():
+        cache.key_prefix += "shop"
+        return cache.make_key("k")
+
+    handles = run_jobs(client, extend_prefix, is_async)
+    assert [handle.result() for handle in handles] == ["shop:1:k"] * 3
+
+
+tenant = contextvars.ContextVar("tenant", default=0)
+
+
+class TenantCache(RedisCache):
+    def __init__(self, server, params):
+        super().__init__(f"{server}/{tenant.get()}", params)
+        self.key_prefix = str(tenant.get())
+
+
+@both_kinds
+def test_subclass_sees_the_tenant_that_its_job_has_set(configure, client, is_async):
+    backend = {"BACKEND": f"{__name__}.TenantCache", "LOCATION": "redis://localhost"}
+    configure(CACHES={"default": backend})
+    tenants = iter([1, 1, 2])
+    pools = []
+
+    def make_key():
+        tenant.set(next(tenants))
+        pools.append(cache._cache.get_client().connection_pool)
+        return cache.make_key("k")
+
+    handles = run_jobs(client, make_key, is_async)
+    assert [handle.result() for handle in handles] == ["1:1:k", "1:1:k", "2:1:k"]
+    assert [pool.connection_kwargs["db"] for pool in pools] == [1, 1, 2]
+    assert pools[0] is pools[1]
+
+
+class TenantSerializer:
+    def __init__(self):
+        self.tenant = tenant.get()
+
+
+def test_each_job_has_its_own_serializer(configure, client):
+    configure(CACHES={"default": {"BACKEND": REDIS, "OPTIONS": {"serializer": TenantSerializer}}})
+    tenants = iter([1, 2, 3])
+
+    def tenant_of_serializer():
+        tenant.set(next(tenants))
+        return cache._cache._serializer.tenant
+
+    assert [handle.result() for handle in run_jobs(client, tenant_of_serializer)] == [1, 2, 3]
