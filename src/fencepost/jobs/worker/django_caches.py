@@ -3,7 +3,7 @@
 Django keeps its cache backends in a context variable, and each job has a new context. A job would
 therefore connect again, and leave its connection to the garbage collector. Instead, the jobs of a
 thread share the pools of each ``RedisCache``, and a memcached backend is closed after its job.
-Jobs share nothing else, because a backend, its client and its serializer can hold a tenant's state.
+Jobs share no backend, and no client with the site's own code, because those can hold a tenant's state.
 
 Other backends are left alone. Most share a pool, and some are bound to an event loop. This module
 does not import Django, and is not in the integration, because native jobs use Django too.
@@ -36,6 +36,7 @@ class _RedisBackends:
     def __init__(self, caches: Any, alias: str, backend_class: type[object]) -> None:
         self._caches = caches
         self._alias = alias
+        self._is_subclass = backend_class.__module__ != _REDIS
         self._has_own_constructor = backend_class.__init__.__module__ != _REDIS
         self._latest_client: object = None
 
@@ -51,6 +52,8 @@ class _RedisBackends:
         return backend
 
     def _create_client(self, create: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
+        if self._latest_client and not (self._is_subclass or "serializer" in kwargs):
+            return self._latest_client  # Django 6.1 reads package metadata for each new client.
         client = create(*args, **kwargs)
         reuse_cache_pools(client, self._latest_client)
         self._latest_client = client
@@ -94,7 +97,7 @@ class DjangoCaches(threading.local):
                 modules = {cls.__module__ for cls in backend_class.mro()}
                 if _REDIS in modules and not _has_own_coroutines(backend_class):
                     backends = _RedisBackends(caches, alias, backend_class)
-                    backends.create()  # Invalid settings raise here, and not in every job.
+                    backends.create()  # If this raises, it must not do so in every job.
                     self._redis_backends[alias] = backends
                 elif _MEMCACHED in modules:
                     self._memcached_aliases.append(alias)

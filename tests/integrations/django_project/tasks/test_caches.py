@@ -117,13 +117,16 @@ def test_jobs_share_no_pool_that_could_fail_them(configure, name, options, on_lo
 @both_kinds
 def test_change_to_a_backend_stays_in_its_job(configure, client, is_async):
     configure(CACHES={"default": {"BACKEND": REDIS}})
+    clients = set()
 
     def extend_prefix():
+        clients.add(cache._cache)
         cache.key_prefix += "shop"
         return cache.make_key("k")
 
     handles = run_jobs(client, extend_prefix, is_async)
     assert [handle.result() for handle in handles] == ["shop:1:k"] * 3
+    assert len(clients) == 1
 
 
 tenant = contextvars.ContextVar("tenant", default=0)
