@@ -112,8 +112,8 @@ class AsyncLock(_Lock[AsyncLease], AsyncLockBase):
     async def force_release(self) -> Holder | None:
         """Release the lock regardless of its holder. This is meant for operators.
 
-        The holder keeps working until its next renewal, for up to ``ttl / 3`` seconds. Only a
-        fencing check stops its writes during that time.
+        The holder keeps working until its next renewal, and sync code until it then checks its
+        lease. Only a fencing check stops its writes during that time.
 
         Returns:
             The removed holder, or None if the lock was free.
@@ -172,8 +172,8 @@ class Lock(_Lock[Lease], SyncLockBase):
     def force_release(self) -> Holder | None:
         """Release the lock regardless of its holder. This is meant for operators.
 
-        The holder keeps working until its next renewal, for up to ``ttl / 3`` seconds. Only a
-        fencing check stops its writes during that time.
+        The holder keeps working until its next renewal, and sync code until it then checks its
+        lease. Only a fencing check stops its writes during that time.
 
         Returns:
             The removed holder, or None if the lock was free.

@@ -84,7 +84,7 @@ class AsyncRWLock(_RWLock):
         return await self._write_target.holders(self._client.port)
 
     async def force_release(self, fence: int | None = None) -> tuple[Holder, ...]:
-        """Remove holders and return them. They keep working until their next renewal.
+        """Remove holders and return them. They cannot notice before their next renewal.
 
         Args:
             fence: Fencing token of the holder to remove. None removes all holders.
@@ -111,7 +111,7 @@ class RWLock(_RWLock):
         return run_sync(self._write_target.holders(self._client.port))
 
     def force_release(self, fence: int | None = None) -> tuple[Holder, ...]:
-        """Remove holders and return them. They keep working until their next renewal.
+        """Remove holders and return them. They cannot notice before their next renewal.
 
         Args:
             fence: Fencing token of the holder to remove. None removes all holders.

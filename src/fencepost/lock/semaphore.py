@@ -83,7 +83,7 @@ class AsyncSemaphore(_Semaphore[AsyncLease], AsyncLockBase):
         return await self._target.holders(self._client.port)
 
     async def force_release(self, fence: int | None = None) -> tuple[Holder, ...]:
-        """Remove holders and return them. They keep working until their next renewal.
+        """Remove holders and return them. They cannot notice before their next renewal.
 
         Args:
             fence: Fencing token of the holder to remove. None removes all holders.
@@ -136,7 +136,7 @@ class Semaphore(_Semaphore[Lease], SyncLockBase):
         return run_sync(self._target.holders(self._client.port))
 
     def force_release(self, fence: int | None = None) -> tuple[Holder, ...]:
-        """Remove holders and return them. They keep working until their next renewal.
+        """Remove holders and return them. They cannot notice before their next renewal.
 
         Args:
             fence: Fencing token of the holder to remove. None removes all holders.
