@@ -75,6 +75,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "1.0.0rc4"
+__version__ = "1.0.0rc5"
 
 _moved.install()

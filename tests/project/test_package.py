@@ -14,6 +14,8 @@ from pathlib import Path
 import grimp
 import pytest
 
+import fencepost
+
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "src" / "fencepost"
 
@@ -40,6 +42,10 @@ def test_wheel_holds_every_file_of_the_package(wheel: Path) -> None:
     }
     assert {"fencepost/py.typed", "fencepost/likes/lua/set.lua"} <= sources
     assert sources - packaged == set()
+
+
+def test_wheel_has_the_version_that_the_package_reports(wheel):
+    assert wheel.name.startswith(f"fencepost-{fencepost.__version__}-")
 
 
 IMPORT_ALL = """
