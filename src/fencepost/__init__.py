@@ -75,6 +75,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "1.0.0rc5"
+__version__ = "1.0.0"
 
 _moved.install()
