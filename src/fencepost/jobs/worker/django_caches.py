@@ -3,7 +3,7 @@
 Django keeps its cache backends in a context variable, and each job has a new context. A job would
 therefore connect again, and leave its connection to the garbage collector. Instead, the jobs of a
 thread share the pools of each ``RedisCache``, and a memcached backend is closed after its job.
-Jobs share no backend, and no client with the site's own code, because those can hold a tenant's state.
+Jobs share no backend, custom client or custom serializer, because those can hold a tenant's state.
 
 Other backends are left alone. Most share a pool, and some are bound to an event loop. This module
 does not import Django, and is not in the integration, because native jobs use Django too.
@@ -39,6 +39,7 @@ class _RedisBackends:
         self._is_subclass = backend_class.__module__ != _REDIS
         self._has_own_constructor = backend_class.__init__.__module__ != _REDIS
         self._latest_client: object = None
+        self._latest_arguments: object = None
 
     def create(self) -> object:
         """Return a new backend. A subclass's constructor may need the job's tenant, so it waits."""
@@ -52,11 +53,13 @@ class _RedisBackends:
         return backend
 
     def _create_client(self, create: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
-        if self._latest_client and not (self._is_subclass or "serializer" in kwargs):
+        is_customized = self._is_subclass or "serializer" in kwargs
+        if (args, kwargs) == self._latest_arguments and not is_customized:
             return self._latest_client  # Django 6.1 reads package metadata for each new client.
         client = create(*args, **kwargs)
         reuse_cache_pools(client, self._latest_client)
         self._latest_client = client
+        self._latest_arguments = (args, kwargs)
         return client
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import functools
 
 import pytest
 from django.core.cache import cache, caches
@@ -72,6 +73,24 @@ def test_overridden_settings_replace_the_backend(configure, client, server_url):
     assert [handle.result() for handle in run_jobs(client, next_version)] == [1, 2, 3]
 
 
+@pytest.mark.parametrize("setting", ["LOCATION", "OPTIONS"])
+def test_password_that_is_changed_in_place_reaches_the_next_job(configure, client, setting):
+    options = {}
+    config = {"BACKEND": REDIS, "LOCATION": "redis://localhost", "OPTIONS": options}
+    configure(CACHES={"default": config})
+    passwords = iter("abc")
+
+    def rotate_password():
+        pool = cache._cache.get_client().connection_pool
+        if setting == "OPTIONS":
+            options["password"] = next(passwords)
+        else:
+            config["LOCATION"] = f"redis://:{next(passwords)}@localhost"
+        return pool.connection_kwargs.get("password")
+
+    assert [handle.result() for handle in run_jobs(client, rotate_password)] == [None, "a", "b"]
+
+
 @both_kinds
 def test_memcached_is_closed_even_after_a_failure(configure, client, is_async):
     events = []
@@ -114,8 +133,17 @@ def test_jobs_share_no_pool_that_could_fail_them(configure, name, options, on_lo
     assert (first is second) == is_shared
 
 
+@pytest.fixture(params=[True, False], ids=["isolated", "control"])
+def isolated(request, monkeypatch):
+    """The negative control gives all jobs of a thread the same backend."""
+    if not request.param:
+        backends = django_caches._RedisBackends
+        monkeypatch.setattr(backends, "create", functools.cache(backends.create))
+    return request.param
+
+
 @both_kinds
-def test_change_to_a_backend_stays_in_its_job(configure, client, is_async):
+def test_change_to_a_backend_stays_in_its_job(configure, client, is_async, isolated):
     configure(CACHES={"default": {"BACKEND": REDIS}})
     clients = set()
 
@@ -125,7 +153,8 @@ def test_change_to_a_backend_stays_in_its_job(configure, client, is_async):
         return cache.make_key("k")
 
     handles = run_jobs(client, extend_prefix, is_async)
-    assert [handle.result() for handle in handles] == ["shop:1:k"] * 3
+    expected = ["shop:1:k"] * 3 if isolated else ["shop:1:k", "shopshop:1:k", "shopshopshop:1:k"]
+    assert [handle.result() for handle in handles] == expected
     assert len(clients) == 1
 
 
@@ -139,7 +168,7 @@ class TenantCache(RedisCache):
 
 
 @both_kinds
-def test_subclass_sees_the_tenant_that_its_job_has_set(configure, client, is_async):
+def test_subclass_sees_the_tenant_that_its_job_has_set(configure, client, is_async, isolated):
     backend = {"BACKEND": f"{__name__}.TenantCache", "LOCATION": "redis://localhost"}
     configure(CACHES={"default": backend})
     tenants = iter([1, 1, 2])
@@ -151,8 +180,9 @@ def test_subclass_sees_the_tenant_that_its_job_has_set(configure, client, is_asy
         return cache.make_key("k")
 
     handles = run_jobs(client, make_key, is_async)
-    assert [handle.result() for handle in handles] == ["1:1:k", "1:1:k", "2:1:k"]
-    assert [pool.connection_kwargs["db"] for pool in pools] == [1, 1, 2]
+    last = 2 if isolated else 1
+    assert [handle.result() for handle in handles] == ["1:1:k", "1:1:k", f"{last}:1:k"]
+    assert [pool.connection_kwargs["db"] for pool in pools] == [1, 1, last]
     assert pools[0] is pools[1]
 
 
@@ -161,7 +191,7 @@ class TenantSerializer:
         self.tenant = tenant.get()
 
 
-def test_each_job_has_its_own_serializer(configure, client):
+def test_each_job_has_its_own_serializer(configure, client, isolated):
     configure(CACHES={"default": {"BACKEND": REDIS, "OPTIONS": {"serializer": TenantSerializer}}})
     tenants = iter([1, 2, 3])
 
@@ -169,4 +199,5 @@ def test_each_job_has_its_own_serializer(configure, client):
         tenant.set(next(tenants))
         return cache._cache._serializer.tenant
 
-    assert [handle.result() for handle in run_jobs(client, tenant_of_serializer)] == [1, 2, 3]
+    handles = run_jobs(client, tenant_of_serializer)
+    assert [handle.result() for handle in handles] == ([1, 2, 3] if isolated else [1, 1, 1])
