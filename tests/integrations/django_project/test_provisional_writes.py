@@ -261,9 +261,10 @@ def test_removal_is_owed_if_the_server_fails_before_the_rollback():
 
 @on_sqlite
 def test_rollback_to_a_manual_savepoint_undoes_only_the_later_writes(notes):
+    create_savepoint = getattr(transaction, "savepoint_create", None) or transaction.savepoint
     with transaction.atomic():
         notes.through("kept")
-        savepoint = transaction.savepoint()
+        savepoint = create_savepoint()
         notes.through("undone", key=2)
         transaction.savepoint_rollback(savepoint)
         notes.through("later", key=3)
