@@ -91,6 +91,19 @@ def test_password_that_is_changed_in_place_reaches_the_next_job(configure, clien
     assert [handle.result() for handle in run_jobs(client, rotate_password)] == [None, "a", "b"]
 
 
+def test_job_can_replace_its_backend_after_it_edits_the_settings(configure, client):
+    servers = ["redis://localhost"]
+    configure(CACHES={"default": {"BACKEND": REDIS, "LOCATION": servers}})
+    databases = iter([1, 2, 3])
+
+    def select_database():
+        servers[0] = f"redis://localhost/{next(databases)}"
+        caches["default"] = caches.create_connection("default")
+        return cache._cache.get_client().connection_pool.connection_kwargs["db"]
+
+    assert [handle.result() for handle in run_jobs(client, select_database)] == [1, 2, 3]
+
+
 @both_kinds
 def test_memcached_is_closed_even_after_a_failure(configure, client, is_async):
     events = []
