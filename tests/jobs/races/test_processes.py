@@ -18,7 +18,7 @@ from fencepost import AsyncClient
 from fencepost.jobs import JobFailed
 from support.process import pause
 from support.programs.jobs_worker import tasks
-from support.until import TIMEOUT
+from support.until import TIMEOUT, until_sync
 
 TESTS = Path(__file__).parents[2]
 
@@ -238,22 +238,37 @@ async def test_a_worker_that_outlives_the_main_thread_fails_no_job(
         assert (await client.jobs("x").handle("later").status()).state == "ready"
 
 
+@pytest.mark.parametrize("loses_confirmation", [False, True])
 async def test_job_that_kills_its_workers_is_dead_lettered(
-    queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
-) -> None:
-    """The job kills each worker in its first step, so the claim must be confirmed before that."""
-    jobs = queue(0.5)
+    queue, start, driver, loses_confirmation
+):
+    """The job kills one more worker for each confirmation that the server has not read.
+
+    A server drops a client's unread requests when it cannot write the reply to an earlier one.
+    """
+    jobs = queue(3600.0)
     handle = await jobs.kills.send(1)
-    for n in range(2):
-        worker = start(0.5)
-        worker.process.wait(TIMEOUT)
-        assert worker.process.returncode == -signal.SIGKILL, n
-    third = start(0.5)
+
+    def is_killed(worker):
+        until_sync(lambda: worker.process.poll() or driver.state(handle.id) == "dead")
+        return worker.process.returncode == -signal.SIGKILL
+
+    killed = []
+    while is_killed(worker := start(3600.0)):
+        killed.append(worker.pid)
+        assert len(killed) < 10
+        driver.expire_leases(handle.id)
+        if loses_confirmation and len(killed) == 1:
+            # The worker's next poll would confirm the claim too, and is lost with the confirmation.
+            await jobs.client.command("DEL", driver.keys.known, driver.keys.workers)
+    counts = driver.status(handle.id).counts
+    assert len(killed) == counts.crashes + counts.unseen
+    assert counts.unseen >= loses_confirmation
     other = await jobs.plain.send(2)
-    assert await other.result(wait=TIMEOUT) == third.pid
+    assert await other.result(wait=TIMEOUT) == worker.pid
     with pytest.raises(JobFailed, match="lost by worker"):
-        await handle.result(wait=TIMEOUT)
+        await handle.result()
     [dead] = await jobs.mail.dead.list()
     assert (dead.id, dead.tries, dead.crashes) == (handle.id, 0, 2)
-    assert str(worker.pid) in dead.reason
-    third.terminate()
+    assert str(killed[-1]) in dead.reason
+    worker.terminate()

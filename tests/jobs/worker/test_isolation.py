@@ -43,6 +43,36 @@ def test_only_a_job_that_crashed_alone_is_dead_lettered(client, driver):
     assert crash_with(driver, "b", slots=1) == ("1",)
 
 
+@pytest.mark.parametrize("protected", [True, False])
+def test_claim_is_confirmed_before_the_first_step_of_its_job(
+    client, driver, monkeypatch, protected
+):
+    """The job blocks the event loop, so the server gets only what was written before it began."""
+    confirm = loop.WorkerLoop._confirm
+
+    async def confirm_late(self, call):
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        await confirm(self, call)
+
+    if not protected:
+        monkeypatch.setattr(loop.WorkerLoop, "_confirm", confirm_late)
+    queue = client.jobs("x")
+
+    def is_confirmed():
+        return bool(client.command("EXISTS", driver.keys.known))
+
+    @queue.job(lease=3600, retries=0)  # A renewal would confirm the claim too.
+    async def first_step():
+        with contextlib.suppress(AssertionError):
+            until_sync(is_confirmed, timeout=TIMEOUT if protected else 0.1)
+        return is_confirmed()
+
+    handle = first_step.send()
+    queue.worker().run(burst=True)
+    assert handle.result() is protected
+
+
 @pytest.mark.parametrize("error", [Retry(after=600), Snooze(600)], ids=type)
 @pytest.mark.parametrize(("slots", "remaining"), [(2, 0), (1, 1)], ids=["shared", "alone"])
 def test_surviving_an_attempt_clears_only_shared_crashes(client, driver, error, slots, remaining):
