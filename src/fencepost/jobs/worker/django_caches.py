@@ -53,6 +53,8 @@ class _RedisBackends:
         return backend
 
     def _create_client(self, create: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
+        # The list of servers belongs to the settings. Only a copy shows that it has changed.
+        args = tuple(arg.copy() if type(arg) is list else arg for arg in args)
         is_customized = self._is_subclass or "serializer" in kwargs
         if (args, kwargs) == self._latest_arguments and not is_customized:
             return self._latest_client  # Django 6.1 reads package metadata for each new client.

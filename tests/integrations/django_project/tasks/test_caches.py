@@ -91,13 +91,32 @@ def test_password_that_is_changed_in_place_reaches_the_next_job(configure, clien
     assert [handle.result() for handle in run_jobs(client, rotate_password)] == [None, "a", "b"]
 
 
-def test_job_can_replace_its_backend_after_it_edits_the_settings(configure, client):
+@both_kinds
+@pytest.mark.parametrize("backend", [REDIS, f"{__name__}.Subclass"], ids=["plain", "subclass"])
+def test_job_follows_a_list_of_servers_that_is_changed_in_place(
+    configure, client, backend, is_async
+):
     servers = ["redis://localhost"]
-    configure(CACHES={"default": {"BACKEND": REDIS, "LOCATION": servers}})
-    databases = iter([1, 2, 3])
+    configure(CACHES={"default": {"BACKEND": backend, "LOCATION": servers}})
+    databases = iter([1, 1, 2])
+    pools = []
 
     def select_database():
         servers[0] = f"redis://localhost/{next(databases)}"
+        pools.append(cache._cache.get_client().connection_pool)
+
+    run_jobs(client, select_database, is_async)
+    assert [pool.connection_kwargs["db"] for pool in pools] == [1, 1, 2]
+    assert pools[0] is pools[1]
+
+
+def test_job_can_replace_its_backend_after_it_edits_the_settings(configure, client):
+    config = {"BACKEND": REDIS, "LOCATION": "redis://localhost"}
+    configure(CACHES={"default": config})
+    databases = iter([1, 2, 3])
+
+    def select_database():
+        config["LOCATION"] = f"redis://localhost/{next(databases)}"
         caches["default"] = caches.create_connection("default")
         return cache._cache.get_client().connection_pool.connection_kwargs["db"]
 
