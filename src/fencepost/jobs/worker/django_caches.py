@@ -40,6 +40,7 @@ class _RedisBackends:
         self._has_own_constructor = backend_class.__init__.__module__ != _REDIS
         self._latest_client: object = None
         self._latest_arguments: object = None
+        self._latest_servers: object = None
 
     def create(self) -> object:
         """Return a new backend. A subclass's constructor may need the job's tenant, so it waits."""
@@ -53,8 +54,12 @@ class _RedisBackends:
         return backend
 
     def _create_client(self, create: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
-        # The list of servers belongs to the settings. Only a copy shows that it has changed.
-        args = tuple(arg.copy() if type(arg) is list else arg for arg in args)
+        # The clients can share one list of servers, so only a copy shows that it has changed.
+        servers = [arg.copy() for arg in args if isinstance(arg, list)]
+        if servers != self._latest_servers:
+            self._latest_servers = servers
+            self._latest_client = None
+            self._latest_arguments = None
         is_customized = self._is_subclass or "serializer" in kwargs
         if (args, kwargs) == self._latest_arguments and not is_customized:
             return self._latest_client  # Django 6.1 reads package metadata for each new client.

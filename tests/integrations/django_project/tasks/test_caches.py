@@ -110,6 +110,24 @@ def test_job_follows_a_list_of_servers_that_is_changed_in_place(
     assert pools[0] is pools[1]
 
 
+def test_job_can_drop_a_replica_after_its_first_call(configure, client):
+    configure(
+        CACHES={
+            "default": {"BACKEND": REDIS, "LOCATION": "redis://localhost/1,redis://localhost/2"}
+        }
+    )
+
+    def database():
+        return cache._cache.get_client().connection_pool.connection_kwargs["db"]
+
+    def drop_replica():
+        before = database()
+        del cache._servers[1:]
+        return [before, database()]
+
+    assert [handle.result() for handle in run_jobs(client, drop_replica)] == [[2, 1]] * 3
+
+
 def test_job_can_replace_its_backend_after_it_edits_the_settings(configure, client):
     config = {"BACKEND": REDIS, "LOCATION": "redis://localhost"}
     configure(CACHES={"default": config})
