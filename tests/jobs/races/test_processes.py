@@ -250,7 +250,7 @@ async def test_job_that_kills_its_workers_is_dead_lettered(
     handle = await jobs.kills.send(1)
 
     def is_killed(worker):
-        until_sync(lambda: worker.process.poll() or driver.state(handle.id) == "dead")
+        until_sync(lambda: worker.process.poll() is not None or driver.state(handle.id) == "dead")
         return worker.process.returncode == -signal.SIGKILL
 
     killed = []
