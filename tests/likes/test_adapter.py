@@ -109,14 +109,36 @@ def test_method_can_be_wrapped_at_any_time(store):
     assert adapter.statuses == store.statuses
 
 
-def test_audit_goes_through_an_inspect_that_was_wrapped_later(client, tmp_path):
+@pytest.fixture
+def sqlite_store(tmp_path):
     engine = sa.create_engine(f"sqlite:///{tmp_path}/likes.db", poolclass=sa.NullPool)
     metadata.create_all(engine)
     with engine.begin() as connection:
         connection.execute(posts.insert(), [{"id": 1}, {"id": 2}])
     store = SqlLikes(engine, **TABLES)
     store.create_tables()
-    likes = client.likes("posts", store=store, shards=1)
-    with mock.patch.object(store, "inspect", wraps=store.inspect) as inspect:
+    return store
+
+
+def test_audit_goes_through_an_inspect_that_was_wrapped_later(client, sqlite_store):
+    likes = client.likes("posts", store=sqlite_store, shards=1)
+    with mock.patch.object(sqlite_store, "inspect", wraps=sqlite_store.inspect) as inspect:
         assert likes.audit().items == 2
     assert inspect.call_count == 2
+
+
+def test_raise_epoch_is_wrapped_while_lost_shards_reopen(client, namespace, sqlite_store):
+    raise_epoch = mock.Mock(wraps=sqlite_store.raise_epoch)
+    shard_states = sqlite_store.shard_states
+
+    def wrap_and_read(*args):
+        sqlite_store.raise_epoch = raise_epoch
+        return shard_states(*args)
+
+    likes = client.likes("posts", store=sqlite_store, shards=4)
+    for post in (1, 2):
+        likes.like(post, 7, durability="committed")
+    client.command("DEL", *client.command("KEYS", f"*{namespace}*"))
+    sqlite_store.shard_states = wrap_and_read
+    assert [likes.like(post, 8).count for post in (1, 2)] == [2, 2]
+    assert raise_epoch.call_count >= 2

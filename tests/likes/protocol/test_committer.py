@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import threading
+from unittest import mock
 
 import pytest
 import redis
@@ -116,6 +117,17 @@ async def test_next_turn_does_not_claim_the_changes_again(
     assert store.shared[1] == ({"ann", "bob"} if acknowledges else {"first", "ann", "bob"})
     assert await processes[0].drain(60) == 0
     assert (await processes[0].status(1)).count == 3
+    assert drifted(engine) == []
+
+
+async def test_turn_goes_through_a_commit_that_was_wrapped_later(open_likes, store, engine):
+    likes = open_likes(store, shards=1)
+    await likes.preload([1])
+    await committed(likes, engine, 1, "ann")
+    with mock.patch.object(store, "commit", wraps=store.commit) as commit:
+        await committed(likes, engine, 1, "bob")
+    assert commit.called
+    assert store.shared == [{"ann"}]
     assert drifted(engine) == []
 
 
