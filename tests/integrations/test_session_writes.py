@@ -227,6 +227,34 @@ def test_save_that_leaves_nothing_of_its_own_stays_cached(cache, session, caplog
     assert (cache.peek(1).value, caplog.messages) == (59, [])
 
 
+def add_many(session):
+    session.add_all(Product(id=n, price=1) for n in range(3, 200))
+
+
+def test_save_that_commits_beside_many_pending_rows_stays_cached(cache, engine, session):
+    def save():
+        with engine.begin() as connection:
+            connection.execute(CHANGE)
+
+    add_many(session)
+    assert write_revision(cache, save).published
+    session.rollback()
+    assert cache.peek(1).value == 59
+
+
+def test_many_pending_rows_of_another_context_are_left_alone(cache, session):
+    contextvars.Context().run(add_many, session)
+    assert write_revision(cache, lambda: None).published
+    session.commit()
+    assert cache.peek(1).value == 59
+
+
+def test_save_that_adds_to_many_pending_rows_is_followed(cache, session):
+    add_many(session)
+    result = write_revision(cache, lambda: session.add(Product(id=200, price=59)))
+    assert result.reason == "uncommitted"
+
+
 def test_autocommit_leaves_nothing_open(cache, engine, caplog):
     with Session(engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
         assert write_revision(cache, lambda: session.execute(CHANGE)).published

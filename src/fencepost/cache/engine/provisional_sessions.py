@@ -114,8 +114,9 @@ def watching(write: Write, warn: Callable[[], None]) -> Iterator[None]:
                 _follow(user, write, warn)
         if not (users or save.written):
             unused = (each for each in passed if still_passed.get(each, False) is passed[each])
-            for session in changed(unused):
-                # It may be another request's, so the write keeps its revision, and nothing warns.
+            large = (each for each in own if undocumented.count_unflushed(each) > _MAX_COMPARED)
+            for session in {*changed(unused), *large}:
+                # The save may not have changed it, so the write keeps its revision, and nothing warns.
                 _follow(session, write, lambda: None)
 
 
@@ -130,8 +131,9 @@ def _unflushed(session: Session) -> object:
     count = undocumented.count_unflushed(session)
     if not count:
         return None
-    if count <= _MAX_COMPARED:  # Comparing more for each write would make an import quadratic.
-        with contextlib.suppress(RuntimeError):  # Another thread is changing the session.
-            rows = (*session.new, *session.dirty)
-            return count, [[*map(id, vars(row).values())] for row in rows]
+    if count > _MAX_COMPARED:  # Comparing them for each write would make an import quadratic.
+        return count
+    with contextlib.suppress(RuntimeError):  # Another thread is changing the session.
+        rows = (*session.new, *session.dirty)
+        return count, [[*map(id, vars(row).values())] for row in rows]
     return object()
