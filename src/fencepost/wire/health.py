@@ -234,12 +234,13 @@ class Health(Service, forks.PerProcess):
 
     @contextlib.contextmanager
     def if_interrupted(
-        self, owe: Callable[[FencepostError], None], *, after: float = 0.0
+        self, owe: Callable[[FencepostError], None], *, after: float = 0.0, scans: bool = False
     ) -> Iterator[None]:
         """Call ``owe`` if a cancellation or a time limit ends the block.
 
         A time limit can raise an ordinary exception, but so can an invalid value. Such an exception
-        counts only during an outage. So does any interruption in the first ``after`` seconds.
+        counts only during an outage. So does any interruption in the first ``after`` seconds. So do
+        Ctrl-C and an exit if the block ``scans`` the server, because they are meant to stop it.
         """
         began = monotonic()
         try:
@@ -248,7 +249,8 @@ class Health(Service, forks.PerProcess):
             raise
         except BaseException as error:
             is_interruption = not isinstance(error, Exception) and monotonic() - began >= after
-            if self.outages or is_interruption:
+            is_aborted = scans and isinstance(error, KeyboardInterrupt | SystemExit)
+            if self.outages or (is_interruption and not is_aborted):
                 owe(CallInterrupted("the call was interrupted"))
             raise
 

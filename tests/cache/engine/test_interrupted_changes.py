@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from fencepost import AsyncClient, Client
+from fencepost.cache.protocol import clear
 from fencepost.wire.sync.server import SyncServer
 from support.servers.hosted import HostedServer
 from support.servers.valkey import ServerProcess
@@ -64,3 +65,23 @@ def test_change_that_a_time_limit_interrupts_is_owed(hosted, defaults, monkeypat
             hosted.error = ""
             until_sync(lambda: not client.health.failing)
             assert cache.peek("k") is None, method
+
+
+@pytest.mark.parametrize(
+    ("interruption", "stops"),
+    [(KeyboardInterrupt, True), (SystemExit, True), (asyncio.CancelledError, False)],
+)
+def test_only_ctrl_c_and_an_exit_stop_a_clear(client, monkeypatch, interruption, stops):
+    cache = client.cache("c", ttl=3600, retry_invalidations=True)
+    cache.set("k", "old")
+    select = clear._select
+
+    def interrupt_once(*_):
+        monkeypatch.setattr(clear, "_select", select)
+        raise interruption
+
+    monkeypatch.setattr(clear, "_select", interrupt_once)
+    with pytest.raises(interruption):
+        cache.clear()
+    until_sync(lambda: not client.health.failing)
+    assert (cache.peek("k") is not None) == stops

@@ -252,7 +252,13 @@ async def test_deletion_whose_request_is_cancelled_in_an_outage_is_owed(own_serv
 
 @pytest.mark.parametrize(
     ("call", "has_stalled", "left"),
-    [("delete", True, None), ("delete", False, "session"), ("set", True, "session")],
+    [
+        ("delete", True, None),
+        ("delete", False, "session"),
+        ("set", True, "session"),
+        ("clear", True, "session"),  # Ctrl-C is meant to stop a scan.
+        ("delete_pattern", True, "session"),
+    ],
 )
 def test_interruption_without_an_outage_owes_only_a_deletion_that_has_stalled(
     lenient, monkeypatch, call, has_stalled, left
@@ -267,7 +273,7 @@ def test_interruption_without_an_outage_owes_only_a_deletion_that_has_stalled(
             "fencepost.integrations.django.cache.base._STALLED", 0 if has_stalled else 600
         )
         with pytest.raises(KeyboardInterrupt):
-            getattr(lenient, call)(*{"delete": ["k"], "set": ["k", "new"]}[call])
+            getattr(lenient, call)(*CHANGES[call])
     until_sync(lambda: not get_guard().health.failing)
     assert lenient.get("k") == left
 

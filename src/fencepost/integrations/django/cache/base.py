@@ -145,7 +145,8 @@ class CacheBase(BaseCache):
         owe = partial(missed.record, guard, effect)
         # A key can be a session or a lock, so a healthy server must not get a needless deletion.
         after = math.inf if effect.replaced and effect.expiry != 0 else _STALLED
-        with deferrable(), guard.health.if_interrupted(owe, after=after):
+        scans = bool(effect.pattern)
+        with deferrable(), guard.health.if_interrupted(owe, after=after, scans=scans):
             yield
 
     def _record_or_raise(self, error: Exception, effect: Effect) -> None:
