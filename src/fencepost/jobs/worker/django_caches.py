@@ -110,7 +110,7 @@ class _JobCaches:
         is_limited = "max_connections" in options or "max_connections" in urls
         if is_limited and threading.get_ident() != self._thread:
             client = cls(*args, **options)  # Callers that overlap could exhaust a shared pool.
-            self._used.setdefault(alias, _Pools(client, urls))
+            self._keep_in_job(alias, client, urls)
             return client
         call = urls, cls, args, options
         pools = self._shared.get(alias)
@@ -124,6 +124,15 @@ class _JobCaches:
             pools = _Pools(copy.copy(client) if is_plain else client, urls, call)
         self._shared[alias] = self._used[alias] = pools
         return client
+
+    def _keep_in_job(self, alias: str, client: object, urls: str) -> None:
+        """Give each further thread of a job one pool, however many coroutines create a backend there."""
+        name = f"{alias} {threading.get_ident()}"
+        pools = self._used.get(name)
+        if pools is None:
+            self._used[name] = _Pools(client, urls)
+        elif self._thread is not None and urls == pools.urls:  # Native async jobs share none.
+            undocumented.reuse_pools(client, pools.client)
 
 
 def _create(caches: Any, alias: str, *args: Any, **kwargs: Any) -> object:

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.core.cache import cache, caches
 from django.core.cache.backends.memcached import BaseMemcachedCache
 from django.core.cache.backends.redis import RedisCache
@@ -385,6 +385,24 @@ def test_other_threads_of_a_job_share_only_a_pool_without_a_limit(config, option
     with running_job(DjangoCaches()) as run, ThreadPoolExecutor(1) as thread:
         other = thread.submit(run(contextvars.copy_context).run, connect).result()
         assert (run(connect) is other) == (not options)
+
+
+@pytest.mark.parametrize("protected", [True, False])
+def test_coroutines_of_a_task_share_a_limited_pool(config, client, monkeypatch, protected):
+    config["OPTIONS"] = {"max_connections": 2}
+    if not protected:
+        monkeypatch.setattr(undocumented, "reuse_pools", lambda *_: False)
+
+    async def get_pool():
+        return cache._cache.get_client().connection_pool
+
+    async def count_pools():
+        return len(set(await asyncio.gather(*(get_pool() for _ in range(5)))))
+
+    def task():
+        return async_to_sync(count_pools)()
+
+    assert {handle.result() for handle in run_jobs(client, task)} == {1 if protected else 5}
 
 
 @both_kinds
