@@ -127,11 +127,12 @@ class _JobCaches:
 
     def _keep_in_job(self, alias: str, client: object, urls: str) -> None:
         """Give each further thread of a job one pool, however many coroutines create a backend there."""
-        name = f"{alias} {threading.get_ident()}"
+        shares = self._thread is not None  # Django gives a native async job's coroutines one each.
+        name = f"{alias} {threading.get_ident()}" if shares else alias
         pools = self._used.get(name)
         if pools is None:
             self._used[name] = _Pools(client, urls)
-        elif self._thread is not None and urls == pools.urls:  # Native async jobs share none.
+        elif shares and urls == pools.urls:
             undocumented.reuse_pools(client, pools.client)
 
 
