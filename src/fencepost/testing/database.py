@@ -7,6 +7,8 @@ from typing import Any
 
 from sqlalchemy import Engine, create_engine, event
 
+from fencepost.sql.wal import switch_to_wal
+
 
 def open_sqlite(path: Path, busy: float = 10.0) -> Engine:
     """Return an engine for a SQLite file.
@@ -19,7 +21,7 @@ def open_sqlite(path: Path, busy: float = 10.0) -> Engine:
 
     @event.listens_for(engine, "connect")
     def _set_up(connection: Any, _record: object) -> None:
-        connection.execute("PRAGMA journal_mode = WAL")
+        switch_to_wal(connection.execute, busy)
         connection.execute("PRAGMA foreign_keys = ON")
         connection.execute("PRAGMA synchronous = OFF")  # Tests need not survive a power loss.
 

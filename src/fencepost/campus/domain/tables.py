@@ -28,6 +28,7 @@ from sqlalchemy.types import TypeDecorator
 from fencepost.errors import Refused
 from fencepost.sql import migrations, urls
 from fencepost.sql.types import MYSQL, TIMESTAMP, exact_string
+from fencepost.sql.wal import switch_to_wal
 
 if TYPE_CHECKING:
     from sqlalchemy.engine.interfaces import Dialect
@@ -134,6 +135,7 @@ notices = Table(
 once = Table("campus_once", metadata, Column("name", exact_string(40), primary_key=True))
 
 SCHEMA = migrations.Schema("campus", metadata.sorted_tables, Path(__file__).parent / "revisions")
+_BUSY_TIMEOUT = 5
 
 
 def open_engine(settings: Settings) -> Engine:
@@ -172,7 +174,7 @@ def use_wal(engine: Engine) -> None:
     """Switch a SQLite file to write-ahead logging. A restored file may have another mode."""
     if engine.dialect.name == "sqlite":
         with engine.connect() as connection:
-            connection.exec_driver_sql("PRAGMA journal_mode = WAL")
+            switch_to_wal(connection.exec_driver_sql, _BUSY_TIMEOUT)
 
 
 def _prepare_psycopg(connection: Any, _record: object) -> None:
@@ -190,9 +192,9 @@ def _prepare_mysql(connection: Any, _record: object) -> None:
 
 def _prepare_sqlite(connection: Any, _record: object) -> None:
     cursor = connection.cursor()
-    cursor.execute("PRAGMA busy_timeout = 5000")
+    cursor.execute(f"PRAGMA busy_timeout = {_BUSY_TIMEOUT * 1000}")
     if not cursor.execute("PRAGMA page_count").fetchone()[0]:  # Other files may not be ours.
-        cursor.execute("PRAGMA journal_mode = WAL")
+        switch_to_wal(cursor.execute, _BUSY_TIMEOUT)
     # A like leaves the journal once COMMIT returns, so the commit must survive a power cut.
     cursor.execute("PRAGMA synchronous = FULL")
     # Successive flushes change the same index pages. These settings keep up to 16 MB of them in
