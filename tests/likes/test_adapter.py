@@ -13,6 +13,7 @@ from fencepost.likes.adapter import StoreAdapter, apply_defaults
 from fencepost.likes.kinds import kinds_of
 from fencepost.likes.store import REPLACES, LikeStoreExtensions, usable_extensions
 from fencepost.sql.gate import AsyncSqlGate, SqlGate
+from fencepost.testing.explorer.frozen import Freezer
 
 metadata = sa.MetaData()
 users = sa.Table("users", metadata, sa.Column("id", sa.Integer, primary_key=True))
@@ -98,6 +99,12 @@ def test_no_extension_bypasses_a_proxy_a_mock_or_a_subclass(store):
 
     for given in (Proxy(store), mock.Mock(wraps=store), Subclass(store.engine, **TABLES)):
         assert StoreAdapter(given).statuses is None
+
+
+def test_explorer_compares_adapters_by_their_store(store):
+    freeze = Freezer()
+    assert freeze(StoreAdapter(store)) == freeze(StoreAdapter(store))
+    assert freeze(StoreAdapter(store)) != freeze(StoreAdapter(Proxy(store)))
 
 
 def test_method_can_be_wrapped_at_any_time(store):

@@ -8,6 +8,7 @@ time. The adapter therefore keeps no method, and reads each member from the stor
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast
 
 from fencepost.likes.owned_rows import OwnedRows
@@ -45,6 +46,7 @@ class _Method(Generic[P, R]):
         return method
 
 
+@dataclass(init=False)  # The explorer merges equal states only if it can compare this by value.
 class StoreAdapter:
     """What a like cache asks of a store beyond ``LikeStore``.
 
@@ -53,6 +55,8 @@ class StoreAdapter:
     Attributes:
         store: The store. Test the flag of an extension before you call it here.
     """
+
+    store: ExtendedStore
 
     commit_many = _Method(LikeStoreExtensions.commit_many)
     commit_unlocked = _Method(LikeStoreExtensions.commit_unlocked)
