@@ -405,6 +405,20 @@ def test_coroutines_of_a_task_share_a_limited_pool(config, client, monkeypatch, 
     assert {handle.result() for handle in run_jobs(client, task)} == {1 if protected else 5}
 
 
+@pytest.mark.parametrize("on_loop", [True, False])
+def test_coroutines_of_a_native_async_job_have_a_limited_pool_each(config, on_loop):
+    config["OPTIONS"] = {"max_connections": 1}
+
+    async def get_pool():
+        return cache._cache.get_client().connection_pool
+
+    async def count_pools():
+        return len(set(await asyncio.gather(*(get_pool() for _ in range(5)))))
+
+    with running_job(DjangoCaches(), on_loop=on_loop) as run:
+        assert run(asyncio.run, count_pools()) == (5 if on_loop else 1)
+
+
 @both_kinds
 def test_job_creates_only_the_backends_that_it_uses(configure, client, is_async):
     configure(CACHES={alias: {"BACKEND": REDIS} for alias in ("default", "acme", "removed")})
