@@ -107,6 +107,12 @@ def test_explorer_compares_adapters_by_their_store(store):
     assert freeze(StoreAdapter(store)) != freeze(StoreAdapter(Proxy(store)))
 
 
+def test_adapter_does_not_print_its_store():
+    store = SimpleNamespace(password="secret")
+    assert "secret" in repr(store)
+    assert "secret" not in repr(StoreAdapter(store))
+
+
 def test_method_can_be_wrapped_at_any_time(store):
     adapter = StoreAdapter(store)
     with mock.patch.object(store, "snapshot"):

@@ -46,7 +46,8 @@ class _Method(Generic[P, R]):
         return method
 
 
-@dataclass(init=False)  # The explorer merges equal states only if it can compare this by value.
+# The explorer merges equal states only if it can compare this by value.
+@dataclass(init=False, repr=False)  # The repr of a custom store can hold a password.
 class StoreAdapter:
     """What a like cache asks of a store beyond ``LikeStore``.
 

@@ -31,7 +31,7 @@ _WITHOUT_DJANGO: Final = contextlib.nullcontext()
 _current: Final[ContextVar[_JobCaches]] = ContextVar("fencepost_django_caches")
 
 
-@dataclass
+@dataclass(repr=False)  # The URLs and options can hold a password.
 class _Pools:
     """A client's pools. They close once neither a thread nor a running job keeps this object."""
 

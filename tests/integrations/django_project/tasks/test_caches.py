@@ -116,6 +116,14 @@ def test_job_follows_a_list_of_servers_that_is_changed_in_place(
     assert pools[0] is pools[1]
 
 
+def test_kept_pools_do_not_print_their_password(config):
+    config["LOCATION"] = "redis://:secret@localhost"
+    thread = DjangoCaches()
+    with running_job(thread) as run:
+        run(lambda: cache._cache)
+    assert "secret" not in repr(thread._shared["default"])
+
+
 def test_job_can_drop_a_replica_after_its_first_call(configure, client):
     configure(
         CACHES={
