@@ -26,6 +26,7 @@ def save(path: Path, results: Mapping[str, Row]) -> None:
     """Write results as JSON, with four significant digits and one line per section."""
     rounded = json.loads(json.dumps(results), parse_float=lambda text: float(f"{float(text):.4g}"))
     lines = [f'"{name}": {json.dumps(result)}' for name, result in rounded.items()]
+    path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 

@@ -7,9 +7,19 @@ from pathlib import Path
 import pytest
 
 
-def test_a_section_from_another_machine_has_its_own_conditions(monkeypatch, tmp_path):
+@pytest.fixture
+def publish(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2])
-    publish = pytest.importorskip("benches.publish")
+    return pytest.importorskip("benches.publish")
+
+
+def test_results_can_be_saved_in_a_new_folder(publish, tmp_path):
+    path = tmp_path / "build" / "results.json"
+    publish.save(path, {"lock": {"rounds": 3}})
+    assert json.loads(path.read_text()) == {"lock": {"rounds": 3}}
+
+
+def test_a_section_from_another_machine_has_its_own_conditions(publish, monkeypatch, tmp_path):
     for name in ("RESULTS", "PAGE"):
         monkeypatch.setattr(publish, name, Path(shutil.copy(getattr(publish, name), tmp_path)))
     before = json.loads(publish.RESULTS.read_text())
