@@ -1,4 +1,8 @@
-"""Run the benchmarks and print their tables. docs/benchmarks.md describes the method."""
+"""Run the benchmarks and print their tables. docs/benchmark-details.md describes the methods.
+
+A section that needs PostgreSQL or wrk is skipped if that program is missing. To combine separate
+runs, save each with --json, and pass the files to "python -m benches.publish".
+"""
 
 from __future__ import annotations
 
@@ -74,9 +78,20 @@ def _options() -> argparse.Namespace:
     add("--seconds", type=float, default=0.2, help="length of a round (default: 0.2)")
     add("--full", dest="seconds", action="store_const", const=2.0, help="same as --seconds 2")
     add("--runs", type=int, help="report the median of RUNS runs (default: 1, or 3 with --publish)")
-    add("--traces", type=Path, metavar="FOLDER", help="replay its *.u32le and *.u32le.xz files")
+    add(
+        "--traces",
+        type=Path,
+        metavar="FOLDER",
+        help="replay its *.u32le and *.u32le.xz files, which hold one little-endian 32-bit key per "
+        "request, as `fencepost record` writes them",
+    )
     add("--json", type=Path, metavar="FILE", help="also write the results to this file")
-    add("--publish", action="store_true", help="update these sections of docs/benchmarks.md")
+    add(
+        "--publish",
+        action="store_true",
+        help="replace the sections that run in docs/benchmarks.md and docs/benchmark-details.md; "
+        "the others keep their figures, hardware and versions",
+    )
     options = parser.parse_args()
     try:
         options.sections = [name for name in SECTIONS if re.search(options.only, name)]
@@ -92,6 +107,11 @@ def _options() -> argparse.Namespace:
         parser.error("--runs must be at least 1")
     if options.traces and not any(options.traces.glob("*.u32le*")):
         parser.error(f"{options.traces} has no *.u32le or *.u32le.xz files")
+    if options.publish:
+        try:
+            publish.require_markers(options.sections)  # Fail now instead of after a long run.
+        except publish.MissingMarker as error:
+            parser.error(str(error))
     return options
 
 

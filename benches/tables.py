@@ -8,19 +8,19 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from benches.rounds import Row
 
-# The assumptions of the sizing plan, which docs/benchmarks.md states.
+# The assumptions of the sizing plan, which docs/benchmark-details.md states.
 LIKES_PER_DAY = 10**9
 PEAK_RATE = 3 * LIKES_PER_DAY / 86_400
 UTILIZATION = 0.5
 OPERATIONS_PER_LIKE = 10
 CACHED_LIKES = 10**9
 
-SUMMARY = {  # The rows that open the page, with the descriptions that they have there.
-    "[Likes](#clicks-against-an-orm)": {
+SUMMARY = {  # The rows that open docs/benchmarks.md, with the descriptions that they have there.
+    "[Likes](benchmark-details.md#clicks-against-an-orm)": {
         "Popular post, write-behind": "Clicks on one post, saved in batches",
         "Popular post, committed": "Clicks on one post, each committed",
     },
-    "[Cache](#one-sync-caller)": {
+    "[Cache](benchmark-details.md#one-sync-caller)": {
         "2 ms function, 95% hits": "A function of 2 ms, with 95% hits",
         "2 ms function, 80% hits": "A function of 2 ms, with 80% hits",
         "Function, hits": "Hits of a function",
@@ -28,10 +28,10 @@ SUMMARY = {  # The rows that open the page, with the descriptions that they have
         "Invalidation, 1 argument": "Invalidations of a call with one argument",
         "Invalidation, 3 arguments": "Invalidations of a call with three arguments",
     },
-    "[Locks](#locks-jobs-http-and-django)": {
+    "[Locks](benchmark-details.md#locks-jobs-http-and-django)": {
         "Lock, 1 thread": "Acquire and release in one thread",
     },
-    "[Jobs](#sync-jobs)": {
+    "[Jobs](benchmark-details.md#sync-jobs)": {
         "No-op jobs, 10 threads": "No-op jobs in threads",
         "10 ms jobs, 10 threads": "10 ms jobs in threads",
         "No-op jobs, 2 workers of 10 threads": "No-op jobs in two threaded workers",

@@ -24,7 +24,7 @@ from fencepost.cache.protocol.lookup import CachedHeader, Result, early_refresh_
 from fencepost.errors import ClientClosed
 from fencepost.observe import HotHeld, HotRead
 
-_MAX_HEADERS: Final = 8192
+_MAX_HEADERS: Final = 8192  # Per cache. Hits on more keys parse their headers again.
 _MAX_TAGGED_HEADERS: Final = 1024  # They are larger, and must leave room for the others.
 _OVERFLOWS_PER_RESET: Final = 8 * _MAX_HEADERS
 _EARLY_WINDOW_SHARE: Final = 0.25
