@@ -45,7 +45,7 @@ _STATE_LABELS: Final = {
     "running": "running since",
     "dead": "dead since",
 }
-_limit_option: Final = click.option(
+_limit_option: Final = click.option(  # --most is the name of --limit in earlier releases.
     "--limit", "--most", type=click.IntRange(1, 10_000), default=20, help="Maximum number of jobs."
 )
 

@@ -104,7 +104,7 @@ def dead_letters() -> None:
 @_common_options
 @click.option(
     "--limit",
-    "--most",
+    "--most",  # The name in earlier releases.
     "limit",
     type=click.IntRange(1, _MAX_LISTED),
     default=20,
