@@ -22,6 +22,7 @@ ALL_RELEASES = {
     "0.11.1": "bb63716",
     "1.0.0rc2": "ed7ac92",
     "1.0.0": "2315b6e",
+    "1.1.0": "92ef938",
 }
 PREVIOUS_VERSION = list(ALL_RELEASES)[-1]
 PREVIOUS_RELEASE = ALL_RELEASES[PREVIOUS_VERSION]
