@@ -81,16 +81,17 @@ def install(wheel: Path, readme: str, environment: Path) -> Path:
     return python
 
 
-def check_example(python: Path, readme: str) -> None:
-    """Run the README's program in an empty folder, and compare its output."""
-    example = EXAMPLE.search(readme)
-    if example is None:
+def check_examples(python: Path, readme: str) -> None:
+    """Run each program of the README in an empty folder, and compare its output."""
+    examples = EXAMPLE.findall(readme)
+    if not examples:
         sys.exit("README.md must contain a python block, followed by its output")
-    with tempfile.TemporaryDirectory() as folder:
-        command = [str(python), "-I", "-c", example["program"]]
-        printed = subprocess.check_output(command, cwd=folder, text=True, timeout=120)
-    if printed != example["output"]:
-        sys.exit(f"the README's program printed {printed!r} instead of {example['output']!r}")
+    for program, output in examples:
+        with tempfile.TemporaryDirectory() as folder:
+            command = [str(python), "-I", "-c", program]
+            printed = subprocess.check_output(command, cwd=folder, text=True, timeout=120)
+        if printed != output:
+            sys.exit(f"a program of the README printed {printed!r} instead of {output!r}")
 
 
 def run(*command: str | Path, cwd: Path = ROOT) -> None:
@@ -115,9 +116,9 @@ def main() -> None:
         prepare(source, args.repository, args.tag)
         run(sys.executable, "-m", "hatchling", "build", cwd=source)
         (wheel,) = source.glob("dist/*.whl")
-        check_example(install(wheel, readme, Path(folder, "environment")), readme)
+        check_examples(install(wheel, readme, Path(folder, "environment")), readme)
         shutil.copytree(source / "dist", args.out, dirs_exist_ok=True)
-    print(f"The wheel runs the README's program. The files are in {args.out}.")
+    print(f"The wheel runs the README's programs. The files are in {args.out}.")
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ def test_built_readme_needs_no_clone(source):
     assert f"]({REPOSITORY}/blob/{TAG}/docs/guarantees/likes.md#the-loss-window)" in readme
     assert f"]({REPOSITORY}/raw/{TAG}/docs/images/campus.png)" in readme
     assert re.findall(r'pip install "(.*?)\[', readme) == ["fencepost"]
-    assert tool.EXAMPLE.search(readme)
+    assert len(tool.EXAMPLE.findall(readme)) == readme.count("```python") > 0
 
 
 @pytest.mark.parametrize("suffix", ["", "/", ".git"])
@@ -59,8 +59,8 @@ def test_address_must_be_https_without_credentials(source, address):
         tool.prepare(source, address, TAG)
 
 
-def test_program_must_print_what_the_readme_shows():
-    readme = "```python\nprint({})\n```\n\n```text\n1\n```"
-    tool.check_example(sys.executable, readme.format(1))
+def test_every_program_must_print_what_the_readme_shows():
+    readme = "```python\nprint({})\n```\n\n```text\n1\n```\n" * 2
+    tool.check_examples(sys.executable, readme.format(1, 1))
     with pytest.raises(SystemExit, match="printed '2"):
-        tool.check_example(sys.executable, readme.format(2))
+        tool.check_examples(sys.executable, readme.format(1, 2))

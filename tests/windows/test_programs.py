@@ -1,4 +1,4 @@
-"""The README's program and the example blog run on Windows."""
+"""The README's programs and the example blog run on Windows."""
 
 import contextlib
 import re
@@ -15,12 +15,14 @@ from windows.wine import ROOT
 MANAGE = ROOT / "examples" / "django_blog" / "manage.py"
 
 
-def test_readme_program_runs_with_from_url(start, server_url, namespace):
+def test_readme_programs_run_with_from_url(start, server_url, namespace):
     readme = (ROOT / "README.md").read_text("utf-8")
-    program, expected = re.search(r"```python\n(.*?)```\s*```text\n(.*?)```", readme, re.S).groups()
-    by_url = program.replace('embedded("data"', f"from_url({server_url!r}, namespace={namespace!r}")
-    assert start("-c", by_url).finish() == expected
-    assert "use a server by URL" in start("-c", program).finish(1)
+    examples = re.findall(r"```python\n(.*?)```\s*```text\n(.*?)```", readme, re.S)
+    assert examples
+    from_url = f"from_url({server_url!r}, namespace={namespace!r}"
+    for program, expected in examples:
+        assert start("-c", program.replace('embedded("data"', from_url)).finish() == expected
+        assert "use a server by URL" in start("-c", program).finish(1)
 
 
 @pytest.fixture
