@@ -45,7 +45,8 @@ class ElectionOptions:
         metadata: Strings to publish while leading, such as an address or a version.
         on_error: What ``run()`` does when the work or a callback raises an error that is not a
             transient fencepost error. ``"raise"`` leaves the election. ``"retry"`` logs the error
-            and campaigns again after a delay that doubles from ``retry`` up to ``ttl``.
+            and campaigns again after a delay that doubles from ``retry`` up to ``ttl``. The
+            default is ``"raise"``, or ``"retry"`` with ``defaults="1.0"``.
 
     Raises:
         Refused: An option is invalid.

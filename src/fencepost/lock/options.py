@@ -39,7 +39,8 @@ class LeaseOptions:
             ``ttl`` if that is longer.
         owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
         counter_ttl: Seconds that the server keeps the last fencing token, from a minute to a year.
-            After that, only the server's clock keeps the tokens increasing.
+            After that, only the server's clock keeps the tokens increasing. The default is a day,
+            or ten minutes with ``defaults="1.0"``.
 
     Raises:
         Refused: An option is invalid.
