@@ -47,6 +47,8 @@ class FencepostCache(ExtraMethods, ContainerMethods):
     The backend differs from django-redis in these details:
 
     - ``close()`` keeps the connections, even with ``CLOSE_CONNECTION``.
+    - ``COMPRESSOR`` also takes a class path. zlib replaces an unknown or uninstalled compressor.
+    - ``cache.client`` has only ``get_client()``.
     - There are no sorted set methods. Use ``get_redis_connection()``.
     - Values are always signed pickles, whatever ``SERIALIZER`` selects.
     - ``incr_version`` applies the default timeout, as Django's backends do.
@@ -306,7 +308,8 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
         The counters are ``published``, ``rejected_invalidated`` (the key changed during the load) and
         ``unpublished`` (the rows may have been outdated or uncommitted, or another load was faster).
-        Aliases that share a client also share their counters.
+        Aliases that share a client also share their counters. Observers receive ``Refresh`` events
+        for the cache ``"django"``.
         """
         counts = _recorder(self._native.hook).counts
         return {name: counts[name] for name in ("published", "rejected_invalidated", "unpublished")}

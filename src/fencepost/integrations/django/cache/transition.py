@@ -50,7 +50,10 @@ _USABLE_SHARE: Final = 0.9  # The rest of maxmemory is left for the site's own w
 
 
 class TransitionCache(BaseCache):
-    """A ``FencepostCache`` that works together with the alias in ``OPTIONS["OLD_CACHE"]``."""
+    """A ``FencepostCache`` that works together with the alias in ``OPTIONS["OLD_CACHE"]``.
+
+    Calls take extra round trips, and the old backend's timeouts apply in an outage.
+    """
 
     def __init__(self, location: Any, params: Mapping[str, Any]) -> None:
         super().__init__(params)

@@ -100,7 +100,26 @@ _queues: Final[dict[object, Jobs]] = {}
 
 
 class FencepostBackend(BaseTaskBackend):
-    """A task backend with deferral, priorities, results and at-least-once delivery."""
+    """A task backend with deferral, priorities, results and at-least-once delivery.
+
+    ``OPTIONS`` accepts ``outage_wait`` and these names:
+
+    - From ``TaskOptions``: ``retries``, ``backoff``, ``lease``, ``time_limit``, ``crashes``,
+      ``result_ttl``, ``wait_on_timeout`` and ``replace_retries``.
+    - From ``QueueOptions``: ``limit``, ``history``, ``max_body``, ``max_result``, ``max_dead``,
+      ``dead_ttl`` and ``deploy_wait``.
+
+    A deadlock, a statement timeout or one lost connection is not an outage, and uses a retry.
+    A task that fails until it ``expires`` ends as ``FAILED``, and sends ``task_finished``.
+
+    In a result's ``errors``, only the latest keeps its traceback. After five attempts, the middle
+    entries repeat a later one.
+
+    An exception in a receiver of ``task_enqueued`` reaches the caller of ``enqueue()``. One in a
+    receiver of ``task_started`` or ``task_finished`` is only logged. Those two run in the task's
+    thread and within its ``time_limit``. If a receiver of ``task_finished`` passes that limit, the
+    task keeps its outcome, unless sync middleware has yet to finish.
+    """
 
     supports_defer = True
     supports_async_task = True
