@@ -99,7 +99,7 @@ class WorkerService:
         relays: Sequence[AnyRelay],
         metrics: MetricsSink | None = None,
     ) -> None:
-        """Work until ``stop`` is called, or in a burst until nothing is due. One failure stops all.
+        """Work until ``stop`` is called, or a burst has no ready job. One failure stops all.
 
         Args:
             queues: Each queue, with the interpreter's arguments for a child process that serves it.

@@ -164,5 +164,5 @@ def use_database(config):
 
 @pytest.fixture
 def work():
-    """A function that runs the worker command until nothing is due."""
+    """A function that runs the worker command until no task is ready."""
     return lambda *args: call_command("fencepost_worker", "--burst", *args, verbosity=0)

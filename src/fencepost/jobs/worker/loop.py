@@ -60,7 +60,7 @@ class WorkerLoop:
         executor: Runs the handlers.
         name: The worker's unique name.
         grace: Seconds that running jobs get to finish on shutdown.
-        burst: Whether to stop as soon as no job is due.
+        burst: Whether to stop as soon as no job is ready.
         shared: A limit on running jobs that the worker shares with others.
         restart: Replaces the process if a job hangs.
     """

@@ -67,11 +67,11 @@ class Command(BaseCommand):
             help="Replace this process when a thread has run for ten times its time limit, and at "
             "least 30 s. Running tasks first get up to ten minutes to finish.",
         )
-        add("--burst", action="store_true", help="Exit as soon as no task is due.")
+        add("--burst", action="store_true", help="Exit as soon as no task is ready.")
         add("--reload", action="store_true", help="Restart when the code changes (development).")
 
     def handle(self, *args: str, **options: Any) -> None:
-        """Work until a signal arrives or, with ``--burst``, until nothing is due."""
+        """Work until a signal arrives or, with ``--burst``, until no task is ready."""
         service = WorkerService(_service_options(options))
         if not options["reload"]:
             self._run(options, service)
