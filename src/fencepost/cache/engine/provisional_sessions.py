@@ -2,6 +2,9 @@
 
 Their entries are removed when it ends, also after a commit, because a session can drop a change that
 it has not flushed. Only such a session gets listeners. A connection has no event after its commit.
+
+To find unflushed changes, each write looks at every open session of its process. Hundreds of
+concurrent sessions therefore multiply its CPU time.
 """
 
 from __future__ import annotations
