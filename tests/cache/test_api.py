@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import decimal
 import gc
+import time
 import weakref
 from typing import Annotated, Any
 
@@ -19,11 +20,12 @@ from fencepost.cache import (
 )
 from fencepost.errors import ClientClosed, Refused
 from support.adapters.cache import (
+    CacheAdapter,
     Loader,
     Make,
     both_apis,
 )
-from support.until import until
+from support.until import TIMEOUT, until
 
 
 @both_apis
@@ -118,6 +120,50 @@ async def test_loaded_sets_revision_ttl_stale_and_tags(make: Make, kind: str) ->
     assert dataclasses.replace(again, status="loaded") == dataclasses.replace(
         entry, read_began=again.read_began, fresh_until=again.fresh_until
     )
+
+
+async def wait_for_expiry(api: CacheAdapter, key: str) -> None:
+    """Wait until the server, by its own clock, has dropped the entry."""
+    deadline = time.monotonic() + TIMEOUT
+    while await api.command("EXISTS", api.key(key).entry):
+        assert time.monotonic() < deadline, "the entry did not expire"
+
+
+@both_apis
+async def test_token_is_cached_for_the_time_that_it_has_left(make: Make, kind: str) -> None:
+    api, left = make(ttl=600, stale=86_400), 3_600
+    loader = Loader(kind, Loaded("token", ttl=max(left, 0.001), stale=0))
+    entry = await api.entry("k", loader.load)
+    assert entry.fresh_until - entry.read_began == pytest.approx(left, abs=0.01)
+    assert 0 < await api.command("PTTL", api.key("k").entry) < 86_400_000  # No stale period.
+    assert await api.get("k", Loader(kind, "new").load) == "token"
+
+
+@both_apis
+@pytest.mark.parametrize("left", [0, -5])
+async def test_expired_token_is_returned_but_not_kept(make: Make, kind: str, left: int) -> None:
+    api = make(ttl=600, stale=600)
+    with pytest.raises(Refused, match="ttl"):
+        await api.get("k", Loader(kind, Loaded("token", ttl=left, stale=0)).load)
+    loader = Loader(kind, Loaded("token", ttl=max(left, 0.001), stale=0))
+    assert await api.get("k", loader.load) == "token"
+    await wait_for_expiry(api, "k")
+    assert await api.get("k", Loader(kind, "new").load) == "new"
+
+
+@both_apis
+@pytest.mark.parametrize("has_stale_entry", [False, True])
+async def test_shortest_ttl_returns_a_value_without_caching_it(
+    make: Make, kind: str, has_stale_entry: bool
+) -> None:
+    api = make(ttl=600, stale=600)
+    if has_stale_entry:
+        await api.set("k", "old")
+        await api.invalidate("k", hard=False)
+    loader = Loader(kind, Loaded("partial", ttl=0.001, stale=0))
+    assert await api.get("k", loader.load, stale=0) == "partial"
+    await wait_for_expiry(api, "k")
+    assert await api.get("k", Loader(kind, "complete").load) == "complete"
 
 
 @both_apis

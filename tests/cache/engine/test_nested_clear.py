@@ -1,7 +1,9 @@
 """clear() while the loaders of a cache read its other keys."""
 
 import asyncio
+import contextvars
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -127,6 +129,24 @@ def test_async_functions_are_protected_and_share_one_check(
     monkeypatch.setattr(reads, "running_clears", count_check)
     clear_around(lambda: asyncio.run(visit()), ahead=prices)
     assert (cache.peek("page").value, len(checks)) == ([NEW] * 5, 1)
+
+
+@pytest.mark.parametrize("copied", [True, False], ids=["copied context", "empty context"])
+def test_thread_of_a_loader_is_protected_only_in_a_copy_of_its_context(cache, clear_around, copied):
+    def load():
+        context = contextvars.copy_context() if copied else contextvars.Context()
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(context.run, cache.get, "b", lambda: NEW).result()
+
+    cache.set_many(dict.fromkeys("ab", OLD))
+    clear_around(lambda: cache.get("a", load), ahead="b")
+    assert cache.peek("a").value == (NEW if copied else OLD)
+
+
+def test_prefix_has_no_wildcards(cache):
+    cache.set_many({"a*b": 1, "axb": 2})
+    cache.clear(prefix="a*")
+    assert [key for key in ("a*b", "axb") if cache.peek(key)] == ["axb"]
 
 
 def test_loader_does_not_use_its_near_copy(open_client, clear_around, monkeypatch):
