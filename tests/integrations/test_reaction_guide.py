@@ -15,7 +15,6 @@ DOCS = Path(__file__).parents[2] / "docs"
     ("page", "heading"),
     [
         ("reactions", "Votes"),
-        ("reactions", "Stars"),
         ("reactions", "Emoji"),
         ("adopting-likes", "2. Attach"),
     ],

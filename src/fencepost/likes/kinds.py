@@ -1,7 +1,8 @@
 """The kinds of a reaction cache: which values are valid, and how Redis stores them.
 
 A kind's *key* is its value as escaped text. A process can therefore count and save a kind that its own
-configuration does not list.
+configuration does not list. Existing rows beyond a limit are counted too, and
+``unreact(item, user)`` removes them.
 """
 
 from __future__ import annotations

@@ -35,6 +35,18 @@ def test_vote_is_switched_and_removed(make_site):
         votes.react(404, 7, 1)
 
 
+async def test_stars_have_an_average_and_list_every_kind(make_site):
+    site = make_site(kinds=[1, 2, 3, 4, 5])
+    async with AsyncClient.from_url(site.server_url, **site.settings) as client:
+        stars = client.reactions("posts", store=site.store(count=None), **OPTIONS)
+        assert (await stars.status(1)).average is None
+        await stars.react(1, user=7, kind=5)
+        await stars.react(1, user=8, kind=4)
+        status = await stars.status(1)
+    assert (status.average, status.total) == (4.5, 2)
+    assert list(status.counts.items()) == [(1, 0), (2, 0), (3, 0), (4, 1), (5, 1)]
+
+
 @pytest.mark.parametrize("multiple", [False, True])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_random_clicks_match_a_model(make_site, layout, multiple):
