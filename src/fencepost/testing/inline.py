@@ -3,6 +3,9 @@
 A real worker claims and acknowledges the jobs, so retries, limits and ``on_dead`` work as usual.
 A failure is therefore raised only after the worker has finished. An interruption, such as
 Ctrl+C or a test's timeout, stops the worker first.
+
+A native async job runs in another thread under ``DueJobs``, and on the test's event loop under
+``AsyncDueJobs``. A sync job blocks that loop, except in Django.
 """
 
 from __future__ import annotations

@@ -34,6 +34,7 @@ def keeping_transactions_usable() -> Iterator[None]:
 
     ``atomic()`` would also undo the writes before any other exception, and a worker keeps those.
     A rollback always fails the test, because a worker would have kept the writes.
+    ``assertNumQueries`` counts the savepoint of each attempt.
     """
     connections = filter(undocumented.in_atomic_block, django_connections())
     savepoints = [(each, each.savepoint()) for each in connections if not each.get_rollback()]

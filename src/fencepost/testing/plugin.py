@@ -82,7 +82,10 @@ def fencepost_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Embed
 
 @pytest.fixture
 def fencepost_namespace(request: pytest.FixtureRequest) -> str:
-    """A key namespace that is unique to this test."""
+    """A key namespace that is unique to this test.
+
+    With ``FENCEPOST_TEST_URL``, clients get a random namespace even if you override this fixture.
+    """
     from fencepost.testing.shared import is_configured
 
     name = f"t{secrets.token_hex(5)}"
@@ -144,6 +147,8 @@ def fencepost_session_attach(_fencepost_attach_url: str | SharedServer) -> Itera
     """The function of ``fencepost_attach``, for fixtures with a wider scope than one test.
 
     Use it if such a fixture starts the application. It does not empty the server between tests.
+    If a test also uses ``fencepost_attach``, a running relay or leader loses its lease and acquires
+    a new one.
     """
     from fencepost.testing.attach import attach, close
 

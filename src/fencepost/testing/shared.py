@@ -1,6 +1,7 @@
 """The server of ``FENCEPOST_TEST_URL``, which may hold other data.
 
-Every key of the tests contains a random prefix, and only such keys are deleted.
+Every key of the tests contains a random prefix, and only such keys are deleted. A killed run
+leaves its ``test-`` namespaces behind.
 """
 
 from __future__ import annotations

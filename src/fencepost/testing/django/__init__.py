@@ -44,6 +44,7 @@ def keep_likes_pending() -> Iterator[None]:
     """Leave the likes of a block pending, as they are in production just after a click.
 
     Use it in an isolated test. ``drain()`` saves the likes. A ``"committed"`` like is saved at once.
+    With ``--pending-likes``, the likes of ``setUpTestData`` are also saved at once.
     """
     with mock.patch("fencepost.testing.django.likes.keep_pending", True):
         yield
@@ -178,7 +179,9 @@ def _open_server() -> ScratchServer | SharedServer:
 class FencepostTestMixin(TestCase):
     """Runs a test class under ``Isolation``, with an empty server for each test.
 
-    Use it as ``class PostTests(FencepostTestMixin, django.test.TestCase)``.
+    Use it as ``class PostTests(FencepostTestMixin, django.test.TestCase)``. With
+    ``FENCEPOST_TEST_URL``, each class searches the heap, so a large suite should use the runner or
+    the plugin.
     """
 
     _isolation: ClassVar[Isolation]
