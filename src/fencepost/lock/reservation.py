@@ -2,7 +2,8 @@
 
 The server stores a reservation as it stores a lease. The client creates no lease for it, so nothing
 renews it or reports its expiry. A lease cannot become a reservation, nor the reverse, because two
-processes could then act as its holder.
+processes could then act as its holder. After a lost reply, a delayed request can restart a
+reservation's ``ttl``.
 """
 
 from __future__ import annotations
