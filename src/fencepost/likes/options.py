@@ -55,7 +55,8 @@ class LikeOptions:
             otherwise. Choose ``"committed"`` if your own queries read the like table.
         list_pending: Whether ``liked_by`` includes likes that are not in SQL yet. The default is False,
             or True with ``defaults="1.0"``. ``reacted_by`` includes them unless you pass False.
-        shards: The number of hash slots that items are spread over. It is fixed at first use.
+        shards: The number of hash slots that items are spread over. After the first use, only
+            ``fencepost.resharding`` can change it.
         ttl: How long an item stays cached after its last load or like.
         max_age: The age at which an item is loaded again, however often it changes. It is at least
             ``ttl``. If you pass only one of the two, the other follows.

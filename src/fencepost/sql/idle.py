@@ -3,6 +3,9 @@
 PostgreSQL, MySQL and MariaDB end one of fencepost's transactions when its client has sent nothing for
 ``LIMIT`` seconds. The setting ends with the transaction. A stricter setting of the application is kept.
 ``fencepost.sql.user_code.allowance`` raises the limit for application code that is slow.
+
+PostgreSQL does not count the time in which a statement or its result is only partly transferred. On
+MySQL and MariaDB, the limit of a ``save_many`` ends just before its ``COMMIT``.
 """
 
 from __future__ import annotations

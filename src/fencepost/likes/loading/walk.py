@@ -3,7 +3,7 @@
 The swept items are those above a *boundary* id. The sweep stops short of the budget, so items that are
 read find room at once. When they have used it up, the boundary moves up. Nothing below it is swept
 until there is room again, so a table that does not fit is not loaded over and over. The boundary
-never passes the newest items.
+never passes the newest items. Random ids, such as UUID version 4, do not show which items are oldest.
 
 A full server says nothing about the budget. It ends the sweep early, and another one begins when the
 server has room.

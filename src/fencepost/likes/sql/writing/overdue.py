@@ -4,6 +4,9 @@ The watchdog closes the connection, but PostgreSQL notices that only after the w
 statement would keep a connection slot and its lock on the item table. Another connection therefore
 cancels it. A driver's own cancellation cannot serve: pg8000 has none, and before libpq 17, psycopg
 blocks all threads until the server has answered.
+
+That fails if the database has no free connection, or if a listener runs ``SET ROLE``. PostgreSQL then
+keeps the old connection until the lock is released.
 """
 
 from __future__ import annotations
