@@ -54,7 +54,8 @@ class ProtectedField(models.IntegerField):
 class LikeCountField(ProtectedField, models.PositiveIntegerField):
     """A like count that ``save()``, forms and the admin never overwrite.
 
-    It starts at 0 and is not editable. To set it deliberately, use ``QuerySet.update()``.
+    It starts at 0 and is not editable. To set it deliberately, use ``QuerySet.update()``. To show it
+    in the admin, list it in ``readonly_fields``.
     """
 
 

@@ -2,6 +2,7 @@
 
 The project's database backend opens each connection, so credentials, session settings and the signal
 ``connection_created`` work as they do for the ORM. SQLAlchemy only pools the connections.
+They stay open, so PostgreSQL needs ``dropdb --force`` while a site runs.
 """
 
 from __future__ import annotations

@@ -18,7 +18,17 @@ M = TypeVar("M")
 
 
 class ModelLikes(ModelCache, Likes):
-    """``Likes`` for Django models, which also works inside transactions. Use ``get_likes``."""
+    """``Likes`` for Django models, which also works inside transactions. Use ``get_likes``.
+
+    Inside ``atomic()``, a change waits for the commit in these cases:
+
+    - The transaction has created the item or any user.
+    - The call must flush an item whose row is locked, as ``"committed"`` does after ``post.save()``.
+    - On SQLite, the item is not cached yet or must be flushed.
+
+    Such a call returns the expected result, and the transaction's later statuses include it. Two
+    concurrent requests can both get ``changed=True``, but the like counts once.
+    """
 
     def set(
         self, item: Item, user: User, *, liked: bool, durability: Durability | None = None

@@ -32,7 +32,14 @@ M = TypeVar("M")
 
 
 class ModelReactions(ModelCache, Reactions):
-    """``Reactions`` for Django models, which also works in transactions. Use ``get_reactions``."""
+    """``Reactions`` for Django models, which also works in transactions. Use ``get_reactions``.
+
+    A kind may be a member of ``IntegerChoices`` or ``TextChoices``, or the object of a ``ForeignKey``.
+    Results hold their plain values and keys.
+
+    A model without a unique key needs an index on its item and user together. Otherwise an ORM edit
+    of an item with thousands of reactions can take seconds.
+    """
 
     def __init__(
         self,

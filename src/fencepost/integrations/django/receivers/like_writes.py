@@ -93,7 +93,11 @@ class LikeQuerySet(models.QuerySet):
         return _change_likes(self.model, using, write, objs, overwrites=overwrites)
 
     def update(self, **kwargs: Any) -> Any:
-        """Update the rows. If they are reactions, as in a switch of votes, recount their items."""
+        """Update the rows. If they are reactions, as in a switch of votes, recount their items.
+
+        The rows are found by primary key just before the write. Call ``repair()`` if the update
+        changes that key, or may have matched a row that was saved in between.
+        """
         schemas = [
             each
             for each in watched_schemas
