@@ -37,7 +37,7 @@ plugins:
             extensions: [tools/griffe_options.py]
             filters:
               - "!^_"
-              # docs/early-releases.md lists the names of earlier releases.
+              # These are aliases from earlier releases.
               - "!^(aside|budget|load_limit|standing|waiting)$"
             show_overloads: false
             inherited_members: true
@@ -59,26 +59,23 @@ nav:
   - concepts.md
   - recipes.md
   - windows.md
-  - Frameworks: [django-likes.md, fastapi.md, flask.md]
-  - Likes: [adopting-likes.md, reactions.md, likes.md, like-store.md, flushers.md, campus.md]
+  - migrating.md
+  - Likes: [django-likes.md, adopting-likes.md, fastapi.md, flask.md, reactions.md, likes.md, like-store.md, django-orm.md, campus.md]
   - Caching: [cache.md, cached-functions.md, cache-writes.md, near-cache.md, hotkeys.md, eviction.md]
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, cron.md, job-limits.md, outbox.md, finding-jobs.md]
-  - Integrations: [django.md, django-tasks.md, django-guards.md, django-orm.md, sqlalchemy.md, transactions.md, migrating.md]
+  - Integrations: [django.md, django-tasks.md, django-guards.md, sqlalchemy.md, transactions.md]
   - Production: [production.md, defaults.md, deployment.md, embedded.md, operations.md, stored-data.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
   - Testing: [testing.md, explorer.md]
   - Guarantees:
       - guarantees/client.md
       - guarantees/likes.md
-      - guarantees/campus.md
       - guarantees/cache.md
-      - guarantees/local.md
       - guarantees/locks.md
       - guarantees/jobs.md
       - guarantees/partitions.md
   - Reference:
       - reference/tables.md
-      - reference/rules.md
       - reference/cli.md
       - reference/client.md
       - reference/likes.md
@@ -88,4 +85,5 @@ nav:
       - reference/events.md
       - reference/integrations.md
       - reference/testing.md
-  - Releases: [changelog.md, early-releases.md]
+  - changelog.md
+  - Appendices: [reference/rules.md, benchmark-details.md, early-releases.md]

@@ -3,6 +3,9 @@
 Django keeps them in objects of asgiref's class ``Local``. Since asgiref 3.12, a copy of the context
 no longer shows them to another thread. No other ``Local`` is carried, because those of Django's cache
 backends and database connections hold objects that are not thread-safe.
+
+With asgiref 3.8, an async background refresh sees its request's later changes, such as the end of
+``override()``.
 """
 
 from __future__ import annotations
