@@ -75,6 +75,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "1.1.0"
+__version__ = "1.1.1"
 
 _moved.install()
