@@ -22,6 +22,8 @@ PARALLEL := -n $(WORKERS) --maxprocesses 8 --dist worksteal
 DEEP := slow or explore or robustness or soak
 NOT_IN_CI := variant or $(DEEP)
 LONG :=
+# `make -n` really runs a recipe line that names MAKE itself.
+SUBMAKE := $(MAKE)
 marked = $(shell grep -rlsE --include='*.py' 'mark\.$(1)\b' tests)
 
 .DEFAULT_GOAL := help
@@ -71,7 +73,7 @@ test-sdist: setup-test ## run make docs and make test in the unpacked sdist
 	folder=$$(mktemp -d) && trap 'rm -rf "$$folder"' EXIT && \
 	$(BIN)/python -m hatchling build -t sdist -d "$$folder" && \
 	tar -xzf "$$folder"/*.tar.gz -C "$$folder" && \
-	FENCEPOST_REQUIRE= $(MAKE) -C "$$folder"/*/ docs test
+	FENCEPOST_REQUIRE= $(SUBMAKE) -C "$$folder"/*/ docs test
 
 test-windows: setup-test ## run a selection of the tests on Windows Python, under Wine (Debian)
 	PYTHONPATH=tests $(BIN)/python -m windows $(ARGS)

@@ -335,6 +335,11 @@ def test_make_alone_lists_targets_and_each_can_be_made() -> None:
         assert make("-n", target).strip()
 
 
+def test_dry_run_of_the_sdist_tests_needs_no_environment(tmp_path: Path) -> None:
+    shutil.copy(ROOT / "Makefile", tmp_path)
+    assert "hatchling build" in make("-n", "-C", str(tmp_path), "test-sdist")
+
+
 def test_make_lists_only_what_the_checkout_holds() -> None:
     listed = make()
     assert ("make bench " in listed) == (ROOT / "benches" / "__main__.py").exists()
