@@ -37,6 +37,7 @@ def main():
     shutil.rmtree(tree / "src")
     (tree / "src").symlink_to(ROOT / "src")
     (tree / ".git").symlink_to(ROOT / ".git")  # Some tests extract still earlier releases.
+    (tree / ".venv").symlink_to(sys.prefix)  # The Makefile of 1.1.0 needs it even for a dry run.
 
     report = tree / "report.xml"
     env = {name: value for name, value in environ.items() if name != "PYTHONPATH"}
