@@ -101,14 +101,48 @@ def hset(key: str, field: str, value: Argument) -> Call[int]:
     return Call("hset", ("HSET", key, field, value), unchanged, (key,), resend=True)
 
 
+def parse_map(reply: Any) -> dict[bytes, Any]:
+    """Parse a map, which RESP2 sends as a flat list."""
+    return reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
+
+
 def _pairs(reply: Any) -> dict[str, str]:
-    pairs = reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)
-    return {field.decode(): value.decode() for field, value in pairs}
+    return {field.decode(): value.decode() for field, value in parse_map(reply).items()}
 
 
 def hgetall(key: str) -> Call[dict[str, str]]:
     """Read all fields of a hash."""
     return Call("hgetall", ("HGETALL", key), _pairs, (key,), resend=True)
+
+
+def _scores(reply: Any) -> dict[str, float]:
+    # RESP3 nests the pairs, and RESP2 does not.
+    scores = dict(reply) if reply and isinstance(reply[0], list) else parse_map(reply)
+    return {member.decode(): float(score) for member, score in scores.items()}
+
+
+def with_scores(command: str, *args: Argument) -> Call[dict[str, float]]:
+    """Read a range of a sorted set, and return the score of each member in the range's order."""
+    return Call(command.lower(), (command, *args, "WITHSCORES"), _scores, resend=True)
+
+
+def _first_score(reply: Any) -> float | None:
+    return next(iter(_scores(reply).values()), None)
+
+
+def least_score(key: str) -> Call[float | None]:
+    """Read the least score of a sorted set, which may be 0. An empty set gives None."""
+    return Call("zrange", ("ZRANGE", key, 0, 0, "WITHSCORES"), _first_score, resend=True)
+
+
+def parse_time_ms(reply: Any) -> float:
+    """Parse the reply to TIME as a Unix time in milliseconds."""
+    return int(reply[0]) * 1000 + int(reply[1]) / 1000
+
+
+def time_ms() -> Call[float]:
+    """Read the server's clock as a Unix time in milliseconds."""
+    return Call("time", ("TIME",), parse_time_ms, resend=True)
 
 
 def read(*args: Argument) -> Call[Any]:

@@ -41,7 +41,7 @@ from fencepost.journal.flushing.rescue import Role
 from fencepost.journal.loss import LossLog
 from fencepost.journal.policy import FailurePolicy
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, logger_of, open_now
-from fencepost.journal.stalls import read_failure, score_of
+from fencepost.journal.stalls import read_failure
 from fencepost.sql.owner import owner_of
 
 T = TypeVar("T")
@@ -265,15 +265,9 @@ class WriteBehindBase(ABC, Generic[T]):
     async def _backlog(self) -> WriteBacklog:
         io = self._io
         sizes = await io.all([commands.read("ZCARD", shard.keys.due) for shard in self._shards])
-        firsts = await io.all(
-            [
-                commands.read("ZRANGE", shard.keys.since, 0, 0, "WITHSCORES")
-                for shard in self._shards
-            ]
-        )
-        seconds, micros = await io.run(commands.read("TIME"))
-        now = int(seconds) + int(micros) / 1e6
-        since = [float(score_of(first)) / 1000 for first in firsts if first]
+        firsts = await io.all([commands.least_score(shard.keys.since) for shard in self._shards])
+        now = await io.run(commands.time_ms()) / 1000
+        since = [first / 1000 for first in firsts if first is not None]
         if not since:
             return WriteBacklog(sum(sizes), 0.0)
         failure = await read_failure(io, [shard.keys for shard in self._shards])

@@ -40,11 +40,7 @@ class Node:
             reply = await self.query("CONFIG", "GET", name)
             if reply is None:
                 break
-            pairs = (
-                reply.items()
-                if isinstance(reply, dict)
-                else zip(reply[::2], reply[1::2], strict=True)
-            )
+            pairs = commands.parse_map(reply).items()
             settings |= {decode(key): decode(value) for key, value in pairs}
         return settings
 

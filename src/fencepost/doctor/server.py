@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from fencepost._core.commands import parse_time_ms
 from fencepost.doctor.findings import STATEFUL, Finding
 from fencepost.doctor.node import Node
 from fencepost.wire.eviction import FIX, risks
@@ -171,7 +172,7 @@ async def _check_clock(node: Node) -> Finding:
     after = time.time()
     if reply is None:
         return unchecked("clock", "time", fix)
-    server_time = int(reply[0]) + int(reply[1]) / 1e6
+    server_time = parse_time_ms(reply) / 1000
     # The server read its clock somewhere in the round trip, so only the excess is an offset.
     offset = server_time - min(max(server_time, before), after)
     features = ("jobs", "locks", "elections")

@@ -95,7 +95,7 @@ def _hotkeys(server: str, *args: Any) -> Call[Any]:
 def _read(reply: Any) -> list[ServerKey]:
     if reply is None:  # Another client reset the session.
         return []
-    fields = _fields(reply[0] if len(reply) == 1 else reply)
+    fields = commands.parse_map(reply[0] if len(reply) == 1 else reply)
     cpu = _fractions(fields, b"by-cpu-time-us", b"all-commands-all-slots-us")
     net = _fractions(fields, b"by-net-bytes", b"net-bytes-all-commands-all-slots")
     return [ServerKey(_text(key), cpu.get(key), net.get(key)) for key in {**cpu, **net}]
@@ -103,12 +103,8 @@ def _read(reply: Any) -> list[ServerKey]:
 
 def _fractions(fields: dict[bytes, Any], name: bytes, total: bytes) -> dict[bytes, float]:
     """Return each key's fraction of a metric's total. The metric may be absent."""
-    values = _fields(fields.get(name, ()))
+    values = commands.parse_map(fields.get(name, ()))
     return {key: int(value) / max(int(fields[total]), 1) for key, value in values.items()}
-
-
-def _fields(reply: Any) -> dict[bytes, Any]:
-    return reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
 
 
 def _text(key: bytes) -> str:

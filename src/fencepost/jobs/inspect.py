@@ -302,11 +302,5 @@ async def schedules(io: Port, queue: QueueContext) -> dict[str, float]:
 async def _scores(
     io: Port, key: str, first: int = 0, last: int = -1, *, reverse: bool = False
 ) -> dict[str, float]:
-    reply = await io.run(
-        commands.read("ZREVRANGE" if reverse else "ZRANGE", key, first, last, "WITHSCORES")
-    )
-    # RESP3 returns pairs, and RESP2 returns a flat list.
-    pairs = (
-        reply if reply and isinstance(reply[0], list) else zip(reply[::2], reply[1::2], strict=True)
-    )
-    return {name.decode(): float(score) for name, score in pairs}
+    command = "ZREVRANGE" if reverse else "ZRANGE"
+    return await io.run(commands.with_scores(command, key, first, last))

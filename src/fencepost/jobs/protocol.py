@@ -179,8 +179,7 @@ def ms(seconds: float) -> int:
 
 async def server_time_ms(io: Port) -> int:
     """Read the server's clock as a Unix time in milliseconds."""
-    seconds, micros = await io.run(commands.read("TIME"))
-    return int(seconds) * 1000 + int(micros) // 1000
+    return int(await io.run(commands.time_ms()))
 
 
 def batch_length(sizes: Sequence[int]) -> int:

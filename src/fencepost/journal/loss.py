@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from fencepost._core.commands import parse_map
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.journal.protocol import Incident, Shard, ask_server, logger_of
@@ -65,7 +66,7 @@ async def _restarted_without_loss(io: Port, shard: Shard) -> bool:
         replication = await ask_server(io, shard, "INFO", "replication")
     except FencepostError:
         return False
-    config = reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
+    config = parse_map(reply)
     return (
         config.get(b"appendonly") == b"yes"
         and config.get(b"appendfsync") == b"always"

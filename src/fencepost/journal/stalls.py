@@ -67,11 +67,11 @@ async def read_stalls(io: Port, shards: Sequence[Keys]) -> list[Stall | None]:
     calls: list[Any] = []
     for keys in shards:
         calls.append(commands.hmget(_key(keys), "reason", "rejected", "oldest"))
-        calls.append(commands.read("ZRANGE", keys.since, 0, 0, "WITHSCORES"))
+        calls.append(commands.least_score(keys.since))
     replies: list[Any] = await io.all(calls)
     return [
         Stall(reason, rejected == "1")
-        if reason and first and float(score_of(first)) <= float(oldest)
+        if reason and first is not None and first <= float(oldest)
         else None
         for (reason, rejected, oldest), first in zip(replies[::2], replies[1::2], strict=True)
     ]
@@ -87,8 +87,3 @@ async def met_lock(io: Port, keys: Keys, within: float) -> bool:
 async def read_failure(io: Port, shards: Sequence[Keys]) -> str:
     """Return why a journal's changes wait, or an empty string if flushes work."""
     return next((stall.reason for stall in await read_stalls(io, shards) if stall), "")
-
-
-def score_of(reply: Any) -> Any:
-    """Return the first score of a ZRANGE WITHSCORES reply, in either RESP2 or RESP3 form."""
-    return reply[0][1] if isinstance(reply[0], list) else reply[1]

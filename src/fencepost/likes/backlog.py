@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.journal.protocol import dirty_items
-from fencepost.journal.stalls import read_failure, score_of
+from fencepost.journal.stalls import read_failure
 from fencepost.likes import pending
 from fencepost.likes.protocol.shard import OLD_FORMAT, Shard
 
@@ -34,11 +34,11 @@ class Backlog:
 
 async def read_backlog(io: Port, shards: Sequence[Shard]) -> Backlog:
     """Read the backlog of all shards."""
-    (seconds, micros), *replies = await io.all(
+    now_ms, *replies = await io.all(
         [
-            commands.read("TIME"),
+            commands.time_ms(),
             *(commands.read("ZCARD", shard.keys.due) for shard in shards),
-            *(commands.read("ZRANGE", shard.keys.since, 0, 0, "WITHSCORES") for shard in shards),
+            *(commands.least_score(shard.keys.since) for shard in shards),
         ]
     )
     sizes, oldest = replies[: len(shards)], replies[len(shards) :]
@@ -47,8 +47,7 @@ async def read_backlog(io: Port, shards: Sequence[Shard]) -> Backlog:
         if size:
             items = await dirty_items(io, shard)
             changes += sum((await pending.sizes(io, shard.keys.journal, items)).values())
-    now = int(seconds) + int(micros) / 1e6
-    ages = [now - float(score_of(reply)) / 1000 for reply in oldest if reply]
+    ages = [(now_ms - since) / 1000 for since in oldest if since is not None]
     failure = await read_failure(io, [shard.keys for shard in shards]) if ages else ""
     records = await io.all([commands.hmget(shard.keys.epoch_record, "e", "v") for shard in shards])
     needs_upgrade = any(epoch and format_ in (None, OLD_FORMAT) for epoch, format_ in records)

@@ -17,7 +17,7 @@ from fencepost._core.keys import (
 )
 from fencepost.dashboard.queries.dead_letters import read_likes, write_shards
 from fencepost.dashboard.queries.discovery import Discovery
-from fencepost.journal.stalls import read_failure, score_of
+from fencepost.journal.stalls import read_failure
 from fencepost.likes.loading.progress import CacheUsage, read_usage
 
 
@@ -85,9 +85,7 @@ async def read_journal(
             await io.all([commands.read("HLEN", keys.dead_letters) for keys in shards])
         )
     sizes = await io.all([commands.read("ZCARD", keys.due) for keys in shards])
-    oldest = await io.all(
-        [commands.read("ZRANGE", keys.since, 0, 0, "WITHSCORES") for keys in shards]
-    )
-    ages = [(io.server_ms() - float(score_of(reply))) / 1000 for reply in oldest if reply]
+    oldest = await io.all([commands.least_score(keys.since) for keys in shards])
+    ages = [(io.server_ms() - since) / 1000 for since in oldest if since is not None]
     lag, failure = max([0.0, *ages]), await read_failure(io, shards) if ages else ""
     return JournalRow(kind, name, sum(sizes), lag, dead_letters, failure, tuple(numbers), usage)

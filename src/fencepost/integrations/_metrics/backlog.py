@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from fencepost import AsyncClient, Client, FencepostError
+from fencepost._core.aio import running_loop
 from fencepost.cache import AsyncWriteBehind, WriteBacklog, WriteBehind
 from fencepost.integrations._metrics.model import AnyClient, Labels, Metric, Samples, check_client
 from fencepost.integrations._metrics.stats import Readings
@@ -79,12 +80,12 @@ class BacklogMetrics:
     def _remember_loop(self) -> None:
         """Find the application's event loop, so that a refresh can use its connections."""
         if self._loop is None or not self._loop.is_running():
-            self._loop = _running_loop()
+            self._loop = running_loop()
 
     def read(self) -> Samples:
         """Return the values of ``METRICS``, refreshed first unless that would block an event loop."""
         application_loop = self._loop
-        if (loop := _running_loop()) is not None:
+        if (loop := running_loop()) is not None:
             if self._task is None or self._task.done() or self._task.get_loop() is not loop:
                 self._task = loop.create_task(self.refresh())
         elif application_loop is not None and application_loop.is_running():
@@ -134,13 +135,6 @@ class BacklogMetrics:
                         yield component.name, component.backlog
                     case WriteBehind() | AsyncWriteBehind():
                         yield component.name, component.waiting
-
-
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
 
 
 def _readings(backlog: QueueStats | Backlog | WriteBacklog) -> Readings:

@@ -29,7 +29,7 @@ from functools import partial
 from typing import Final
 
 from fencepost._core import forks
-from fencepost._core.aio import call_in_worker, clock
+from fencepost._core.aio import call_in_worker, clock, running_loop
 from fencepost._core.background import BackgroundThread
 from fencepost._core.django.connections import close_connections
 from fencepost._core.services import Service, Stage, of_process
@@ -153,7 +153,7 @@ class LogThread(Service, forks.PerProcess):
         """Return whether the caller must handle the record itself."""
         if _deferring.get() != forks.pid():
             return True
-        loop = _running_loop()
+        loop = running_loop()
         if loop is None and current_job.get(None) is not None:
             if record.levelno < logging.WARNING:
                 return True
@@ -196,13 +196,6 @@ class LogThread(Service, forks.PerProcess):
         if (seconds := self._linger_until - clock()) > 0:
             return seconds
         close_connections()
-        return None
-
-
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
         return None
 
 

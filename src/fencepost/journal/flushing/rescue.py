@@ -20,7 +20,7 @@ from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.journal.flushing.standby import Writers
 from fencepost.journal.protocol import FlushFunction, PendingCheck, Shard, max_items
-from fencepost.journal.stalls import met_lock, score_of
+from fencepost.journal.stalls import met_lock
 
 GRACE = 1.0
 """The seconds without progress after which a reader saves, if no writer's flusher is running."""
@@ -60,8 +60,8 @@ async def abandoned(
     This needs no earlier look at the backlog. ``among`` limits the result to these items.
     """
     due = shard.keys.due
-    clocks: list[Any] = await io.all([commands.read("TIME")], return_exceptions=True)
-    until = _server_ms(io, None if isinstance(clocks[0], Exception) else clocks[0]) - GRACE * 1000
+    [clock] = await io.all([commands.time_ms()], return_exceptions=True)
+    until = (clock if isinstance(clock, float) else io.server_ms()) - GRACE * 1000
     if among is None:
         limits = ("-inf", f"{until:.0f}", "LIMIT", 0, max_items(shard))
         query = commands.read("ZRANGEBYSCORE", due, *limits)
@@ -223,17 +223,17 @@ class Rescue:
         return is_attended and seen.fences != backlog.fences
 
     async def _look(self) -> _Backlog:
-        calls = [commands.read("TIME")]
+        calls: list[Any] = [commands.time_ms()]
         for shard in self._shards:
-            calls.append(commands.read("ZRANGE", shard.keys.since, 0, 0, "WITHSCORES"))
-            calls.append(commands.read("ZRANGE", shard.keys.due, 0, 0, "WITHSCORES"))
+            calls.append(commands.least_score(shard.keys.since))
+            calls.append(commands.least_score(shard.keys.due))
             calls.append(commands.read("HGET", shard.keys.epoch_record, "c"))
         for call in calls:
             call.fallback = True
         replies: list[Any] = await self._io.all(calls, return_exceptions=True)
         # The shards on the other nodes of a cluster are still rescued while one is down.
         clock, *found = [None if isinstance(reply, Exception) else reply for reply in replies]
-        at = _server_ms(self._io, clock)
+        at = self._io.server_ms() if clock is None else clock
         oldest, number = _least(found[0::3])
         due_at, due_number = _least(found[1::3])
         if oldest == math.inf:  # A load that finds unscheduled changes gives them only a due time.
@@ -241,11 +241,7 @@ class Rescue:
         return _Backlog(at, oldest, number, due_at <= at, found[2::3])
 
 
-def _server_ms(io: Port, clock: Sequence[Any] | None) -> float:
-    return int(clock[0]) * 1000 + int(clock[1]) / 1000 if clock else io.server_ms()
-
-
-def _least(firsts: Sequence[Any]) -> tuple[float, int]:
+def _least(firsts: Sequence[float | None]) -> tuple[float, int]:
     """Return the least score of the shards' first members, and the number of its shard."""
-    scores = ((float(score_of(first)), number) for number, first in enumerate(firsts) if first)
+    scores = ((first, number) for number, first in enumerate(firsts) if first is not None)
     return min(scores, default=(math.inf, 0))

@@ -199,20 +199,11 @@ async def recently_dirty(io: Port, shards: Shards) -> tuple[list[str], bool]:
     """Return a bounded number of dirty items, the latest first, and whether there are no others."""
     last = _MAX_PENDING // len(shards)
     replies = await io.all(
-        [
-            commands.read("ZRANGE", shard.keys.since, 0, last, "REV", "WITHSCORES")
-            for shard in shards
-        ]
+        [commands.with_scores("ZRANGE", shard.keys.since, 0, last, "REV") for shard in shards]
     )
-    dirty_since: dict[bytes, Any] = {}
-    complete = True
-    for reply in filter(None, replies):
-        nested = isinstance(reply[0], list)  # RESP3 nests the pairs, and RESP2 does not.
-        of_shard = dict(reply if nested else zip(reply[::2], reply[1::2], strict=True))
-        complete &= len(of_shard) <= last
-        dirty_since |= of_shard
-    latest = sorted(dirty_since, key=lambda item: -float(dirty_since[item]))
-    return [item.decode() for item in latest], complete
+    dirty_since = {item: since for of_shard in replies for item, since in of_shard.items()}
+    complete = all(len(of_shard) <= last for of_shard in replies)
+    return sorted(dirty_since, key=lambda item: -dirty_since[item]), complete
 
 
 def hint(key: str, item: str, at: float) -> list[Call[Any]]:

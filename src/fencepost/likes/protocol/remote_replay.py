@@ -58,7 +58,7 @@ async def send(io: Port, first: LikeShard, action: Action, pair: tuple[str, str]
         OutcomeUnknown: The flusher failed or has not finished.
     """
     key, request_id, deadline = requests_key(first), io.token(), io.now() + TIMEOUT
-    request = _Request(action, pair, await _server_ms(io) + TIMEOUT * 1000)
+    request = _Request(action, pair, await io.run(commands.time_ms()) + TIMEOUT * 1000)
     await io.run(commands.raw("HSET", key, request_id, msgspec.json.encode(request)))
     await io.run(commands.raw("PEXPIRE", key, _TTL_MS))
     while io.now() < deadline:
@@ -84,7 +84,7 @@ async def serve(io: Port, shards: Shards) -> None:
         with contextlib.suppress(msgspec.DecodeError):  # It is meant for a newer version.
             request = msgspec.json.decode(stored, type=_Request)
             await ensure_open(io, shards.home)  # A flusher of another database must not take it.
-            expired = await _server_ms(io) > request.deadline_ms
+            expired = await io.run(commands.time_ms()) > request.deadline_ms
             if not expired and await io.run(commands.raw("HDEL", key, request_id)):
                 reply = msgspec.json.encode(await _run(io, shards, request))
                 await io.run(commands.raw("SET", f"{key}:{request_id}", reply, "PX", _TTL_MS))
@@ -98,8 +98,3 @@ async def _run(io: Port, shards: Shards, request: _Request) -> _Reply:
         return _Reply(await operation(io, shards, item, user))
     except Exception as error:
         return _Reply(error=describe(error))
-
-
-async def _server_ms(io: Port) -> float:
-    seconds, micros = await io.run(commands.read("TIME"))
-    return int(seconds) * 1000 + int(micros) / 1000

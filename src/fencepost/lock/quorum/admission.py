@@ -105,7 +105,7 @@ async def _is_durable(io: FanoutPort, server: int, servers: int) -> bool:
     calls[server] = commands.raw("CONFIG", "GET", "*append*")
     config = (await io.each(calls, all_replied))[server]
     if isinstance(config, list):  # RESP2 has no maps.
-        config = dict(zip(config[::2], config[1::2], strict=True))
+        config = commands.parse_map(config)
     return isinstance(config, dict) and (
         config.get(b"appendonly"),
         config.get(b"appendfsync"),

@@ -7,7 +7,6 @@ They stay open, so PostgreSQL needs ``dropdb --force`` while a site runs.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import contextvars
 import os
@@ -22,6 +21,7 @@ from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from sqlalchemy import URL, Connection, Engine, NullPool, QueuePool, create_engine, event
 from sqlalchemy.exc import DisconnectionError
 
+from fencepost._core.aio import running_loop
 from fencepost.integrations.django.db.destination import Destination
 from fencepost.sql.connections import connecting, sockets
 
@@ -141,7 +141,7 @@ def _connect(template: Any, database: object) -> Any:
             raise
 
     # The sync API may be called from an async view, where Django refuses to connect.
-    if _is_on_event_loop():
+    if running_loop() is not None:
         with ThreadPoolExecutor(1) as thread:
             thread.submit(contextvars.copy_context().run, connect).result()
     else:
@@ -159,14 +159,6 @@ def _open(reference: ref[Any], is_tuned: bool, parameters: dict[str, Any]) -> An
     if wrapper.vendor == "postgresql" and not is_tuned:
         sockets.tuned_by_fencepost.add(connection)
     return connection
-
-
-def _is_on_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _inode(path: str) -> int | None:

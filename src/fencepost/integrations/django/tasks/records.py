@@ -19,6 +19,7 @@ import msgspec
 from django.conf import settings
 from django.utils.module_loading import import_string
 
+from fencepost._core.commands import parse_map
 from fencepost.integrations.django.outages import Guard
 from fencepost.integrations.django.tasks.framework import base
 from fencepost.jobs.details import details_key
@@ -171,7 +172,7 @@ def load(guard: Guard, id: str, *, in_worker: bool = False) -> Record | None:
 
 
 def _parse(id: str, reply: list[bytes] | dict[bytes, bytes]) -> Record:
-    fields = reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
+    fields = parse_map(reply)
     call = msgspec.json.decode(fields.pop(b"call"), type=TaskCall)
     attempts = [msgspec.json.decode(data, type=Attempt) for data in fields.values()]
     attempts.sort(key=lambda attempt: attempt.fence)
