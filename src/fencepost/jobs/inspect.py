@@ -14,7 +14,7 @@ from fencepost._core.port import Port
 from fencepost.jobs.encoding.record import Body, record_digest, unpack_for_display
 from fencepost.jobs.limits import PARKED
 from fencepost.jobs.protocol import MAX_BATCH, QueueContext, server_time_ms
-from fencepost.jobs.scripts import NO_FAILURES, TRACEBACK_SEPARATOR, Counts, parse_counts
+from fencepost.jobs.scripts import NO_FAILURES, SNOOZED, TRACEBACK_SEPARATOR, Counts, parse_counts
 
 STATES: Final = ("due", "ready", "running", "dead")
 # A ready job's score is its priority times this, plus its due time.
@@ -72,6 +72,11 @@ class FoundJob(NamedTuple):
     body: Body
     digest: str
 
+    @property
+    def version(self) -> str:
+        """The ``job_version()`` of a waiting job."""
+        return job_version(self.summary.at, self.summary.counts, self.digest)
+
 
 @dataclass(frozen=True, slots=True)
 class HistoryEntry:
@@ -125,6 +130,16 @@ class LiveWorker:
 
     name: str
     silent: float
+
+
+def job_version(at: float, counts: Counts, digest: str) -> str:
+    """Return the text with which a script checks that a waiting job is as it was listed.
+
+    The digest alone survives another attempt, and the counts can recur after a replay. The due time
+    stays the same when the job becomes ready.
+    """
+    due_ms = round(at * 1000) % _PRIORITY_STEP
+    return f"{due_ms}.{counts.tries}.{counts.crashes}.{counts.reason == SNOOZED:d}.{digest}"
 
 
 async def last_error(io: Port, queue: QueueContext) -> Failure | None:

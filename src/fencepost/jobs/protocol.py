@@ -30,7 +30,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple, TypeVar
 
@@ -92,6 +92,7 @@ RETRY: Final = Backoff(0.02, 1.0)
 RESENDS: Final = 3
 RESEND_TIME: Final = 0.5
 """Seconds for resending after a timeout. A new connection often works when an old one is silent."""
+_CANCEL_BATCH: Final = 100  # Each job takes a script call, and all share one timeout.
 FINAL_STATES: Final = frozenset({"done", "cancelled", "dead", "gone"})
 
 
@@ -338,9 +339,7 @@ async def cancel(
     Raises:
         OutcomeUnknown: The job may have been cancelled. It is safe to call again.
     """
-    keys = place.keys
-    args = (job, int(running), keys.channel, int(keep_dead), digest)
-    call = place.scripts.cancel((*keys.all, keys.result(job)), args)
+    call = _cancel_call(place, job, running, keep_dead, digest)
     unknown: OutcomeUnknown | None = None
     resends = _Resends(io, timeout)
     while unknown is None or await resends.pause(unknown):
@@ -360,6 +359,19 @@ async def cancel(
             if unknown is None:
                 raise
     raise unknown
+
+
+def _cancel_call(
+    queue: QueueContext,
+    job: str,
+    running: bool = False,
+    keep_dead: bool = False,
+    digest: str = "",
+    version: str = "",
+) -> Call[CancelResult]:
+    keys = queue.keys
+    args = (job, int(running), keys.channel, int(keep_dead), digest, version)
+    return queue.scripts.cancel((*keys.all, keys.result(job)), args)
 
 
 async def move(io: Port, queue: QueueContext, job: str, when: str) -> Moved | NotMoved:
@@ -592,6 +604,25 @@ async def retry_now(io: Port, queue: QueueContext, task: str | None = None) -> i
         total += int(moved)
         if cursor == b"0":
             return total
+
+
+async def run_listed(io: Port, queue: QueueContext, versions: Mapping[str, str]) -> int:
+    """Make the waiting jobs due that still have their ``job_version()``, and return their number."""
+    total = 0
+    for batch in batches(versions.items(), MAX_BATCH):
+        args = [part for job in batch for part in job]
+        total += await io.run(queue.scripts.run_listed(queue.keys.enqueue, args))
+    return total
+
+
+async def cancel_listed(io: Port, queue: QueueContext, versions: Mapping[str, str]) -> int:
+    """Cancel the waiting jobs that still have their ``job_version()``, and return their number."""
+    total = 0
+    for batch in batches(versions.items(), _CANCEL_BATCH):
+        # To the script, an empty version would mean any version.
+        calls = [_cancel_call(queue, job, version=version) for job, version in batch if version]
+        total += (await io.all(calls)).count(CancelResult.CANCELLED)
+    return total
 
 
 def _check_task_name(task: object) -> None:

@@ -14,6 +14,9 @@ from fencepost._core.script import Script, load_script
 TRACEBACK_SEPARATOR: Final = "\x1e"
 """Separates a stored failure reason from the traceback that may follow it."""
 
+SNOOZED: Final = "snoozed"
+"""The reason of a job that has snoozed since its last failure, and is therefore not retrying."""
+
 VERDICTS: Final = {"C": "created", "K": "kept", "M": "moved", "R": "running", "L": "recent"}
 """The public name of each result code of the add script."""
 
@@ -339,6 +342,7 @@ class Scripts:
     sort: Script[int] = _load("sort", int)
     purge: Script[list[Any]] = _load("purge", list)
     retry_now: Script[list[Any]] = _load("retry_now", list)
+    run_listed: Script[int] = _load("run_listed", int)
     page: Script[dict[str, float]] = _load("page", _parse_page)
 
 

@@ -20,9 +20,11 @@ from fencepost.jobs.encoding.record import record_digest, unpack_for_display
 from fencepost.jobs.inspect import FoundJob
 from fencepost.jobs.limits import PARKED
 from fencepost.jobs.protocol import MAX_BATCH, QueueContext, server_time_ms
-from fencepost.jobs.scripts import parse_counts
+from fencepost.jobs.scripts import SNOOZED, parse_counts
 from fencepost.jobs.selection import Selection, own_call
 
+WAITING: Final = ("due", "ready")
+"""The states of a waiting job, in an order in which a search meets one that becomes ready."""
 _FIRST_PAGE: Final = 50
 _PAGE_BYTES: Final = 1 << 20  # The jobs of each page predict how many fit in the next.
 
@@ -63,7 +65,7 @@ class Search:
 
     Attributes:
         states: The states to read, in order.
-        failed_only: Whether to skip the jobs that have no failure counts.
+        failed_only: Whether to skip the jobs that have not failed, or have snoozed since.
         after: The cursor of an earlier search of the same states.
         max_jobs: Number of examined jobs at which the search stops early.
         max_bytes: Total size of the examined records at which the search stops early.
@@ -134,6 +136,8 @@ class Search:
         id = unescape(at.id)
         body = unpack_for_display(row.record)
         counts = parse_counts(row.counts or b"")
+        if self.failed_only and (not row.counts or counts.reason == SNOOZED):
+            return None
         if not self.selection.selects(id, body, counts.reason):
             return None
         summary = inspect.summarize(id, state, at.score, body, counts, row.claim)

@@ -1,13 +1,13 @@
 -- cancel: remove a job. A running job is removed only if `running` is 1.
 -- KEYS   JobKeys.all and then result {ns:jobs:queue}:R:id…
--- ARGV   id, running, channel, keep_dead, digest
--- needs: keys, clock, record, position, history, debounce, result
+-- ARGV   id, running, channel, keep_dead, digest, version
+-- needs: keys, clock, record, position, history, debounce, result, version
 -- flags: allow-oom
 -- ->     CANCELLED    The job was not running and has been removed.
 -- ->     STOPPED      The job's claim was revoked. Its acknowledgement will be rejected.
 -- ->     RUNNING      The job is running. Nothing changed.
--- ->     GONE         The job is not in the queue, is dead while `keep_dead` is 1, or differs from a given `digest`.
-local id, running, channel, keep_dead, digest = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
+-- ->     GONE         The job is not in the queue, is dead while `keep_dead` is 1, or differs from a given `digest` or `version`.
+local id, running, channel, keep_dead, digest, version = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6]
 
 local q, result = all_keys(KEYS), KEYS[#KEYS]
 q.history_size = redis.call('EXISTS', q.history)
@@ -19,6 +19,7 @@ if keep_dead == '1' and redis.call('ZSCORE', q.dead, id) then return {'GONE'} en
 local runs = redis.call('HGET', q.claims, id)
 if runs and running ~= '1' then return {'RUNNING'} end
 if digest ~= '' and redis.sha1hex(record) ~= digest then return {'GONE'} end
+if version ~= '' and job_version(q, id, record) ~= version then return {'GONE'} end
 redis.call('HDEL', q.claims, id)
 -- The handler continues until its worker notices, so the job keeps its share while its worker renews that.
 local lease_end = redis.call('ZSCORE', q.claimed, id)

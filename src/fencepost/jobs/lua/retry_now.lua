@@ -1,7 +1,7 @@
 -- retry_now: make the jobs that wait for a retry due, in one page of the failure counts.
 -- KEYS   JobKeys.enqueue…
 -- ARGV   cursor, task
--- needs: keys, clock, record, position, history, full
+-- needs: keys, clock, record, position, history, full, make_due
 -- flags: allow-oom
 -- resend: harmless, a job that is due stays where it is
 -- ->     cursor moved    The cursor is 0 after the last page. An empty task selects all tasks.
@@ -16,13 +16,9 @@ local moved = 0
 for i = 1, #page[2], 2 do
   local id = page[2][i]
   local _, _, _, reason = parse_counts(page[2][i + 1])
-  local score = reason ~= 'snoozed' and redis.call('ZSCORE', q.due, id)
-  local record = score and score % PARKED >= now_ms + 1 and redis.call('HGET', q.bodies, id)
+  local record = reason ~= 'snoozed' and is_delayed(q, id, now_ms) and redis.call('HGET', q.bodies, id)
   if record and (task == '' or task_of(record) == task) then
-    local _, priority = parse_header(record)
-    take_out(q, id, record, now_ms)
-    put_last(q, id, record, priority, now_ms, now_ms)
-    log_event(q, 'V', id, now_ms, digits(now_ms))
+    make_due(q, id, record, now_ms)
     moved = moved + 1
   end
 end
