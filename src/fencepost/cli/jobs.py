@@ -21,17 +21,17 @@ from fencepost.cli.params import DURATION
 from fencepost.cli.server import ServerGroup, Target, pass_target, read_or_skip, server_options
 from fencepost.dashboard.queries.discovery import discover
 from fencepost.dashboard.queries.jobs import make_ready, read_job
-from fencepost.dashboard.queries.queues import QueueReport, format_call, read_queue
+from fencepost.dashboard.queries.queues import QueueReport, read_queue
 from fencepost.dashboard.text import utc
 from fencepost.jobs import DeadJob, Jobs, JobStatus, inspect, protocol
 from fencepost.jobs.cron import registry
 from fencepost.jobs.dead import replay_dead
-from fencepost.jobs.encoding.record import Unreadable, unpack_value
+from fencepost.jobs.encoding.record import Body, Unreadable, unpack_value
 from fencepost.jobs.history import attempts
-from fencepost.jobs.inspect import STATES, HistoryEntry, JobSummary
+from fencepost.jobs.inspect import STATES, FoundJob, HistoryEntry, JobSummary
 from fencepost.jobs.protocol import QueueContext
 from fencepost.jobs.search import select_jobs
-from fencepost.jobs.selection import Selection, format_arguments
+from fencepost.jobs.selection import TERMINAL_WIDTH, Selection, format_arguments, format_call
 from fencepost.jobs.worker.api import MAX_SILENCE, name_prefix
 from fencepost.jobs.worker.renewer import LONG_RUN
 
@@ -271,20 +271,36 @@ def list_(
     match: str | None,
 ) -> None:
     """List the jobs of QUEUE in queue order. Dead jobs are listed newest first."""
-    access, found = _access(_open(target, queue)), []
+    access = _access(_open(target, queue))
+    found: list[FoundJob] = []
     selection = Selection(task, match)
     for name in [state] if state else STATES:
         page = run_sync(select_jobs(*access, name, selection, limit, first))
-        found += [job.summary for job in page]
+        found += page
         if selection and len(page) == limit:
             echo(f"more {name} jobs may match; raise --limit to see them", err=True)
-    lines = [
-        f"{quote(job.id)} {format_call(job.task, job.arguments)} {_STATE_LABELS[job.state]} "
-        f"{utc(job.at)}{_format_details(job)}"
-        for job in found
-    ]
+    lines = [_format_found(job, selection) for job in found]
     nothing = "no matching jobs" if selection else "no jobs"
-    target.print(found, lines or [f"{nothing} in {target.describe('queue', queue)}"])
+    rows = [job.summary for job in found]
+    target.print(rows, lines or [f"{nothing} in {target.describe('queue', queue)}"])
+
+
+def _format_found(job: FoundJob, selection: Selection) -> str:
+    summary = job.summary
+    details = f"{_STATE_LABELS[summary.state]} {utc(summary.at)}{_format_details(summary)}"
+    return _format_row(summary.id, job.body, details, selection)
+
+
+def _format_dead(job: DeadJob, selection: Selection) -> str:
+    details = f"dead since {utc(job.at)}, {job.tries} failed, {job.crashes} crashed: {job.reason}"
+    return _format_row(job.id, Body(job.task, list(job.args), job.kwargs), details, selection)
+
+
+def _format_row(id: str, body: Body, details: str, selection: Selection) -> str:
+    """Format a job in a list. ``details`` has its whole error, so that needs no excerpt."""
+    call = format_call(body, TERMINAL_WIDTH)
+    excerpt = selection.excerpt(id, body, "", f"{id} {call}")
+    return f"{quote(id)} {call} {details}" + (f"; matched: {excerpt}" if excerpt else "")
 
 
 def _format_details(job: JobSummary | JobStatus) -> str:
@@ -456,11 +472,8 @@ def dead(
     if discard:
         count = opened.dead.discard(*ids)
     left = opened.count().dead - (len(expired) if keep_expired else 0)
-    lines = [
-        f"{quote(job.id)} {format_call(job.task, job.args, kwargs=job.kwargs)} "
-        f"dead since {utc(job.at)}, {job.tries} failed, {job.crashes} crashed: {job.reason}"
-        for job in found
-    ] or [f"{nothing} in {target.describe('queue', queue)}"]
+    lines = [_format_dead(job, selection) for job in found]
+    lines = lines or [f"{nothing} in {target.describe('queue', queue)}"]
     if replay or discard:
         lines.append(f"{count} {'replayed' if replay else 'discarded'}")
     target.print(found, lines)

@@ -4,13 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import json
+import sys
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import accumulate
+from typing import Final
 
-from fencepost._core.text import brief
+from fencepost._core.text import brief, printable
 from fencepost.errors import Refused
 from fencepost.jobs.encoding.record import Body
+
+TERMINAL_WIDTH: Final = 40
+"""Maximum number of characters per argument in the terminal's lists."""
+PAGE_WIDTH: Final = 200
+"""Maximum number of characters per argument in the dashboard's lists."""
+_CONTEXT: Final = 30  # An excerpt has this many characters on each side of the match.
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +29,8 @@ class Selection:
 
     Attributes:
         task: The whole name of a task. A Django task also has its import path as a name.
-        match: Text in the id, the arguments or the last error. Case is ignored.
+        match: Text in the id, the arguments or the last error, or a whole call as a list prints it.
+            Case is ignored.
     """
 
     task: str | None = None
@@ -45,7 +56,38 @@ class Selection:
         if self.match is None:
             return True
         wanted = self.match.casefold()
-        return any(wanted in text.casefold() for text in (id, reason, *_argument_texts(call)))
+        if any(wanted in text.casefold() for text in (id, reason, *_argument_texts(call))):
+            return True
+        return _is_printed_call(wanted.strip(), body, call)
+
+    def excerpt(self, id: str, body: Body, reason: str, shown: str) -> str:
+        """Return the matched text with its surroundings, unless the row ``shown`` has it."""
+        if self.match is None:
+            return ""
+        wanted = self.match.casefold()
+        for text in (*_argument_texts(own_call(body)), reason, id):
+            if (at := text.casefold().find(wanted)) < 0:
+                continue
+            # Folding can lengthen a character, such as "ß", which shifts the positions after it.
+            ends = list(accumulate(len(each.casefold()) for each in text[: at + len(wanted)]))
+            start = bisect_right(ends, at)
+            end = bisect_left(ends, at + len(wanted)) + 1
+            if text[max(start - 1, 0) : end + 1] in shown:
+                return ""
+            before = "…" if start > _CONTEXT else ""
+            after = "…" if end + _CONTEXT < len(text) else ""
+            return printable(f"{before}{text[max(start - _CONTEXT, 0) : end + _CONTEXT]}{after}")
+        return ""
+
+
+def _is_printed_call(wanted: str, body: Body, call: Body) -> bool:
+    """Return whether a folded text is the whole call. A part, such as "(404)", may mean an error."""
+    return any(
+        wanted == format_call(named, width).casefold()
+        for named in (body, call)
+        if wanted.startswith(named.task.casefold())
+        for width in (TERMINAL_WIDTH, PAGE_WIDTH, sys.maxsize)
+    )
 
 
 def _argument_texts(call: Body) -> Iterator[str]:
@@ -71,6 +113,13 @@ def format_arguments(call: Body) -> list[str]:
         return [*map(repr, call.args), *named]
     except RecursionError:
         return ["<nested too deeply to print>"]
+
+
+def format_call(body: Body, width: int) -> str:
+    """Format a job as a function call, with at most ``width`` characters per argument."""
+    texts = map(printable, format_arguments(own_call(body)))
+    shortened = (text if len(text) <= width else f"{text[: width - 1]}…" for text in texts)
+    return f"{body.task or 'unreadable'}({', '.join(shortened)})"
 
 
 def own_call(body: Body) -> Body:
