@@ -135,6 +135,12 @@ async def blocking_hang():
 
 @queue.job(time_limit=1, retries=0)
 def native_hang():
+    deadlock(depth=70)  # The whole stack is too long to be stored.
+
+
+def deadlock(depth):
+    if depth:
+        deadlock(depth - 1)
     libc, mutex = ctypes.PyDLL(None), ctypes.create_string_buffer(128)
     for _ in range(2):  # This deadlocks with the GIL, and ignores signals.
         libc.pthread_mutex_lock(mutex)

@@ -50,6 +50,7 @@ from fencepost.jobs.worker.outcome import unreadable
 from fencepost.jobs.worker.queries import cancel_queries
 from fencepost.jobs.worker.signals import stop_on_signals
 from fencepost.jobs.worker.time_limits import Interrupted, can_interrupt, coroutine_traceback
+from fencepost.jobs.worker.tracebacks import shorten
 
 _METRICS_INTERVAL: Final = 1.0
 _SIGNAL_TIME: Final = 0.1  # A handler that takes longer to notice a signal is in C code.
@@ -178,8 +179,8 @@ class _Child:
             cancel_queries()  # This comes first, because unwinding closes the connections.
             raise Interrupted
         frames = traceback.format_tb(coroutine_traceback(self._attempt.get_coro()))
-        text = "".join(["Awaiting (most recent call first):\n", *reversed(frames)])
-        os.write(self._setup.result().stack_descriptor, text[:2000].encode(errors="replace"))
+        text = shorten(["Awaiting (most recent call first):", *reversed(frames)])
+        os.write(self._setup.result().stack_descriptor, text.encode())
 
     def _count_new_processes(self) -> int:
         """Count the running subprocesses that the previous call did not see."""

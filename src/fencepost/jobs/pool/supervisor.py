@@ -8,6 +8,7 @@ import functools
 import logging
 import math
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -39,8 +40,9 @@ from fencepost.jobs.pool.messages import (
 )
 from fencepost.jobs.scripts import Claim, Counts
 from fencepost.jobs.task import Task
-from fencepost.jobs.worker.outcome import MAX_TRACEBACK_LENGTH, RETURNED, Outcome, crashed, raised
+from fencepost.jobs.worker.outcome import RETURNED, Outcome, crashed, raised
 from fencepost.jobs.worker.time_limits import time_limit_error
+from fencepost.jobs.worker.tracebacks import shorten
 
 if not platforms.IS_WINDOWS:  # There, a worker refuses --processes.
     from fencepost.jobs.pool import reaper
@@ -168,9 +170,10 @@ class ChildProcess:
     def read_stack(self) -> str:
         """Return the stack that the child recorded when it was interrupted."""
         try:
-            return os.read(self._stacks, MAX_TRACEBACK_LENGTH).decode(errors="replace").rstrip()
+            text = os.read(self._stacks, 1 << 16).decode(errors="replace")
         except BlockingIOError:
             return ""
+        return shorten(re.split(r"\n(?!    )", text.rstrip()))  # A frame includes its source line.
 
     async def end(self, seconds: float) -> None:
         """Give the child time to exit. Then kill it, and wait until its subprocesses have ended."""

@@ -29,8 +29,8 @@ from fencepost.jobs.verdicts import (
     WITH_PAYLOAD,
     Verdict,
 )
+from fencepost.jobs.worker.tracebacks import format_traceback
 
-MAX_TRACEBACK_LENGTH: Final = 4000
 REPLACED_BY: Final = "it was replaced by job"
 """Starts the stored result of a replaced job."""
 # pydantic and msgspec quote the value that they reject.
@@ -49,7 +49,7 @@ class Outcome(msgspec.Struct, array_like=True):
         reason: Why the attempt did not succeed, or why its result is missing.
         delay: Seconds before the next attempt.
         result: The encoded return value, or the job's new record.
-        traceback: The end of the exception's traceback.
+        traceback: The exception's traceback, shortened.
         error: The exception, if it was raised in this process.
         unknown_fields: The fields that kept the handler from starting.
         requested: Whether the handler asked for the retry by raising ``Retry``.
@@ -125,6 +125,7 @@ def succeeded(job: Job, value: object, max_result: int) -> Outcome:
 
 def raised(job: Job, options: TaskOptions, error: BaseException) -> Outcome:
     """Decide whether an exception snoozes, cancels, retries or dead-letters the job."""
+    outermost = error  # Only a group has the handler's frames, and not its members.
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]  # A TaskGroup wraps the exception of its one failed task.
     if isinstance(error, Snooze):
@@ -142,8 +143,8 @@ def raised(job: Job, options: TaskOptions, error: BaseException) -> Outcome:
             outcome.delay = outcome.delay if error.after is None else error.after
             outcome.requested = True
             return outcome
-    if error.__traceback__ is not None:
-        outcome.traceback = format_traceback(error)
+    if outermost.__traceback__ is not None:
+        outcome.traceback = format_traceback(outermost)
     return outcome
 
 
@@ -194,14 +195,3 @@ def _is_retryable(error: BaseException, options: TaskOptions) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(_is_retryable(member, options) for member in error.exceptions)
     return isinstance(error, options.retry_on)
-
-
-def format_traceback(error: BaseException) -> str:
-    """Return the end of an exception's traceback, in a form that is safe to store."""
-    try:
-        parts = traceback.format_exception(error)
-    except Exception:  # The exception has a broken attribute, such as __notes__.
-        parts = traceback.format_tb(error.__traceback__)
-    # Shorten each part first, so that a long message cannot displace the frames.
-    text = "\n".join(part[:1000].rstrip() for part in parts)
-    return text.encode(errors="backslashreplace").decode()[-MAX_TRACEBACK_LENGTH:]

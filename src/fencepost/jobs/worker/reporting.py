@@ -22,7 +22,8 @@ from fencepost.jobs.scripts import PollResult
 from fencepost.jobs.verdicts import (
     Verdict,
 )
-from fencepost.jobs.worker.outcome import Outcome, format_traceback
+from fencepost.jobs.worker.outcome import Outcome
+from fencepost.jobs.worker.tracebacks import OMITTED, format_traceback
 from fencepost.observe import Event
 from fencepost.observe.jobs import JobFinished, JobsReclaimed, JobStarted
 
@@ -170,12 +171,14 @@ def _log_entry(job: Job, outcome: Outcome, known_place: bool) -> tuple[int, str]
 
 
 def _same_frames(job: Job, outcome: Outcome) -> bool:
-    """Compare a traceback with the job's previous one, from the end, because both may be cut."""
+    """Compare a traceback with the job's previous one. Older releases stored only the end."""
     if not job.last_traceback:  # Among very many retrying jobs, the server stores none.
         return False
-    old = reversed(_FRAME.findall(job.last_traceback))
-    new = reversed(_FRAME.findall(outcome.traceback))
-    return all(map(str.__eq__, old, new))
+    old = _FRAME.findall(job.last_traceback)
+    new = _FRAME.findall(outcome.traceback)
+    if OMITTED in job.last_traceback + outcome.traceback:  # A longer message leaves fewer frames.
+        return set(old) <= set(new) or set(new) <= set(old)
+    return all(map(str.__eq__, reversed(old), reversed(new)))
 
 
 def _error_type(reason: str) -> str:

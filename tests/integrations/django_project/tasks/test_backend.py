@@ -95,6 +95,18 @@ def test_failure_is_not_retried_by_default_and_can_be_replayed(work):
     assert (status(result), result.return_value) == ("SUCCESSFUL", result.id)
 
 
+@original_defaults
+@pytest.mark.parametrize("name", ["query", "count_members"])
+def test_traceback_starts_at_the_task(work, monkeypatch, name):
+    monkeypatch.setattr(tasks, "connections", None)
+    monkeypatch.setattr(tasks, "Member", None)
+    result = getattr(tasks, name).enqueue()
+    work()
+    assert status(result) == "FAILED"
+    for text in (result.errors[0].traceback, queue().dead.list()[0].traceback):
+        assert text.splitlines()[1].endswith(f"in {name}")
+
+
 @pytest.mark.parametrize(("needed", "outcome", "errors"), [(3, "SUCCESSFUL", 2), (4, "FAILED", 3)])
 def test_retries_and_signals(set_options, needed, outcome, errors):
     set_options(retries=2, backoff=Backoff(60))

@@ -35,8 +35,9 @@ from fencepost.jobs.encoding.record import UnknownTask, error_message
 from fencepost.jobs.logs.log_thread import log_thread
 from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.protocol import is_transient
-from fencepost.jobs.worker.outcome import format_traceback, will_retry
+from fencepost.jobs.worker.outcome import will_retry
 from fencepost.jobs.worker.time_limits import Interrupted, time_limit_error
+from fencepost.jobs.worker.tracebacks import format_traceback
 from fencepost.observe import OnceAMinute
 
 log = logging.getLogger("fencepost.django")
