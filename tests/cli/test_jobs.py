@@ -14,11 +14,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+import click
 import pytest
 from click.testing import CliRunner, Result
 
 from fencepost import Client
 from fencepost._core.keys import job_keys
+from fencepost.cli import jobs as job_commands
 from fencepost.cli import main
 from fencepost.dashboard.queries import jobs as job_queries
 from fencepost.jobs import Backoff, RateLimit
@@ -38,9 +40,10 @@ def client(server_url: str) -> Iterator[Client]:
 
 @pytest.fixture
 def run(client: Client, server_url: str) -> Any:
-    def launch(*args: str, json: bool = False) -> Result:
+    def launch(*args: str, json: bool = False, answer: str | None = None) -> Result:
         where = ["--url", server_url, "--namespace", client.namespace]
-        return CliRunner().invoke(main, ["jobs", *where, *(["--json"] if json else []), *args])
+        command = ["jobs", *where, *(["--json"] if json else []), *args]
+        return CliRunner().invoke(main, command, input=answer)
 
     return launch
 
@@ -549,3 +552,117 @@ def test_dead_mentions_only_other_jobs_that_match(run: Any, mail: Mail) -> None:
     assert "more dead jobs match" in run(*command, "1", "--discard").stderr
     assert mail.jobs.count().dead == 2
     assert run("dead", "ma:il", "--limit", "10000").exit_code == 0
+
+
+@pytest.fixture
+def hooks(client: Client) -> Any:
+    """Return a queue with 12 retrying jobs and a planned one for each of two customers."""
+    queue = client.jobs("hooks")
+
+    @queue.job(backoff=Backoff(3600, cap=3600))
+    def webhook(address: str) -> None:
+        raise ConnectionError("no answer")
+
+    for host in ("gone.example", "back.example"):
+        queue.add_many(webhook.named(f"{host} {n}%").message(host) for n in range(12))
+        webhook.after(hours=5).send(host)
+    queue.worker().run(burst=True, signals=False)
+    return queue
+
+
+def test_one_customers_retries_are_run_and_anothers_cancelled(run: Any, hooks: Any) -> None:
+    assert run("retry", "hooks", "--match", "back.example").output == "12 ready\n"
+    assert {job.args for job in hooks.list_jobs("ready")} == {("back.example",)}
+    command = ("cancel", "hooks", "--retrying", "--task", "webhook", "--match")
+    refused = run(*command, "gone.example", answer="n\n")
+    assert "and 2 more\nCancel 12 retrying jobs of queue 'hooks'" in refused.stderr
+    assert (refused.exit_code, hooks.count().retrying) == (1, 24)
+    assert run(*command, "gone.example", answer="y\n").stdout.endswith("12 cancelled\n")
+    assert (hooks.count().ready, hooks.count().due) == (12, 2)
+    report = json.loads(run(*command, "back.example", "--yes", json=True).output)
+    assert report == {"queue": "hooks", "cancelled": 12, "skipped": 0}
+    assert run("cancel", "hooks", "--retrying").output == "0 cancelled\n"
+    assert (hooks.count().ready, hooks.count().due) == (0, 2)
+
+
+def test_cancel_takes_only_the_jobs_that_it_counted(run: Any, hooks: Any, monkeypatch) -> None:
+    def confirm_slowly(*args: Any, **options: Any) -> None:
+        hooks.handle("gone.example 0%").move()
+        hooks.task("webhook").send("gone.example")
+        hooks.worker().run(burst=True, signals=False)
+
+    monkeypatch.setattr(click, "confirm", confirm_slowly)
+    result = run("cancel", "hooks", "--retrying", "--match", "gone.example")
+    assert result.stdout.startswith("11 cancelled\n1 left alone")
+    assert (result.exit_code, hooks.count().retrying) == (1, 14)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "cancel q",
+        "cancel q id --retrying",
+        "cancel q id --match a",
+        "cancel q id --yes",
+        "cancel q --task a",
+        "cancel q --retrying --running",
+        "cancel q --retrying --yes --match=",
+        "retry q id --match a",
+        "retry q --match=",
+    ],
+)
+def test_ambiguous_selection_is_a_usage_error(run: Any, line: str) -> None:
+    assert run(*line.split()).exit_code == 2
+
+
+@pytest.mark.parametrize("command", ["list", "dead"])
+def test_list_shows_the_match_and_a_call_that_selects(run: Any, mail: Mail, command: str) -> None:
+    mail.welcome.send(13, greeting="x" * 99 + " joann@example.org")
+    mail.welcome.send(13, "a=b")
+    mail.work()
+    output = run(command, "ma:il", "--match", "ann@example.org").output
+    assert output.endswith("x joann@example.org'\n")
+    for line in run(command, "ma:il").output.splitlines():
+        call = line[line.index("welcome(") : line.index(" dead since")]
+        assert run(command, "ma:il", "--match", call).output == f"{line}\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "exit_code"),
+    [("list", 0), ("dead", 0), ("schedules", 0), ("show id", 1), ("cancel id", 1), ("retry id", 1)],
+)
+def test_unknown_queue_is_named(run: Any, mail: Mail, line: str, exit_code: int) -> None:
+    mail.work()
+    command, *ids = line.split()
+    for queue in ("ma:il", "mial"):
+        result = run(command, queue, *ids)
+        assert ("there is no queue" in result.stderr) == (queue == "mial")
+        assert result.exit_code == exit_code
+
+
+@pytest.mark.parametrize(
+    "line", ["list", "dead", "history", "purge --yes", "cancel --retrying", "retry --match a"]
+)
+def test_unknown_task_is_named(run: Any, mail: Mail, line: str) -> None:
+    mail.jobs.task("other").after(hours=1).send()
+    mail.work()
+    command, *options = line.split()
+    result = run(command, "ma:il", *options, "--task", "welcom")
+    assert "task 'welcom' was not found; the closest names are welcome, other" in result.stderr
+    assert (result.exit_code, "history=N" in result.output) == (0, False)
+    assert "closest" not in run(command, "ma:il", *options, "--task", "welcome").output
+
+
+def test_job_that_dies_again_is_not_called_another_job(run: Any, mail: Mail, monkeypatch) -> None:
+    replay = job_commands.replay_dead
+
+    async def replay_and_work(*args: Any) -> Any:
+        result = await replay(*args)
+        mail.work()
+        return result
+
+    mail.welcome.send(13)
+    mail.work()
+    monkeypatch.setattr(job_commands, "replay_dead", replay_and_work)
+    assert run("dead", "ma:il", "--replay").output.endswith("1 replayed\n")
+    assert mail.jobs.count().dead == 1

@@ -2,6 +2,7 @@
 
 import pytest
 
+from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
 from fencepost.jobs.protocol import MAX_BATCH, WorkerIdentity, cancel_listed, run_listed
@@ -147,3 +148,12 @@ def test_more_jobs_than_fit_in_a_request(client, action):
     versions = queue.listed()
     assert queue.act(action, dict.fromkeys(versions, "")) == 0
     assert [queue.act(action, versions) for _ in range(2)] == [MAX_BATCH + 1, 0]
+
+
+def test_listed_jobs_are_run_and_cancelled_on_a_cluster(cluster, namespace):
+    with Client.from_url(cluster.url, namespace=namespace) as client:
+        queue = Incident(client)
+        queue.add(make_job("a"), make_job("b"))
+        queue.attempt()
+        assert queue.act(run_listed, queue.listed()) == 2
+        assert queue.act(cancel_listed, queue.listed()) == 2

@@ -7,10 +7,11 @@ import pytest
 
 from fencepost import Client, Refused
 from fencepost._core.port import run_sync
+from fencepost.jobs.encoding.record import Body
 from fencepost.jobs.protocol import MAX_BATCH
 from fencepost.jobs.scripts import SCRIPTS
 from fencepost.jobs.search import Search
-from fencepost.jobs.selection import Selection
+from fencepost.jobs.selection import PAGE_WIDTH, TERMINAL_WIDTH, Selection, format_call
 from support.explore import mutate
 from support.worlds.jobs import QueueDriver, make_job
 
@@ -27,6 +28,52 @@ async def test_text_is_found_as_it_was_sent_or_printed(aclient, text):
     await task.named("ann/1:a").send(customer, datetime(2030, 1, 2, tzinfo=UTC), order=42)
     assert [job.id for job in await queue.list_jobs(match=text)] == ["ann/1:a"]
     assert await queue.list_jobs(task="mai", match=text) == []
+
+
+DJANGO_CALL = {
+    "path": "shop.bill",
+    "arguments": '[[42], {"a": 1}]',
+    "backend": "",
+    "enqueued_at": 0,
+}
+
+
+@pytest.mark.parametrize(
+    ("body", "texts"),
+    [
+        (Body("receipt", [42]), ["receipt(42)", " Receipt(42) "]),
+        (Body("receipt", ["a=b"], {"order": 42}), ["receipt('a=b', order=42)"]),
+        (Body("receipt", []), ["receipt()"]),
+        (Body("receipt", ["x" * 300]), [f"receipt('{'x' * 300}')", f"receipt('{'x' * 38}…)"]),
+        (Body("nightly", [DJANGO_CALL]), ["shop.bill(42, a=1)", "nightly(42, a=1)"]),
+    ],
+)
+def test_only_the_whole_printed_call_selects_a_job(body, texts):
+    for text in [*texts, format_call(body, TERMINAL_WIDTH), format_call(body, PAGE_WIDTH)]:
+        call = text.strip()
+        assert Selection(match=text).selects("id", body)
+        assert not Selection(match=text).selects("id", Body(body.task, [142]))
+        for part in (call[1:], call[:-1], call[call.index("(") :]):
+            assert not Selection(match=part).selects("id", body)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason", "match", "excerpt"),
+    [
+        (["x" * 99 + " joann@a.org"], "", "ANN@", f"…{'x' * 27} joann@a.org'"),
+        (["ß" * 99 + "ann@" + "y" * 99], "", "ann@", f"…{'ß' * 30}ann@{'y' * 30}…"),
+        (["x" * 34 + "ann@a.org"], "", "ann@", f"…{'x' * 30}ann@a.org'"),
+        (["a\nb"], "", "a\nb", "a\\nb"),
+        ([datetime(2030, 1, 2)], "", "2030-01", "2030-01-02T00:00:00"),
+        ([1], "no answer for joann@", "ann@", "no answer for joann@"),
+        (["joann@a.org"], "", "ann@", ""),
+        ([1], "", "task(1)", ""),
+    ],
+)
+def test_excerpt_has_the_match_that_a_row_hides(arguments, reason, match, excerpt):
+    body = Body("task", arguments)
+    shown = format_call(body, TERMINAL_WIDTH)
+    assert Selection(match=match).excerpt("id", body, reason, shown) == excerpt
 
 
 def test_selected_jobs_have_the_order_and_pages_of_a_listing(client):

@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime
+from difflib import get_close_matches
 from shlex import quote
 from typing import Any, Final
 
@@ -29,13 +30,16 @@ from fencepost.jobs.dead import replay_dead
 from fencepost.jobs.encoding.record import Body, Unreadable, unpack_value
 from fencepost.jobs.history import attempts
 from fencepost.jobs.inspect import STATES, FoundJob, HistoryEntry, JobSummary
+from fencepost.jobs.listing import known_tasks
 from fencepost.jobs.protocol import QueueContext
-from fencepost.jobs.search import select_jobs
+from fencepost.jobs.search import WAITING, Search, select_jobs
 from fencepost.jobs.selection import TERMINAL_WIDTH, Selection, format_arguments, format_call
+from fencepost.jobs.task import stored_id
 from fencepost.jobs.worker.api import MAX_SILENCE, name_prefix
 from fencepost.jobs.worker.renewer import LONG_RUN
 
 _PAGE: Final = 100
+_PREVIEW: Final = 10
 _EXPIRED: Final = "expired, so it stays dead; send it again or discard it"
 _RESTARTED: Final = "its expires counts from now, so it is behind the other ready jobs"
 _PROGRESS_STEP: Final = 10_000
@@ -62,15 +66,30 @@ _task_option: Final = click.option(
 _match_option: Final = click.option(
     "--match",
     callback=_not_blank,
-    help="Select only the jobs with this text in their id, arguments or last error.",
+    help="Select only the jobs with this text in their id, arguments or last error, "
+    "or with this whole call, such as 'receipt(42)'.",
 )
 
 
 def _open(target: Target, name: str, *, must_exist: bool = False) -> Jobs:
     queue = target.client.jobs(name)
-    if must_exist and not run_sync(inspect.exists(*_access(queue))):
-        raise click.ClickException(f"there is no {target.describe('queue', name)}")
+    if not run_sync(inspect.exists(*_access(queue))):
+        problem = f"there is no {target.describe('queue', name)}"
+        if must_exist:
+            raise click.ClickException(problem)
+        if not target.as_json:
+            echo(f"{problem}; `fencepost jobs` lists the queues", err=True)
     return queue
+
+
+def _note_unknown_task(target: Target, queue: Jobs, task: str | None) -> None:
+    """Explain an empty result, if the queue has no trace of the selected task."""
+    if task is None or target.as_json:
+        return
+    known = run_sync(known_tasks(*_access(queue)))
+    if known and task not in known:
+        closest = ", ".join(get_close_matches(task, known, n=5, cutoff=0))
+        echo(f"task {task!r} was not found; the closest names are {closest}", err=True)
 
 
 def _queue_command(name: str | None = None) -> Callable[[Any], Any]:
@@ -109,7 +128,8 @@ jobs.add_command(work)
 )
 def stats(target: Target, queue: str, max_late: float | None) -> None:
     """Show the job counts, lateness, workers and schedules of QUEUE."""
-    _open(target, queue, must_exist=max_late is not None)
+    if max_late is not None:
+        _open(target, queue, must_exist=True)
     row = run_sync(read_queue(target.client, queue))
     lines = [_format_stats(row) if row.exists else f"there is no {target.describe('queue', queue)}"]
     lines += [f"  worker {name}: polled {age:.0f} s ago" for name, age in row.workers.items()]
@@ -213,6 +233,8 @@ def purge(target: Target, queue: str, task: str | None, keep_delayed: bool, yes:
         click.confirm(question, abort=True, err=True)
     deleted = run_sync(protocol.purge(*_access(opened), task, not keep_delayed, report))
     target.print({"queue": queue, "deleted": deleted}, [f"{deleted} deleted"])
+    if not deleted:
+        _note_unknown_task(target, opened, task)
 
 
 # -- Schedules
@@ -271,11 +293,11 @@ def list_(
     match: str | None,
 ) -> None:
     """List the jobs of QUEUE in queue order. Dead jobs are listed newest first."""
-    access = _access(_open(target, queue))
+    opened = _open(target, queue)
     found: list[FoundJob] = []
     selection = Selection(task, match)
     for name in [state] if state else STATES:
-        page = run_sync(select_jobs(*access, name, selection, limit, first))
+        page = run_sync(select_jobs(*_access(opened), name, selection, limit, first))
         found += page
         if selection and len(page) == limit:
             echo(f"more {name} jobs may match; raise --limit to see them", err=True)
@@ -283,6 +305,8 @@ def list_(
     nothing = "no matching jobs" if selection else "no jobs"
     rows = [job.summary for job in found]
     target.print(rows, lines or [f"{nothing} in {target.describe('queue', queue)}"])
+    if not found:
+        _note_unknown_task(target, opened, task)
 
 
 def _format_found(job: FoundJob, selection: Selection) -> str:
@@ -320,7 +344,8 @@ def show(target: Target, queue: str, id: str) -> None:
     status = job.status
     entries = job.events.entries[::-1]
     at = f" at {utc(status.at)}" if status.at else ""
-    lines = [f"{id}: {status.state}{at}{_format_details(status)}"]
+    gone = " (it has left the queue, and no result is stored)" if status.state == "gone" else ""
+    lines = [f"{id}: {status.state}{gone}{at}{_format_details(status)}"]
     lines += [f"  {utc(entry.at)} {_format_event(entry)}" for entry in entries]
     if job.call:
         lines.append(f"  {job.task or 'unreadable'}({', '.join(format_arguments(job.call))})")
@@ -343,16 +368,18 @@ def show(target: Target, queue: str, id: str) -> None:
 @_limit_option
 def history(target: Target, queue: str, task: str | None, limit: int) -> None:
     """List the ended attempts of QUEUE, newest first. This needs the queue option `history`."""
-    access = _access(_open(target, queue, must_exist=True))
-    events = run_sync(attempts(*access, Selection(task), limit))
+    opened = _open(target, queue, must_exist=True)
+    events = run_sync(attempts(*_access(opened), Selection(task), limit))
     entries = events.entries
     lines = [
         f"{utc(entry.at)} {quote(entry.id)} {entry.task or '(unknown task)'} {_format_event(entry)}"
         for entry in entries
     ]
     which = "" if task is None else f" of task {task!r}"
-    nothing = f"no attempts{which} are recorded; client.jobs(name, history=N) keeps N events"
-    target.print(entries, lines or [nothing])
+    advice = "" if events.examined else "; client.jobs(name, history=N) keeps N events"
+    target.print(entries, lines or [f"no attempts{which} are recorded{advice}"])
+    if not entries:
+        _note_unknown_task(target, opened, task)
     if events.since:
         echo(f"the history goes back to {utc(events.since)}; earlier runs are unknown", err=True)
 
@@ -377,19 +404,24 @@ def _format_event(entry: HistoryEntry) -> str:
 @click.argument("ids", nargs=-1)
 @click.option("--all", "every", is_flag=True, help="Run all jobs that wait for a retry.")
 @click.option("--task", help="Run the jobs of this task that wait for a retry.")
-def retry(target: Target, queue: str, ids: tuple[str, ...], every: bool, task: str | None) -> None:
-    """Run dead or delayed jobs now. Exit 1 if any of IDS has expired, or is in another state.
+@_match_option
+def retry(
+    target: Target,
+    queue: str,
+    ids: tuple[str, ...],
+    every: bool,
+    task: str | None,
+    match: str | None,
+) -> None:
+    """Run retrying jobs now, or the delayed or dead jobs IDS.
 
-    A ready job keeps its place, unless its `expires` is a duration, which then restarts.
+    A dead job is replayed. A ready job keeps its place, unless its `expires` is a duration, which
+    then restarts. Exit 1 if any of IDS has expired, or is in another state.
     """
-    if bool(ids) == (every or task is not None):
-        raise click.UsageError("pass either job ids, or --all or --task")
+    if bool(ids) == (every or task is not None or match is not None):
+        raise click.UsageError("pass either job ids, or --all, --task or --match")
     if not ids:
-        opened = _open(target, queue, must_exist=True)
-        count = opened.retry_now(task)
-        target.print({"queue": queue, "retried": count}, [f"{count} ready"])
-        if not count and not target.as_json and opened.count().dead:
-            echo(f"dead jobs are not included; see `fencepost jobs dead {quote(queue)}`", err=True)
+        _run_retries(target, queue, task, match)
         return
     opened = _open(target, queue)
     problem = f"neither dead nor waiting in {target.describe('queue', queue)}"
@@ -406,16 +438,85 @@ def retry(target: Target, queue: str, ids: tuple[str, ...], every: bool, task: s
     target.print(results, lines, ok=all(results.values()))
 
 
+def _run_retries(target: Target, queue: str, task: str | None, match: str | None) -> None:
+    opened = _open(target, queue, must_exist=True)
+    if match is None:
+        count = opened.retry_now(task)
+    else:
+        found = _find_retrying(opened, ["due"], Selection(task, match))
+        count = run_sync(protocol.run_listed(*_access(opened), _versions(found)))
+    target.print({"queue": queue, "retried": count}, [f"{count} ready"])
+    if count or target.as_json:
+        return
+    if opened.count().dead:
+        echo(f"dead jobs are not included; see `fencepost jobs dead {quote(queue)}`", err=True)
+    if match is not None or sys.stderr.isatty():  # Scripts compare the whole output of --task.
+        _note_unknown_task(target, opened, task)
+
+
+def _find_retrying(queue: Jobs, states: Sequence[str], selection: Selection) -> list[FoundJob]:
+    search = Search(*_access(queue), states, selection, failed_only=True)
+    found, _ = run_sync(search.find(sys.maxsize))
+    return found
+
+
+def _versions(found: list[FoundJob]) -> dict[str, str]:
+    return {stored_id(job.summary.id): job.version for job in found}
+
+
 @_queue_command()
-@click.argument("ids", nargs=-1, required=True)
-@click.option("--running", is_flag=True, help="Also stop jobs that are running.")
-def cancel(target: Target, queue: str, ids: tuple[str, ...], running: bool) -> None:
-    """Remove jobs from QUEUE. Exit 1 if any job was not removed."""
+@click.argument("ids", nargs=-1)
+@click.option("--running", is_flag=True, help="Also stop those of IDS that are running.")
+@click.option("--retrying", is_flag=True, help="Cancel the waiting jobs whose last attempt failed.")
+@_task_option
+@_match_option
+@yes_option
+def cancel(
+    target: Target,
+    queue: str,
+    ids: tuple[str, ...],
+    running: bool,
+    retrying: bool,
+    task: str | None,
+    match: str | None,
+    yes: bool,
+) -> None:
+    """Remove the jobs IDS, or retrying jobs, from QUEUE. Exit 1 if any job was not removed."""
+    selection = Selection(task, match)
+    if (selection or yes) and not retrying:
+        raise click.UsageError("--task, --match and --yes need --retrying instead of job ids")
+    if bool(ids) == retrying:
+        raise click.UsageError("pass either job ids or --retrying")
+    if retrying and running:
+        raise click.UsageError("--running needs job ids instead of --retrying")
+    if retrying:
+        _cancel_retries(target, queue, selection, yes)
+        return
     opened = _open(target, queue)
     results = {id: opened.handle(id).cancel(running=running) for id in ids}
     where = f" ({target.describe('queue', queue)})"
     lines = [f"{id}: {result}{'' if result else where}" for id, result in results.items()]
     target.print(results, lines, ok=all(results.values()))
+
+
+def _cancel_retries(target: Target, queue: str, selection: Selection, yes: bool) -> None:
+    opened = _open(target, queue, must_exist=True)
+    found = _find_retrying(opened, WAITING, selection)
+    if found and not yes:
+        for job in found[:_PREVIEW]:
+            echo(_format_found(job, selection), err=True)
+        if len(found) > _PREVIEW:
+            echo(f"and {len(found) - _PREVIEW} more", err=True)
+        question = f"Cancel {len(found)} retrying jobs of {target.describe('queue', queue)}?"
+        click.confirm(question, abort=True, err=True)
+    count = run_sync(protocol.cancel_listed(*_access(opened), _versions(found)))
+    skipped = len(found) - count
+    lines = [f"{count} cancelled"]
+    if skipped:
+        lines.append(f"{skipped} left alone, because they have run or changed since the search")
+    target.print({"queue": queue, "cancelled": count, "skipped": skipped}, lines, ok=not skipped)
+    if not found:
+        _note_unknown_task(target, opened, selection.task)
 
 
 @_queue_command()
@@ -438,8 +539,8 @@ def move(target: Target, queue: str, id: str, at: str | None, seconds: float | N
 @_queue_command()
 @_limit_option
 @click.option("--all", "every", is_flag=True, help="Act on all selected jobs, whatever --limit is.")
-@click.option("--replay", is_flag=True, help="Requeue the listed jobs.")
-@click.option("--discard", is_flag=True, help="Delete the listed jobs.")
+@click.option("--replay", is_flag=True, help="Replay the jobs that this run lists.")
+@click.option("--discard", is_flag=True, help="Delete the jobs that this run lists.")
 @click.option("--keep-expired", is_flag=True, help="With --replay, leave expired jobs dead.")
 @_task_option
 @_match_option
@@ -467,23 +568,25 @@ def dead(
     has_more = not every and len(found) > limit
     if has_more:
         found.pop()
+    others = opened.count().dead - len(found)  # After a replay, some may have died again.
     ids = [job.id for job in reversed(found)]
     count, expired = run_sync(replay_dead(opened.binding, ids if replay else [], keep_expired))
     if discard:
         count = opened.dead.discard(*ids)
-    left = opened.count().dead - (len(expired) if keep_expired else 0)
     lines = [_format_dead(job, selection) for job in found]
     lines = lines or [f"{nothing} in {target.describe('queue', queue)}"]
     if replay or discard:
         lines.append(f"{count} {'replayed' if replay else 'discarded'}")
     target.print(found, lines)
+    if not found:
+        _note_unknown_task(target, opened, task)
     effect = _EXPIRED if keep_expired else "expired, so a worker will cancel it; send it again"
     for id in expired:
         echo(f"{quote(id)}: {effect}", err=True)
     if selection:
         if has_more:
             echo("more dead jobs match; pass --all to include them", err=True)
-    elif (others := left if replay or discard else left - len(found)) > 0:
+    elif others > 0:
         hint = "" if every else "; pass --all to include them"
         click.echo(f"{others} other jobs are dead{hint}", err=True)
 

@@ -45,7 +45,7 @@ class DeadJob:
         at: Unix time at which the job was dead-lettered.
         tries: Number of failed attempts.
         crashes: Number of processes that died while they ran the job.
-        traceback: The last 4,000 characters of that failure's traceback, if it had one.
+        traceback: That failure's traceback, shortened to 4,000 characters, if it had one.
     """
 
     id: str

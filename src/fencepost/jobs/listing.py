@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
-from fencepost._core import validate
-from fencepost.jobs import inspect
+from fencepost._core import commands, validate
+from fencepost._core.port import Port
+from fencepost.jobs import history, inspect
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.encoding.record import Body
-from fencepost.jobs.search import select_jobs
+from fencepost.jobs.protocol import QueueContext
+from fencepost.jobs.search import Search, select_jobs
 from fencepost.jobs.selection import Selection, own_call
 
 ListedState: TypeAlias = Literal["due", "ready", "running", "dead"]
+_SAMPLE: Final = 500
+_SAMPLE_BYTES: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +56,19 @@ async def read_page(
     validate.integer("limit", limit)
     found = await select_jobs(queue.client.port, queue.context, state, selection, limit, first)
     return [_queued_job(job, body, state) for job, body, _ in found]
+
+
+async def known_tasks(io: Port, queue: QueueContext) -> set[str]:
+    """Return the tasks that workers have declared, and those in a sample of the jobs and history."""
+    rules = await io.run(commands.hgetall(queue.keys.rules))
+    names = {field[1:] for field in rules if field.startswith("t")}
+    events = await history.attempts(io, queue, Selection(), _SAMPLE, _SAMPLE)
+    names.update(entry.task for entry in events.entries)
+    for state in inspect.STATES:
+        search = Search(io, queue, [state], Selection(), max_bytes=_SAMPLE_BYTES)
+        found, _ = await search.find(_SAMPLE)
+        names.update(call.task for job in found for call in (job.body, own_call(job.body)))
+    return {name for name in names if name and not name.startswith("fencepost.")}
 
 
 def _queued_job(job: inspect.JobSummary, body: Body, state: ListedState) -> QueuedJob:

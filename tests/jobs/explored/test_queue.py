@@ -11,8 +11,10 @@ from typing import Any
 
 import pytest
 
-from fencepost.jobs.protocol import Ack, NewJob
+from fencepost.jobs.protocol import Ack, NewJob, cancel_listed
 from fencepost.jobs.scripts import SCRIPTS, Scripts
+from fencepost.jobs.search import WAITING, Search
+from fencepost.jobs.selection import Selection
 from fencepost.testing import Faults, Report, Scenario, ScratchServer, explore, tick
 from support.explore import clean, found, mutate
 from support.worlds.jobs import make_job
@@ -242,6 +244,44 @@ def test_cancel_needs_the_claim_check(run: Run) -> None:
         run(world, ONE, actors, invariant=None, final=check_cancel_result),
         "cancel returned stopped",
     )
+
+
+def cancel_as_listed(world: JobsWorld, run: Run, verdict: str) -> Report:
+    """An operator lists and cancels a job, while a worker fails it and another ends it."""
+
+    async def operator(io: Any) -> Any:
+        await io.until(lambda view: world.trace.state.ended, "failed")
+        search = Search(io, world.queue, WAITING, Selection(), failed_only=True)
+        listed, _ = await search.find(1)
+        versions = {job.summary.id: job.version for job in listed}
+        if await cancel_listed(io, world.queue, versions):
+            return listed[0].summary.counts.tries
+        return None
+
+    def check(view: Any) -> str | None:
+        shown = view.results.get("operator")
+        claims = len(world.trace.state.claims)
+        if shown is not None and shown != claims:
+            return f"a job was listed after {shown} attempts, and cancelled after {claims}"
+        return None
+
+    async def second_worker(io: Any) -> Any:
+        await io.until(lambda view: world.trace.state.ended, "failed")
+        return await world.worker(verdict=verdict)(io)
+
+    actors = {"operator": operator, "a": world.worker(verdict="R"), "b": second_worker}
+    return run(world, ONE, actors, final=check)
+
+
+@pytest.mark.parametrize("verdict", ["R", "X"], ids=["fails again", "dies"])
+def test_job_is_cancelled_only_as_it_was_listed(run: Run, verdict: str) -> None:
+    clean(cancel_as_listed(JobsWorld(), run, verdict))
+
+
+@pytest.mark.parametrize("verdict", ["R", "X"], ids=["fails again", "dies"])
+def test_cancel_of_a_listed_job_needs_its_version(run: Run, verdict: str) -> None:
+    mutant = mutate(SCRIPTS, "cancel", "job_version(q, id, record) ~= version", "false")
+    found(cancel_as_listed(JobsWorld(mutant), run, verdict), "and cancelled after 2")
 
 
 # -- move
