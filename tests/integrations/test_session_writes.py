@@ -41,6 +41,7 @@ SAVES = {
     "unflushed": set_price,
     "after a commit": lambda session: (session.commit(), set_price(session)),
 }
+UNFLUSHED = (SAVES["unflushed"], SAVES["after a commit"])
 
 
 def create_shop(url):
@@ -90,6 +91,85 @@ def test_cache_agrees_with_the_database_after_the_transaction(cache, engine, ses
     assert cache.write_through(1, 59, lambda _: SAVES[save](session)).published
     getattr(session, end)()
     assert cache.get(1, lambda: stored(engine)) == (59 if end == "commit" else 49)
+
+
+@pytest.mark.parametrize("save", SAVES)
+def test_commit_keeps_the_entry_of_a_save_that_has_flushed(cache, session, save):
+    cache.write_through(1, 59, lambda _: SAVES[save](session))
+    session.commit()
+    assert cache.get(1, lambda: "miss") == ("miss" if SAVES[save] in UNFLUSHED else 59)
+
+
+@pytest.mark.parametrize("drop", [Session.refresh, Session.expire, Session.expunge])
+def test_change_that_the_session_drops_before_its_commit(cache, session, drop):
+    product = session.get(Product, 1)
+    cache.write_through(1, 59, lambda price: setattr(product, "price", price))
+    drop(session, product)
+    session.commit()
+    assert cache.peek(1) is None
+
+
+@pytest.mark.parametrize(
+    ("savepoint", "end", "expected"),
+    [
+        ("around the write", "commit", 59),
+        ("around the write", "rollback", "miss"),
+        ("after the write", "rollback", 59),
+        ("of the connection", "rollback", "miss"),
+    ],
+)
+def test_entry_needs_the_savepoints_around_its_write(cache, session, savepoint, end, expected):
+    session.execute(update(Product).filter_by(id=2).values(price=1))
+    owner = session.connection() if savepoint == "of the connection" else session
+    if savepoint != "after the write":
+        nested = owner.begin_nested()
+    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
+    if savepoint == "after the write":
+        nested = owner.begin_nested()
+        session.execute(update(Product).filter_by(id=2).values(price=2))
+    getattr(nested, end)()
+    session.commit()
+    assert cache.get(1, lambda: "miss") == expected
+
+
+@pytest.fixture(params=[True, False], ids=["checked", "control"])
+def checks_commit(request, monkeypatch):
+    if not request.param:
+        monkeypatch.setattr(views, "has_committed_everything", lambda _: True)
+    return request.param
+
+
+def test_commit_after_an_error_that_the_view_has_caught(cache, postgres_url, checks_commit):
+    def translate(_):
+        raise LookupError
+
+    engine = create_shop(postgres_url)
+    event.listen(engine, "handle_error", translate)
+    with Session(engine) as session, session.begin():
+        cache.write_through(1, 59, lambda _: session.execute(CHANGE))
+        with pytest.raises(LookupError):
+            session.execute(text("SELECT 1 / 0"))
+    assert stored(engine) == 49
+    assert cache.get(1, lambda: 49) == (49 if checks_commit else 59)
+    engine.dispose()
+
+
+def test_commit_inside_a_connection_that_rolls_back(cache, engine, checks_commit):
+    with engine.connect() as connection, Session(binds={Product: connection}) as session:
+        connection.begin()
+        cache.write_through(1, 59, lambda _: session.execute(CHANGE))
+        session.commit()
+    assert stored(engine) == 49
+    assert cache.get(1, lambda: 49) == (49 if checks_commit else 59)
+
+
+def test_error_of_an_earlier_transaction_costs_no_entry(cache, session):
+    with pytest.raises(IntegrityError):
+        session.execute(update(Product).values(id=1))
+    session.rollback()
+    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
+    session.commit()
+    assert cache.peek(1).value == 59
 
 
 @pytest.mark.parametrize("save", SAVES)
@@ -312,7 +392,7 @@ async def test_async_session_ends_its_writes_on_the_event_loop(
             await cache.write_through(1, 59, lambda _: session.execute(CHANGE))
             assert (await cache.peek(1)).value == 59
             await getattr(session, end)()
-            assert await cache.peek(1) is None
+            assert (await cache.peek(1) is None) == (end == "rollback")
     await async_engine.dispose()
 
 
@@ -323,7 +403,8 @@ async def test_cancelled_commit_still_removes_the_entry(engine, server_url, name
         async with AsyncSession(async_engine) as session:
             task = asyncio.current_task()
             event.listen(session.sync_session, "after_transaction_end", lambda *_: task.cancel())
-            await cache.write_through(1, 59, lambda _: session.execute(CHANGE))
+            await cache.write_around(1, lambda: session.execute(CHANGE))
+            await cache.get(1, lambda: 49)
             with pytest.raises(asyncio.CancelledError):
                 await session.commit()
             task.uncancel()

@@ -1,7 +1,11 @@
 """Follows the writes whose ``save`` has left changes in an SQLAlchemy session's open transaction.
 
-Their entries are removed when it ends, also after a commit, because a session can drop a change that
-it has not flushed. Only such a session gets listeners. A connection has no event after its commit.
+Their entries are removed when it ends, unless its commit proves that the value was saved. That needs
+a ``save`` that has flushed, because a session can drop a change that it has not sent.
+Only such a session gets listeners. A connection has no event after its commit.
+
+This module has to guess which session a ``save`` has changed. Add no further case to it: a ``save``
+that flushes or commits needs no guess, and any other may cost a miss.
 
 To find unflushed changes, each write looks at every open session of its process. Hundreds of
 concurrent sessions therefore multiply its CPU time.
@@ -34,7 +38,7 @@ _LOOP_WAIT: Final = 1.0
 
 
 class _Level:
-    """A session's transaction or savepoint. One that ends without a commit keeps None."""
+    """A session's transaction or savepoint."""
 
     committed: bool | None = None
 
@@ -53,7 +57,8 @@ class _Follower:
             self._unseen_end = weakref.finalize(session, warn)
         self._saved.append(write)
         self._loop = running_loop()
-        write.may_stay = False
+        if undocumented.count_unflushed(session):
+            write.may_stay = False
         transaction = _innermost(session)
         while transaction is not None:
             if transaction.nested or transaction.parent is None:
@@ -63,11 +68,16 @@ class _Follower:
     def _on_commit(self, session: Session) -> None:
         if level := self._levels.get(_innermost(session)):
             level.committed = True
+        if not (session.in_nested_transaction() or views.has_committed_everything(session)):
+            for write in self._saved:
+                write.may_stay = False
 
     def _on_end(self, session: Session, transaction: SessionTransaction) -> None:
         if transaction.parent is not None or not self._saved:
             return
         saved, self._saved = self._saved, []
+        for level in self._levels.values():
+            level.committed = bool(level.committed)
         self._levels.clear()
         if isinstance(session.bind, Connection) and session.bind.in_transaction():
             self._unseen_end()  # The session has only joined that transaction.
@@ -120,6 +130,7 @@ def watching(write: Write, warn: Callable[[], None]) -> Iterator[None]:
             large = (each for each in own if undocumented.count_unflushed(each) > _MAX_COMPARED)
             for session in {*changed(unused), *large}:
                 # The save may not have changed it, so the write keeps its revision, and nothing warns.
+                write.may_stay = False
                 _follow(session, write, lambda: None)
 
 
