@@ -37,7 +37,9 @@ def warn_after_load(
     message: str, *args: object, logger: logging.Logger = log, exc_info: Exception | None = None
 ) -> None:
     """Log a warning once the caller is in no load. Mark it as logged first: a filter can re-enter."""
-    warning = partial(logger.warning, message, *args, exc_info=exc_info)
+    # The error may lose its traceback in the meantime.
+    details = None if exc_info is None else (type(exc_info), exc_info, exc_info.__traceback__)
+    warning = partial(logger.warning, message, *args, exc_info=details)
     if (pending := _pending()) is None:
         warning()
     else:

@@ -26,7 +26,11 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackTyp
 from typing import Any, Protocol
 
 from fencepost._core import forks
-from fencepost._core.django.late_connections import closing_after_request, watch_request
+from fencepost._core.django.late_connections import (
+    closing_after_request,
+    outlived_request,
+    watch_request,
+)
 from fencepost.errors import Refused
 from fencepost.local.entry import Entry
 from fencepost.observe import log
@@ -164,6 +168,8 @@ class Flights:
                 flight.task = asyncio.Task(self._arun(flight, loader, lifetime), loop=loop)
             _reject_recursion(flight)
             await self._wait(flight, flight.task, is_new)
+            if not is_new and outlived_request(flight.error):
+                continue
             flight.raise_error()
             if is_new:
                 flight.task.result()  # A cancelled loader cancels only the caller that started it.

@@ -5,8 +5,8 @@ A refresh or a shared load can query later, in that thread or in its replacement
 get such a connection back. The loads of a request share it, so it stays open until all have ended.
 A connection that the application's own task has queried is left to that task.
 
-Behind sync middleware, asgiref refuses such queries, and this module leaves it so. Sent to the
-request's thread, they could deadlock with it, or read the schema that the middleware has restored.
+Behind sync middleware, asgiref refuses such queries. Sent to the request's thread, they could deadlock
+with it, or read the schema that the middleware has restored. So a later caller loads in its own request.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from fencepost._core.django import loaded, undocumented
 from fencepost.observe import log
 
 _THREAD_EXIT: Final = 30.0
+_MAX_WRAPPED: Final = 5
 _NO_REQUEST: Final = contextlib.nullcontext()
 
 
@@ -96,8 +97,8 @@ class _Loader:
         if kind is GeneratorExit:  # The event loop is gone.
             return
         _loading.reset(self._token)
-        # The query of a cancelled loader can still be waiting for its connection.
-        if request.ended_in and not request.loads and (request.opened or kind is not None):
+        # Closing needs a thread. A query that is still connecting is left to `_on_connect`.
+        if request.opened and not request.loads:
             _start_closing(request)
 
 
@@ -114,6 +115,17 @@ def closing_after_request() -> AbstractContextManager[None]:
     """Return the context for one call of an async loader."""
     request = watch_request()
     return _NO_REQUEST if request is None else _Loader(request)
+
+
+def outlived_request(error: BaseException | None, depth: int = _MAX_WRAPPED) -> bool:
+    """Return whether a load has failed because asgiref refused a late query, however it is wrapped."""
+    if error is None or not depth:
+        return False
+    if undocumented.is_from_thread_executor(error):
+        return True
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    wrapped = (error.__cause__ or error.__context__, *members)
+    return any(outlived_request(each, depth - 1) for each in wrapped)
 
 
 def _asgi_context() -> object | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import traceback
 from collections.abc import Callable, Sequence
 from functools import partial
 from operator import attrgetter
@@ -82,6 +83,14 @@ def thread_sensitive_context(asgiref_sync: Any) -> object | None:
 def calling_task(asgiref_sync: Any) -> Any:
     """Return the task whose ``sync_to_async`` call this thread is running, or else None."""
     return getattr(getattr(asgiref_sync.SyncToAsync, "threadlocal", None), "current_task", None)
+
+
+def is_from_thread_executor(error: BaseException) -> bool:
+    """Return whether the executor of ``async_to_sync`` has itself raised an error, or else False."""
+    modules = [
+        frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)
+    ]
+    return isinstance(error, RuntimeError) and modules[-1:] == ["asgiref.current_thread_executor"]
 
 
 def cache_backend_exists(caches: object, alias: str) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, NamedTuple
@@ -189,6 +189,7 @@ class LocalState:
 
 
 _MAX_KEYS: Final = 1024
+_MAX_OUTLIVED_KEYS: Final = 16_384
 _MIN_RETRY_DELAY: Final = 1.0
 
 
@@ -204,6 +205,18 @@ class RecentFailures:
     def __init__(self, error_ttl: float) -> None:
         self._error_ttl = error_ttl
         self._by_key: OrderedDict[str, _Failure] = OrderedDict()
+        self._outlived: OrderedDict[str, bool] = OrderedDict()  # These outlast a quiet night.
+
+    def add_outlived(self, keys: Iterable[str]) -> None:
+        """Record that a refresh has failed only because its request had ended."""
+        self._outlived.update(dict.fromkeys(keys, True))
+        with contextlib.suppress(KeyError):  # Threads share the table.
+            while len(self._outlived) > _MAX_OUTLIVED_KEYS:
+                self._outlived.popitem(last=False)
+
+    def take_outlived(self, key: str, now: float) -> bool:
+        """Return true to the one caller that must wait for the next refresh, so that its request lasts."""
+        return not self.backing_off(key, now) and self._outlived.pop(key, False)
 
     def add(self, key: str, now: float, error: Exception | None = None) -> None:
         """Record that a refresh cached nothing. ``error`` is the loader's exception, if any."""

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import warnings
 from collections.abc import Sequence
+from contextvars import Context
 from time import monotonic, time
 from typing import Any, Final, TypeVar
 
@@ -152,8 +153,9 @@ class AsyncServer(BaseServer, AsyncTransport):
         if asking:
             connection.send(ASKING).add_done_callback(ignore_result)
         future = connection.send(packed)
+        # The loop keeps a cancelled timer. The caller's context can hold a request and its thread.
         timer = asyncio.get_running_loop().call_later(
-            deadline - monotonic(), self._expire, connection, future
+            deadline - monotonic(), self._expire, connection, future, context=Context()
         )
         try:
             reply = await future

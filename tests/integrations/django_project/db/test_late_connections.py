@@ -3,17 +3,19 @@
 import asyncio
 import contextlib
 import contextvars
+import gc
 import threading
+import weakref
 
 import pytest
-from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.core.signals import request_finished, request_started
 from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
 
 from fencepost import AsyncClient, WaitTimeout
 from fencepost._core.django import undocumented
-from fencepost.cache.engine import timeout
+from fencepost.cache.engine import reads, timeout
 from fencepost.local import LocalCache
 from support.until import until
 
@@ -162,19 +164,56 @@ async def test_loader_that_is_cancelled_before_it_has_connected(cache, opened):
     with pytest.raises(WaitTimeout):
         await read
     may_connect.set()
+    await until(lambda: opened and opened[0].connection is None)
     assert (await still_open(opened), len(opened)) == (0, 1)
+
+
+@pytest.fixture
+def no_collector():
+    """A large process rarely collects old objects."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.parametrize("fails_in", ["a service", "a query", "nothing"])
+async def test_refresh_leaves_no_thread(cache, opened, no_collector, monkeypatch, fails_in):
+    go = asyncio.Event()
+    contexts = []
+    monkeypatch.setattr(reads.log, "disabled", True)  # pytest would keep the record's traceback.
+
+    def fail():
+        connection.cursor().execute("SELECT * FROM missing")
+
+    async def load():
+        await go.wait()
+        if fails_in == "a service":
+            raise ConnectionError
+        return await sync_to_async(fail if fails_in == "a query" else query)()
+
+    async def visit():
+        async with request():
+            contexts.append(weakref.ref(SyncToAsync.thread_sensitive_context.get()))
+            assert await cache.get("k", load) == 1
+
+    await cache.set("k", 1)
+    await cache.invalidate("k", hard=False)
+    await asyncio.create_task(visit())
+    go.set()
+    await until(lambda: contexts[0]() is None)  # asgiref keeps a thread for as long as its request.
+    assert [each.connection for each in opened] == ([] if fails_in == "a service" else [None])
 
 
 async def test_connection_stays_until_the_last_load_has_ended(cache, opened):
     (first, first_go), (second, second_go) = held_loader(), held_loader()
     async with request():
-        reads = [await start(cache.get(1, first)), await start(cache.get(2, second))]
+        loads = [await start(cache.get(1, first)), await start(cache.get(2, second))]
         await until(lambda: cache.stats()["loads"] == 2)
     first_go.set()
-    await reads[0]
+    await loads[0]
     assert await still_open(opened) == 1
     second_go.set()
-    await reads[1]
+    await loads[1]
     assert (len(opened), await still_open(opened)) == (1, 0)
 
 
