@@ -38,16 +38,14 @@ if TYPE_CHECKING:
     from fencepost.client import AsyncClient, Client
     from fencepost.quorum import AsyncQuorum, Quorum
 else:
-    # The clients are imported on first use, because pytest imports this package in every project
+    # Clients and features are imported on first use, because pytest imports this package in every project
     # that has it installed.
     def __getattr__(name: str) -> object:
         if name in ("Client", "AsyncClient", "Quorum", "AsyncQuorum"):
             module = "client" if name.endswith("Client") else "quorum"
             globals()[name] = getattr(_lazy.load(f"{__name__}.{module}"), name)
             return globals()[name]
-        if name in ("client", "journal", "local", "lock", "observe", "quorum", "sql", "wire"):
-            return _lazy.load(f"{__name__}.{name}")
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return _lazy.attribute(__name__, name)
 
     def __dir__() -> list[str]:
         return sorted({*globals(), *__all__})

@@ -92,6 +92,17 @@ def test_program_that_extends_the_command_works_as_in_1_0(program, release):
     python("-c", PRELUDE + PROGRAMS[program], release=release)
 
 
+def test_every_feature_is_imported_on_first_access():
+    program = """
+import sys, fencepost
+features = "cache likes jobs lock election hotkeys server doctor dashboard cli".split()
+assert not any(f"fencepost.{name}" in sys.modules for name in features)
+assert fencepost.cache.NearOptions and not hasattr(fencepost, "missing")
+print(all(getattr(fencepost, name) is sys.modules[f"fencepost.{name}"] for name in features))
+"""
+    assert python("-c", program) == "True\n"
+
+
 def variables_of(command):
     yield from (parameter.envvar for parameter in command.params if parameter.envvar)
     if isinstance(command, click.Group):
