@@ -54,7 +54,8 @@ class ProtectedField(models.IntegerField):
 class LikeCountField(ProtectedField, models.PositiveIntegerField):
     """A like count that ``save()``, forms and the admin never overwrite.
 
-    It starts at 0 and is not editable. To set it deliberately, use ``QuerySet.update()``. To show it
+    It starts at 0 and is not editable. Even ``save(update_fields=[...])`` does not write it. To set it
+    deliberately, use ``QuerySet.update()``, and count distinct users as ``repair()`` does. To show it
     in the admin, list it in ``readonly_fields``.
     """
 
@@ -62,5 +63,6 @@ class LikeCountField(ProtectedField, models.PositiveIntegerField):
 class ScoreField(ProtectedField):
     """A sum of votes that ``save()``, forms and the admin never overwrite. It can be negative.
 
-    It starts at 0 and is not editable. To set it deliberately, use ``QuerySet.update()``.
+    It starts at 0 and is not editable. Even ``save(update_fields=[...])`` does not write it. To set it
+    deliberately, use ``QuerySet.update()``.
     """
