@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 from unittest import TestCase, mock
 
+from django import test as django_test
 from django.test.runner import DiscoverRunner, ParallelTestSuite, RemoteTestRunner
 
 from fencepost.testing.django import Isolation, keep_likes_pending
@@ -20,8 +21,9 @@ __all__ = ["FencepostRunner"]
 
 @contextlib.contextmanager
 def _resetting(isolation: Isolation, pending_likes: bool) -> Iterator[None]:
-    """Empty the server now, and after each test that runs in the block."""
+    """Empty the server now, and after each ``setUpTestData`` and each test in the block."""
     run = TestCase.run
+    set_up_class = vars(django_test.TestCase)["setUpClass"]
 
     # Nothing is stored on the test, because Django pickles it to report a subtest.
     def run_and_reset(test: TestCase, result: Any = None) -> Any:
@@ -31,8 +33,16 @@ def _resetting(isolation: Isolation, pending_likes: bool) -> Iterator[None]:
         finally:
             isolation.reset()
 
+    # A reset in run() would be too late, because Django sets up each test before it calls that.
+    def set_up_and_reset(cls: type) -> None:
+        set_up_class.__get__(None, cls)()
+        isolation.reset()
+
     isolation.reset()
-    with mock.patch.object(TestCase, "run", run_and_reset):
+    with (
+        mock.patch.object(TestCase, "run", run_and_reset),
+        mock.patch.object(django_test.TestCase, "setUpClass", classmethod(set_up_and_reset)),
+    ):
         yield
 
 
