@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import zlib
 from collections.abc import Iterable, Sequence
 from typing import Final, Self
 
@@ -41,14 +42,16 @@ def is_configured() -> bool:
 class SharedServer:
     """The keys with one random prefix, in the URL's database. Use it as a context manager.
 
+    Args:
+        prefix: The prefix of another process, whose keys this one shares.
+
     Raises:
         Refused: The URL is invalid, or does not name a single server.
         Unavailable: The server could not be reached, or has rejected the credentials.
     """
 
-    def __init__(self) -> None:
-        self.prefix = f"{os.environ.get(PARENT_VARIABLE, 'test')}-{secrets.token_hex(8)}"
-        self._numbers: dict[object, int] = {}
+    def __init__(self, prefix: str = "") -> None:
+        self.prefix = prefix or f"{os.environ.get(PARENT_VARIABLE, 'test')}-{secrets.token_hex(8)}"
         self._url = os.environ[VARIABLE]
         try:
             self._client, self.address = _connect(self._url)
@@ -61,8 +64,8 @@ class SharedServer:
         """Return the test namespace that stands for a namespace of the server at ``location``."""
         if namespace.startswith(self.prefix):
             return namespace
-        number = self._numbers.setdefault((namespace, location), len(self._numbers))
-        return f"{self.prefix}-{number}"
+        # A worker's child must arrive at the same name.
+        return f"{self.prefix}-{zlib.crc32(repr((namespace, location)).encode()):08x}"
 
     def new_client(self, kind: type[ClientT], namespace: str) -> ClientT:
         """Create a client in the test namespace that stands for ``namespace``."""

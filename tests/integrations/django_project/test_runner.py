@@ -50,6 +50,7 @@ class First(TestCase):
     @classmethod
     def setUpTestData(cls):
         cls.post = liked_post(pending=members(1))
+        cache.set("key", "class")
 
     def test_one(self):
         assert cache.add("key", "test")
@@ -129,6 +130,49 @@ CACHES["moving"] = {
     "OPTIONS": {"OLD_CACHE": "other", "namespace": "moving"},
 }
 """
+WORKER_SETTINGS = """
+TASKS = {"default": {"BACKEND": "fencepost.integrations.django.tasks.FencepostBackend", "QUEUES": []}}
+DATABASES["default"]["TEST"] = {"NAME": "test.db"}
+CACHES["second"] = {**CACHES["default"], "LOCATION": f"{URL.partition('?')[0]}?db=5"}
+"""
+TASKS = """
+import os
+from django.core.cache import caches
+from fencepost.integrations.django.tasks.framework import base
+from integrations.django_project.like_site import members
+
+@base.task
+def replace_entries():
+    members(1)
+    for alias in ("second", "other", "default"):
+        if alias != "other" or "FENCEPOST_TEST_URL" not in os.environ:  # There it is local memory.
+            caches[alias].clear()
+            caches[alias].set(f"by {alias}", os.getpid())
+"""
+WORKER_TESTS = """
+import os
+from django.core.cache import cache, caches
+from django.core.management import call_command
+from django.test import TransactionTestCase
+from fencepost.testing.django import FencepostTestMixin
+from integrations.django_project.forum.models import Member
+from startup.tasks import replace_entries
+
+class Worker(TransactionTestCase):
+    def test_child(self):
+        cache.set("page", "old")
+        result = replace_entries.enqueue()
+        call_command("fencepost_worker", "--burst", "--processes=1")
+        result.refresh()
+        assert result.status == "SUCCESSFUL", result.errors
+        assert cache.get("page") is None
+        assert cache.get("by default") == caches["second"].get("by second") != os.getpid()
+        assert cache.get("by default") and not cache.get("by second")
+        assert Member.objects.count() == 1
+
+class Nested(FencepostTestMixin, Worker):
+    pass
+"""
 PARALLEL = ["django", "test", "--parallel", "2"]
 PYTEST = [
     "pytest",
@@ -207,4 +251,19 @@ def test_other_data_of_a_shared_server_survives(run, tmp_path, monkeypatch, comm
         code, output = run(command, TESTS + ON_SHARED_SERVER, server.url, start_method)
         assert code == 0, output
         assert "Ran 10 tests" in output or "10 passed" in output
+        assert server.damage() == []
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["private", "shared"])
+def test_child_of_a_worker_uses_the_tests_server_and_database(
+    run, tmp_path, monkeypatch, is_shared
+):
+    (tmp_path / "settings.py").write_text(SETTINGS + WORKER_SETTINGS)
+    (tmp_path / "startup/tasks.py").write_text(TASKS)
+    with OccupiedServer() as server:
+        if is_shared:
+            monkeypatch.setenv("FENCEPOST_TEST_URL", server.url)
+        code, output = run(["django", "test"], WORKER_TESTS, server.url)
+        assert code == 0, output
+        assert "Ran 2 tests" in output
         assert server.damage() == []

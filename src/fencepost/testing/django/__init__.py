@@ -2,6 +2,7 @@
 
 ``runner`` and ``plugin`` isolate a whole project. ``likes`` and ``outbox`` use the test's connection,
 which ``borrowed`` lends to SQLAlchemy. ``shared`` adapts the caches to ``FENCEPOST_TEST_URL``.
+``worker_child`` isolates the children of ``fencepost_worker --processes``.
 """
 
 # ruff: noqa: SLF001
@@ -9,19 +10,24 @@ which ``borrowed`` lends to SQLAlchemy. ``shared`` adapts the caches to ``FENCEP
 from __future__ import annotations
 
 import contextlib
+import json
+import os
 from collections.abc import Iterator
 from importlib.util import find_spec
+from types import SimpleNamespace
 from typing import Any, ClassVar, Final, Self
 from unittest import TestCase, mock
 
 from django.conf import settings
 from django.core.cache import caches
 from django.core.cache.backends.locmem import LocMemCache
+from django.db import connections
 from django.test import override_settings
 
 from fencepost import AsyncClient, Client
 from fencepost.integrations.django import clients, locations
 from fencepost.integrations.django.cache.transition import OldCache
+from fencepost.integrations.django.management import children
 from fencepost.integrations.django.orm import like_deletions
 from fencepost.testing.attach import attach, restorer
 from fencepost.testing.confine import server_of
@@ -30,6 +36,7 @@ from fencepost.testing.shared import SharedServer, is_configured
 
 __all__ = ["FencepostTestMixin", "Isolation", "keep_likes_pending"]
 
+_CHILD_VARIABLE: Final = "_FENCEPOST_TEST_CHILD"
 _LOCAL_CACHE: Final = "django.core.cache.backends.locmem.LocMemCache"
 _VALUE_OPTIONS: Final = ("serializer", "compressor")  # Other options may name servers or passwords.
 
@@ -64,17 +71,24 @@ class Isolation:
 
     _moved_caches: ClassVar[set[str]] = set()
     """The aliases that an outer isolation has moved. A parallel worker must move them again."""
+    _active: ClassVar[tuple[Isolation, ...]] = ()
+    """The isolations that have been entered, the outermost first."""
 
     def __enter__(self) -> Self:
+        return self._enter("", {})
+
+    def _enter(self, address: str, databases: dict[str, int]) -> Self:
+        """Isolate on a new server, or on the one that the test's process has at ``address``."""
         self._urls: dict[Client | AsyncClient, str | SharedServer] = {}
-        self._databases: dict[object, int] = {}
+        self._databases = databases
         self._epochs: dict[Any, int] = {}
         create = clients._create
         with contextlib.ExitStack() as stack:
             self._stack = stack
             enter = stack.enter_context
-            self._server = _open_server()
-            enter(self._server)
+            self._server: ScratchServer | SharedServer = enter(_open_server(address))
+            enter(mock.patch.object(Isolation, "_active", (*Isolation._active, self)))
+            enter(mock.patch.object(children, "program", self._prepare_children))
             enter(allow_missing_url())
             enter(
                 mock.patch.object(clients, "_create", lambda *args: self._redirect(create(*args)))
@@ -107,6 +121,20 @@ class Isolation:
         for client, url in self._urls.items():
             attach(client, server_of(client) or url, {})
 
+    @property
+    def _address(self) -> str:
+        return self._server.prefix if isinstance(self._server, SharedServer) else self._server.url
+
+    def _prepare_children(self) -> str:
+        """Describe the test's servers and databases to a worker's children, and name their program."""
+        caches.all()  # Each cache needs its database number before a child can choose another.
+        names = {each.alias: str(each.settings_dict["NAME"]) for each in connections.all()}
+        isolations = [(each._address, each._databases) for each in self._active]
+        # Other users can read a command line, and a location may have a password.
+        os.environ[_CHILD_VARIABLE] = json.dumps([names, isolations])
+        self._stack.callback(os.environ.pop, _CHILD_VARIABLE, None)
+        return "fencepost.testing.django.worker_child"
+
     def _redirect_other_caches(self) -> None:
         """Move the old cache of a ``TransitionCache``, and Redis caches on the project's server."""
         self._local_caches: dict[str, LocMemCache] = {}
@@ -124,7 +152,6 @@ class Isolation:
 
             aliases |= foreign_caches()
             self._stack.enter_context(replace_later_caches(server.prefix, self._local_caches))
-        unique = server.prefix if isinstance(server, SharedServer) else server.url
         moved = {}
         for alias in sorted(aliases):
             if (config := settings.CACHES.get(alias)) is None:
@@ -133,7 +160,7 @@ class Isolation:
             if is_redis and not isinstance(server, SharedServer):
                 target = {"LOCATION": self._url_for(server, str(config.get("LOCATION")))}
             else:
-                target = {"BACKEND": _LOCAL_CACHE, "LOCATION": f"{unique} {alias}"}
+                target = {"BACKEND": _LOCAL_CACHE, "LOCATION": f"{self._address} {alias}"}
                 # Instances with one location share their entries. A test may remove the alias.
                 self._local_caches[alias] = LocMemCache(target["LOCATION"], {})
             options = config.get("OPTIONS", {})
@@ -146,7 +173,7 @@ class Isolation:
 
     def _url_for(self, server: ScratchServer, location: object) -> str:
         """Return a database for a location. Different locations must not share their keys."""
-        number = self._databases.setdefault(location, len(self._databases))
+        number = self._databases.setdefault(repr(location), len(self._databases))
         return f"{server.url}?db={number}"
 
     def _redirect(self, pair: clients.Clients) -> clients.Clients:
@@ -167,13 +194,15 @@ def _disconnect(aliases: list[str]) -> None:
             redis.connection_pool.disconnect()
 
 
-def _open_server() -> ScratchServer | SharedServer:
+def _open_server(address: str) -> contextlib.AbstractContextManager[Any]:
+    if "://" in address:
+        return contextlib.nullcontext(SimpleNamespace(url=address))
     if not is_configured():
         return ScratchServer()
     from fencepost.testing.django.shared import confine_backends
 
     confine_backends()
-    return SharedServer()
+    return SharedServer(address)
 
 
 class FencepostTestMixin(TestCase):

@@ -21,6 +21,7 @@ from django.utils.module_loading import autodiscover_modules
 
 from fencepost.errors import FencepostError
 from fencepost.integrations.django.clients import get_client, project_settings
+from fencepost.integrations.django.management import children
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.pool.supervisor import MetricsSink
 from fencepost.jobs.service import AnyRelay, ServiceOptions, WorkerService, exit_now, parse_size
@@ -106,7 +107,8 @@ class Command(BaseCommand):
     def _run(self, options: dict[str, Any], service: WorkerService) -> None:
         autodiscover_modules("tasks")  # These modules may register schedules and middleware.
         try:
-            self._work(_queues(options["backend"], options["queue"] or []), options, service)
+            queues = _queues(options["backend"], options["queue"] or [], bool(options["processes"]))
+            self._work(queues, options, service)
         except (FencepostError, ChildProcessError, ImproperlyConfigured) as error:
             raise CommandError(str(error)) from error
 
@@ -201,7 +203,7 @@ def _start_metrics(stack: contextlib.ExitStack, host: str, port: int | None) -> 
     return stack.enter_context(serve_metrics([get_client()], host, port))
 
 
-def _queues(alias: str | None, names: list[str]) -> dict[QueueBase, list[str]]:
+def _queues(alias: str | None, names: list[str], processes: bool) -> dict[QueueBase, list[str]]:
     """Return the selected queues and the arguments of their children. Empty ``QUEUES`` allow any."""
     backends = []
     if getattr(settings, "TASKS", None):  # Otherwise no task framework needs to be installed.
@@ -222,8 +224,9 @@ def _queues(alias: str | None, names: list[str]) -> dict[QueueBase, list[str]]:
     ]
     if unknown := set(names) - {name for _, name in selected}:
         raise CommandError(f"unknown queue {min(unknown)!r}; add it to QUEUES in TASKS")
-    child = ["-m", "fencepost.integrations.django.worker_child", json.dumps(sys.path, default=str)]
-    return {backend.queue(name): [*child, backend.alias, name] for backend, name in selected}
+    queues = {backend.queue(name): [backend.alias, name] for backend, name in selected}
+    child = ["-m", children.program(), json.dumps(sys.path, default=str)] if processes else []
+    return {queue: [*child, *arguments] for queue, arguments in queues.items()}
 
 
 # The following functions import SQL support on demand, because the sql extra is optional.
