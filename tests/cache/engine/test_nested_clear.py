@@ -13,6 +13,7 @@ from fencepost.cache import NearOptions
 from fencepost.cache.engine import reads
 from fencepost.cache.protocol import clear
 from fencepost.cache.protocol.context import TAG_EPOCH
+from fencepost.cache.scope import ALL_KEYS, RunningClear
 from support.until import until_sync
 
 OLD, NEW = 1, 2
@@ -269,3 +270,15 @@ def test_list_and_keys_may_be_on_different_cluster_nodes(cluster, open_client):
     run_sync(attempt._begin())
     page = cache.get("page", lambda: cache.get_many(range(20), lambda n: dict.fromkeys(n, NEW)))
     assert [*page.values()] == [NEW] * 20
+
+
+def test_key_is_removed_once_more_for_the_later_of_two_running_calls(cache):
+    def is_removed(*announced_us):
+        cache.set("price", OLD)
+        clears = [RunningClear(each, ALL_KEYS) for each in announced_us]
+        run_sync(clear.clear_ahead(cache._io, cache._context, ["price"], clears))
+        return cache.peek("price") is None
+
+    assert is_removed(1)
+    assert not is_removed(1)
+    assert is_removed(1, 2)

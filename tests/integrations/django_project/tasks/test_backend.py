@@ -556,3 +556,12 @@ def test_patches_and_settings_apply_to_a_task_that_has_already_run(work, monkeyp
     set_options(max_body=1000)
     with pytest.raises(Refused):
         tasks.echo.enqueue("x" * 1000)
+
+
+def test_path_of_a_task_selects_the_runs_of_its_named_schedule(client, jobs_command, work):
+    cron("0 3 29 2 *", name="nightly", args=["scheduled"])(tasks.echo)
+    work()
+    jobs_command("run", "default", "nightly")
+    queue = client.jobs("default")
+    [job] = queue.list_jobs()
+    assert [each.id for each in queue.list_jobs(task=tasks.echo.module_path)] == [job.id]
