@@ -31,7 +31,7 @@ import time
 from sybil import Sybil
 from sybil.parsers.markdown import CodeBlockParser
 
-parser = CodeBlockParser("python", lambda example: time.sleep({durations.QUICK}))
+parser = CodeBlockParser("python", lambda example: time.sleep({durations.LONG}))
 pytest_collect_file = Sybil([parser], patterns=["*.md"]).pytest()
 """
 
@@ -67,6 +67,23 @@ def test_durations_choose_the_cases(pytester, file, seconds, kept):
     ]
 
 
+@pytest.mark.parametrize(
+    ("stored", "measured", "expected"),
+    [
+        pytest.param(0, 0.29, 0, id="stays quick"),
+        pytest.param(0, 0.3, 0.3, id="becomes long"),
+        pytest.param(0.15, 0.1, 0.15, id="stays long"),
+        pytest.param(0.15, 0.09, 0, id="becomes quick"),
+        pytest.param(1, 1.99, 1, id="slower"),
+        pytest.param(1, 2, 2, id="doubled"),
+        pytest.param(1, 0.51, 1, id="faster"),
+        pytest.param(1, 0.5, 0.5, id="halved"),
+    ],
+)
+def test_noise_changes_neither_the_choice_nor_the_figure(stored, measured, expected):
+    assert durations.updated(stored, measured) == expected
+
+
 def test_essential_case_runs_however_long_it_takes(pytester, file):
     pytester.makepyfile(test_one="import pytest\n@pytest.mark.essential\ndef test_it(): ...")
     file.write_text(json.dumps({"test_one.py": {"test_it": 9}}))
@@ -78,7 +95,7 @@ def test_recording_keeps_only_what_it_could_not_measure(pytester, file):
     pytester.makepyfile(
         test_one=f"""
         import time
-        def test_long(): time.sleep({durations.QUICK})  # Its duration is the subject.
+        def test_long(): time.sleep({durations.LONG})  # Its duration is the subject.
         def test_without_its_server(missing): ...
         """
     )
@@ -87,7 +104,7 @@ def test_recording_keeps_only_what_it_could_not_measure(pytester, file):
     file.write_text(json.dumps(kept | outdated))
     pytester.inline_run("test_one.py", "--record-durations", *PLUGINS, plugins=[durations])
     recorded = json.loads(file.read_text())
-    assert recorded["test_one.py"].pop("test_long") >= durations.QUICK
+    assert recorded["test_one.py"].pop("test_long") >= durations.LONG
     assert recorded == kept
 
 

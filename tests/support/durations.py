@@ -1,8 +1,8 @@
 """Chooses the cases of ``make test`` by their durations, which ``make durations`` records.
 
 ``make test`` runs a case if it is quick, or if it is the quickest of its file and takes under a second.
-The others are marked ``extended``, unless they are ``essential``. A case that has no duration counts as
-quick, so a new test runs at once.
+The others are marked ``extended``, unless they are ``essential``. The file lists only the long cases,
+so a new test runs at once. Timing is noisy, so a case that is between the two limits stays as it was.
 """
 
 import hashlib
@@ -14,8 +14,10 @@ from pathlib import Path
 import pytest
 
 FILE = Path(__file__).with_suffix(".json")
-QUICK = 0.15
-"""The seconds from which a case is not quick, and is therefore in the file."""
+LONG = 0.3
+"""The seconds from which a quick case becomes long."""
+QUICK = 0.1
+"""The seconds under which a long case becomes quick."""
 QUICKEST_OF_FILE = 1.0
 
 
@@ -48,25 +50,36 @@ def pytest_runtest_makereport(item):
 
 def mark_extended(items):
     recorded = json.loads(FILE.read_text(encoding="utf-8"))
-    examples = ChainMap(*(cases for file, cases in recorded.items() if file.endswith(".md")))
     by_file = defaultdict(dict)
     for item in items:
         file = item.nodeid.partition("::")[0]
-        # An example keeps its duration when it moves to another page.
-        cases = examples if file.endswith(".md") else recorded.get(file, {})
-        by_file[file][item] = cases.get(name_of(item), 0)
+        by_file[file][item] = _stored(recorded, file).get(name_of(item), 0)
     for file, durations in by_file.items():
         if file.endswith(".md"):  # An example first runs those above it.
             durations = dict(zip(durations, accumulate(durations.values()), strict=True))
         quickest = min(durations, key=durations.get)
         for item, seconds in durations.items():
-            limit = QUICKEST_OF_FILE if item is quickest else QUICK
-            if seconds >= limit and not item.get_closest_marker("essential"):
+            is_long = seconds >= QUICKEST_OF_FILE if item is quickest else seconds > 0
+            if is_long and not item.get_closest_marker("essential"):
                 item.add_marker(pytest.mark.extended)
 
 
+def updated(stored, measured):
+    """Return the figure to store for a case. A quick case has 0."""
+    if measured < (QUICK if stored else LONG):
+        return 0
+    return stored if stored / 2 < measured < stored * 2 else round(measured, 2)
+
+
+def _stored(recorded, file):
+    """Return the figures for a file's cases. An example keeps its own when it moves to another page."""
+    if file.endswith(".md"):
+        return ChainMap(*(cases for page, cases in recorded.items() if page.endswith(".md")))
+    return recorded.get(file, {})
+
+
 class Recorder:
-    """Replaces the durations of the files that have run. A case that did not pass keeps its own."""
+    """Updates the durations of the files that have run. A case that did not pass keeps its own."""
 
     def __init__(self, root):
         self._root = root
@@ -85,11 +98,11 @@ class Recorder:
         measured = defaultdict(dict)
         for case, seconds in self._seconds.items():
             file, name = case
-            if case in self._incomplete:
-                seconds = earlier.get(file, {}).get(name, seconds)
-            measured[file][name] = round(seconds, 2)
+            stored = _stored(earlier, file).get(name, 0)
+            is_kept = stored and case in self._incomplete
+            measured[file][name] = stored if is_kept else updated(stored, seconds)
         files = {
-            file: {name: seconds for name, seconds in cases.items() if seconds >= QUICK}
+            file: {name: seconds for name, seconds in cases.items() if seconds}
             for file, cases in (earlier | measured).items()
             if (self._root / file).exists()
         }

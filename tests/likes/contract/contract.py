@@ -3,13 +3,17 @@
 import pytest
 
 
-def _marks(case, table, database):
-    """``make test`` runs the full tables on SQLite, and the clicks that have statements of their own."""
+def _param(case, table, database, api):
+    """``make test`` runs the full tables on SQLite, and the clicks that have statements of their own.
+
+    It leaves the async API to CI.
+    """
     if database == "postgres":
         is_essential = case.__name__ == "committed_and_failed_clicks"
     else:
         is_essential = database == "sqlite" and not table.only_cases
-    return pytest.mark.essential if is_essential else ()
+    marks = pytest.mark.essential if is_essential and api != "async" else ()
+    return pytest.param(case, table, database, api, marks=marks)
 
 
 class Contract:
@@ -50,13 +54,7 @@ class Contract:
         To save time, the APIs take turns, and MariaDB runs each case on half of the tables.
         """
         params = [
-            pytest.param(
-                case,
-                table,
-                database,
-                apis[(i + j + k) % len(apis)],
-                marks=_marks(case, table, database),
-            )
+            _param(case, table, database, apis[(i + j + k) % len(apis)])
             for i, case in enumerate(self._cases)
             for j, table in enumerate(self.tables)
             if case in self.cases_of(table)
