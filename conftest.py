@@ -24,6 +24,7 @@ pytest_plugins = [
     "support.flushers",
     "support.garbage",
     "support.network.plugin",
+    "support.shards",
     "support.timeouts",
 ]
 COSTLY_LIBRARIES = ("sqlalchemy", "sqlalchemy.orm")

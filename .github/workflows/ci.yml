@@ -13,12 +13,16 @@ on:
 permissions:
   contents: read
 
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
 jobs:
   test:
     strategy:
       fail-fast: false
       matrix:
-        part: ${{ fromJSON(inputs.parts || '["tests", "long", "versions"]') }}
+        part: ${{ fromJSON(inputs.parts || '["tests", "long-1", "long-2", "long-3", "versions"]') }}
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:

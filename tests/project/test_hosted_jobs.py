@@ -1,0 +1,60 @@
+"""The hosted workflow's jobs together run each long test once."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from support import shards
+from support.releases import ROOT
+
+PLUGINS = ["-pno:asyncio", "-pno:django", "-pno:valkey", "-pno:fencepost", "-pno:anyio"]
+
+
+@pytest.fixture
+def ci(tmp_path):
+    """Run ``.ci/run``, and return the words of its call of make that runs tests."""
+    folder = tmp_path / ".ci"
+    folder.mkdir()
+    shutil.copy(ROOT / ".ci/run", folder)
+    programs = {"install-servers": "", "test-versions": "", "nproc": "echo 2", "make": 'echo "$*"'}
+    for name, script in programs.items():
+        (folder / name).write_text(f"#!/bin/sh\n{script}\n")
+        (folder / name).chmod(0o755)
+    env = {**os.environ, "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
+
+    def run(*part):
+        output = subprocess.check_output(["bash", folder / "run", *part], env=env, text=True)
+        (call,) = re.findall(r"^test.*", output, re.MULTILINE)
+        return call.split()
+
+    return run
+
+
+def test_three_jobs_partition_the_long_tests(ci, pytester):
+    workflow = (ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8")
+    parts = json.loads(re.search(r"inputs\.parts \|\| '(.*)'", workflow)[1])
+    pytester.makepyfile(**{f"test_{number}": "def test_it(): ..." for number in range(12)})
+
+    def select(*options):
+        result = pytester.inline_run("--collect-only", *PLUGINS, *options, plugins=[shards])
+        return [item.nodeid for item in result.getcall("pytest_collection_finish").session.items]
+
+    calls = [ci(part) for part in parts if part.startswith("long")]
+    assert [call[0] for call in calls] == ["test-extended"] * 3
+    jobs = [select(call[-1]) for call in calls]
+    assert all(jobs)
+    assert sorted(name for job in jobs for name in job) == sorted(select())
+
+
+def test_plain_run_leaves_out_no_share(ci):
+    assert ci() == ["test", "LONG=1", "WORKERS=5", "ARGS=--durations=40"]
+
+
+@pytest.mark.parametrize("share", ["0/3", "4/3", "2"])
+def test_share_that_would_select_nothing_is_refused(pytester, share):
+    result = pytester.inline_run(f"--shard={share}", *PLUGINS, plugins=[shards])
+    assert result.ret == pytest.ExitCode.USAGE_ERROR
