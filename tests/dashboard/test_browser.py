@@ -55,12 +55,12 @@ def test_overview_updates_and_reports_a_lost_connection(client, page):
     task = client.jobs("mail").task("send")
     task.send()
     page.goto("/")
-    waiting = page.get_by_role("group", name="Waiting jobs")
-    expect(waiting.locator("strong")).to_have_text("1")
+    ready = page.get_by_role("group", name="Ready jobs")
+    expect(ready.locator("strong")).to_have_text("1")
     page.get_by_role("link", name="mail").focus()
     task.send()
-    expect(waiting.locator("strong")).to_have_text("2")
-    expect(waiting.locator("polyline")).to_have_attribute("points", re.compile(r",50 .*,0$"))
+    expect(ready.locator("strong")).to_have_text("2")
+    expect(ready.locator("polyline")).to_have_attribute("points", re.compile(r",50 .*,0$"))
     expect(page.get_by_role("link", name="mail")).to_be_focused()
     page.context.set_offline(True)
     expect(page.get_by_role("alert")).to_be_visible()
@@ -90,7 +90,7 @@ def test_operator_can_manage_objects_with_markup_in_their_names(client, populate
     page.goto("/")
     for region in ("Queues", "Flush lag", "Hot keys", "Locks", "Leaders"):
         check(region)
-    for label in ("Dead", "Waiting"):
+    for label in ("Dead", "Ready"):
         expect(page.locator(f"td[data-label={label}]")).to_be_in_viewport(ratio=1)
 
     page.get_by_role("region", name="Queues").get_by_role("link").click()
@@ -178,7 +178,11 @@ def test_operator_reads_the_latest_error_and_runs_the_retries(client, page):
     card = page.get_by_role("region", name="Latest error")
     expect(card.locator("summary")).to_have_text("KeyError: 'address'")
     assert card.locator("summary").bounding_box()["x"] > card.bounding_box()["x"] + 8
-    card.get_by_role("button", name="Run retries now").click()
+    run_all = card.get_by_role("button", name="Run all retries now")
+    run_all.click()  # Playwright declines the confirmation.
+    assert queue.count().ready == 0
+    page.once("dialog", lambda dialog: dialog.accept())
+    run_all.click()
     expect(page.get_by_role("status")).to_contain_text("now due")
     assert queue.count().ready == 1
 
@@ -232,7 +236,9 @@ def test_operator_finds_replays_and_cancels_jobs(client, page, width):
     page.get_by_role("button", name="Cancel").click()  # Playwright declines the confirmation.
     assert wanted.status().state == "ready"
     page.once("dialog", lambda dialog: dialog.accept())
-    follow("button", "Cancel")
+    with page.expect_event("dialog") as question:
+        follow("button", "Cancel")
+    assert f"receipt({MARKUP!r}, note=" in question.value.message
     assert wanted.status().state == "cancelled"
 
     page.get_by_role("searchbox").fill("bob@")
@@ -240,3 +246,69 @@ def test_operator_finds_replays_and_cancels_jobs(client, page, width):
     follow("link", "Discard matching dead jobs")
     follow("button", "Discard 1 dead job")
     assert (queue.count().dead, queue.count().ready) == (0, 1)
+
+
+@pytest.fixture
+def webhooks(client, page):
+    """A queue in which two jobs of each of three customers wait for a retry."""
+    queue = client.jobs("hooks")
+
+    @queue.job(backoff=Backoff(3600, cap=3600))
+    def webhook(order):
+        raise ConnectionError("no answer")
+
+    for customer in ("gone", "back", "other") * 2:
+        webhook.send({"lines": "x" * 300, "url": f"{MARKUP}{customer}.example"})
+    with queue.worker():
+        until_sync(lambda: queue.count().due == 6)
+    page.clock.install(time=0)
+    page.clock.pause_at(3600)
+    return queue
+
+
+def test_operator_cancels_and_runs_the_retrying_jobs_of_a_search(webhooks, page):
+    def follow(role, name):
+        with page.expect_navigation():
+            page.get_by_role(role, name=name).first.click()
+        expect(page.locator("marquee")).to_have_count(0)
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+    def search(text):
+        page.get_by_role("searchbox").fill(text)
+        follow("button", "Search")
+
+    page.set_viewport_size({"width": 360, "height": 740})
+    page.goto("/queue?name=hooks")
+    search("gone.example")
+    expect(page.get_by_role("article")).to_contain_text(["&amp;gone.example"] * 2)
+    assert page.get_by_role("search").evaluate("form => form.offsetTop") < 200
+    follow("link", "Cancel matching retrying jobs")
+    expect(page.locator("tbody tr")).to_contain_text(["&amp;gone.example"] * 2)
+    follow("button", "Cancel 2 retrying jobs")
+    expect(page.get_by_role("status")).to_have_text("Jobs cancelled: 2.")
+
+    search("back.example")
+    follow("link", "Run matching retrying jobs now")
+    follow("button", "Run 2 retrying jobs now")
+    expect(page.get_by_role("status")).to_have_text("Jobs made ready: 2.")
+    assert len(webhooks.list_jobs("ready", match="back.example")) == webhooks.count().ready == 2
+
+    search("other.example")
+    follow("link", "webhook(")
+    follow("button", "Run now")
+    expect(page.get_by_role("status")).to_have_text("The job is now due.")
+    assert (webhooks.count().ready, webhooks.count().due) == (3, 1)
+
+
+@pytest.mark.parametrize("protected", [True, False])
+def test_double_click_sends_a_bulk_action_once(webhooks, page, protected):
+    page.goto("/queue/review?name=hooks&action=cancel&match=gone.example")
+    # The page stays, as it does while a slow request runs, and counts what it would send.
+    page.evaluate("""() => {
+        window.sent = 0;
+        addEventListener("submit", (event) => { sent++; event.preventDefault(); });
+    }""")
+    if not protected:
+        page.evaluate("addEventListener('submit', (event) => event.submitter.disabled = false)")
+    page.get_by_role("button", name="Cancel 2").dblclick()
+    assert page.evaluate("sent") == (1 if protected else 2)

@@ -23,7 +23,10 @@ class Queue(QueueDriver):
 
     def fail_ready_jobs(self, verdict="X"):
         claims = self.take(self.worker, 100)
-        self.turn(self.worker, 0, *[ack_with(claim, verdict, 3_600_000, "bad") for claim in claims])
+        reason = "snoozed" if verdict == "S" else "bad"
+        self.turn(
+            self.worker, 0, *[ack_with(claim, verdict, 3_600_000, reason) for claim in claims]
+        )
 
 
 @pytest.fixture
@@ -173,8 +176,9 @@ async def test_invalid_requests_change_nothing(http, queue):
         assert (await http.get(path)).status_code == 400
     assert (await http.get("/job?name=x&id=typo")).status_code == 404
     for body, status in ((b"", 400), (b"jobs=a", 400), (b"\xff", 400), (b"x" * 6_000_000, 413)):
-        response = await http.post("/actions/discard-jobs?name=x&match=a", content=body)
-        assert response.status_code == status
+        for action in ("discard-jobs", "cancel-jobs", "run-jobs"):
+            response = await http.post(f"/actions/{action}?name=x&match=a", content=body)
+            assert response.status_code == status
     assert queue.state("a") == "dead"
 
 
@@ -186,7 +190,7 @@ async def test_read_only_dashboard_offers_and_accepts_no_action(visit, queue):
     http.headers["origin"] = "http://localhost"
     for path in ("/queue?name=x&match=a", "/job?name=x&id=ab"):
         assert not re.search("/actions/|/review", await get(http, path))
-    for action in ("cancel", "replay-jobs", "discard-jobs"):
+    for action in ("cancel", "run", "replay-jobs", "discard-jobs", "run-jobs", "cancel-jobs"):
         assert (await http.post(f"/actions/{action}?name=x&id=ab")).status_code == 403
 
 
@@ -237,3 +241,85 @@ async def test_action_returns_to_its_page_of_a_search(http, queue, action):
         queue.fail_ready_jobs()
     second = await get(http, link(await get(http, "/queue?name=x&task=task"), "Next"))
     assert listed(await press(http, second, action))[:4] == listed(second)[1:]
+
+
+@pytest.mark.parametrize(("action", "result"), [("run", "ready"), ("cancel", "cancelled")])
+async def test_bulk_action_changes_only_the_reviewed_retries(http, client, queue, action, result):
+    def attempt(id, verdict=None):
+        client.jobs("x").handle(id).move()
+        if verdict:
+            queue.fail_ready_jobs(verdict)
+        else:
+            queue.take(queue.worker)
+
+    queue.send("ann-snoozed", "ann-same", "ann-failed", "ann-died", "ann-started", "bob")
+    queue.fail_ready_jobs("R")
+    attempt("ann-snoozed", "S")
+    queue.add(make_job("ann-planned", "+3600000"))
+    page = await get(http, f"/queue/review?name=x&action={action}&match=ann")
+    assert sorted(listed(page)) == ["ann-died", "ann-failed", "ann-same", "ann-started"]
+    attempt("ann-failed", "R")
+    attempt("ann-died", "X")
+    attempt("ann-started")
+    queue.send("ann-new")
+    queue.fail_ready_jobs("R")
+    assert re.search(r": 1\. Left alone, .*: 3\.<", await confirm(http, page))
+    changed = {"ann-same": result, "ann-died": "dead", "ann-started": "running"}
+    delayed = ["ann-snoozed", "ann-failed", "ann-planned", "ann-new", "bob"]
+    expected = changed | dict.fromkeys(delayed, "due")
+    assert {id: queue.state(id) for id in expected} == expected
+    assert "sent this form twice" in await confirm(http, page)
+
+
+async def test_retries_that_are_ready_or_on_a_later_page_can_be_cancelled(http, client, queue):
+    queue.send("ann-retry")
+    queue.fail_ready_jobs("R")
+    client.jobs("x").handle("ann-retry").move()
+    queue.add(*[make_job(f"ann-{n}", "+3600000") for n in range(21)])
+    assert "matching retrying" not in await get(http, "/queue?name=x&match=ann-1")
+    page = await get(http, "/queue?name=x&match=ann")
+    assert "ann-retry" not in listed(page)
+    await confirm(http, await get(http, link(page, "Cancel matching retrying jobs…")))
+    assert (queue.state("ann-retry"), client.jobs("x").count().due) == ("cancelled", 21)
+
+
+async def test_run_now_spares_a_job_that_was_replaced(http, client):
+    @client.jobs("x").job(key=lambda address: "user", debounce=3600)
+    def set_email(address): ...
+
+    job = set_email.send("typo@")
+    page = await get(http, f"/job?name=x&id={job.id}")
+    set_email.send("right@")
+    page = await press(http, page, "run")
+    assert ("Nothing was changed" in page, job.status().state) == (True, "due")
+    await press(http, page, "run")
+    assert job.status().state == "ready"
+
+
+@pytest.mark.parametrize(
+    ("event", "heading"), [("D", "Done"), ("C", "Cancelled"), ("X", "No longer queued")]
+)
+async def test_job_without_a_result_is_headed_by_its_end(http, client, queue, event, heading):
+    client.command("RPUSH", queue.keys.history, "R a 5 1 1 1 w mail", f"{event} a 9 2 6 6 w mail")
+    page = await get(http, "/job?name=x&id=a")
+    assert re.search(r'</h1>\s*<span class="badge[^>]*>([^<]+)', page)[1] == heading
+
+
+async def test_unknown_queue_or_task_is_not_called_empty(http, client, queue):
+    queue.send("a")
+    assert "There is no queue" in (await http.get("/job?name=typo&id=a")).text
+    for state in ("unfinished", "dead", "finished"):
+        page = await get(http, f"/queue?name=x&state={state}&task=tsak")
+        assert "has a task named" in page
+        assert "has a task named" not in await get(http, link(page, "task"))
+    finished = "/queue?name=x&state=finished&task=task"
+    assert "with the option" in await get(http, finished)
+    client.command("RPUSH", queue.keys.history, "A a 9 0")
+    assert "with the option" not in await get(http, finished)
+
+
+@pytest.mark.parametrize("path", ["/queue?state=due", "/queue?task=mail", "/job?id=a"])
+async def test_run_now_starts_a_delayed_job_that_has_a_limit(http, client, queue, path):
+    client.jobs("x").task("mail", concurrency=1, priority=3).named("a").after(hours=1).send()
+    assert "is now due" in await press(http, await get(http, path + "&name=x"), "run")
+    assert len(queue.take(queue.worker)) == 1

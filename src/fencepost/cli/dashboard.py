@@ -38,7 +38,7 @@ from fencepost.server.directory import server_folder
     "--allow-host", "allowed_hosts", multiple=True, help="Host name to serve. Can be repeated."
 )
 @click.option("--root-path", default="", help="Path prefix under which a proxy serves the page.")
-@click.option("--actions", is_flag=True, help="Allow retry, replay, discard, pause and invalidate.")
+@click.option("--actions", is_flag=True, help="Allow changes, such as replay, cancel and pause.")
 def dashboard(
     url: str | None,
     data: Path,

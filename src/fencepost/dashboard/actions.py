@@ -11,6 +11,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from fencepost._core.keys import like_shard
+from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.dashboard import reviewed_jobs
 from fencepost.dashboard.job_pages import requested_filters, requested_position
@@ -45,8 +46,10 @@ async def perform(request: Request) -> Response:
         target = await _change_dead_job(request, monitor, action)
     elif action in ("replay-dead-letters", "discard-dead-letters"):
         target = await _change_dead_letters(request, monitor, action.partition("-")[0])
-    elif action in ("replay-jobs", "discard-jobs"):
+    elif action in ("replay-jobs", "discard-jobs", "run-jobs", "cancel-jobs"):
         target = await _change_reviewed_jobs(request, monitor, action)
+    elif action == "run":
+        target = await _run_job(request, monitor)
     elif action == "cancel":
         target = await _cancel(request, monitor)
     elif action == "run-schedule":
@@ -95,18 +98,43 @@ async def _change_dead_job(request: Request, monitor: Monitor, action: str) -> s
 
 async def _change_reviewed_jobs(request: Request, monitor: Monitor, action: str) -> str:
     queue = QueueBinding(monitor.client, (await requested_queue(request)).queue, QueueOptions())
-    died_ms = await reviewed_jobs.read(request)
-    log.info("%s applies to %d jobs of queue %r", action, len(died_ms), queue.name)
-    if action == "replay-jobs":
-        replayed, expired = await monitor.run(replay_dead, queue, list(died_ms), True, died_ms)
-        counts = {"replayed": replayed, "expired": len(expired)}
-    else:
-        jobs = [protocol.if_died_at(stored_id(id), at_ms) for id, at_ms in died_ms.items()]
-        discarded = await monitor.run(protocol.discard, monitor.client.port, queue.context, jobs)
-        counts = {"discarded": discarded}
-    counts["skipped"] = len(died_ms) - sum(counts.values())
+    dead = action in ("replay-jobs", "discard-jobs")
+    versions = await reviewed_jobs.read(request, dead=dead)
+    log.info("%s applies to %d jobs of queue %r", action, len(versions), queue.name)
+    counts = await monitor.run(
+        _apply_to_reviewed_jobs, monitor.client.port, queue, action, versions
+    )
+    counts["skipped"] = len(versions) - sum(counts.values())
     nonzero = {name: count for name, count in counts.items() if count}
-    return await _back_to_list(request, queue, "dead", **nonzero)
+    return await _back_to_list(request, queue, "dead" if dead else "retrying", **nonzero)
+
+
+async def _apply_to_reviewed_jobs(
+    io: Port, queue: QueueBinding, action: str, versions: dict[str, str]
+) -> dict[str, int]:
+    """Change the jobs that still have their versions, and return the number with each result."""
+    stored = {stored_id(id): version for id, version in versions.items()}
+    if action == "run-jobs":
+        return {"ready": await protocol.run_listed(io, queue.context, stored)}
+    if action == "cancel-jobs":
+        return {"cancelled": await protocol.cancel_listed(io, queue.context, stored)}
+    if action == "discard-jobs":
+        jobs = [protocol.if_died_at(id, int(at_ms)) for id, at_ms in stored.items()]
+        return {"discarded": await protocol.discard(io, queue.context, jobs)}
+    died_ms = {id: int(at_ms) for id, at_ms in versions.items()}
+    replayed, expired = await replay_dead(queue, list(died_ms), True, died_ms)
+    return {"replayed": replayed, "expired": len(expired)}
+
+
+async def _run_job(request: Request, monitor: Monitor) -> str:
+    queue = QueueBinding(monitor.client, (await requested_queue(request)).queue, QueueOptions())
+    query = request.query_params
+    page = requested_page(request)
+    job = {stored_id(query.get("id", "")): query.get("version", "")}
+    is_due = await monitor.run(protocol.run_listed, monitor.client.port, queue.context, job)
+    return await _back_to_list(
+        request, queue, "due", page=page, done="run" if is_due else "not-run"
+    )
 
 
 async def _cancel(request: Request, monitor: Monitor) -> str:

@@ -55,8 +55,8 @@ def create_app(
         local_only: Accept only direct requests from this machine. Do not rely on this behind a
             reverse proxy, which can make remote requests look local.
         allowed_hosts: Host names to serve in addition to ``localhost`` and IP addresses.
-        actions: Allow retrying and discarding dead jobs and dead letters, cancelling jobs, pausing
-            queues and invalidating keys.
+        actions: Allow replaying and discarding dead jobs and dead letters, running and cancelling
+            waiting jobs, pausing queues and invalidating keys.
 
     Raises:
         Refused: No access control was chosen, or an argument is invalid.

@@ -9,7 +9,9 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from difflib import get_close_matches
 from typing import Final
 
 from starlette.concurrency import run_in_threadpool
@@ -32,6 +34,8 @@ from fencepost.dashboard.queries.queues import QueueReport, queue_context
 from fencepost.errors import Refused
 from fencepost.jobs import history, inspect
 from fencepost.jobs.inspect import FoundJob, HistoryEntry
+from fencepost.jobs.listing import known_tasks
+from fencepost.jobs.scripts import SNOOZED
 from fencepost.jobs.search import Cursor, Progress, Search
 from fencepost.jobs.selection import Selection, format_arguments, own_call
 
@@ -56,6 +60,7 @@ class Listing:
         tasks: Number of jobs per task in the whole tab, if they have been counted.
         count_stopped_at: Number of jobs or events after which that count stopped early, or 0.
         since: Unix time of the history's oldest event on the last page of attempts, or 0.
+        other_tasks: The closest names, if the search names a task that the queue does not know.
     """
 
     jobs: list[FoundJob] = field(default_factory=list)
@@ -67,6 +72,7 @@ class Listing:
     tasks: Counter[str] | None = None
     count_stopped_at: int = 0
     since: float = 0.0
+    other_tasks: list[str] = field(default_factory=list)
 
 
 async def queue(request: Request) -> Response:
@@ -79,7 +85,7 @@ async def queue(request: Request) -> Response:
     tab = request.query_params.get("state", "unfinished" if filters else default)
     validate.choice("state", tab, [*_TABS, "finished"])
     counting = request.query_params.get("count") == "1"
-    search = _requested_search(request, report, tab)
+    search = _requested_search(request, report, _TABS.get(tab, []), tab == "retrying")
     if tab == "finished":
         listing = await monitor.run(_list_attempts, search, page, counting)
     else:
@@ -92,13 +98,19 @@ async def queue(request: Request) -> Response:
                 dataclasses.replace(search, after=None).count
             )
             listing.count_stopped_at = progress.examined if progress.cursor else 0
+    if "task" in filters and not (listing.jobs or listing.attempts or listing.stopped_at):
+        tasks = await monitor.run(known_tasks, search.io, search.queue)
+        if filters["task"] not in tasks:
+            listing.other_tasks = get_close_matches(filters["task"], tasks, n=5, cutoff=0)
     return render(
         request,
         "queue.html",
         queue=report,
         state=tab,
         filters=filters,
+        selection=search.selection,
         listing=listing,
+        bulk_actions=_bulk_actions(listing, report, search),
         position=requested_position(request),
         continued=search.after is not None,
         bulk_notice=reviewed_jobs.notice(request),
@@ -151,6 +163,18 @@ async def _list_attempts(search: Search, page: int, counting: bool) -> Listing:
     return listing
 
 
+def _bulk_actions(listing: Listing, report: QueueReport, search: Search) -> list[str]:
+    """Return the bulk actions that may apply to a search, on this page or on a later one."""
+    states = {
+        job.state
+        for job, _, _ in listing.jobs
+        if job.state == "dead" or job.counts.reason not in ("", SNOOZED)
+    }
+    if listing.next and report.retrying:
+        states |= set(search.states) - {"dead"}
+    return [action for action, changed in reviewed_jobs.ACTIONS.items() if states & set(changed)]
+
+
 async def job(request: Request) -> Response:
     """Show one job's arguments, attempts and traceback."""
     monitor: Monitor = request.app.state.monitor
@@ -159,23 +183,27 @@ async def job(request: Request) -> Response:
     context = queue_context(monitor.client, name)
     report = await monitor.run(read_job, monitor.client.port, context, id, MAX_EXAMINED)
     if not (report.known or report.events.stopped):
+        await requested_queue(request)  # The name of the queue may be the mistake.
         raise HTTPException(404, f"There is no job {id!r} in queue {name!r}. It may have finished.")
     arguments = format_arguments(report.call) if report.call else []
     return render(request, "job.html", name=name, job=report, arguments=arguments)
 
 
 async def review(request: Request) -> Response:
-    """Show the dead jobs that a bulk action would change, and ask for confirmation."""
+    """Show the dead or retrying jobs that a bulk action would change, and ask for confirmation."""
     monitor: Monitor = request.app.state.monitor
     if not request.app.state.actions:
         raise HTTPException(403, "This dashboard is read-only.")
-    action = validate.choice("action", request.query_params.get("action"), ("replay", "discard"))
+    action = validate.choice(
+        "action", request.query_params.get("action", ""), [*reviewed_jobs.ACTIONS]
+    )
     if not (filters := requested_filters(request)):
-        raise Refused("pass task or match to select the dead jobs")
+        raise Refused("pass task or match to select the jobs")
     report = await requested_queue(request)
-    search = _requested_search(request, report, "dead")
+    states = reviewed_jobs.ACTIONS[action]
+    dead = "dead" in states
+    search = _requested_search(request, report, states, failed_only=not dead)
     found, progress = await monitor.run(search.find, reviewed_jobs.MAX_JOBS)
-    jobs = [job.summary for job in found]
     # Thousands of rows would block the event loop of an application that mounts the dashboard.
     return await run_in_threadpool(
         render,
@@ -184,10 +212,13 @@ async def review(request: Request) -> Response:
         queue=report,
         action=action,
         filters=filters,
-        jobs=jobs,
+        selection=search.selection,
+        kind="dead" if dead else "retrying",
+        jobs=found,
         tasks=Counter(own_call(job.body).task for job in found),
-        reviewed=reviewed_jobs.encode(jobs),
+        reviewed=reviewed_jobs.encode(found, dead=dead),
         examined=progress.examined,
+        total=sum(getattr(report, state) for state in states),
         next=_continuation(progress),
     )
 
@@ -204,15 +235,17 @@ def requested_position(request: Request) -> dict[str, str]:
     return {"after": after} if after else {}
 
 
-def _requested_search(request: Request, report: QueueReport, tab: str) -> Search:
+def _requested_search(
+    request: Request, report: QueueReport, states: Sequence[str], failed_only: bool
+) -> Search:
     client = request.app.state.monitor.client
     after = request.query_params.get("after")
     return Search(
         client.port,
         queue_context(client, report.queue),
-        _TABS.get(tab, []),
+        states,
         Selection(**requested_filters(request)),
-        failed_only=tab == "retrying",
+        failed_only=failed_only,
         after=_parse_cursor(after) if after else None,
         max_jobs=MAX_EXAMINED,
         max_bytes=_MAX_BYTES,

@@ -21,21 +21,24 @@ from fencepost.dashboard.monitor import Monitor
 from fencepost.dashboard.queries.cache import explain
 from fencepost.dashboard.queries.dead_letters import describe_change, read_likes, read_writes
 from fencepost.dashboard.queries.journals import JournalRow
-from fencepost.dashboard.queries.queues import QueueReport, format_call, read_queue
+from fencepost.dashboard.queries.queues import QueueReport, read_queue
 from fencepost.errors import Refused
+from fencepost.jobs.selection import PAGE_WIDTH, format_call
 
 PAGE_SIZE: Final = 20
 # A redirect carries only the code of its notice, so a link cannot supply a message of its own.
 _NOTICES: Final = {
     "pause": "The queue was paused. Running jobs continue.",
-    "retry-now": "The jobs that were waiting for a retry are now due.",
+    "retry-now": "All jobs that were waiting for a retry are now due.",
+    "run": "The job is now due.",
+    "not-run": "Nothing was changed. The job has started, ended or changed meanwhile.",
     "run-schedule": "A run of the schedule is now due.",
     "running": "Nothing was changed. The schedule is already running.",
     "resume": "The queue was resumed.",
-    "retry": "The job was requeued.",
+    "retry": "The job was replayed.",
     "expired": "The job has expired, so it stays dead. Send it again or discard it.",
     "discard": "The job was discarded.",
-    "unchanged": "Nothing was changed. The job may already have been retried or discarded.",
+    "unchanged": "Nothing was changed. The job may already have been replayed or discarded.",
     "cancelled": "The job was cancelled.",
     "stopped": "The job was cancelled. Its handler may continue until its worker notices.",
     "started": "Nothing was changed. The job has started meanwhile; cancel it again to stop it.",
@@ -78,7 +81,9 @@ _templates.filters.update(
     without_sql=text.without_sql,
 )
 _templates.globals.update(
-    format_call=format_call, key_summary=text.key_summary, key_facts=text.key_facts
+    format_call=partial(format_call, width=PAGE_WIDTH),
+    key_summary=text.key_summary,
+    key_facts=text.key_facts,
 )
 
 

@@ -10,6 +10,7 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.jobs import JobStatus, history, protocol
 from fencepost.jobs.encoding.record import Body, Metadata, record_digest, unpack_for_display
+from fencepost.jobs.inspect import job_version
 from fencepost.jobs.protocol import QueueContext
 from fencepost.jobs.scripts import Moved
 from fencepost.jobs.selection import own_call
@@ -37,6 +38,19 @@ class JobReport:
         if self.call:
             return self.call.task
         return next((entry.task for entry in self.events.entries if entry.task), "")
+
+    @property
+    def version(self) -> str:
+        """The ``job_version()`` of a delayed job."""
+        return job_version(self.status.at, self.status.counts, self.digest)
+
+    @property
+    def latest_state(self) -> str:
+        """The job's state. Once its result has expired, only the history says how it ended."""
+        if self.status.state != "gone":
+            return self.status.state
+        last = self.events.entries[0].what if self.events.entries else ""
+        return last if last in ("done", "cancelled") else "no longer queued"
 
 
 async def read_job(

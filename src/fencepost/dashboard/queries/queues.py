@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Final
 
 from fencepost._context import ClientContext
-from fencepost._core.text import printable
 from fencepost.jobs import QueueOptions, QueueStats, inspect, protocol
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.cron import registry
-from fencepost.jobs.selection import unwrap_django_call
 from fencepost.jobs.worker.api import MAX_SILENCE
 
 _LIST_WORKERS_FOR: Final = 3600.0
@@ -84,23 +81,3 @@ def _why_stuck(counts: QueueStats, ages: dict[str, float]) -> str:
         return "no worker has polled"
     silence = min(ages.values())
     return f"no worker has polled for {silence:.0f} s" if silence > MAX_SILENCE else ""
-
-
-def format_call(
-    task: str,
-    arguments: Sequence[object],
-    width: int = 40,
-    kwargs: Mapping[str, object] | None = None,
-) -> str:
-    """Format a job as a function call, with at most ``width`` characters per argument."""
-    if call := unwrap_django_call(arguments):
-        texts = [repr(value) for value in call.args]
-        kwargs = call.kwargs
-    else:  # A JobSummary has already formatted its keyword arguments.
-        texts = [
-            value if isinstance(value, str) and "=" in value else repr(value) for value in arguments
-        ]
-    if kwargs:
-        texts += [f"{printable(name)}={value!r}" for name, value in kwargs.items()]
-    shortened = (text if len(text) <= width else f"{text[: width - 1]}…" for text in texts)
-    return f"{task or 'unreadable'}({', '.join(shortened)})"

@@ -32,8 +32,18 @@ document.addEventListener("htmx:afterSwap", () => {
 });
 
 document.addEventListener("submit", (event) => {
-  const question = event.target.dataset.confirm;
-  if (question && !confirm(question)) event.preventDefault();
+  const form = event.target;
+  if (form.dataset.confirm && !confirm(form.dataset.confirm)) {
+    event.preventDefault();
+  } else if (form.method === "post") {
+    // A double click would send the action twice, and show only the result of the second request.
+    form.querySelector("button").disabled = true;
+  }
+});
+
+// The Back button can restore a page with its disabled button.
+addEventListener("pageshow", () => {
+  for (const button of document.querySelectorAll("button:disabled")) button.disabled = false;
 });
 
 // On a phone, the charts would hide the result of a search. A link with a fragment would not reload the list.

@@ -14,7 +14,7 @@ from typing import Final
 
 MAX_LENGTH: Final = 4000
 OMITTED: Final = "  [...]"
-"""The line that stands in for the parts that a long traceback has lost."""
+"""The line that replaces the omitted parts of a long traceback."""
 # The modules through which a worker calls a handler.
 _CALLER: Final = re.compile(
     r"(fencepost|asgiref|asyncio|concurrent|contextlib|django\.tasks|django_tasks)(\.|$)"
