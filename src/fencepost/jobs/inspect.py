@@ -65,6 +65,14 @@ class JobSummary:
     lease: float = 0.0
 
 
+class StoredJob(NamedTuple):
+    """The parts of a job as the server stores them."""
+
+    record: bytes
+    counts: bytes | None
+    claim: bytes | None = None
+
+
 class FoundJob(NamedTuple):
     """A job in a listing, with its decoded record and the digest of that record."""
 
@@ -186,7 +194,6 @@ async def list_with_bodies(
     io: Port, queue: QueueContext, state: str, limit: int, offset: int
 ) -> list[FoundJob]:
     """Return the result of ``list_jobs``, with the decoded record of each job."""
-    keys = queue.keys
     scores: dict[str, float] = {}
     for key, first, count in await _rank_ranges(io, queue, state):
         wanted = min(count - offset, limit - len(scores))
@@ -196,16 +203,24 @@ async def list_with_bodies(
         offset = max(offset - count, 0)
     jobs = []
     for ids in batches(scores, MAX_BATCH):
-        hashes = (keys.bodies, keys.counts, keys.claims)
-        columns = await io.all([commands.read("HMGET", name, *ids) for name in hashes])
-        for id, record, stored_counts, claim in zip(ids, *columns, strict=True):
-            if record is None:  # The job has finished since the first read.
-                continue
-            body = unpack_for_display(record)
-            counts = parse_counts(stored_counts or b"")
-            summary = summarize(unescape(id), state, scores[id], body, counts, claim)
-            jobs.append(FoundJob(summary, body, record_digest(record)))
+        for id, row in (await read_stored(io, queue, state, ids)).items():
+            body = unpack_for_display(row.record)
+            counts = parse_counts(row.counts or b"")
+            summary = summarize(unescape(id), state, scores[id], body, counts, row.claim)
+            jobs.append(FoundJob(summary, body, record_digest(row.record)))
     return jobs
+
+
+async def read_stored(
+    io: Port, queue: QueueContext, state: str, ids: list[str]
+) -> dict[str, StoredJob]:
+    """Return the stored parts of those jobs that have not finished meanwhile."""
+    hashes = [queue.keys.bodies, queue.keys.counts]
+    if state == "running":
+        hashes.append(queue.keys.claims)
+    columns = await io.all([commands.read("HMGET", name, *ids) for name in hashes])
+    rows = zip(ids, *columns, strict=True)
+    return {id: StoredJob(record, *rest) for id, record, *rest in rows if record is not None}
 
 
 async def _rank_ranges(io: Port, queue: QueueContext, state: str) -> list[tuple[str, int, int]]:

@@ -17,7 +17,7 @@ from fencepost._core.keys import unescape
 from fencepost._core.port import Port
 from fencepost.jobs import inspect
 from fencepost.jobs.encoding.record import record_digest, unpack_for_display
-from fencepost.jobs.inspect import FoundJob
+from fencepost.jobs.inspect import FoundJob, StoredJob
 from fencepost.jobs.limits import PARKED
 from fencepost.jobs.protocol import MAX_BATCH, QueueContext, server_time_ms
 from fencepost.jobs.scripts import SNOOZED, parse_counts
@@ -51,12 +51,6 @@ class _Range(NamedTuple):
     key: str
     start: float = -math.inf
     below: float = math.inf
-
-
-class _Stored(NamedTuple):
-    record: bytes
-    counts: bytes | None
-    claim: bytes | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +126,7 @@ class Search:
                 size = min(size * _PAGE_BYTES // (page_bytes + 1) + 1, MAX_BATCH)
         return Progress(examined, None)
 
-    def _select(self, state: str, at: Cursor, row: _Stored) -> FoundJob | None:
+    def _select(self, state: str, at: Cursor, row: StoredJob) -> FoundJob | None:
         id = unescape(at.id)
         body = unpack_for_display(row.record)
         counts = parse_counts(row.counts or b"")
@@ -162,20 +156,13 @@ class Search:
         page = await self.io.run(self.queue.scripts.page((scores.key,), args))
         return {id: score for id, score in page.items() if score < scores.below}
 
-    async def _read_jobs(self, state: str, ids: list[str]) -> dict[str, _Stored]:
-        """Return the stored parts of those jobs that have not finished meanwhile."""
-        keys = self.queue.keys
+    async def _read_jobs(self, state: str, ids: list[str]) -> dict[str, StoredJob]:
         if self.failed_only:
-            failures = await self.io.run(commands.read("HMGET", keys.counts, *ids))
+            failures = await self.io.run(commands.read("HMGET", self.queue.keys.counts, *ids))
             ids = [id for id, counts in zip(ids, failures, strict=True) if counts]
             if not ids:
                 return {}
-        hashes = [keys.bodies, keys.counts]
-        if state == "running":
-            hashes.append(keys.claims)
-        columns = await self.io.all([commands.read("HMGET", name, *ids) for name in hashes])
-        rows = zip(ids, *columns, strict=True)
-        return {id: _Stored(record, *rest) for id, record, *rest in rows if record is not None}
+        return await inspect.read_stored(self.io, self.queue, state, ids)
 
 
 async def select_jobs(
