@@ -289,10 +289,12 @@ def test_duplicate_rows_count_once(site):
 
 @on_sqlite
 @with_both_orms
-def test_merge_into_itself_changes_nothing(site):
+def test_merge_into_itself_or_by_an_unknown_field_changes_nothing(site):
     site.seed({(1, "ann"): 1})
     site.recipes.merge("post", 1, 1)
     site.recipes.merge("user", "ann", "ann")
+    with pytest.raises(KeyError, match="post_id"):
+        site.recipes.merge("post_id", 1, 2)
     assert site.wrong_parts({(1, "ann"): 1}) == set()
 
 
