@@ -325,6 +325,8 @@ def repair(sample: int | None, as_json: bool, **options: Any) -> None:
 
 
 def _compare(sample: int | None, as_json: bool, options: dict[str, Any], *, fix: bool) -> None:
+    from fencepost.likes.protocol.audit import explain
+
     async def run(cache: AnyLikes) -> int:
         compared = 0
 
@@ -340,7 +342,8 @@ def _compare(sample: int | None, as_json: bool, options: dict[str, Any], *, fix:
                 cache.repair if fix else cache.audit, sample, progress=record
             )
         lines = [
-            f"{diff.item}  {diff.kind}: expected {diff.expected}, found {diff.found}  ({diff.explanation})"
+            f"{diff.item}  {diff.kind}: expected {diff.expected}, found {diff.found}  "
+            f"({explain(diff, repaired=fix)})"
             for diff in report.differences
         ]
         summary = f"{report.items} items compared, {len(lines)} differences found"

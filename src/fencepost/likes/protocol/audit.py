@@ -41,6 +41,7 @@ from fencepost.likes.store import MAX_DEAD_LETTERS, Id, Inspected
 _PAGE_SIZE: Final = 1_000
 _SUSPECTS_PER_READ: Final = 500
 _FIELDS_PER_BATCH: Final = 5_000  # Bounds the time for which a batch blocks the shard's flushes.
+_CALL_REPAIR: Final = "; call repair()"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +56,7 @@ class Difference:
             ``stranded``: pending changes were not scheduled for a flush.
         expected: The correct value.
         found: The actual value.
-        explanation: The likely cause.
+        explanation: The likely cause, and the call that removes the difference.
     """
 
     item: Id
@@ -63,6 +64,12 @@ class Difference:
     expected: str
     found: str
     explanation: str
+
+
+def explain(difference: Difference, *, repaired: bool) -> str:
+    """Return the explanation for a command's output. A repair does not advise another."""
+    text = difference.explanation
+    return text.removesuffix(_CALL_REPAIR) if repaired else text
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,16 +230,17 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
         cause = "the server lost the list of due items; the changes are now scheduled"
         report("stranded", "a scheduled flush", f"{cached.size} unscheduled changes", cause)
     if sql.count is None:
-        cause = "the item was deleted directly in SQL, or forget_item() has not finished"
+        cause = "the item was deleted directly in SQL, or its deletion has not finished"
         if cached.size:
-            report("orphan", "no changes", f"{cached.size} changes", cause)
+            report("orphan", "no changes", f"{cached.size} changes", f"{cause}; call drain()")
         if cached.count is not None:
-            report("count", "no such item", cached.count, cause)
+            report("count", "no such item", cached.count, cause + _CALL_REPAIR)
         return differences
-    if sql.count != sql.rows:
-        report("rows", sql.rows, sql.count, "rows or the count column were changed directly in SQL")
+    has_drifted = sql.count != sql.rows
+    if has_drifted:
+        report("rows", sql.rows, sql.count, f"the count column differs from the rows{_CALL_REPAIR}")
     for column, right, stored in sql.wrong_columns:
-        report("rows", right, stored, f"rows or the column {column} were changed directly in SQL")
+        report("rows", right, stored, f"the column {column} differs from the rows{_CALL_REPAIR}")
     saved = {store.user_key(user): each for user, each in pending.states_of(sql.liked).items()}
     # A flush would skip these. An entry that awaits its acknowledgement is old too, but it either
     # agrees with its row or is a dead letter.
@@ -248,7 +256,7 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
         if store.item_key(letter.item) == item and superseded.get(user) == entry:
             del superseded[user]
     if superseded:
-        cause = "the server came back with an older journal; a flush skips these changes"
+        cause = "the server came back with an older journal; call drain(), which skips them"
         report("superseded", "newer changes only", f"{len(superseded)} outdated changes", cause)
     if cached.count is None:
         return differences
@@ -256,10 +264,13 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
     changes = {user: entry[0] for user, entry in cached.journal.items() if user not in superseded}
     true_count = pending.count_after(sql.rows, changes, saved)
     cause = "rows were changed directly in SQL; call invalidate() after such writes"
+    # After invalidate(), a load would read the same column again.
+    count_cause = f"the count column is wrong too{_CALL_REPAIR}" if has_drifted else cause
     if cached.listed and not cached.size:
         cause = "the server lost the item's journal, so these changes never reached SQL"
+        count_cause = cause = cause + _CALL_REPAIR
     if pending.distance(cached.count, true_count) > cached.size - len(cached.journal):
-        report("count", true_count, cached.count, cause)
+        report("count", true_count, cached.count, count_cause)
     for user, shown in sorted(cached.states.items()):
         expected = pending.after(changes.get(user), saved.get(user))
         if shown != expected:

@@ -32,8 +32,11 @@ def test_status_drain_audit_and_repair(monkeypatch):
     assert run("drain") == "posts: 0 items are left\nphotos: 0 items are left\n"
     Post.objects.update(like_count=7)
     assert "like_count is 7" in run("status")
-    assert "expected 2, found 7" in run("audit", fails=True)
-    assert "differences repaired" in run("repair", "posts")
+    drift = "expected 2, found 7 (the count column differs from the rows"
+    assert f"{drift}; call repair())" in run("audit", fails=True)
+    repaired = run("repair", "posts")
+    assert "differences repaired" in repaired
+    assert f"{drift})" in repaired
     assert "0 differences found" in run("audit", "posts")
     assert counts(post) == (2, 2, 2)
 

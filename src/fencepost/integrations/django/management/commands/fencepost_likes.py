@@ -14,6 +14,7 @@ from fencepost._core.text import printable, progress_bar, reaction_change
 from fencepost.errors import FencepostError
 from fencepost.integrations.django.clients import project_settings
 from fencepost.likes import DeadLetter, Likes, ReactionDeadLetter, Reactions
+from fencepost.likes.protocol.audit import explain
 
 _ACTIONS: Final = (
     "status",
@@ -143,7 +144,8 @@ class Command(BaseCommand):
         elif action in ("audit", "repair"):
             report = likes.audit() if action == "audit" else likes.repair()
             problems = [
-                f"item {each.item}, {each.kind}: expected {each.expected}, found {each.found}"
+                f"item {each.item}, {each.kind}: expected {each.expected}, found {each.found} "
+                f"({explain(each, repaired=action == 'repair')})"
                 for each in report.differences
             ]
             verb = "found" if action == "audit" else "repaired"
