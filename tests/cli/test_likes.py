@@ -141,6 +141,24 @@ def test_missing_campus_is_not_created(command: str, server_url: str, tmp_path: 
     assert not (tmp_path / "typo").exists()
 
 
+@pytest.mark.parametrize(
+    ("command", "reply"),
+    [(["drain"], {"waited": 0, "left": 0}), (["discard-journal", "--yes"], {"discarded": 0})],
+    ids=["drain", "discard-journal"],
+)
+def test_command_without_app_says_that_it_acts_on_campus(
+    app: str, server_url: str, namespace: str, tmp_path: Path, command: list[str], reply: object
+) -> None:
+    database = f"sqlite:///{tmp_path}/campus.db"
+    where = ("--url", server_url, "--namespace", f"{namespace}c", "--database", database)
+    assert CliRunner().invoke(main, ["db", "upgrade", "--database", database]).exit_code == 0
+    result = run(*command, *where, "--data", str(tmp_path), "--json")
+    assert (result.exit_code, parsed(result)) == (0, reply)
+    assert re.search(f"'activities' of campus.*'{namespace}c'.*--app", result.stderr)
+    assert parsed(run("status", "--app", app, "--json"))["changes"] == 3
+    assert "campus" not in run(*command, "--app", app).output
+
+
 def test_drain_flushes_everything(app: str, tmp_path: Path) -> None:
     assert rows(tmp_path) == {1: 0, 2: 0}
     result = run("drain", "--app", app)
@@ -194,8 +212,10 @@ def test_audit_finds_and_repair_fixes_differences(app: str, tmp_path: Path) -> N
     assert found.exit_code == 1
     assert {row["kind"] for row in parsed(found)["differences"]} == {"rows", "count", "heart"}
     assert rows(tmp_path) == {1: 2, 2: 1}, "an audit changes nothing"
+    assert "differs from the rows; call repair()" in run("audit", "--app", app).output
     repaired = run("repair", "--app", app)
     assert repaired.exit_code == 0
+    assert "repair()" not in repaired.output
     assert repaired.output.endswith("2 items compared, 3 differences found and repaired\n")
     assert rows(tmp_path) == {1: 1, 2: 1}
     assert run("audit", "--app", app).exit_code == 0

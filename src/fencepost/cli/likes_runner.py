@@ -15,7 +15,7 @@ import click
 
 from fencepost._core import platforms
 from fencepost.cli.campus import make_settings, missing_extras_error
-from fencepost.cli.output import printable
+from fencepost.cli.output import echo, printable
 from fencepost.cli.params import load_object
 from fencepost.errors import FencepostError
 
@@ -115,7 +115,13 @@ async def open_likes(
             from fencepost.campus.connections import likes_of
         except ImportError as error:
             raise missing_extras_error(error) from error
-        return await stack.enter_async_context(likes_of(settings))
+        own = await stack.enter_async_context(likes_of(settings))
+        echo(
+            f"note: this command acts on the like cache {own.name!r} of campus, the bundled service, "
+            f"in namespace {own.namespace!r}. For your site's own likes, pass --app package.module:name",
+            err=True,
+        )
+        return own
     likes: AnyLikes = await open_app(stack, app, *like_types())
     return likes
 
