@@ -63,6 +63,7 @@ class StoreAdapter:
     commit_unlocked = _Method(LikeStoreExtensions.commit_unlocked)
     count_items = _Method(LikeStoreExtensions.count_items)
     count_liked_by = _Method(LikeStoreExtensions.count_liked_by)
+    count_rows_of = _Method(LikeStoreExtensions.count_rows_of)
     inspect_many = _Method(LikeStoreExtensions.inspect_many)
     items_before = _Method(LikeStoreExtensions.items_before)
     likers_many = _Method(LikeStoreExtensions.likers_many)

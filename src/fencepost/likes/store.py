@@ -393,6 +393,10 @@ class LikeStoreExtensions(Protocol):
         """Count the existing items that a user likes, apart from those in ``without``."""
         ...
 
+    def count_rows_of(self, user: Id) -> int | Awaitable[int]:
+        """Count a user's like rows, whether or not their items exist."""
+        ...
+
     def inspect_many(
         self, place: ShardId, epoch: int, fence: int, users: Mapping[Id, Sequence[Id]], repair: bool
     ) -> Sequence[Inspected] | Awaitable[Sequence[Inspected]]:
@@ -459,6 +463,7 @@ REPLACES: Final = {
     "scan_likers": ("snapshot",),
     "likers_many": ("likers",),
     "count_liked_by": ("liked_by",),
+    "count_rows_of": ("liked_by",),
     "items_before": ("items",),
     "count_items": ("items",),
     "commit_many": ("commit",),

@@ -3,6 +3,9 @@
 Each like is removed by an ordinary unlike and a flush, in batches, so counts and cached states stay
 consistent at every step. The shards cannot change atomically. After a failure, the unlikes so far
 remain valid and a second call removes the rest.
+
+A flush skips items that do not exist, so their rows stay. They are counted but not deleted, because
+in a shared table they cannot be told from the likes of another kind of item.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from fencepost.likes.protocol.load import MAX_LOAD_BATCH, load_many
 from fencepost.likes.protocol.shard import OLD_FORMAT, Shard, Shards, UrgentLoad
 from fencepost.likes.protocol.state import LikeResult
 from fencepost.likes.records import change_in
-from fencepost.likes.store import MAX_DEAD_LETTERS
+from fencepost.likes.store import MAX_DEAD_LETTERS, Id
 
 _PAGE_SIZE: Final = 5_000
 
@@ -51,13 +54,35 @@ async def forget_user(io: Port, shards: Shards, user: str) -> int:
             items, cursor = [], rows[-1]
         removed = await removal.verify(io)
         await io.call(store.forget_poison, shard_id, None, user_id)
+        left = await _count_rows(io, shards, user_id)
     except (Unavailable, Overloaded) as error:
         if not removal.started:
             raise
         raise OutcomeUnknown(
             f"some of the user's likes may remain. It is safe to call forget_user again: {error}"
         ) from error
+    if left:
+        shards.warn(
+            "forget_user() left %d of the user's rows in the like table. It skips the likes of items "
+            "that do not exist. If the table is shared, they may be likes of another kind of item, so "
+            "check that before you delete them",
+            left,
+        )
     return removed
+
+
+async def _count_rows(io: Port, shards: Shards, user: Id) -> int:
+    """Ask the database, because a deleted item that is still cached accepts an unlike."""
+    if count := shards.adapter.count_rows_of:
+        return int(await io.call(count, user))
+    total = 0
+    cursor = None
+    while True:
+        rows = (await io.call(shards.store.liked_by, user, _PAGE_SIZE, cursor)).rows
+        total += len(rows)
+        if len(rows) < _PAGE_SIZE:
+            return total
+        cursor = rows[-1]
 
 
 async def pending_items(io: Port, shard: Shard, user: str) -> list[str]:
