@@ -11,14 +11,16 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 
 from django.conf import settings
+from django.db import DataError
 from django.db.models import Exists, F, IntegerField, OuterRef, Q, Value
 
 from fencepost._core.iterables import batches, grouped
 from fencepost.integrations.django.orm.like_models import LikeModels
-from fencepost.likes.sql.mapping.times import MICROSECONDS, UNIX_EPOCH, unix_time
+from fencepost.likes.sql.mapping import times
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like, Listed
 
 _LISTS_PER_QUERY: Final = 100  # A list takes two parts of a UNION, and SQLite allows 500.
+_READ_ERRORS: Final = (*times.CONVERSION_ERRORS, DataError)
 
 
 def page(
@@ -32,9 +34,12 @@ def page(
     entries = _entries(schema, key, rows, after)
     if schema.liked_at is None:
         return Listed([Like(convert(each), NO_TIME) for each in entries[:limit]], there)
-    timed = entries.values_list(key, schema.liked_at.attname)
-    listed = [Like(convert(each), _microseconds(schema, time)) for each, time in timed[:limit]]
-    return Listed(listed, there)
+    try:
+        timed = list(entries.values_list(key, schema.liked_at.attname)[:limit])
+    except _READ_ERRORS as error:
+        list(entries[:limit])  # If the time is not the cause, this raises the same error.
+        raise times.unreadable(schema.liked_at, error) from error
+    return Listed([Like(convert(each), _microseconds(schema, time)) for each, time in timed], there)
 
 
 def first_pages(schema: LikeModels, lists: Sequence[tuple[Any, int, Sequence[Id]]]) -> list[Listed]:
@@ -48,7 +53,13 @@ def first_pages(schema: LikeModels, lists: Sequence[tuple[Any, int, Sequence[Id]
         query = parts[0].union(*parts[1:], all=True) if parts[1:] else parts[0]
         if parts[1:] or not query.ordered:
             query = query.order_by(F("fencepost_at").desc(nulls_last=True), "-fencepost_user")
-        found = grouped((number, (convert(user), time)) for number, user, time in query)
+        try:
+            found = grouped((number, (convert(user), time)) for number, user, time in query)
+        except _READ_ERRORS:  # A single page names an unreadable time.
+            pages += [
+                page(schema, schema.user, rows, size, None, among) for rows, size, among in batch
+            ]
+            continue
         for number in range(len(batch)):
             rows = [Like(user, _microseconds(schema, at)) for user, at in found.get(2 * number, ())]
             pages.append(Listed(rows, [user for user, _ in found.get(2 * number + 1, ())]))
@@ -100,14 +111,12 @@ def _entries(schema: LikeModels, key: str, rows: Any, after: Cursor | None) -> A
 
 def _field_value(schema: LikeModels, microseconds: int) -> datetime | int:
     if schema.liked_at_unit:
-        return microseconds // MICROSECONDS[schema.liked_at_unit]
-    moment = UNIX_EPOCH + timedelta(microseconds=microseconds)
+        return microseconds // times.MICROSECONDS[schema.liked_at_unit]
+    moment = times.UNIX_EPOCH + timedelta(microseconds=microseconds)
     return moment if settings.USE_TZ else moment.astimezone(schema.time_zone).replace(tzinfo=None)
 
 
 def _microseconds(schema: LikeModels, time: Any) -> int:
     if time is None:
         return NO_TIME
-    if schema.liked_at_unit:
-        return int(time) * MICROSECONDS[schema.liked_at_unit]
-    return unix_time(time.replace(tzinfo=time.tzinfo or schema.time_zone), "us")
+    return times.microseconds(time, schema.liked_at, schema.liked_at_unit, schema.time_zone)

@@ -24,13 +24,21 @@ from sqlalchemy import (
     true,
     union_all,
 )
+from sqlalchemy.exc import DataError
 from sqlalchemy.types import TypeDecorator
 
 from fencepost._core.iterables import batches
 from fencepost.likes.sql.mapping.lookup import equals_parameter
 from fencepost.likes.sql.mapping.tables import LikeTables
-from fencepost.likes.sql.mapping.times import MICROSECONDS, UNIX_EPOCH, unix_time
+from fencepost.likes.sql.mapping.times import (
+    CONVERSION_ERRORS,
+    MICROSECONDS,
+    UNIX_EPOCH,
+    microseconds,
+    unreadable,
+)
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like
+from fencepost.sql import failures
 
 _LISTS_PER_QUERY: Final = 100  # A list can take two parts of a UNION, and SQLite allows 500.
 _PADDING: Final = 10
@@ -75,9 +83,8 @@ def page(
             timed = timed.where(
                 _after_cursor(id_column, at, after, unit, texts=connection.dialect.name == "sqlite")
             )
-        rows = [
-            Like(id_, _micros(time, unit)) for id_, time in connection.execute(timed.limit(limit))
-        ]
+        found = _fetch(connection, tables, timed.limit(limit), {})
+        rows = [Like(id_, microseconds(time, tables.liked_at, unit)) for id_, time in found]
         if len(rows) == limit or not nullable:
             return rows
         after = None
@@ -95,17 +102,32 @@ def first_likers(
     Each list has a subquery with its own LIMIT. A window function would read all likes of an item.
     """
     unique = tables.keys.read(connection).unique
+    unit = tables.liked_at_unit
     pages: list[list[Like]] = []
     for batch in batches(lists, _LISTS_PER_QUERY):
         found: list[list[Like]] = [[] for _ in batch]
         padded = _padded(batch)
         query = _first_likers_query(tables, len(padded), unique=unique)
-        for number, user, *times in connection.execute(query, _parameters(tables, padded)).all():
+        for number, user, *times in _fetch(connection, tables, query, _parameters(tables, padded)):
             time = times[0] if times else None
-            at_us = NO_TIME if time is None else _micros(time, tables.liked_at_unit)
+            at_us = NO_TIME if time is None else microseconds(time, tables.liked_at, unit)
             found[number].append(Like(user, at_us))
         pages += found
     return [likes[:limit] for likes, (_, limit, _) in zip(pages, lists, strict=True)]
+
+
+def _fetch(
+    connection: Connection, tables: LikeTables, query: Any, parameters: dict[str, Any]
+) -> Sequence[Any]:
+    """Return the rows of a query whose last column is the time, if the table has one."""
+    try:
+        return connection.execute(query, parameters).all()
+    except (*CONVERSION_ERRORS, DataError) as error:
+        if tables.liked_at is None or (isinstance(error, DataError) and failures.sqlstate(error)):
+            raise
+        # If the time is not the cause, this raises the same error.
+        connection.execute(query.with_only_columns(*query.selected_columns[:-1]), parameters).all()
+        raise unreadable(tables.liked_at, getattr(error, "orig", error)) from error
 
 
 def _padded(lists: Sequence[_FirstPage]) -> Sequence[_FirstPage]:
@@ -198,13 +220,6 @@ def _after_cursor(
         earlier, same = at < short, or_(at == short, same)
     below = or_(earlier, and_(same, lower))
     return and_(at <= moment, below)  # The redundant bound lets an index seek to the cursor.
-
-
-def _micros(time: Any, unit: str | None) -> int:
-    """Return a column's value as Unix microseconds. A naive time is taken as UTC."""
-    if unit is not None:
-        return int(time) * MICROSECONDS[unit]
-    return unix_time(time if time.tzinfo else time.replace(tzinfo=datetime.UTC), "us")
 
 
 def _time(micros: int, column: Column[Any]) -> datetime.datetime:
