@@ -5,10 +5,10 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from unittest import mock
 
 from asgiref.sync import sync_to_async
@@ -16,6 +16,7 @@ from django.db import IntegrityError, models, transaction
 from django.utils import timezone
 
 from fencepost._context import ClientContext
+from fencepost._core.iterables import grouped
 from fencepost.integrations.django import likes as registry
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.integrations.django.likes.values import per_like
@@ -37,12 +38,15 @@ from fencepost.likes.store import (
     Poisoned,
     Snapshot,
     SnapshotRequest,
+    Statuses,
+    StatusRequest,
 )
 from fencepost.testing.django.borrowed import borrow
 
 _CONVERSIONS: Final = ("item_key", "user_key", "item_id", "user_id", "in_transaction", "excluded")
-_BORROWED: Final = ("likers", "liked_by", "existing", "remove_item")
-_QUERIES: Final = (*_BORROWED, "snapshot", "items", "sample", "inspect", "commit")
+_BORROWED: Final = ("likers", "likers_many", "liked_by", "existing", "remove_item")
+_READS: Final = ("snapshot", "snapshot_many", "statuses", "scan_likers", "count_rows_of")
+_QUERIES: Final = (*_BORROWED, *_READS, "items", "sample", "inspect", "commit")
 epochs: Final[dict[ShardId, int]] = {}
 """What the database would store about each shard. It is emptied together with the server."""
 keep_pending = False
@@ -130,6 +134,14 @@ class _SavingWriter:
         return result
 
 
+class _Item(NamedTuple):
+    """An item's count, which is None if it does not exist, its number of likes, and its likers."""
+
+    like_count: int | None = None
+    rows: int = 0
+    likers: Sequence[Id] = ()
+
+
 class _OrmStore:
     """A ``LikeStore`` without fencing or dead letters. A database error fails the test's call."""
 
@@ -141,8 +153,11 @@ class _OrmStore:
         self._per_like = per_like(schema)
         for name in (*_CONVERSIONS, *_BORROWED):
             setattr(self, name, getattr(real, name))
-        for name in _QUERIES if is_async else ():  # Only the test's thread has its transaction.
-            setattr(self, name, sync_to_async(getattr(self, name)))
+        # An optional method is used only if it is set on the same object as the one that it replaces.
+        for name in _QUERIES:
+            query = getattr(self, name)
+            # Only the test's thread has its transaction.
+            setattr(self, name, sync_to_async(query) if is_async else query)
 
     def epoch(self, place: ShardId) -> int:
         return epochs.get(place, 0)
@@ -153,9 +168,29 @@ class _OrmStore:
         return unchanged
 
     def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
-        count, likers = self._read(item)
-        complete = count is not None and max(count, len(likers)) <= full_max
-        return Snapshot(self.epoch(place), count, likers if complete else None, user in likers)
+        return self._snapshots([SnapshotRequest(place, item, user, full_max)])[0]
+
+    def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
+        return self._snapshots(requests)
+
+    def statuses(self, request: StatusRequest) -> Statuses:
+        places, items, pairs, limit = request
+        found = self._read([*items, *(item for item, _ in pairs)])
+        counts = []
+        for item in items:
+            count, rows, _ = found[item]
+            is_small = count is not None and limit is not None and max(count, rows) <= limit
+            counts.append(rows if is_small else count)
+        liked = [n for n, (item, user) in enumerate(pairs) if user in found[item].likers]
+        return Statuses([*map(self.epoch, places)], counts, liked)
+
+    def scan_likers(self, item: Id, limit: int, after: Id | None) -> Collection[Id]:
+        with borrow(self.schema.using) as connection:
+            return self._real._reads.scan_likers(connection, item, limit, after)
+
+    def count_rows_of(self, user: Id) -> int:
+        with borrow(self.schema.using) as connection:
+            return self._real._reads.count_rows_of(connection, user)
 
     def items(self, limit: int, after: Id | None) -> list[Id]:
         key = self.schema.item_id.attname
@@ -174,10 +209,10 @@ class _OrmStore:
         users: Sequence[Id],
         repair: bool,
     ) -> Inspected:
-        count, likers = self._read(item)
+        count, rows, likers = self._read([item])[item]
         if repair and self.schema.count is not None:
-            self.schema.items([item]).update(**{self.schema.count.attname: len(likers)})
-        return Inspected("", count, len(likers), tuple(user for user in users if user in likers))
+            self.schema.items([item]).update(**{self.schema.count.attname: rows})
+        return Inspected("", count, rows, tuple(user for user in users if user in likers))
 
     def commit(
         self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
@@ -232,12 +267,37 @@ class _OrmStore:
         schema = self.schema
         return schema.objects(schema.item_id.model).values_list(schema.item_id.attname, flat=True)
 
-    def _read(self, item: Id) -> tuple[int | None, tuple[Id, ...]]:
+    def _snapshots(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
+        found = self._read([request.item for request in requests])
+        snapshots = []
+        for place, item, user, full_max in requests:
+            count, rows, likers = found[item]
+            complete = likers if count is not None and max(count, rows) <= full_max else None
+            liked = user is not None and user in likers
+            snapshots.append(Snapshot(self.epoch(place), count, complete, liked))
+        return snapshots
+
+    def _read(self, items: Sequence[Id]) -> dict[Id, _Item]:
+        """Read any number of items in two queries, or in one if none exists."""
         schema = self.schema
-        for count in schema.items([item]).values_list(schema.count_or_zero(), flat=True):
-            likers = schema.likes([item]).values_list(schema.user.attname, flat=True)
-            return count, tuple(likers.distinct())
-        return None, ()
+
+        def key(field: Any, item: Id) -> str:
+            return str(field.get_db_prep_value(item, schema.connection))
+
+        def stored(field: Any) -> Any:  # A custom field would convert the id that it reads.
+            return models.ExpressionWrapper(models.F(field.attname), models.Field())
+
+        numbers = schema.count_or_zero(), schema.count_of(schema.of_outer_item(schema.likes()))
+        rows = schema.items(items).values_list(stored(schema.item_id), *numbers)
+        counts = {str(item): (count, number) for item, count, number in rows}
+        existing = [item for item in items if key(schema.item_id, item) in counts]
+        likes = schema.likes(existing).values_list(stored(schema.item), schema.user.attname)
+        likers = grouped((str(item), user) for item, user in likes.distinct())
+        found = dict.fromkeys(items, _Item())
+        for item in existing:
+            users = tuple(likers.get(key(schema.item, item), ()))
+            found[item] = _Item(*counts[key(schema.item_id, item)], users)
+        return found
 
 
 class _KindStore(_OrmStore):
@@ -250,14 +310,19 @@ class _KindStore(_OrmStore):
         super().__init__(schema, is_async)
         self._kinds = self._real._kinds
         self.apply_defaults = self._real.apply_defaults
-        previews = self._real.likers_many
-        self.likers_many: Any = sync_to_async(previews) if is_async else previews
 
-    def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
-        request = SnapshotRequest(place, item, user, full_max)
+    def statuses(self, request: StatusRequest) -> Statuses:
         with borrow(self.schema.using) as connection:
-            (found,) = self._real._reads.snapshot_many(connection, [request])
-        return replace(found, epoch=self.epoch(place))
+            found = self._real._statuses.read(connection, request)
+        return found._replace(epochs=[*map(self.epoch, request.places)])
+
+    def _snapshots(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
+        with borrow(self.schema.using) as connection:
+            found = self._real._reads.snapshot_many(connection, requests)
+        return [
+            replace(snapshot, epoch=self.epoch(request.place))
+            for snapshot, request in zip(found, requests, strict=True)
+        ]
 
     def inspect(
         self,

@@ -92,3 +92,14 @@ class Star(models.Model):
 
     class Meta:
         unique_together = (("recipe", "user"),)
+
+
+class Applause(models.Model):
+    """It outlives its user, and its time is a Unix time or NULL."""
+
+    story = models.ForeignKey(Story, models.CASCADE)
+    user = models.ForeignKey(Person, models.SET_NULL, null=True)
+    at = models.IntegerField(null=True)
+
+    class Meta:
+        unique_together = (("story", "user"),)

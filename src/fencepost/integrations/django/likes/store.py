@@ -147,7 +147,7 @@ class ModelStore(SqlLikes):
         """Return the first page of ``likers`` for each ``(item, limit, among)``, in order."""
         if not (self.write_through or self.excluded()):
             return super().likers_many(requests)
-        if self._kinds is None:  # Applications' tests count these queries.
+        if self._kinds is None and not self.write_through:  # Tests on SQLite count these queries.
             return [self.likers(request[0], request[1], None, request[2]) for request in requests]
         lists = [(self._rows(kind_in(each), [each[0]]), each[1], each[2]) for each in requests]
         return queries.first_pages(self.schema, lists)
