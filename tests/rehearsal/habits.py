@@ -63,6 +63,15 @@ def view_fails_after_its_calls(run):
     run.call("page", [run.post], 2, expect=[[2, True]])
 
 
+@scenario("flask", defaults="newest", since="1.1.0")
+def session_commits_after_a_write(run):
+    """The second view catches an SQL error, so PostgreSQL answers its commit with a rollback."""
+    run.call("rename_through_cache", run.post, "Saved", False)
+    run.call("title", run.post, expect="Saved")
+    run.call("rename_through_cache", run.post, "Rolled back", True)
+    run.call("title", run.post, expect="Saved")
+
+
 @scenario()
 def ids_as_text(run):
     run.call("title", str(run.post), expect=f"Post {run.post}")
@@ -201,6 +210,15 @@ def pooled_asgi_site(run):
         timeout=10,
     )
     run.call("title", run.post, expect="Edited")
+
+
+@scenario("django", defaults="newest", since="1.0.0")
+def sync_middleware_on_asgi(run):
+    """An async loader queries after its request has ended, behind one sync-only middleware."""
+    run.restart(asgi=True, sync_middleware=True)
+    run.ignore_effects("stock")
+    run.call("stock", run.post, expect=f"Post {run.post}")
+    refresh(run, "stock", run.post, stale=f"Post {run.post}")
 
 
 @scenario("django")

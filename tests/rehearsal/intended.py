@@ -212,10 +212,17 @@ SINCE_1_0_0 = [
     ),
 ]
 
+SINCE_1_1_0 = because(
+    "One reader waits for a refresh whose late query asgiref has refused.",
+    "sync_middleware_on_asgi *",
+    {"failure: timed out until stock is refreshed": None},
+)
+
 INTENDED = {
     "c73e3b2": SINCE_0_8_0,
     "44a5e70": SINCE_0_10_1,
     "bb63716": SINCE_0_11_1,
     "ed7ac92": SINCE_1_0_0_RC2,
     "2315b6e": SINCE_1_0_0,
+    "92ef938": SINCE_1_1_0,
 }

@@ -1,5 +1,6 @@
 """A Flask site with a scoped session. Its jobs run in a worker, and a script saves its drafts."""
 
+import contextlib
 import gc
 import multiprocessing
 import time
@@ -180,6 +181,19 @@ def rename(post, text, commit=True):
     else:
         cached_title(post)
         session.rollback()
+
+
+@action
+def rename_through_cache(post, text, catches_error):
+    def save(title):
+        session.get_one(Post, post).title = title
+        session.flush()
+
+    cache.write_through(cached_title.key(post), text, save)
+    if catches_error:
+        with contextlib.suppress(sa.exc.DataError):
+            session.execute(sa.text("SELECT 1 / 0"))
+    session.commit()
 
 
 @action

@@ -56,6 +56,9 @@ if size := CONFIG.get("pool_size"):
     pool = {"min_size": size, "timeout": 5}
     DATABASES["default"] |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": pool}}
 
+if CONFIG.get("sync_middleware"):
+    MIDDLEWARE = [f"{__package__}.views.sync_middleware"]
+
 if CONFIG.get("plain_likes"):
     FENCEPOST["LIKES"]["posts"] |= {"COUNT": None, "ON_FLUSH": None}
 

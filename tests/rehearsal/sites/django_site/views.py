@@ -145,6 +145,10 @@ def expire_event(post, language, zone):
     events().invalidate(f"{post}:{language}:{zone}", hard=False)
 
 
+def sync_middleware(get_response):
+    return lambda request: get_response(request)
+
+
 def stocks():
     return get_async_client().cache("stocks", ttl=1800, stale=1800)
 
