@@ -28,6 +28,10 @@ SUMMARY = {  # The rows that open docs/benchmarks.md, with the descriptions that
         "Invalidation, 1 argument": "Invalidations of a call with one argument",
         "Invalidation, 3 arguments": "Invalidations of a call with three arguments",
     },
+    "[Your own queries](#cost-to-your-own-queries)": {
+        "SQLAlchemy request": "Three reads and a commit in SQLAlchemy",
+        "Django request": "Three reads and a commit in Django",
+    },
     "[Locks](benchmark-details.md#locks-jobs-http-and-django)": {
         "Lock, 1 thread": "Acquire and release in one thread",
     },
@@ -57,6 +61,8 @@ def render(section: str, rows: Sequence[Row]) -> str:
         return _busy_key(rows)
     if section == "like_workers":
         return _like_workers(rows)
+    if section == "own_queries":
+        return _own_queries(rows)
     if section == "reactions":
         return _reactions(rows)
     if section == "small_server":
@@ -207,6 +213,15 @@ def _like_workers(rows: Sequence[Row]) -> str:
         ]
         lines.append([row["work"], *cells, f"{number(row['server_bytes'] / 1e6)} MB"])
     return _table(["Work", "Median", "p99", "Database CPU", "Total CPU", "Valkey memory"], lines)
+
+
+def _own_queries(rows: Sequence[Row]) -> str:
+    lines = []
+    for row in rows:
+        most, median, least = (1 / ratio - 1 for ratio in row["ratios"]["plain"]["client_us"])
+        added = f"{median:.0%} ({least:.0%} to {most:.0%})"
+        lines.append([row["work"], f"{number(row['fencepost']['client_us'])} µs", added])
+    return _table(["Work", "Client CPU", "Increase (quartiles)"], lines)
 
 
 def _reactions(rows: Sequence[Row]) -> str:

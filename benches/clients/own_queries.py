@@ -1,0 +1,104 @@
+"""A request that reads three rows and commits, and never uses fencepost."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
+from functools import partial
+
+from benches.clients import DEFAULTS, Round, RunRound, in_threads
+
+PRODUCTS = 10_000
+_IDS = itertools.cycle(range(1, PRODUCTS + 1))
+
+
+def _sqlalchemy(url: str, database: str, with_cache: bool) -> Callable[[], list[int]]:
+    import sqlalchemy as sa
+    from sqlalchemy import orm
+
+    class Base(orm.DeclarativeBase):
+        pass
+
+    class Product(Base):
+        __tablename__ = "products"
+        id = sa.Column(sa.Integer, primary_key=True)
+        title = sa.Column(sa.Text)
+        price = sa.Column(sa.Integer)
+
+    engine = sa.create_engine(database)
+    if with_cache:
+        from fencepost import Client
+
+        cache = Client.from_url(url, defaults=DEFAULTS).cache("prices")
+        assert cache.get(1, lambda: 7) == 7
+
+    def request() -> list[int]:
+        with orm.Session(engine) as session, session.begin():
+            return [session.get(Product, next(_IDS)).price for _ in range(3)]
+
+    return request
+
+
+def _django(url: str, database: str, with_cache: bool) -> Callable[[], list[int]]:
+    import django
+    from django.conf import settings
+    from django.core.cache import cache
+    from django.core.signals import request_finished, request_started
+    from django.db import models, transaction
+    from sqlalchemy import make_url
+
+    parts = make_url(database)
+    default = {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": parts.database,
+        "USER": parts.username,
+        "HOST": parts.query["host"],
+        "CONN_MAX_AGE": None,
+    }
+    integration = {
+        "INSTALLED_APPS": ["fencepost.integrations.django"],
+        "FENCEPOST": {"LOCATION": url, "DEFAULTS": DEFAULTS},
+        "CACHES": {"default": {"BACKEND": "fencepost.integrations.django.FencepostCache"}},
+    }
+    settings.configure(
+        SECRET_KEY="benchmark", DATABASES={"default": default}, **integration if with_cache else {}
+    )
+    django.setup()
+    assert cache.get_or_set("price", lambda: 7) == 7
+
+    class Product(models.Model):
+        id = models.IntegerField(primary_key=True)
+        title = models.TextField()
+        price = models.IntegerField()
+
+        class Meta:
+            app_label = "shop"
+            db_table = "products"
+
+    def request() -> list[int]:
+        request_started.send(None)
+        with transaction.atomic():
+            prices = [Product.objects.get(pk=next(_IDS)).price for _ in range(3)]
+        request_finished.send(None)
+        return prices
+
+    return request
+
+
+async def _site(orm: str, url: str, database: str, *, with_cache: bool) -> AsyncIterator[RunRound]:
+    request = {"SQLAlchemy": _sqlalchemy, "Django": _django}[orm](url, database, with_cache)
+
+    def checked() -> None:
+        assert request() == [7, 7, 7]
+
+    repeat = in_threads(checked, 1)
+
+    async def run(seconds: float) -> Round:
+        return replace(await repeat(seconds), server_cpu=None)
+
+    yield run
+
+
+fencepost = partial(_site, with_cache=True)
+plain = partial(_site, with_cache=False)
