@@ -118,3 +118,13 @@ def test_no_automatic_flusher_runs_under_isolation():
     assert flushes()
     with Isolation():
         assert not flushes()
+
+
+@on_sqlite
+def test_reset_of_an_outer_isolation_leaves_the_clients_on_the_inner_server():
+    with Isolation() as outer, Isolation():
+        location = get_client().location
+        cache.set("key", "test")
+        outer.reset()
+        assert get_client().location == location
+        assert cache.get("key") is None

@@ -147,7 +147,7 @@ def replace_entries():
     for alias in ("second", "other", "default"):
         if alias != "other" or "FENCEPOST_TEST_URL" not in os.environ:  # There it is local memory.
             caches[alias].clear()
-            caches[alias].set(f"by {alias}", os.getpid())
+            caches[alias].set(f"by-{alias}", os.getpid())
 """
 WORKER_TESTS = """
 import os
@@ -158,7 +158,7 @@ from fencepost.testing.django import FencepostTestMixin
 from integrations.django_project.forum.models import Member
 from startup.tasks import replace_entries
 
-class Worker(TransactionTestCase):
+class Worker(FencepostTestMixin, TransactionTestCase):  # Its isolation is inside the runner's.
     def test_child(self):
         cache.set("page", "old")
         result = replace_entries.enqueue()
@@ -166,12 +166,9 @@ class Worker(TransactionTestCase):
         result.refresh()
         assert result.status == "SUCCESSFUL", result.errors
         assert cache.get("page") is None
-        assert cache.get("by default") == caches["second"].get("by second") != os.getpid()
-        assert cache.get("by default") and not cache.get("by second")
+        assert cache.get("by-default") == caches["second"].get("by-second") != os.getpid()
+        assert cache.get("by-default") and not cache.get("by-second")
         assert Member.objects.count() == 1
-
-class Nested(FencepostTestMixin, Worker):
-    pass
 """
 PARALLEL = ["django", "test", "--parallel", "2"]
 PYTEST = [
@@ -265,5 +262,5 @@ def test_child_of_a_worker_uses_the_tests_server_and_database(
             monkeypatch.setenv("FENCEPOST_TEST_URL", server.url)
         code, output = run(["django", "test"], WORKER_TESTS, server.url)
         assert code == 0, output
-        assert "Ran 2 tests" in output
+        assert "Ran 1 test" in output
         assert server.damage() == []

@@ -112,13 +112,15 @@ class Isolation:
 
     def reset(self) -> None:
         """Delete the tests' keys, and reset what the process remembers about them."""
-        # A client keeps the namespace of an inner isolation, because each change searches the heap.
-        for server in {self._server, *filter(None, map(server_of, self._urls))}:
+        # A client stays with an inner isolation. A worker's children are there too, and each change
+        # of a namespace searches the heap.
+        inner = self._active[-1] if self in self._active else self
+        for server in {self._server, inner._server, *filter(None, map(server_of, self._urls))}:
             server.empty()
         self._epochs.clear()
         for cache in self._local_caches.values():
             cache.clear()
-        for client, url in self._urls.items():
+        for client, url in (self._urls | inner._urls).items():
             attach(client, server_of(client) or url, {})
 
     @property
