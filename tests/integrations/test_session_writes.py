@@ -132,6 +132,14 @@ def test_entry_needs_the_savepoints_around_its_write(cache, session, savepoint, 
     assert cache.get(1, lambda: "miss") == expected
 
 
+def test_rollback_in_a_statement_of_the_application(cache, session):
+    session.execute(text("SAVEPOINT edit"))
+    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
+    session.execute(text("rollback to edit"))
+    session.commit()
+    assert cache.peek(1) is None
+
+
 @pytest.fixture(params=[True, False], ids=["checked", "control"])
 def checks_commit(request, monkeypatch):
     if not request.param:
