@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import functools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any, Final
@@ -117,15 +117,26 @@ def closing_after_request() -> AbstractContextManager[None]:
     return _NO_REQUEST if request is None else _Loader(request)
 
 
-def outlived_request(error: BaseException | None, depth: int = _MAX_WRAPPED) -> bool:
-    """Return whether a load has failed because asgiref refused a late query, however it is wrapped."""
-    if error is None or not depth:
-        return False
-    if undocumented.is_from_thread_executor(error):
-        return True
-    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    wrapped = (error.__cause__ or error.__context__, *members)
-    return any(outlived_request(each, depth - 1) for each in wrapped)
+def outlived_request(error: BaseException | None) -> bool:
+    """Return whether a load has failed because asgiref refused a late query."""
+    return any(map(undocumented.is_from_thread_executor, _with_wrapped(error)))
+
+
+def release_request(error: BaseException) -> None:
+    """Drop the frames of a logged error. Their cycles would keep a request and its thread alive."""
+    if _asgi_context() is not None:
+        for each in _with_wrapped(error):
+            each.__traceback__ = None
+
+
+def _with_wrapped(
+    error: BaseException | None, depth: int = _MAX_WRAPPED
+) -> Iterator[BaseException]:
+    if error is not None and depth:
+        yield error
+        members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+        for each in (error.__cause__ or error.__context__, *members):
+            yield from _with_wrapped(each, depth - 1)
 
 
 def _asgi_context() -> object | None:

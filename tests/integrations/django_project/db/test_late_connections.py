@@ -10,7 +10,7 @@ import weakref
 import pytest
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.core.signals import request_finished, request_started
-from django.db import connection, connections, transaction
+from django.db import DatabaseError, connection, connections, transaction
 from django.db.backends.signals import connection_created
 
 from fencepost import AsyncClient, WaitTimeout
@@ -176,7 +176,7 @@ def no_collector():
     gc.enable()
 
 
-@pytest.mark.parametrize("fails_in", ["a service", "a query", "nothing"])
+@pytest.mark.parametrize("fails_in", ["a service", "a query", "a wrapped query", "nothing"])
 async def test_refresh_leaves_no_thread(cache, opened, no_collector, monkeypatch, fails_in):
     go = asyncio.Event()
     contexts = []
@@ -189,6 +189,11 @@ async def test_refresh_leaves_no_thread(cache, opened, no_collector, monkeypatch
         await go.wait()
         if fails_in == "a service":
             raise ConnectionError
+        if fails_in == "a wrapped query":
+            try:
+                await sync_to_async(fail)()
+            except DatabaseError as error:
+                raise LookupError from error
         return await sync_to_async(fail if fails_in == "a query" else query)()
 
     async def visit():

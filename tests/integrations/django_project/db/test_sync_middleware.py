@@ -1,6 +1,7 @@
 """Behind sync-only middleware, asgiref 3.9 and later refuse a loader's queries after its request."""
 
 import asyncio
+from dataclasses import replace
 
 import asgiref
 import pytest
@@ -96,6 +97,18 @@ async def test_next_reader_gets_the_new_value(cache, read, load):
     loader = Loader(load)
     loader.go.set()
     assert await visit(lambda: read(cache, loader)) == "new"
+
+
+@only_if_refused
+@pytest.mark.parametrize("read", [get, get_many])
+async def test_reader_waits_for_a_load_that_takes_longer_than_wait(cache, read):
+    cache.options = replace(cache.options, wait=0)
+    await refresh_after_its_request(cache, read)
+    loader = Loader()
+    reader = visit(lambda: read(cache, loader))
+    await loader.has_begun.wait()
+    loader.go.set()
+    assert await reader == "new"
 
 
 @only_if_refused
