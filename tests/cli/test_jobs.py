@@ -23,7 +23,7 @@ from fencepost._core.keys import job_keys
 from fencepost.cli import jobs as job_commands
 from fencepost.cli import main
 from fencepost.dashboard.queries import jobs as job_queries
-from fencepost.jobs import Backoff, RateLimit
+from fencepost.jobs import Backoff, RateLimit, listing
 from fencepost.jobs.encoding.record import with_metadata
 from fencepost.jobs.protocol import WorkerIdentity
 from support import preloaded
@@ -624,7 +624,37 @@ def test_list_shows_the_match_and_a_call_that_selects(run: Any, mail: Mail, comm
     assert output.endswith("x joann@example.org'\n")
     for line in run(command, "ma:il").output.splitlines():
         call = line[line.index("welcome(") : line.index(" dead since")]
-        assert run(command, "ma:il", "--match", call).output == f"{line}\n"
+        [found] = run(command, "ma:il", "--match", call).output.splitlines()
+        assert found.startswith(line)
+        assert ("joann@" in found) == ("…" in call)
+
+
+@pytest.mark.parametrize(
+    ("retries", "line"), [(1, "retry"), (1, "cancel --retrying --yes"), (0, "dead --discard")]
+)
+def test_shortened_call_of_several_customers_changes_nothing(run, client, retries, line) -> None:
+    queue = client.jobs("hooks")
+
+    @queue.job(retries=retries, backoff=Backoff(3600, cap=3600))
+    def hook(address: str) -> None:
+        raise ConnectionError
+
+    for customer in ("ann", "bob"):
+        hook.send("x" * 50 + customer)
+    queue.worker().run(burst=True, signals=False)
+    command, *options = line.split()
+    result = run(command, "hooks", *options, "--match", f"hook('{'x' * 38}…)")
+    assert (result.exit_code, "stands for 2 different ones" in result.stderr) == (1, True)
+    assert queue.count().due + queue.count().dead == 2
+    run(command, "hooks", *options, "--match", f"hook('{'x' * 50}ann')")
+    assert queue.count().due + queue.count().dead == 1
+
+
+def test_task_beyond_the_sample_is_not_called_unknown(run, client, monkeypatch) -> None:
+    monkeypatch.setattr(listing, "_SAMPLE", 2)
+    for task in ("bulk", "bulk", "bulk", "receipt"):
+        client.jobs("shop").task(task).send()
+    assert run("dead", "shop", "--task", "receipt").stderr == ""
 
 
 @pytest.mark.parametrize(

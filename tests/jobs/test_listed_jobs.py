@@ -71,6 +71,23 @@ def test_retrying_jobs_are_the_waiting_ones_whose_last_attempt_failed(client):
     assert (queue.state("a"), queue.state("planned")) == ("due", "due")
 
 
+def test_cancelling_spares_hooks_and_jobs_that_have_never_run(client):
+    queue = Incident(client)
+
+    def found(task=None, **options):
+        search = Search(queue.io, queue.queue, WAITING, Selection(task), True, **options)
+        return {job.summary.id for job in run_sync(search.find(9))[0]}
+
+    client.jobs("x").task("fencepost.on_dead.1").named("hook").send()
+    queue.add(make_job("failed"))
+    queue.attempt()
+    queue.add(make_job("deferred"))
+    queue.attempt("U")
+    assert found() == {"hook", "failed", "deferred"}
+    assert found(to_cancel=True) == {"failed"}
+    assert found("fencepost.on_dead.1", to_cancel=True) == {"hook"}
+
+
 CHANGES = {
     "started": Incident.start,
     "died": lambda queue: queue.end("X"),

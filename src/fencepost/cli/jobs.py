@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import socket
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from difflib import get_close_matches
 from shlex import quote
@@ -42,6 +42,7 @@ _PAGE: Final = 100
 _PREVIEW: Final = 10
 _EXPIRED: Final = "expired, so it stays dead; send it again or discard it"
 _RESTARTED: Final = "its expires counts from now, so it is behind the other ready jobs"
+_LEFT_ALONE: Final = "left alone, because they have run or changed since the search"
 _PROGRESS_STEP: Final = 10_000
 _STATE_LABELS: Final = {
     "due": "due",
@@ -317,7 +318,11 @@ def _format_found(job: FoundJob, selection: Selection) -> str:
 
 def _format_dead(job: DeadJob, selection: Selection) -> str:
     details = f"dead since {utc(job.at)}, {job.tries} failed, {job.crashes} crashed: {job.reason}"
-    return _format_row(job.id, Body(job.task, list(job.args), job.kwargs), details, selection)
+    return _format_row(job.id, _body_of(job), details, selection)
+
+
+def _body_of(job: DeadJob) -> Body:
+    return Body(job.task, list(job.args), job.kwargs)
 
 
 def _format_row(id: str, body: Body, details: str, selection: Selection) -> str:
@@ -443,8 +448,10 @@ def _run_retries(target: Target, queue: str, task: str | None, match: str | None
     if match is None:
         count = opened.retry_now(task)
     else:
-        found = _find_retrying(opened, ["due"], Selection(task, match))
+        found = _find_retrying(opened, Selection(task, match))
         count = run_sync(protocol.run_listed(*_access(opened), _versions(found)))
+        if skipped := len(found) - count:
+            echo(f"{skipped} {_LEFT_ALONE}", err=True)
     target.print({"queue": queue, "retried": count}, [f"{count} ready"])
     if count or target.as_json:
         return
@@ -454,10 +461,22 @@ def _run_retries(target: Target, queue: str, task: str | None, match: str | None
         _note_unknown_task(target, opened, task)
 
 
-def _find_retrying(queue: Jobs, states: Sequence[str], selection: Selection) -> list[FoundJob]:
-    search = Search(*_access(queue), states, selection, failed_only=True)
+def _find_retrying(queue: Jobs, selection: Selection, *, to_cancel: bool = False) -> list[FoundJob]:
+    states = WAITING if to_cancel else ["due"]
+    search = Search(*_access(queue), states, selection, failed_only=True, to_cancel=to_cancel)
     found, _ = run_sync(search.find(sys.maxsize))
+    _require_one_call(selection, (job.body for job in found))
     return found
+
+
+def _require_one_call(selection: Selection, bodies: Iterable[Body]) -> None:
+    """Refuse to change jobs if a pasted call is shortened, and so stands for different ones."""
+    calls = {selection.unshortened(body) for body in bodies} - {""}
+    if len(calls) > 1:
+        raise click.ClickException(
+            f"--match is a shortened call that stands for {len(calls)} different ones, so nothing "
+            "was changed; pass job ids, or a whole call as `jobs list --match` prints it"
+        )
 
 
 def _versions(found: list[FoundJob]) -> dict[str, str]:
@@ -501,7 +520,7 @@ def cancel(
 
 def _cancel_retries(target: Target, queue: str, selection: Selection, yes: bool) -> None:
     opened = _open(target, queue, must_exist=True)
-    found = _find_retrying(opened, WAITING, selection)
+    found = _find_retrying(opened, selection, to_cancel=True)
     if found and not yes:
         for job in found[:_PREVIEW]:
             echo(_format_found(job, selection), err=True)
@@ -513,7 +532,7 @@ def _cancel_retries(target: Target, queue: str, selection: Selection, yes: bool)
     skipped = len(found) - count
     lines = [f"{count} cancelled"]
     if skipped:
-        lines.append(f"{skipped} left alone, because they have run or changed since the search")
+        lines.append(f"{skipped} {_LEFT_ALONE}")
     target.print({"queue": queue, "cancelled": count, "skipped": skipped}, lines, ok=not skipped)
     if not found:
         _note_unknown_task(target, opened, selection.task)
@@ -568,6 +587,8 @@ def dead(
     has_more = not every and len(found) > limit
     if has_more:
         found.pop()
+    if replay or discard:
+        _require_one_call(selection, map(_body_of, found))
     others = opened.count().dead - len(found)  # After a replay, some may have died again.
     ids = [job.id for job in reversed(found)]
     count, expired = run_sync(replay_dead(opened.binding, ids if replay else [], keep_expired))

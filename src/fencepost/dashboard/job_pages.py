@@ -203,6 +203,7 @@ async def review(request: Request) -> Response:
     states = reviewed_jobs.ACTIONS[action]
     dead = "dead" in states
     search = _requested_search(request, report, states, failed_only=not dead)
+    search = dataclasses.replace(search, to_cancel=action == "cancel")
     found, progress = await monitor.run(search.find, reviewed_jobs.MAX_JOBS)
     # Thousands of rows would block the event loop of an application that mounts the dashboard.
     return await run_in_threadpool(

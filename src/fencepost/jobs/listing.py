@@ -11,7 +11,7 @@ from fencepost.jobs import history, inspect
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.encoding.record import Body
 from fencepost.jobs.protocol import QueueContext
-from fencepost.jobs.search import Search, select_jobs
+from fencepost.jobs.search import INTERNAL_PREFIX, Search, select_jobs
 from fencepost.jobs.selection import Selection, own_call
 
 ListedState: TypeAlias = Literal["due", "ready", "running", "dead"]
@@ -59,16 +59,22 @@ async def read_page(
 
 
 async def known_tasks(io: Port, queue: QueueContext) -> set[str]:
-    """Return the tasks that workers have declared, and those in a sample of the jobs and history."""
+    """Return the tasks that workers have declared, and those in a sample of the jobs and history.
+
+    Returns none if no worker has declared any and the sample is incomplete, which proves nothing.
+    """
     rules = await io.run(commands.hgetall(queue.keys.rules))
     names = {field[1:] for field in rules if field.startswith("t")}
+    is_declared = bool(names)
     events = await history.attempts(io, queue, Selection(), _SAMPLE, _SAMPLE)
     names.update(entry.task for entry in events.entries)
     for state in inspect.STATES:
         search = Search(io, queue, [state], Selection(), max_bytes=_SAMPLE_BYTES)
-        found, _ = await search.find(_SAMPLE)
+        found, progress = await search.find(_SAMPLE)
+        if progress.cursor and not is_declared:
+            return set()
         names.update(call.task for job in found for call in (job.body, own_call(job.body)))
-    return {name for name in names if name and not name.startswith("fencepost.")}
+    return {name for name in names if name and not name.startswith(INTERNAL_PREFIX)}
 
 
 def _queued_job(job: inspect.JobSummary, body: Body, state: ListedState) -> QueuedJob:

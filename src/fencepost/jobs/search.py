@@ -25,6 +25,8 @@ from fencepost.jobs.selection import Selection, own_call
 
 WAITING: Final = ("due", "ready")
 """The states of a waiting job, in an order in which a search meets one that becomes ready."""
+INTERNAL_PREFIX: Final = "fencepost."
+"""Starts the names of fencepost's own tasks."""
 _FIRST_PAGE: Final = 50
 _PAGE_BYTES: Final = 1 << 20  # The jobs of each page predict how many fit in the next.
 
@@ -60,6 +62,8 @@ class Search:
     Attributes:
         states: The states to read, in order.
         failed_only: Whether to skip the jobs that have not failed, or have snoozed since.
+        to_cancel: Whether to skip the jobs that a worker has only left to others, and the internal
+            ones, such as ``on_dead`` hooks, unless the selection names their task.
         after: The cursor of an earlier search of the same states.
         max_jobs: Number of examined jobs at which the search stops early.
         max_bytes: Total size of the examined records at which the search stops early.
@@ -70,6 +74,7 @@ class Search:
     states: Sequence[str]
     selection: Selection
     failed_only: bool = False
+    to_cancel: bool = False
     after: Cursor | None = None
     max_jobs: float = math.inf
     max_bytes: float = math.inf
@@ -132,6 +137,10 @@ class Search:
         counts = parse_counts(row.counts or b"")
         if self.failed_only and (not row.counts or counts.reason == SNOOZED):
             return None
+        if self.to_cancel:
+            has_run = counts.tries or counts.crashes or counts.unseen
+            if not has_run or (body.task.startswith(INTERNAL_PREFIX) and not self.selection.task):
+                return None
         if not self.selection.selects(id, body, counts.reason):
             return None
         summary = inspect.summarize(id, state, at.score, body, counts, row.claim)

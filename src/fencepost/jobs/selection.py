@@ -20,6 +20,7 @@ TERMINAL_WIDTH: Final = 40
 """Maximum number of characters per argument in the terminal's lists."""
 PAGE_WIDTH: Final = 200
 """Maximum number of characters per argument in the dashboard's lists."""
+_MAX_CALL: Final = 1000
 _CONTEXT: Final = 30  # An excerpt has this many characters on each side of the match.
 
 
@@ -77,6 +78,13 @@ class Selection:
             before = "…" if start > _CONTEXT else ""
             after = "…" if end + _CONTEXT < len(text) else ""
             return printable(f"{before}{text[max(start - _CONTEXT, 0) : end + _CONTEXT]}{after}")
+        return self.unshortened(body)[:_MAX_CALL]
+
+    def unshortened(self, body: Body) -> str:
+        """Return a job's whole call if ``match`` is its shortened form, which others may share."""
+        wanted = (self.match or "").casefold().strip()
+        if "…" in wanted and _is_printed_call(wanted, body, own_call(body)):
+            return format_call(body, sys.maxsize)
         return ""
 
 
