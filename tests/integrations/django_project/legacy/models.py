@@ -95,11 +95,8 @@ class Star(models.Model):
 
 
 class Applause(models.Model):
-    """It outlives its user, and its time is a Unix time or NULL."""
+    """It outlives its user, may have duplicates, and its time is a Unix time or NULL."""
 
     story = models.ForeignKey(Story, models.CASCADE)
     user = models.ForeignKey(Person, models.SET_NULL, null=True)
     at = models.IntegerField(null=True)
-
-    class Meta:
-        unique_together = (("story", "user"),)

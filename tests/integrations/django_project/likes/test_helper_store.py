@@ -70,6 +70,8 @@ def fill(site, schema, items, users):
         if schema.liked_at_unit:
             values["at"] = n % 3 or None
         rows.append(schema.model(**values))
+    if schema.liked_at_unit:  # The duplicate of a timed row has no time.
+        rows.append(schema.model(story_id=rows[1].story_id, user_id=rows[1].user_id))
     models.QuerySet(schema.model).bulk_create(rows)
 
 

@@ -104,8 +104,9 @@ def _entries(schema: LikeModels, key: str, rows: Any, after: Cursor | None) -> A
         moment = _field_value(schema, after.at_us)
         rest = rest & Q((at, moment)) | Q((f"{at}__lt", moment)) | Q((at, None))
     if not schema.is_unique:  # List duplicate rows once, at their latest time.
-        later = rows.filter((key, OuterRef(key)), (f"{at}__gt", OuterRef(at)))
-        ids = ids.exclude(Exists(later))
+        timed = rows.filter((key, OuterRef(key)), (f"{at}__isnull", False))
+        later = timed.filter((f"{at}__gt", OuterRef(at)))
+        ids = ids.exclude(Exists(later)).exclude(Q((at, None)) & Exists(timed))
     return ids.filter(rest).order_by(F(at).desc(nulls_last=True), f"-{key}")
 
 
