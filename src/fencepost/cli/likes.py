@@ -275,7 +275,9 @@ def adopt(as_json: bool, **options: Any) -> None:
 
 @likes.command("discard-journal")
 @_common_options
-@click.confirmation_option(prompt="Delete all pending likes permanently?")
+@click.confirmation_option(
+    prompt="Without --app, this acts on campus. Delete all pending likes permanently?"
+)
 def discard_journal(as_json: bool, **options: Any) -> None:
     """Delete the pending changes and cached items, after the database was reset."""
 
