@@ -133,17 +133,20 @@ CACHES["moving"] = {
 WORKER_SETTINGS = """
 TASKS = {"default": {"BACKEND": "fencepost.integrations.django.tasks.FencepostBackend", "QUEUES": []}}
 DATABASES["default"]["TEST"] = {"NAME": "test.db"}
+DATABASES["undeclared"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "undeclared.db"}
 CACHES["second"] = {**CACHES["default"], "LOCATION": f"{URL.partition('?')[0]}?db=5"}
 """
 TASKS = """
 import os
 from django.core.cache import caches
+from django.db import connections
 from fencepost.integrations.django.tasks.framework import base
 from integrations.django_project.like_site import members
 
 @base.task
 def replace_entries():
     members(1)
+    connections["undeclared"].cursor().execute("CREATE TABLE real (id int)")
     for alias in ("second", "other", "default"):
         if alias != "other" or "FENCEPOST_TEST_URL" not in os.environ:  # There it is local memory.
             caches[alias].clear()
@@ -169,6 +172,7 @@ class Worker(FencepostTestMixin, TransactionTestCase):  # Its isolation is insid
         assert cache.get("by-default") == caches["second"].get("by-second") != os.getpid()
         assert cache.get("by-default") and not cache.get("by-second")
         assert Member.objects.count() == 1
+        assert not os.path.exists("undeclared.db") or not os.path.getsize("undeclared.db")
 """
 PARALLEL = ["django", "test", "--parallel", "2"]
 PYTEST = [

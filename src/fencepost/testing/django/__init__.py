@@ -37,6 +37,7 @@ from fencepost.testing.shared import SharedServer, is_configured
 __all__ = ["FencepostTestMixin", "Isolation", "keep_likes_pending"]
 
 _CHILD_VARIABLE: Final = "_FENCEPOST_TEST_CHILD"
+_DATABASE_ADDRESS: Final = ("NAME", "HOST", "PORT", "USER", "PASSWORD")
 _LOCAL_CACHE: Final = "django.core.cache.backends.locmem.LocMemCache"
 _VALUE_OPTIONS: Final = ("serializer", "compressor")  # Other options may name servers or passwords.
 
@@ -130,10 +131,10 @@ class Isolation:
     def _prepare_children(self) -> str:
         """Describe the test's servers and databases to a worker's children, and name their program."""
         caches.all()  # Each cache needs its database number before a child can choose another.
-        names = {each.alias: str(each.settings_dict["NAME"]) for each in connections.all()}
+        databases = {each.alias: _database_for_child(each) for each in connections.all()}
         isolations = [(each._address, each._databases) for each in self._active]
         # Other users can read a command line, and a location may have a password.
-        os.environ[_CHILD_VARIABLE] = json.dumps([names, isolations])
+        os.environ[_CHILD_VARIABLE] = json.dumps([databases, isolations], default=str)
         self._stack.callback(os.environ.pop, _CHILD_VARIABLE, None)
         return "fencepost.testing.django.worker_child"
 
@@ -188,6 +189,15 @@ class Isolation:
             self._urls[client] = url
             attach(client, url, {}, location)
         return pair
+
+
+def _database_for_child(connection: Any) -> dict[str, Any]:
+    """Return the address of a test database. An alias that the test may not use can be the real one."""
+    try:
+        connection.ensure_connection()
+    except Exception:
+        return {"NAME": ":memory:"}  # It is empty on SQLite, and does not exist elsewhere.
+    return {key: connection.settings_dict[key] for key in _DATABASE_ADDRESS}
 
 
 def _disconnect(aliases: list[str]) -> None:

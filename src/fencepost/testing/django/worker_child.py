@@ -17,9 +17,9 @@ from fencepost.testing.django import _CHILD_VARIABLE, Isolation
 
 if __name__ == "__main__":
     sys.path[:] = json.loads(sys.argv[1])  # The settings may need it.
-    names, isolations = json.loads(os.environ[_CHILD_VARIABLE])
+    addresses, isolations = json.loads(os.environ[_CHILD_VARIABLE])
     for alias, config in settings.DATABASES.items():
-        config["NAME"] = names.get(alias, config.get("NAME"))
+        config.update(addresses.get(alias, {}))
     for address, databases in isolations:
         Isolation()._enter(address, databases)
     runpy.run_module("fencepost.integrations.django.worker_child", run_name="__main__")
