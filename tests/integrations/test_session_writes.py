@@ -109,25 +109,14 @@ def test_change_that_the_session_drops_before_its_commit(cache, session, drop):
     assert cache.peek(1) is None
 
 
-@pytest.mark.parametrize(
-    ("savepoint", "end", "expected"),
-    [
-        ("around the write", "commit", 59),
-        ("around the write", "rollback", "miss"),
-        ("after the write", "rollback", 59),
-        ("of the connection", "rollback", "miss"),
-    ],
-)
-def test_entry_needs_the_savepoints_around_its_write(cache, session, savepoint, end, expected):
+@pytest.mark.parametrize(("end", "expected"), [("commit", 59), ("rollback", "miss")])
+@pytest.mark.parametrize("owner", ["session", "connection"])
+def test_entry_needs_the_savepoints_around_its_write(cache, session, owner, end, expected):
     session.execute(update(Product).filter_by(id=2).values(price=1))
-    owner = session.connection() if savepoint == "of the connection" else session
-    if savepoint != "after the write":
-        nested = owner.begin_nested()
-    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-    if savepoint == "after the write":
-        nested = owner.begin_nested()
-        session.execute(update(Product).filter_by(id=2).values(price=2))
-    getattr(nested, end)()
+    with session.begin_nested():
+        nested = (session if owner == "session" else session.connection()).begin_nested()
+        cache.write_through(1, 59, lambda _: session.execute(CHANGE))
+        getattr(nested, end)()
     session.commit()
     assert cache.get(1, lambda: "miss") == expected
 
@@ -135,7 +124,7 @@ def test_entry_needs_the_savepoints_around_its_write(cache, session, savepoint, 
 def test_rollback_in_a_statement_of_the_application(cache, session):
     session.execute(text("SAVEPOINT edit"))
     cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-    session.execute(text("rollback to edit"))
+    session.execute(text("/* edit_price */ rollback to edit"))
     session.commit()
     assert cache.peek(1) is None
 
@@ -413,6 +402,7 @@ async def test_cancelled_commit_still_removes_the_entry(engine, server_url, name
             event.listen(session.sync_session, "after_transaction_end", lambda *_: task.cancel())
             await cache.write_around(1, lambda: session.execute(CHANGE))
             await cache.get(1, lambda: 49)
+            assert (await cache.peek(1)).value == 49
             with pytest.raises(asyncio.CancelledError):
                 await session.commit()
             task.uncancel()

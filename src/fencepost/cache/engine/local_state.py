@@ -205,7 +205,7 @@ class RecentFailures:
     def __init__(self, error_ttl: float) -> None:
         self._error_ttl = error_ttl
         self._by_key: OrderedDict[str, _Failure] = OrderedDict()
-        self._outlived: OrderedDict[str, bool] = OrderedDict()  # These outlast a quiet night.
+        self._outlived: OrderedDict[str, bool] = OrderedDict()  # These never expire.
 
     def add_outlived(self, keys: Iterable[str]) -> None:
         """Record that a refresh has failed only because its request had ended."""
