@@ -630,7 +630,8 @@ def test_list_shows_the_match_and_a_call_that_selects(run: Any, mail: Mail, comm
 
 
 @pytest.mark.parametrize(
-    ("retries", "line"), [(1, "retry"), (1, "cancel --retrying --yes"), (0, "dead --discard")]
+    ("retries", "line"),
+    [(1, "retry"), (1, "cancel --retrying --yes"), (0, "dead --discard --limit 1")],
 )
 def test_shortened_call_of_several_customers_changes_nothing(run, client, retries, line) -> None:
     queue = client.jobs("hooks")
@@ -655,6 +656,7 @@ def test_task_beyond_the_sample_is_not_called_unknown(run, client, monkeypatch) 
     for task in ("bulk", "bulk", "bulk", "receipt"):
         client.jobs("shop").task(task).send()
     assert run("dead", "shop", "--task", "receipt").stderr == ""
+    assert "was not found" in run("dead", "shop", "--task", "reciept").stderr
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,8 @@ from __future__ import annotations
 import dataclasses
 import socket
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from datetime import datetime
-from difflib import get_close_matches
 from shlex import quote
 from typing import Any, Final
 
@@ -30,7 +29,7 @@ from fencepost.jobs.dead import replay_dead
 from fencepost.jobs.encoding.record import Body, Unreadable, unpack_value
 from fencepost.jobs.history import attempts
 from fencepost.jobs.inspect import STATES, FoundJob, HistoryEntry, JobSummary
-from fencepost.jobs.listing import known_tasks
+from fencepost.jobs.listing import closest_tasks
 from fencepost.jobs.protocol import QueueContext
 from fencepost.jobs.search import WAITING, Search, select_jobs
 from fencepost.jobs.selection import TERMINAL_WIDTH, Selection, format_arguments, format_call
@@ -87,9 +86,7 @@ def _note_unknown_task(target: Target, queue: Jobs, task: str | None) -> None:
     """Explain an empty result, if the queue has no trace of the selected task."""
     if task is None or target.as_json:
         return
-    known = run_sync(known_tasks(*_access(queue)))
-    if known and task not in known:
-        closest = ", ".join(get_close_matches(task, known, n=5, cutoff=0))
+    if closest := ", ".join(run_sync(closest_tasks(*_access(queue), task))):
         echo(f"task {task!r} was not found; the closest names are {closest}", err=True)
 
 
@@ -318,11 +315,7 @@ def _format_found(job: FoundJob, selection: Selection) -> str:
 
 def _format_dead(job: DeadJob, selection: Selection) -> str:
     details = f"dead since {utc(job.at)}, {job.tries} failed, {job.crashes} crashed: {job.reason}"
-    return _format_row(job.id, _body_of(job), details, selection)
-
-
-def _body_of(job: DeadJob) -> Body:
-    return Body(job.task, list(job.args), job.kwargs)
+    return _format_row(job.id, Body(job.task, list(job.args), job.kwargs), details, selection)
 
 
 def _format_row(id: str, body: Body, details: str, selection: Selection) -> str:
@@ -462,20 +455,23 @@ def _run_retries(target: Target, queue: str, task: str | None, match: str | None
 
 
 def _find_retrying(queue: Jobs, selection: Selection, *, to_cancel: bool = False) -> list[FoundJob]:
+    _require_one_call(queue, selection)
     states = WAITING if to_cancel else ["due"]
     search = Search(*_access(queue), states, selection, failed_only=True, to_cancel=to_cancel)
     found, _ = run_sync(search.find(sys.maxsize))
-    _require_one_call(selection, (job.body for job in found))
     return found
 
 
-def _require_one_call(selection: Selection, bodies: Iterable[Body]) -> None:
-    """Refuse to change jobs if a pasted call is shortened, and so stands for different ones."""
-    calls = {selection.unshortened(body) for body in bodies} - {""}
+def _require_one_call(queue: Jobs, selection: Selection) -> None:
+    """Refuse to change jobs if a pasted call is shortened, and stands for several in any state."""
+    if "…" not in (selection.match or ""):
+        return
+    found, _ = run_sync(Search(*_access(queue), STATES, selection).find(sys.maxsize))
+    calls = {selection.unshortened(job.body) for job in found} - {""}
     if len(calls) > 1:
         raise click.ClickException(
             f"--match is a shortened call that stands for {len(calls)} different ones, so nothing "
-            "was changed; pass job ids, or a whole call as `jobs list --match` prints it"
+            "was changed; pass job ids, or a whole call as `jobs show` prints it"
         )
 
 
@@ -588,7 +584,7 @@ def dead(
     if has_more:
         found.pop()
     if replay or discard:
-        _require_one_call(selection, map(_body_of, found))
+        _require_one_call(opened, selection)
     others = opened.count().dead - len(found)  # After a replay, some may have died again.
     ids = [job.id for job in reversed(found)]
     count, expired = run_sync(replay_dead(opened.binding, ids if replay else [], keep_expired))

@@ -11,7 +11,6 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from difflib import get_close_matches
 from typing import Final
 
 from starlette.concurrency import run_in_threadpool
@@ -34,7 +33,7 @@ from fencepost.dashboard.queries.queues import QueueReport, queue_context
 from fencepost.errors import Refused
 from fencepost.jobs import history, inspect
 from fencepost.jobs.inspect import FoundJob, HistoryEntry
-from fencepost.jobs.listing import known_tasks
+from fencepost.jobs.listing import closest_tasks
 from fencepost.jobs.scripts import SNOOZED
 from fencepost.jobs.search import Cursor, Progress, Search
 from fencepost.jobs.selection import Selection, format_arguments, own_call
@@ -99,9 +98,9 @@ async def queue(request: Request) -> Response:
             )
             listing.count_stopped_at = progress.examined if progress.cursor else 0
     if "task" in filters and not (listing.jobs or listing.attempts or listing.stopped_at):
-        tasks = await monitor.run(known_tasks, search.io, search.queue)
-        if filters["task"] not in tasks:
-            listing.other_tasks = get_close_matches(filters["task"], tasks, n=5, cutoff=0)
+        listing.other_tasks = await monitor.run(
+            closest_tasks, search.io, search.queue, filters["task"], MAX_EXAMINED
+        )
     return render(
         request,
         "queue.html",

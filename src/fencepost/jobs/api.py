@@ -120,7 +120,8 @@ class AsyncJobs(
             first: Number of jobs to skip.
             limit: Maximum number of jobs to return.
             task: Name of the only task whose jobs are listed.
-            match: Text that the id, the arguments or the last error must contain. Case is ignored.
+            match: Text in the id, the arguments or the last error, or a whole call such as
+                ``receipt(42)``. Case is ignored.
         """
         return await read_page(self.binding, state, first, limit, Selection(task, match))
 
@@ -231,7 +232,8 @@ class Jobs(TypedQueue[Decorator, CronDecorator, SyncTask[..., Any], JobHandle[An
             first: Number of jobs to skip.
             limit: Maximum number of jobs to return.
             task: Name of the only task whose jobs are listed.
-            match: Text that the id, the arguments or the last error must contain. Case is ignored.
+            match: Text in the id, the arguments or the last error, or a whole call such as
+                ``receipt(42)``. Case is ignored.
         """
         return run_sync(read_page(self.binding, state, first, limit, Selection(task, match)))
 

@@ -172,7 +172,8 @@ class AsyncDeadJobs:
             limit: Maximum number of jobs to return.
             most: Former name of ``limit``.
             task: Name of the only task whose jobs are listed.
-            match: Text that the id, the arguments or the last error must contain. Case is ignored.
+            match: Text in the id, the arguments or the last error, or a whole call such as
+                ``receipt(42)``. Case is ignored.
         """
         limit = limit if most is None else most
         return await _read_page(self._queue, first, limit, Selection(task, match))
@@ -213,7 +214,8 @@ class DeadJobs:
             limit: Maximum number of jobs to return.
             most: Former name of ``limit``.
             task: Name of the only task whose jobs are listed.
-            match: Text that the id, the arguments or the last error must contain. Case is ignored.
+            match: Text in the id, the arguments or the last error, or a whole call such as
+                ``receipt(42)``. Case is ignored.
         """
         limit = limit if most is None else most
         return run_sync(_read_page(self._queue, first, limit, Selection(task, match)))

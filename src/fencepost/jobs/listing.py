@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
+from difflib import get_close_matches
 from typing import Any, Final, Literal, TypeAlias
 
 from fencepost._core import commands, validate
@@ -58,21 +60,27 @@ async def read_page(
     return [_queued_job(job, body, state) for job, body, _ in found]
 
 
-async def known_tasks(io: Port, queue: QueueContext) -> set[str]:
-    """Return the tasks that workers have declared, and those in a sample of the jobs and history.
+async def closest_tasks(
+    io: Port, queue: QueueContext, task: str, max_jobs: float = math.inf
+) -> list[str]:
+    """Return the closest names if a queue has no trace of a task, and otherwise none."""
+    known = await _sample_tasks(io, queue)
+    if task in known:
+        return []
+    search = Search(io, queue, inspect.STATES, Selection(task), max_jobs=max_jobs)
+    found, progress = await search.find(1)
+    return [] if found or progress.cursor else get_close_matches(task, known, n=5, cutoff=0)
 
-    Returns none if no worker has declared any and the sample is incomplete, which proves nothing.
-    """
+
+async def _sample_tasks(io: Port, queue: QueueContext) -> set[str]:
+    """Return the tasks that workers have declared, and those in a sample of the jobs and history."""
     rules = await io.run(commands.hgetall(queue.keys.rules))
     names = {field[1:] for field in rules if field.startswith("t")}
-    is_declared = bool(names)
     events = await history.attempts(io, queue, Selection(), _SAMPLE, _SAMPLE)
     names.update(entry.task for entry in events.entries)
     for state in inspect.STATES:
         search = Search(io, queue, [state], Selection(), max_bytes=_SAMPLE_BYTES)
-        found, progress = await search.find(_SAMPLE)
-        if progress.cursor and not is_declared:
-            return set()
+        found, _ = await search.find(_SAMPLE)
         names.update(call.task for job in found for call in (job.body, own_call(job.body)))
     return {name for name in names if name and not name.startswith(INTERNAL_PREFIX)}
 

@@ -78,7 +78,8 @@ class Selection:
             before = "…" if start > _CONTEXT else ""
             after = "…" if end + _CONTEXT < len(text) else ""
             return printable(f"{before}{text[max(start - _CONTEXT, 0) : end + _CONTEXT]}{after}")
-        return self.unshortened(body)[:_MAX_CALL]
+        whole = self.unshortened(body)
+        return whole if len(whole) <= _MAX_CALL else f"{whole[:_MAX_CALL]}…"
 
     def unshortened(self, body: Body) -> str:
         """Return a job's whole call if ``match`` is its shortened form, which others may share."""

@@ -121,4 +121,5 @@ def test_longer_message_does_not_make_a_repeated_error_new(client, caplog):
 
     fails.send()
     queue.worker().run(burst=True)
-    assert [record.levelname for record in caplog.records] == ["ERROR", "WARNING", "ERROR"]
+    failures = [record for record in caplog.records if "RuntimeError" in record.getMessage()]
+    assert [record.levelname for record in failures] == ["ERROR", "WARNING", "ERROR"]
