@@ -153,7 +153,8 @@ def test_command_without_app_says_that_it_acts_on_campus(
     where = ("--url", server_url, "--namespace", f"{namespace}c", "--database", database)
     assert CliRunner().invoke(main, ["db", "upgrade", "--database", database]).exit_code == 0
     result = run(*command, *where, "--data", str(tmp_path), "--json")
-    assert (result.exit_code, parsed(result)) == (0, reply)
+    assert (result.exit_code, parsed(result), result.stderr) == (0, reply, "")
+    result = run(*command, *where, "--data", str(tmp_path))
     assert re.search(f"'activities' of campus.*'{namespace}c'.*--app", result.stderr)
     assert parsed(run("status", "--app", app, "--json"))["changes"] == 3
     assert "campus" not in run(*command, "--app", app).output

@@ -116,11 +116,12 @@ async def open_likes(
         except ImportError as error:
             raise missing_extras_error(error) from error
         own = await stack.enter_async_context(likes_of(settings))
-        echo(
+        note = (
             f"note: this command acts on the like cache {own.name!r} of campus, the bundled service, "
-            f"in namespace {own.namespace!r}. For your site's own likes, pass --app package.module:name",
-            err=True,
+            f"in namespace {own.namespace!r}. For your site's own likes, pass --app package.module:name"
         )
+        if not click.get_current_context().params.get("as_json"):  # A terminal merges both streams.
+            echo(note, err=True)
         return own
     likes: AnyLikes = await open_app(stack, app, *like_types())
     return likes
