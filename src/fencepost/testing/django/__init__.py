@@ -194,7 +194,7 @@ class Isolation:
 def _database_for_child(connection: Any) -> dict[str, Any]:
     """Return the address of a test database. An alias that the test may not use can be the real one."""
     try:
-        connection.ensure_connection()
+        connection.cursor().close()
     except Exception:
         return {"NAME": ":memory:"}  # It is empty on SQLite, and does not exist elsewhere.
     return {key: connection.settings_dict[key] for key in _DATABASE_ADDRESS}
