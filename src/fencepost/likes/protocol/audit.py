@@ -149,7 +149,7 @@ async def audit_items(
 ) -> dict[str, list[Difference]]:
     """Audit items of one shard. Return the differences by item.
 
-    ``repair`` sets each count to the number of rows, in the transaction that read it, and drops
+    ``repair`` sets each count to its distinct users, in the transaction that read it, and drops
     wrong cached state. In either mode, pending changes are kept and scheduled for a flush.
 
     Raises:

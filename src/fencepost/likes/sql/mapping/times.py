@@ -35,9 +35,8 @@ def microseconds(
 
 def unreadable(column: object, found: object) -> Refused:
     """Return the error for a value that is not a time. ``found`` is it, or the error of reading it."""
-    got = (
-        "" if found is None else f" (got {brief(found)})"
-    )  # Django reads some such values as None.
+    # Django reads some such values as None.
+    got = "" if found is None else f" (got {brief(found)})"
     return Refused(
         f"{column} holds a value that is not a time, such as 0000-00-00{got}; "
         "update those rows to a valid time, or to NULL if the column is nullable"
