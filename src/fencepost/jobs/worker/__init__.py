@@ -10,6 +10,6 @@ poll. A new kind of work for ``turn.lua`` must therefore be visible to that chec
 recovers orphans.
 
 ``time_limits`` stops a slow handler, ``blocked_loop`` reports a blocking one, and ``isolation``
-finds one that kills its worker. ``reporting`` counts and logs activity, and ``django_caches`` gives
-jobs their cache connections.
+finds one that kills its worker. ``reporting`` counts and logs activity, and ``tracebacks``
+shortens a failure's traceback. ``django_caches`` gives jobs their cache connections.
 """
