@@ -1,4 +1,4 @@
-"""Decide which jobs a task name and a text select."""
+"""Select jobs by task name and by search string, and format their calls."""
 
 from __future__ import annotations
 

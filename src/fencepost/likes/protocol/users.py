@@ -5,7 +5,7 @@ consistent at every step. The shards cannot change atomically. After a failure, 
 remain valid and a second call removes the rest.
 
 A flush skips items that do not exist, so their rows stay. They are counted but not deleted, because
-in a shared table they cannot be told from the likes of another kind of item.
+in a shared table they may be the likes of another kind of item.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ MICROSECONDS: Final = {"s": 1_000_000, "ms": 1_000, "us": 1}
 """The length of each unit."""
 UNIX_EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 CONVERSION_ERRORS: Final = (AttributeError, OverflowError, TypeError, ValueError)
-"""What drivers, column types and ``microseconds`` meet in a value that is not a time."""
+"""The exceptions that converting a value raises if that value is not a time."""
 
 
 def unix_time(moment: datetime.datetime, unit: str) -> int:
