@@ -6,6 +6,7 @@
 and ``top`` inspect a deployment, and ``db``, ``backup`` and ``growth`` maintain its data.
 ``record`` and ``simulate`` compare eviction policies, and ``explore`` and ``lab`` run races.
 ``serve`` runs campus. ``jobs_work`` runs workers, whose children run ``jobs_child``.
+``jobs_queue``, ``jobs_retries`` and ``jobs_format`` open, change and print for ``jobs``.
 
 Commands share the options in ``params``, ``server`` and ``campus``, and print through ``output``
 and ``log``. Those for likes and write-behind also share ``likes_runner`` and ``dead_letters``.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from difflib import get_close_matches
 from typing import Any, Final, Literal, TypeAlias
 
 from fencepost._core import commands, validate
@@ -64,6 +63,8 @@ async def closest_tasks(
     io: Port, queue: QueueContext, task: str, max_jobs: float = math.inf
 ) -> list[str]:
     """Return the closest names if a queue has no trace of a task, and otherwise none."""
+    from difflib import get_close_matches  # Only tools need it, so it must not slow a site's start.
+
     known = await _sample_tasks(io, queue)
     if task in known:
         return []

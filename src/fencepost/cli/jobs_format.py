@@ -1,0 +1,81 @@
+"""Format queues, schedules and jobs as the lines that ``fencepost jobs`` prints."""
+
+from __future__ import annotations
+
+from shlex import quote
+from typing import Final
+
+from fencepost.dashboard.queries.queues import QueueReport
+from fencepost.dashboard.text import utc
+from fencepost.jobs import DeadJob, JobStatus
+from fencepost.jobs.cron import registry
+from fencepost.jobs.encoding.record import Body
+from fencepost.jobs.inspect import FoundJob, HistoryEntry, JobSummary
+from fencepost.jobs.selection import TERMINAL_WIDTH, Selection, format_call
+
+_STATE_LABELS: Final = {
+    "due": "due",
+    "ready": "ready since",
+    "running": "running since",
+    "dead": "dead since",
+}
+
+
+def format_stats(row: QueueReport) -> str:
+    line = f"{row.queue}: {row.ready} ready, {row.due} due, {row.running} running"
+    if row.dead:
+        line += f", {row.dead} dead"
+    if row.retrying:
+        line += f"; {row.retrying} retrying"
+    if row.overrunning:
+        line += f"; {row.overrunning} running too long"
+    if row.late > 0:
+        line += f"; the oldest job is {row.late:.1f} s late"
+    if row.full_limits:
+        names = ", ".join(row.full_limits[:3]) + (" and others" if row.full_limits[3:] else "")
+        line += f"; up to {row.limited} wait for a limit: {names}"
+    if row.stuck:
+        return f"{line}; STUCK: {row.stuck}"
+    return f"{line}; paused" if row.paused else line
+
+
+def format_runs(schedule: registry.ScheduleReport) -> str:
+    text = f"next run at {utc(schedule.next_run)}" if schedule.next_run else "next run unknown"
+    if (last := schedule.last_run) is None:
+        return f"{text}; no result yet"
+    text += f"; last run {last.result} at {utc(last.at)}"
+    return f"{text}: {last.reason}" if last.reason else text
+
+
+def format_found(job: FoundJob, selection: Selection) -> str:
+    summary = job.summary
+    details = f"{_STATE_LABELS[summary.state]} {utc(summary.at)}{format_details(summary)}"
+    return _format_row(summary.id, job.body, details, selection)
+
+
+def format_dead(job: DeadJob, selection: Selection) -> str:
+    details = f"dead since {utc(job.at)}, {job.tries} failed, {job.crashes} crashed: {job.reason}"
+    return _format_row(job.id, Body(job.task, list(job.args), job.kwargs), details, selection)
+
+
+def _format_row(id: str, body: Body, details: str, selection: Selection) -> str:
+    """Format a job in a list. ``details`` has its whole error, so that needs no excerpt."""
+    call = format_call(body, TERMINAL_WIDTH)
+    excerpt = selection.excerpt(id, body, "", f"{id} {call}")
+    return f"{quote(id)} {call} {details}" + (f"; matched: {excerpt}" if excerpt else "")
+
+
+def format_details(job: JobSummary | JobStatus) -> str:
+    text = f" on {job.worker}, epoch {job.epoch}" if job.worker else ""
+    if job.counts.tries:
+        text += f", {job.counts.tries} failed"
+    if job.counts.crashes:
+        text += f", {job.counts.crashes} crashed"
+    return f"{text}: {job.counts.reason}" if job.counts.reason else text
+
+
+def format_event(entry: HistoryEntry) -> str:
+    if not entry.began:
+        return f"{entry.what}, due {utc(entry.due)}" if entry.due else entry.what
+    timing = f"ran for {entry.at - entry.began:.3f} s, started {entry.late:.3f} s late"
+    return f"{entry.what} by {entry.worker}, epoch {entry.epoch}, {timing}"

@@ -1,0 +1,35 @@
+"""Open the queue that a ``fencepost jobs`` command names, and report unknown names."""
+
+from __future__ import annotations
+
+import click
+
+from fencepost._core.port import Port, run_sync
+from fencepost.cli.output import echo
+from fencepost.cli.server import Target
+from fencepost.jobs import Jobs, inspect
+from fencepost.jobs.listing import closest_tasks
+from fencepost.jobs.protocol import QueueContext
+
+
+def open_queue(target: Target, name: str, *, must_exist: bool = False) -> Jobs:
+    queue = target.client.jobs(name)
+    if not run_sync(inspect.exists(*queue_access(queue))):
+        problem = f"there is no {target.describe('queue', name)}"
+        if must_exist:
+            raise click.ClickException(problem)
+        if not target.as_json:
+            echo(f"{problem}; `fencepost jobs` lists the queues", err=True)
+    return queue
+
+
+def queue_access(queue: Jobs) -> tuple[Port, QueueContext]:
+    return queue.binding.client.port, queue.binding.context
+
+
+def note_unknown_task(target: Target, queue: Jobs, task: str | None) -> None:
+    """Explain an empty result, if the queue has no trace of the selected task."""
+    if task is None or target.as_json:
+        return
+    if closest := ", ".join(run_sync(closest_tasks(*queue_access(queue), task))):
+        echo(f"task {task!r} was not found; the closest names are {closest}", err=True)
