@@ -23,7 +23,7 @@ from fencepost._core.keys import job_keys
 from fencepost.cli import jobs as job_commands
 from fencepost.cli import main
 from fencepost.dashboard.queries import jobs as job_queries
-from fencepost.jobs import Backoff, RateLimit, listing
+from fencepost.jobs import Backoff, RateLimit, listing, protocol
 from fencepost.jobs.encoding.record import with_metadata
 from fencepost.jobs.protocol import WorkerIdentity
 from support import preloaded
@@ -595,6 +595,20 @@ def test_cancel_takes_only_the_jobs_that_it_counted(run: Any, hooks: Any, monkey
     result = run("cancel", "hooks", "--retrying", "--match", "gone.example")
     assert result.stdout.startswith("11 cancelled\n1 left alone")
     assert (result.exit_code, hooks.count().retrying) == (1, 14)
+
+
+def test_retry_reports_skipped_jobs_in_its_json(run: Any, hooks: Any, monkeypatch) -> None:
+    run_listed = protocol.run_listed
+
+    def run_after_a_cancel(*args: Any) -> Any:
+        hooks.handle("gone.example 0%").cancel()
+        return run_listed(*args)
+
+    monkeypatch.setattr(protocol, "run_listed", run_after_a_cancel)
+    result = run("retry", "hooks", "--match", "gone.example", json=True)
+    assert json.loads(result.output) == {"queue": "hooks", "retried": 11, "skipped": 1}
+    result = run("retry", "hooks", "--all", json=True)
+    assert json.loads(result.output) == {"queue": "hooks", "retried": 12}
 
 
 @pytest.mark.parametrize(

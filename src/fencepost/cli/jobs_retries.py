@@ -25,14 +25,16 @@ _LEFT_ALONE: Final = "left alone, because they have run or changed since the sea
 
 def run_retries(target: Target, queue: str, task: str | None, match: str | None) -> None:
     opened = open_queue(target, queue, must_exist=True)
+    report: dict[str, object] = {"queue": queue}
     if match is None:
         count = opened.retry_now(task)
     else:
         found = _find_retrying(opened, Selection(task, match))
         count = run_sync(protocol.run_listed(*queue_access(opened), _versions(found)))
-        if skipped := len(found) - count:
+        skipped = report["skipped"] = len(found) - count
+        if skipped and not target.as_json:
             echo(f"{skipped} {_LEFT_ALONE}", err=True)
-    target.print({"queue": queue, "retried": count}, [f"{count} ready"])
+    target.print(report | {"retried": count}, [f"{count} ready"])
     if count or target.as_json:
         return
     if opened.count().dead:
