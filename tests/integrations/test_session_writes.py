@@ -6,7 +6,7 @@ import gc
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from sqlalchemy import create_engine, event, text, update
+from sqlalchemy import create_engine, delete, event, insert, text, update
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -158,6 +158,55 @@ def test_commit_inside_a_connection_that_rolls_back(cache, engine, checks_commit
         session.commit()
     assert stored(engine) == 49
     assert cache.get(1, lambda: 49) == (49 if checks_commit else 59)
+
+
+@pytest.mark.parametrize("url", ["sqlite_url", "postgres_url", "mariadb_url"])
+def test_save_that_matches_no_row_leaves_no_entry(cache, request, url, checks_commit):
+    engine = create_shop(request.getfixturevalue(url))
+    for id in (1, 999):
+        change = update(Product).filter_by(id=id).values(price=49)  # The price stays the same.
+        with Session(engine) as session, session.begin():
+            cache.write_through(id, 49, lambda _, change=change: session.execute(change))
+    assert cache.peek(1).value == 49
+    assert (cache.peek(999) is None) == checks_commit
+    engine.dispose()
+
+
+@pytest.mark.parametrize(
+    "later",
+    [
+        update(Product).values(price=Product.price - 10),
+        delete(Product).filter_by(id=1),
+        text('update main."Products" set price = 0'),
+        text("WITH p AS (SELECT 0) UPDATE products SET price = 0"),
+        text("UPDATE OR IGNORE products SET price = 0"),
+    ],
+    ids=["update", "delete", "quoted", "with", "modifier"],
+)
+def test_later_change_of_the_table_removes_the_entry(cache, session, later, checks_commit):
+    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
+    session.execute(later)
+    session.commit()
+    assert (cache.peek(1) is None) == checks_commit
+
+
+def test_change_that_the_commit_flushes_removes_the_entry(cache, session):
+    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
+    session.get(Product, 1).price = 1
+    session.commit()
+    assert cache.peek(1) is None
+
+
+def test_other_tables_and_other_saves_cost_no_entry(cache, session):
+    session.execute(text("CREATE TABLE products_log (id integer)"))
+    session.execute(update(Product).filter_by(id=999).values(price=1))
+    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
+    new = insert(Product).values(id=3, price=69).returning(Product.id)
+    cache.write_through(3, 69, lambda _: session.scalar(new))
+    session.execute(text("INSERT INTO products_log VALUES (1)"))
+    session.execute(text("UPDATE products_log SET id = 1 WHERE id = 2"))
+    session.commit()
+    assert [cache.peek(id).value for id in (1, 3)] == [59, 69]
 
 
 def test_error_of_an_earlier_transaction_costs_no_entry(cache, session):

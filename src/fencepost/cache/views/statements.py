@@ -30,6 +30,11 @@ _READ: Final = re.compile(
     _FLAGS,
 )
 _PLAIN_WRITE: Final = re.compile(r"(?:WITH \w+ AS\s+\()?(?:INSERT|UPDATE|DELETE) ")
+_TARGET: Final = re.compile(
+    r"""\s* (?:INSERT\s+INTO|UPDATE|DELETE\s+FROM) \s+
+    (?:["`]?\w+["`]?\.)? ["`]?(\w+)["`]? \s* (?: \( | \Z | (?<!\w)(?:SET|WHERE|VALUES|AS)\b )""",
+    _FLAGS,
+)
 _ROW_LOCK: Final = re.compile(r"\bFOR \s+ (?:NO\s+KEY\s+)? UPDATE\b", _FLAGS)
 _CHANGE: Final = re.compile(r"\b(?:INSERT|UPDATE|DELETE|MERGE|TRUNCATE|REPLACE(?!\s*\())\b", _FLAGS)
 _LOCKS: Final = ("for update", "key update", "for share", "key share", "share mode", "_xact_lock")
@@ -55,6 +60,12 @@ def changes_rows(sql: str) -> bool:
     if _PLAIN_WRITE.match(sql):
         return True
     return may_write(sql) and _CHANGE.search(_ROW_LOCK.sub(" ", sql)) is not None
+
+
+def changed_table(sql: str) -> str | None:
+    """Return the table that a plain statement changes, in lower case, or None if that is unclear."""
+    target = None if ";" in sql.rstrip("; \n") else _TARGET.match(sql)
+    return target[1].lower() if target else None
 
 
 def may_write(sql: str) -> bool:
