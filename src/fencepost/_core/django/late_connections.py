@@ -27,6 +27,7 @@ from fencepost.observe import log
 
 _THREAD_EXIT: Final = 30.0
 _MAX_WRAPPED: Final = 5
+_WAIT_BUDGET: Final = 1.0
 _NO_REQUEST: Final = contextlib.nullcontext()
 
 
@@ -66,6 +67,7 @@ class _Request:
         loads: The number of loaders that are running.
         ended_in: The request's own thread, once the request has ended.
         opened: The connections that loaders have opened since then.
+        first_wait: When it first waited for a refresh that asgiref had refused.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -74,6 +76,7 @@ class _Request:
         self.loads = 0
         self.ended_in: threading.Thread | None = None
         self.opened: list[_Opened] = []
+        self.first_wait: float | None = None
 
 
 _requests: Final[WeakKeyDictionary[object, _Request]] = WeakKeyDictionary()
@@ -120,6 +123,15 @@ def closing_after_request() -> AbstractContextManager[None]:
 def outlived_request(error: BaseException | None) -> bool:
     """Return whether a load has failed because asgiref refused a late query."""
     return any(map(undocumented.is_from_thread_executor, _with_wrapped(error)))
+
+
+def request_may_wait(now: float) -> bool:
+    """Return whether this request may wait for one more refused refresh. A page can have many."""
+    if (request := watch_request()) is None:
+        return True
+    if request.first_wait is None:
+        request.first_wait = now
+    return now - request.first_wait <= _WAIT_BUDGET
 
 
 def release_request(error: BaseException) -> None:

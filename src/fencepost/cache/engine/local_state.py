@@ -214,9 +214,14 @@ class RecentFailures:
             while len(self._outlived) > _MAX_OUTLIVED_KEYS:
                 self._outlived.popitem(last=False)
 
-    def take_outlived(self, key: str, now: float) -> bool:
-        """Return true to the one caller that must wait for the next refresh, so that its request lasts."""
-        return not self.backing_off(key, now) and self._outlived.pop(key, False)
+    def needs_waiter(self, key: str, now: float) -> bool:
+        """Return whether a caller must wait for the next refresh, so that its request lasts."""
+        return key in self._outlived and not self.backing_off(key, now)
+
+    def take_outlived(self, keys: Iterable[str]) -> bool:
+        """Return true to the one caller that becomes the waiter of any of these keys."""
+        taken = [self._outlived.pop(key, False) for key in keys]
+        return any(taken)
 
     def add(self, key: str, now: float, error: Exception | None = None) -> None:
         """Record that a refresh cached nothing. ``error`` is the loader's exception, if any."""

@@ -8,6 +8,7 @@ import pytest
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 
 from fencepost import AsyncClient
+from fencepost._core.django import late_connections
 from fencepost.cache.engine import local_state, reads, singleflight
 from fencepost.cache.views import view
 from fencepost.local import LocalCache
@@ -131,6 +132,27 @@ async def test_other_readers_and_other_keys_do_not_wait(cache, caplog):
     assert await visit(lambda: get(cache, loader)) == "old"
     loader.go.set()
     assert await first == "new"
+
+
+@only_if_refused
+@pytest.mark.parametrize(("budget", "second"), [(0, "old"), (600, "new")], ids=["spent", "control"])
+async def test_page_leaves_its_other_stale_keys_to_later_requests(
+    cache, monkeypatch, budget, second
+):
+    monkeypatch.setattr(late_connections, "_WAIT_BUDGET", budget)
+    for key in (1, 2):
+        await refresh_after_its_request(
+            cache, lambda _, loader, key=key: cache.get(key, loader.one)
+        )
+    held = Loader()
+
+    async def page():
+        return [await cache.get(1, query), await cache.get(2, query if budget else held.one)]
+
+    assert await visit(page) == ["new", second]
+    held.go.set()
+    await until(lambda: not cache._flights._tasks)
+    assert await visit(lambda: cache.get(2, query)) == "new"
 
 
 async def test_no_reader_waits_after_a_failure_of_the_source(cache, monkeypatch):
