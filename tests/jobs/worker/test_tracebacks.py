@@ -109,6 +109,29 @@ def test_short_traceback_is_whole_and_starts_at_the_handler(client, handler):
     assert tracebacks.OMITTED not in text
 
 
+async def connects_in_a_group():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(connects_async())
+
+
+def test_traceback_of_a_groups_only_failure_ends_with_that_error(client):
+    lines = stored_traceback(client, connects_in_a_group).splitlines()
+    assert lines[1].endswith("in connects_in_a_group")
+    assert lines[-1].startswith("sqlite3.OperationalError")
+
+
+def test_long_traceback_keeps_the_values_at_the_end_of_its_message(client, quiet):
+    def saves_a_wide_row():
+        try:
+            save_user()
+        except Exception as error:
+            raise RuntimeError("column, " * 100 + "order-77".upper()) from error
+
+    text = stored_traceback(client, saves_a_wide_row)
+    assert tracebacks.OMITTED in text
+    assert text.endswith("ORDER-77")
+
+
 def test_longer_message_does_not_make_a_repeated_error_new(client, caplog):
     queue = client.jobs("q")
 

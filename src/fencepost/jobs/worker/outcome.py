@@ -125,8 +125,9 @@ def succeeded(job: Job, value: object, max_result: int) -> Outcome:
 
 def raised(job: Job, options: TaskOptions, error: BaseException) -> Outcome:
     """Decide whether an exception snoozes, cancels, retries or dead-letters the job."""
-    outermost = error  # Only a group has the handler's frames, and not its members.
+    groups = []
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        groups.append(error)
         error = error.exceptions[0]  # A TaskGroup wraps the exception of its one failed task.
     if isinstance(error, Snooze):
         return Outcome("snoozed", Verdict.SNOOZED, delay=error.after, error=error)
@@ -143,8 +144,8 @@ def raised(job: Job, options: TaskOptions, error: BaseException) -> Outcome:
             outcome.delay = outcome.delay if error.after is None else error.after
             outcome.requested = True
             return outcome
-    if outermost.__traceback__ is not None:
-        outcome.traceback = format_traceback(outermost)
+    if groups or error.__traceback__ is not None:
+        outcome.traceback = format_traceback(error, groups)
     return outcome
 
 

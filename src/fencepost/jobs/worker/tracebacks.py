@@ -7,12 +7,13 @@ import os
 import re
 import sysconfig
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from types import FrameType
+from types import FrameType, TracebackType
 from typing import Final
 
 MAX_LENGTH: Final = 4000
+_PART_LENGTH: Final = 400
 OMITTED: Final = "  [...]"
 """The line that replaces the omitted parts of a long traceback."""
 # The modules through which a worker calls a handler.
@@ -23,9 +24,14 @@ _FRAME: Final = re.compile(r'[ |]+File "(.*?)", line ')  # An exception group ad
 _LIBRARY_ROOTS: Final = ("<", sysconfig.get_path("stdlib"), f"{Path(__file__).parents[2]}{os.sep}")
 
 
-def format_traceback(error: BaseException) -> str:
-    """Return an exception's traceback from the handler on, in a form that is safe to store."""
+def format_traceback(error: BaseException, groups: Sequence[BaseException] = ()) -> str:
+    """Return an exception's traceback from the handler on, in a form that is safe to store.
+
+    ``groups`` have wrapped the exception, outermost first. Only they have the handler's frames.
+    """
     first = error.__traceback__
+    for group in reversed(groups):
+        first = _prepend(group.__traceback__, first)
     while first and first.tb_next and _is_caller(first.tb_frame):
         first = first.tb_next
     try:
@@ -35,12 +41,22 @@ def format_traceback(error: BaseException) -> str:
     return shorten(parts)
 
 
+def _prepend(outer: TracebackType | None, inner: TracebackType | None) -> TracebackType | None:
+    entries = []
+    while outer:
+        entries.append(outer)
+        outer = outer.tb_next
+    for entry in reversed(entries):
+        inner = TracebackType(inner, entry.tb_frame, entry.tb_lasti, entry.tb_lineno or 0)
+    return inner
+
+
 def shorten(parts: Iterable[str]) -> str:
     """Join frames and messages, and omit the least useful ones that exceed ``MAX_LENGTH``."""
     texts = [part[:1000].encode(errors="backslashreplace").decode().rstrip() for part in parts]
     if len(whole := "\n".join(texts)) <= MAX_LENGTH:
         return whole
-    texts = [text[:400] for text in texts]
+    texts = _cut_long_parts(texts)
     kept = {}
     room = MAX_LENGTH - len(OMITTED)
     for index in _most_useful_first(texts):
@@ -52,6 +68,16 @@ def shorten(parts: Iterable[str]) -> str:
     for is_kept, run in itertools.groupby(range(len(texts)), kept.__contains__):
         lines += map(kept.__getitem__, run) if is_kept else [OMITTED]
     return "\n".join(lines)
+
+
+def _cut_long_parts(texts: list[str]) -> list[str]:
+    """Spare only the last long message, which can end with the values of a failed statement."""
+    cut = [text[:_PART_LENGTH] for text in texts]
+    for index, text in reversed([*enumerate(texts)]):
+        if len(text) > _PART_LENGTH and not _FRAME.match(text):
+            cut[index] = text
+            break
+    return cut
 
 
 def _most_useful_first(texts: list[str]) -> list[int]:
