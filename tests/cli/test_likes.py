@@ -347,7 +347,8 @@ def test_invalid_app_gives_a_one_line_error(target: str, message: str) -> None:
 
 
 def test_discard_journal_needs_confirmation(app, tmp_path):
-    assert run("discard-journal", "--app", app).exit_code == 1
+    refused = run("discard-journal", "--app", app)
+    assert (refused.exit_code, f"likes of {app} permanently?" in refused.output) == (1, True)
     assert "of 2 items" in run("discard-journal", "--app", app, "--yes").output
     assert run("drain", "--app", app).exit_code == 0
     assert rows(tmp_path) == {1: 0, 2: 0}

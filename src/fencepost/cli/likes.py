@@ -275,11 +275,12 @@ def adopt(as_json: bool, **options: Any) -> None:
 
 @likes.command("discard-journal")
 @_common_options
-@click.confirmation_option(
-    prompt="Without --app, this acts on campus. Delete all pending likes permanently?"
-)
-def discard_journal(as_json: bool, **options: Any) -> None:
+@yes_option
+def discard_journal(as_json: bool, yes: bool, **options: Any) -> None:
     """Delete the pending changes and cached items, after the database was reset."""
+    if not yes:
+        owner = options["app"] or "campus"
+        click.confirm(f"Delete all pending likes of {owner} permanently?", abort=True)
 
     async def run(cache: AnyLikes) -> None:
         items = await call(cache.discard_journal)
