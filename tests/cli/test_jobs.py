@@ -21,7 +21,7 @@ from click.testing import CliRunner, Result
 from fencepost import Client
 from fencepost._core.keys import job_keys
 from fencepost.cli import jobs as job_commands
-from fencepost.cli import main
+from fencepost.cli import jobs_queue, main
 from fencepost.dashboard.queries import jobs as job_queries
 from fencepost.jobs import Backoff, RateLimit, listing, protocol
 from fencepost.jobs.encoding.record import with_metadata
@@ -667,10 +667,19 @@ def test_shortened_call_of_several_customers_changes_nothing(run, client, retrie
 
 def test_task_beyond_the_sample_is_not_called_unknown(run, client, monkeypatch) -> None:
     monkeypatch.setattr(listing, "_SAMPLE", 2)
+    monkeypatch.setattr(jobs_queue, "is_interactive", lambda: True)
     for task in ("bulk", "bulk", "bulk", "receipt"):
         client.jobs("shop").task(task).send()
     assert run("dead", "shop", "--task", "receipt").stderr == ""
-    assert "was not found" in run("dead", "shop", "--task", "reciept").stderr
+    assert "closest names" in run("dead", "shop", "--task", "reciept").stderr
+
+
+def test_script_gets_no_note_about_a_task_that_leaves_no_trace(run, mail, monkeypatch) -> None:
+    mail.jobs.task("blog.send_invoice").after(hours=1).send()
+    mail.work()
+    monkeypatch.setattr(listing, "Search", None)  # Nor may the command read the waiting jobs.
+    result = run("dead", "ma:il", "--task", "blog.send_mail")
+    assert (result.exit_code, result.stderr) == (0, "")
 
 
 @pytest.mark.parametrize(
@@ -694,7 +703,7 @@ def test_unknown_task_is_named(run: Any, mail: Mail, line: str) -> None:
     mail.work()
     command, *options = line.split()
     result = run(command, "ma:il", *options, "--task", "welcom")
-    assert "task 'welcom' was not found; the closest names are welcome, other" in result.stderr
+    assert "task 'welcom' was found; the closest names are welcome, other" in result.stderr
     assert (result.exit_code, "history=N" in result.output) == (0, False)
     assert "closest" not in run(command, "ma:il", *options, "--task", "welcome").output
 

@@ -265,14 +265,15 @@ def show(target: Target, queue: str, id: str) -> None:
     status = job.status
     entries = job.events.entries[::-1]
     at = f" at {utc(status.at)}" if status.at else ""
-    gone = " (it has left the queue, and no result is stored)" if status.state == "gone" else ""
-    lines = [f"{id}: {status.state}{gone}{at}{format_details(status)}"]
+    lines = [f"{id}: {status.state}{at}{format_details(status)}"]
     lines += [f"  {utc(entry.at)} {format_event(entry)}" for entry in entries]
     if job.call:
         lines.append(f"  {job.task or 'unreadable'}({', '.join(format_arguments(job.call))})")
     elif job.task:
         lines.append(f"  {job.task}, whose arguments are no longer stored")
     lines += [f"  {line}" for line in status.counts.traceback.splitlines()]
+    if status.state == "gone":
+        lines.append("  It has left the queue, and no result is stored.")
     row = dataclasses.asdict(status) | {"outcome": _decode_outcome(status), "history": entries}
     row |= {"task": job.task or None, "args": None, "kwargs": None}
     if job.call:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import sys
+
 import click
 
 from fencepost._core.port import Port, run_sync
 from fencepost.cli.output import echo
 from fencepost.cli.server import Target
 from fencepost.jobs import Jobs, inspect
-from fencepost.jobs.listing import closest_tasks
+from fencepost.jobs.listing import closest_tasks, is_likely_typo
 from fencepost.jobs.protocol import QueueContext
 
 
@@ -31,5 +33,13 @@ def note_unknown_task(target: Target, queue: Jobs, task: str | None) -> None:
     """Explain an empty result, if the queue has no trace of the selected task."""
     if task is None or target.as_json:
         return
-    if closest := ", ".join(run_sync(closest_tasks(*queue_access(queue), task))):
-        echo(f"task {task!r} was not found; the closest names are {closest}", err=True)
+    access = queue_access(queue)
+    # A healthy Django task leaves no trace, so a cron check must get neither a note nor a scan.
+    if not (is_interactive() or run_sync(is_likely_typo(*access, task))):
+        return
+    if closest := ", ".join(run_sync(closest_tasks(*access, task))):
+        echo(f"no job of task {task!r} was found; the closest names are {closest}", err=True)
+
+
+def is_interactive() -> bool:
+    return sys.stderr.isatty()

@@ -10,7 +10,7 @@ import click
 
 from fencepost._core.port import run_sync
 from fencepost.cli.jobs_format import format_found
-from fencepost.cli.jobs_queue import note_unknown_task, open_queue, queue_access
+from fencepost.cli.jobs_queue import is_interactive, note_unknown_task, open_queue, queue_access
 from fencepost.cli.output import echo
 from fencepost.cli.server import Target
 from fencepost.jobs import Jobs, protocol
@@ -39,7 +39,7 @@ def run_retries(target: Target, queue: str, task: str | None, match: str | None)
         return
     if opened.count().dead:
         echo(f"dead jobs are not included; see `fencepost jobs dead {quote(queue)}`", err=True)
-    if match is not None or sys.stderr.isatty():  # Scripts compare the whole output of --task.
+    if match is not None or is_interactive():  # Scripts compare the whole output of --task.
         note_unknown_task(target, opened, task)
 
 

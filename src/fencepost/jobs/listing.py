@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
@@ -60,25 +59,42 @@ async def read_page(
 
 
 async def closest_tasks(
-    io: Port, queue: QueueContext, task: str, max_jobs: float = math.inf
+    io: Port, queue: QueueContext, task: str, max_jobs: int = 100_000
 ) -> list[str]:
     """Return the closest names if a queue has no trace of a task, and otherwise none."""
-    from difflib import get_close_matches  # Only tools need it, so it must not slow a site's start.
-
-    known = await _sample_tasks(io, queue)
+    known = await _declared_tasks(io, queue)
+    if task not in known:
+        known |= await _sample_tasks(io, queue)
     if task in known:
         return []
     search = Search(io, queue, inspect.STATES, Selection(task), max_jobs=max_jobs)
     found, progress = await search.find(1)
-    return [] if found or progress.cursor else get_close_matches(task, known, n=5, cutoff=0)
+    return [] if found or progress.cursor else _closest(task, known)
+
+
+async def is_likely_typo(io: Port, queue: QueueContext, task: str) -> bool:
+    """Return whether a name is almost that of a declared task. This reads no job."""
+    declared = await _declared_tasks(io, queue)
+    return task not in declared and bool(_closest(task, declared, cutoff=0.85))
+
+
+def _closest(task: str, names: set[str], cutoff: float = 0) -> list[str]:
+    from difflib import get_close_matches  # Only tools need it, so a site does not import it.
+
+    return get_close_matches(task, names, n=5, cutoff=cutoff)
+
+
+async def _declared_tasks(io: Port, queue: QueueContext) -> set[str]:
+    """Return the tasks that workers have declared. Django's workers need not declare theirs."""
+    rules = await io.run(commands.hgetall(queue.keys.rules))
+    names = {field[1:] for field in rules if field.startswith("t")}
+    return {name for name in names if not name.startswith(INTERNAL_PREFIX)}
 
 
 async def _sample_tasks(io: Port, queue: QueueContext) -> set[str]:
-    """Return the tasks that workers have declared, and those in a sample of the jobs and history."""
-    rules = await io.run(commands.hgetall(queue.keys.rules))
-    names = {field[1:] for field in rules if field.startswith("t")}
+    """Return the tasks in a sample of the jobs and of the history."""
     events = await history.attempts(io, queue, Selection(), _SAMPLE, _SAMPLE)
-    names.update(entry.task for entry in events.entries)
+    names = {entry.task for entry in events.entries}
     for state in inspect.STATES:
         search = Search(io, queue, [state], Selection(), max_bytes=_SAMPLE_BYTES)
         found, _ = await search.find(_SAMPLE)
