@@ -310,8 +310,8 @@ async def test_unknown_queue_or_task_is_not_called_empty(http, client, queue):
     assert "There is no queue" in (await http.get("/job?name=typo&id=a")).text
     for state in ("unfinished", "dead", "finished"):
         page = await get(http, f"/queue?name=x&state={state}&task=tsak")
-        assert "has a task named" in page
-        assert "has a task named" not in await get(http, link(page, "task"))
+        assert "The closest names" in page
+        assert "The closest names" not in await get(http, link(page, "task"))
     finished = "/queue?name=x&state=finished&task=task"
     assert "with the option" in await get(http, finished)
     client.command("RPUSH", queue.keys.history, "A a 9 0")
