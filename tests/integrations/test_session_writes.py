@@ -190,9 +190,32 @@ def test_later_change_of_the_table_removes_the_entry(cache, session, later, chec
     assert (cache.peek(1) is None) == checks_commit
 
 
-def test_change_that_the_commit_flushes_removes_the_entry(cache, session):
+def test_later_delete_that_cascades_removes_the_entry(cache, session):
+    for statement in (
+        "PRAGMA foreign_keys = ON",
+        "CREATE TABLE offers (price integer, product REFERENCES products ON DELETE CASCADE)",
+    ):
+        session.execute(text(statement))
+    offer = text("INSERT INTO offers VALUES (59, 1)")
+    cache.write_through(1, 59, lambda _: session.execute(offer))
+    session.execute(delete(Product))
+    session.commit()
+    assert (session.scalar(text("SELECT price FROM offers")), cache.peek(1)) == (None, None)
+
+
+def test_update_that_returns_no_row_leaves_no_entry(cache, session):
+    change = update(Product).filter_by(id=999).values(price=59).returning(Product.id)
+    cache.write_through(999, 59, lambda _: session.scalar(change))
+    session.commit()
+    assert cache.peek(999) is None
+
+
+@pytest.mark.parametrize("flusher", ["commit", "next save"])
+def test_later_change_that_is_left_unflushed_removes_the_entry(cache, session, flusher):
     cache.write_through(1, 59, lambda _: session.execute(CHANGE))
     session.get(Product, 1).price = 1
+    if flusher == "next save":
+        cache.write_through(2, 49, lambda _: session.flush())
     session.commit()
     assert cache.peek(1) is None
 

@@ -31,8 +31,8 @@ _READ: Final = re.compile(
 )
 _PLAIN_WRITE: Final = re.compile(r"(?:WITH \w+ AS\s+\()?(?:INSERT|UPDATE|DELETE) ")
 _TARGET: Final = re.compile(
-    r"""\s* (?:INSERT\s+INTO|UPDATE|DELETE\s+FROM) \s+
-    (?:["`]?\w+["`]?\.)? ["`]?(\w+)["`]? \s* (?: \( | \Z | (?<!\w)(?:SET|WHERE|VALUES|AS)\b )""",
+    r"""\s* (?:INSERT\s+INTO|UPDATE) \s+
+    (?:["`]?\w+["`]?\.)? ["`]?(\w+)["`]? \s* (?: \( | (?<!\w)(?:SET|VALUES|AS)\b )""",
     _FLAGS,
 )
 _ROW_LOCK: Final = re.compile(r"\bFOR \s+ (?:NO\s+KEY\s+)? UPDATE\b", _FLAGS)
@@ -63,7 +63,7 @@ def changes_rows(sql: str) -> bool:
 
 
 def changed_table(sql: str) -> str | None:
-    """Return the table that a plain statement changes, in lower case, or None if that is unclear."""
+    """Return the table of a plain insert or update, in lower case. A delete can cascade to any."""
     target = None if ";" in sql.rstrip("; \n") else _TARGET.match(sql)
     return target[1].lower() if target else None
 
