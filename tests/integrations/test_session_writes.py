@@ -220,6 +220,21 @@ def test_later_change_that_is_left_unflushed_removes_the_entry(cache, session, f
     assert cache.peek(1) is None
 
 
+@pytest.mark.parametrize("changes_again", [True, False])
+def test_next_save_notices_a_change_in_a_passed_session(cache, session, changes_again):
+    def write(id, save):
+        with ThreadPoolExecutor(1) as step:
+            step.submit(cache.write_through, id, 59, save).result()
+
+    product = session.get(Product, 1)
+    write(1, lambda _: session.execute(CHANGE))
+    if changes_again:
+        product.price = 1
+    write(2, lambda _: session.flush())
+    session.commit()
+    assert (cache.peek(1) is None) == changes_again
+
+
 def test_other_tables_and_other_saves_cost_no_entry(cache, session):
     session.execute(text("CREATE TABLE products_log (id integer)"))
     session.execute(update(Product).filter_by(id=999).values(price=1))

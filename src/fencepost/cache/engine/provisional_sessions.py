@@ -112,7 +112,7 @@ def watching(write: Write, warn: Callable[[], None]) -> Iterator[None]:
     def changed(sessions: Iterable[Session]) -> set[Session]:
         return {each for each in sessions if _unflushed(each) not in (None, before.get(each))}
 
-    views.note_unflushed_changes(own)
+    views.note_unflushed_changes(before)
     save = views.SaveObserver()
     try:
         with save:
