@@ -218,8 +218,11 @@ class Site:
         if read < oldest:
             model.wrong_reads[feature].append(f"version {read} after {oldest}")
         version = len(model.versions) + 1
-        await self.call(cache.write_around, "row", lambda: model.versions.append(self.api))
-        model.invalidated[feature].append((monotonic(), version))
+        write = await self.call(cache.write_around, "row", lambda: model.versions.append(self.api))
+        # A write whose end is lost returns normally. Without a retry, its intent removes the entry.
+        is_lost = write.reason == "unreachable" and not cache.options.retry_invalidations
+        delay = cache.options.intent if is_lost else 0
+        model.invalidated[feature].append((monotonic() + delay, version))
         await self.call(cache.get, "row", lambda: len(model.versions))
 
     async def _send(self, feature):
