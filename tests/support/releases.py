@@ -23,6 +23,7 @@ ALL_RELEASES = {
     "1.0.0rc2": "ed7ac92",
     "1.0.0": "2315b6e",
     "1.1.0": "92ef938",
+    "1.2.0": "7180c1e",
 }
 PREVIOUS_VERSION = list(ALL_RELEASES)[-1]
 PREVIOUS_RELEASE = ALL_RELEASES[PREVIOUS_VERSION]
