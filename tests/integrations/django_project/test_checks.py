@@ -8,6 +8,7 @@ from support.servers.valkey import ServerProcess
 
 REDIS = "django.core.cache.backends.redis.RedisCache"
 DJANGO_REDIS = "django_redis.cache.RedisCache"
+POOL_OF_1 = {"CONNECTION_POOL_KWARGS": {"db": 1}}
 
 
 def reported(deploy=False):
@@ -28,6 +29,12 @@ def reported(deploy=False):
             {"SENTINELS": []},
             True,
         ),
+        ("redis://a.invalid", DJANGO_REDIS, "redis://a.invalid", {"DB": 1}, True),
+        ("redis://a.invalid", DJANGO_REDIS, "redis://a.invalid", {"db": 1}, True),
+        ("redis://a.invalid/1", DJANGO_REDIS, "redis://a.invalid", {"DB": 1}, False),
+        ("redis://a.invalid", DJANGO_REDIS, "redis://a.invalid", POOL_OF_1, False),
+        ("redis://a.invalid/1", DJANGO_REDIS, "redis://a.invalid", POOL_OF_1, True),
+        ("redis://a.invalid", DJANGO_REDIS, "redis://a.invalid/0", POOL_OF_1, True),
         ("redis://a.invalid", REDIS, "redis://a.invalid/1", {}, False),
         ("redis://a.invalid", REDIS, "redis://a.invalid:6380", {}, False),
         (

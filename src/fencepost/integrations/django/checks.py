@@ -98,7 +98,7 @@ def check_shared_database(**_: object) -> list[Any]:
         checks.Warning(
             f"clear() of the cache {alias!r} empties its whole Redis database, which also holds "
             f"fencepost's pending {' and '.join(features.values())}.",
-            "Give that cache another database number, or use the backend "
+            "Put another database number in that cache's LOCATION, or use the backend "
             "fencepost.integrations.django.FencepostCache.",
             id="fencepost.W002",
         )

@@ -30,10 +30,11 @@ def own_location() -> Location | None:
 
 def other_redis_caches() -> dict[str, Location | None]:
     """Return the aliases in ``CACHES`` whose ``clear()`` is that of another Redis backend."""
+    modules = {alias: _module_of_clear(each["BACKEND"]) for alias, each in settings.CACHES.items()}
     return {
-        alias: _parse(config.get("LOCATION"), config.get("OPTIONS", {}))
-        for alias, config in settings.CACHES.items()
-        if _is_other_redis_backend(config["BACKEND"])
+        alias: _location_of(settings.CACHES[alias], module)
+        for alias, module in modules.items()
+        if "redis" in module or "valkey" in module
     }
 
 
@@ -43,12 +44,21 @@ def old_caches() -> set[str]:
     return named.intersection(settings.CACHES)
 
 
-def _is_other_redis_backend(path: str) -> bool:
+def _module_of_clear(path: str) -> str:
     try:
-        module = import_string(path).clear.__module__
+        return str(import_string(path).clear.__module__)
     except (ImportError, AttributeError):  # Django reports an invalid backend.
-        return False
-    return "redis" in module or "valkey" in module
+        return ""
+
+
+def _location_of(config: Mapping[str, Any], module: str) -> Location | None:
+    options = config.get("OPTIONS", {})
+    if module.startswith(("django_redis.", "django_valkey.")):
+        # These backends ignore DB. Only the arguments of their pool can select a database.
+        pool = options.get("CONNECTION_POOL_KWARGS") or {}
+        options = {name: options[name] for name in options if name.lower() != "db"}
+        options["db"] = pool.get("db")
+    return _parse(config.get("LOCATION"), options)
 
 
 def _parse(location: object, configured: Mapping[str, Any]) -> Location | None:

@@ -9,6 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from fencepost import Unavailable
 from fencepost.integrations.django import get_client
+from fencepost.wire import notices
 from support.servers.valkey import ServerProcess
 
 
@@ -25,7 +26,10 @@ def test_settings_of_other_backends_are_understood(make_cache, server, namespace
     assert make_cache(LOCATION=url).get(namespace) is None
 
 
-@pytest.mark.parametrize("options", [{"leese": 1}, {"lease": 0}, {"budget": -1}, {"SENTINELS": []}])
+@pytest.mark.parametrize(
+    "options",
+    [{"leese": 1}, {"lease": 0}, {"thread_local_keys": "yes"}, {"budget": -1}, {"SENTINELS": []}],
+)
 def test_invalid_options_are_named(make_cache, options):
     with pytest.raises(ImproperlyConfigured, match=next(iter(options)).lower()):
         make_cache(OPTIONS=options)
@@ -92,3 +96,36 @@ def test_defaults_cover_the_clients_and_every_cache_backend(configure, make_cach
     configure(FENCEPOST={"LOCATION": server.url, "DEFAULTS": 0.5})
     with pytest.raises(ImproperlyConfigured, match="DEFAULTS"):
         get_client()
+
+
+@pytest.mark.parametrize(
+    ("location", "options", "named"),
+    [
+        ("redis://a.invalid/1", {"DB": 0}, "DB"),
+        ("redis://a.invalid/1", {"db": 2}, "DB"),
+        ("redis://a.invalid", {"DB": 1}, "DB"),
+        ("redis://a.invalid", {"db": 1, "CLIENT_CLASS": "any"}, "DB"),
+        ("redis://a.invalid", {"REDIS_CLIENT_KWARGS": {"db": 1}}, "DB"),
+        ("redis://a.invalid/1", {"CONNECTION_POOL_KWARGS": {"db": 2}}, "DB"),
+        ("redis://a.invalid", {"DECODE_RESPONSES": True}, "DECODE_RESPONSES"),
+        ("redis://a.invalid", {"SSL": True}, "SSL"),
+        ("rediss://a.invalid", {"SSL_CERT_REQS": None}, "SSL_CERT_REQS"),
+        ("redis://:secret@a.invalid", {"PASSWORD": "secret too"}, "PASSWORD"),
+        ("redis://a.invalid/1", {"DB": "1"}, None),
+        ("redis://a.invalid", {"DB": 0}, None),
+        ("redis://a.invalid", {"db": 1}, None),
+        ("redis://a.invalid?db=1", {"DB": 2}, None),
+        ("redis://a.invalid", {"CONNECTION_POOL_KWARGS": {"db": 2, "decode_responses": 1}}, None),
+        ("rediss://a.invalid", {"SSL": True, "ssl_cert_reqs": None}, None),
+        ("redis://a.invalid", {"PASSWORD": "secret"}, None),
+    ],
+)
+def test_option_that_the_previous_backend_ignored_is_named_once(
+    make_cache, caplog, monkeypatch, location, options, named
+):
+    monkeypatch.setattr(notices, "_occurrences", {})
+    for _ in range(2):
+        make_cache(LOCATION=location, OPTIONS=options)
+    warned = [each.split()[0] for each in caplog.messages if "cache's OPTIONS" in each]
+    assert warned == ([named] if named else [])
+    assert "secret" not in caplog.text

@@ -20,6 +20,7 @@ from django.core.exceptions import ImproperlyConfigured
 from fencepost import _lazy
 from fencepost._core.defaults import Defaults
 from fencepost.errors import Refused
+from fencepost.integrations.django.cache.ignored_options import warn_of_new_effects
 from fencepost.integrations.django.clients import Clients, clients_for, guard_for, project_settings
 from fencepost.integrations.django.outages import Guard
 
@@ -52,6 +53,7 @@ class BackendOptions(NamedTuple):
     guard: Guard
     compressor: Any
     raw: dict[str, Any]
+    thread_local_keys: bool | None
 
 
 def parse(location: str | Path | Sequence[str], configured: Mapping[str, Any]) -> BackendOptions:
@@ -67,6 +69,9 @@ def parse(location: str | Path | Sequence[str], configured: Mapping[str, Any]) -
         for name, value in options.items()
         if name not in _IGNORED and (value is not None or name == "ssl_cert_reqs")
     }
+    server = _primary(location)
+    if server and isinstance(server, str):
+        warn_of_new_effects(server, options, configured)
     raw = {"decode_responses": bool(options.pop("decode_responses", False))}
     if timeout := options.pop("socket_timeout", None):
         options["timeout"] = raw["socket_timeout"] = timeout
@@ -87,6 +92,11 @@ def parse(location: str | Path | Sequence[str], configured: Mapping[str, Any]) -
         "ignore_exceptions", getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False)
     )
     invalidate_refills = bool(options.pop("invalidate_refills", True))
+    thread_local_keys = options.pop("thread_local_keys", None)
+    if not isinstance(thread_local_keys, bool | None):
+        raise ImproperlyConfigured(
+            f"thread_local_keys must be True, False or None, got {thread_local_keys!r}"
+        )
 
     redis = options.get("connection_class") and _lazy.load("redis")
     if redis and options["connection_class"] in (redis.Connection, redis.SSLConnection):
@@ -94,7 +104,6 @@ def parse(location: str | Path | Sequence[str], configured: Mapping[str, Any]) -
             "ssl"
         )
 
-    server = _primary(location)
     if isinstance(server, str) and options.get("sentinels"):
         server = _sentinel_url(server, options)
     options.pop("sentinel_kwargs", None)
@@ -104,7 +113,14 @@ def parse(location: str | Path | Sequence[str], configured: Mapping[str, Any]) -
         server += ("&" if "?" in server else "?") + query
     clients, guard = clients_for(server, options), guard_for(server, options)
     return BackendOptions(
-        clients, lease, bool(ignore_exceptions), invalidate_refills, guard, compressor, raw
+        clients,
+        lease,
+        bool(ignore_exceptions),
+        invalidate_refills,
+        guard,
+        compressor,
+        raw,
+        thread_local_keys,
     )
 
 
