@@ -9,10 +9,13 @@ change to likes may raise instead.
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import sys
 import traceback
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from types import FrameType
+from typing import Any, TypeVar
 
 from asgiref.local import Local
 from django.db import NotSupportedError, router
@@ -22,6 +25,7 @@ from fencepost._core.django.undocumented import atomic_blocks as atomic_blocks
 from fencepost._core.django.undocumented import autocommit_is_off as autocommit_is_off
 from fencepost._core.django.undocumented import in_atomic_block as in_atomic_block
 
+T = TypeVar("T")
 log = logging.getLogger("fencepost.django")
 
 # Connections and transactions
@@ -59,6 +63,29 @@ def renew_local_storage(handler: Any) -> None:
     """Recreate the per-thread storage of ``django.db.connections``, or else leave it as it is."""
     if isinstance(getattr(handler, "_connections", None), Local):
         handler._connections = Local(getattr(handler, "thread_critical", True))
+
+
+# Threads
+
+
+def is_in_sync_to_async() -> bool:
+    """Return whether this thread is known to run a ``sync_to_async`` call, which blocks the next."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_code.co_qualname == "SyncToAsync.thread_handler":
+            return getattr(frame.f_locals.get("self"), "_thread_sensitive", False)
+        frame = frame.f_back
+    return False
+
+
+def call_outside_loop(function: Callable[[], T]) -> T:
+    """Call a function with the connections of this thread's sync code, or else raise."""
+    loop = asyncio.get_running_loop()
+    asyncio._set_running_loop(None)
+    try:
+        return function()
+    finally:
+        asyncio._set_running_loop(loop)
 
 
 # Querysets and deletions

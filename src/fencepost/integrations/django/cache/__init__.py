@@ -3,11 +3,14 @@
 ``backend`` is Django's API, and ``extras``, ``lock`` and ``raw`` add that of django-redis. ``base``
 has their keys and failure policy, ``options`` reads the settings, and ``serializer`` signs values.
 
+``ignored_options`` warns about settings that meant something else to the previous backend.
+``key_functions`` finds out what the keys depend on, and ``tenants`` makes those of an async call.
+
 ``protocol`` has the operations, and ``get_or_set`` handles a miss. ``changes`` remembers when an
 entry changed, and ``failures`` counts slow failed loads.
 
 ``missed`` deletes what a failed change has left, and ``sessions`` keeps users signed in during an
-outage. ``transition`` moves a live site from another backend.
+outage. ``transition`` moves a live site from another backend, whose keys ``old_cache`` finds.
 """
 
 from typing import TYPE_CHECKING

@@ -41,8 +41,9 @@ class FencepostCache(ExtraMethods, ContainerMethods):
     """A Django cache backend on Redis or Valkey, with a fenced ``get_or_set``.
 
     A timeout is in seconds or a ``timedelta``. None never expires, and 0 expires at once. The async
-    methods use no thread under ASGI. Unless ``IGNORE_EXCEPTIONS`` is set, a server failure raises
-    an error that is both a ``FencepostError`` and the matching redis-py exception.
+    methods use no thread under ASGI, except for a ``KEY_FUNCTION`` that reads a thread's tenant.
+    Unless ``IGNORE_EXCEPTIONS`` is set, a server failure raises an error that is both a
+    ``FencepostError`` and the matching redis-py exception.
 
     The backend differs from django-redis in these details:
 
@@ -70,7 +71,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
     async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         """Return the key's value, or ``default`` if it has none."""
-        name = self._key(key, version)
+        name = await self._akey(key, version)
         try:
             stored = await protocol.fetch(self._aio, name)
         except SERVER_FAILURES as error:
@@ -111,7 +112,8 @@ class FencepostCache(ExtraMethods, ContainerMethods):
             return await super().aget_or_set(key, default, timeout, version)
         if (value := await self.aget(key, MISSING, version)) is not MISSING:
             return value
-        name, load = self._key(key, version), _Load(default)
+        name = await self._akey(key, version)
+        load = _Load(default)
         if (expiry := self._expiry(timeout)) == 0:
             return await load.arun()
         try:
@@ -137,7 +139,8 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
         With ``nx`` the key must have no value, and with ``xx`` it must have one.
         """
-        operation, effect = self._set_operation(key, value, timeout, version, nx, xx)
+        name = self._key(key, version)
+        operation, effect = self._set_operation(name, key, value, timeout, nx, xx)
         return self._run(False, operation, effect=effect)
 
     async def aset(
@@ -154,7 +157,8 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
         With ``nx`` the key must have no value, and with ``xx`` it must have one.
         """
-        operation, effect = self._set_operation(key, value, timeout, version, nx, xx)
+        name = await self._akey(key, version)
+        operation, effect = self._set_operation(name, key, value, timeout, nx, xx)
         return await self._arun(False, operation, effect=effect)
 
     def add(
@@ -168,7 +172,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         """Atomically store a value unless the key has one, and return whether it was stored."""
-        args = self._key(key, version), value, self._expiry(timeout), self._compressor
+        args = await self._akey(key, version), value, self._expiry(timeout), self._compressor
         return await self._arun(False, protocol.add, *args, effect=_add_effect(key))
 
     def touch(
@@ -183,7 +187,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         self, key: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         """Give a value a new timeout, and return whether it exists."""
-        name = self._key(key, version)
+        name = await self._akey(key, version)
         expiry = self._expiry(timeout)
         return await self._arun(
             False, protocol.touch, name, expiry, effect=touch_effect(name, expiry)
@@ -195,7 +199,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
         """Delete a value and reject its loads in progress. Return whether it existed."""
-        return bool(await self._adelete([self._key(key, version)]))
+        return bool(await self._adelete([await self._akey(key, version)]))
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether the key has a value."""
@@ -204,7 +208,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
     async def ahas_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether the key has a value."""
-        name = self._key(key, version)
+        name = await self._akey(key, version)
         return await self._arun(False, protocol.contains, name, effect=Effect(read=[name]))
 
     def incr(
@@ -238,7 +242,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
         A missing key raises ``ValueError``, or starts at 0 with ``ignore_key_check``.
         """
-        name = self._key(key, version)
+        name = await self._akey(key, version)
         total = await self._arun(None, protocol.increment, name, delta)
         if total is MISSING and ignore_key_check:
             await self.aadd(key, 0, None, version)
@@ -252,7 +256,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of the keys that exist."""
-        names = {self._key(key, version): key for key in keys}
+        names = await self._with_tenant(lambda: {self._key(key, version): key for key in keys})
         return await self._arun({}, protocol.get_many, names, effect=Effect(read=names))
 
     def set_many(
@@ -277,7 +281,9 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         version: int | None = None,
     ) -> list[Any]:
         """Store values in a pipeline, and return the keys that may not have been stored."""
-        values = {self._key(key, version): value for key, value in data.items()}
+        values = await self._with_tenant(
+            lambda: {self._key(key, version): value for key, value in data.items()}
+        )
         expiry = self._expiry(timeout)
         effect = Effect(replaced=values, expiry=expiry)
         stored = await self._arun(
@@ -291,7 +297,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> int:
         """Delete values and reject their loads in progress. Return how many existed."""
-        return await self._adelete(self._keys(keys, version))
+        return await self._adelete(await self._with_tenant(self._keys, keys, version))
 
     def clear(self) -> None:
         """Delete all Django cache entries in the namespace. Jobs, locks and other data are kept."""
@@ -338,9 +344,8 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         return get_or_load(io, name, run, expiry, lease, cancelled, view, self._compressor, report)
 
     def _set_operation(
-        self, key: object, value: object, timeout: Timeout, version: int | None, nx: bool, xx: bool
+        self, name: str, key: object, value: object, timeout: Timeout, nx: bool, xx: bool
     ) -> tuple[Operation[bool], Effect]:
-        name = self._key(key, version)
         if nx and xx:
             raise Refused("nx and xx exclude each other; pass at most one of them")
         expiry = self._expiry(timeout)

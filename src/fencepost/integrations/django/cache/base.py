@@ -8,7 +8,7 @@ import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar, TypeVarTuple
 from urllib.parse import quote
@@ -26,7 +26,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 from fencepost._core import forks
 from fencepost._core.outage import deferrable
 from fencepost.errors import OutcomeUnknown, Overloaded, ServerError, Unavailable
-from fencepost.integrations.django.cache import missed, options
+from fencepost.integrations.django.cache import key_functions, missed, options, tenants
 from fencepost.integrations.django.cache.missed import OWES_NOTHING, Effect
 from fencepost.integrations.django.cache.protocol import Expiry
 from fencepost.observe import OnceAMinute
@@ -74,6 +74,20 @@ class CacheBase(BaseCache):
     def _key(self, key: Any, version: int | None) -> str:
         forks.adopt_patch()
         return f"{self._prefix}{self.make_and_validate_key(key, version)}"
+
+    @cached_property
+    def _keys_read_thread(self) -> bool:
+        declared = self._options.thread_local_keys
+        return key_functions.reads_thread(self) if declared is None else declared
+
+    async def _with_tenant(self, make: Callable[[*Args], T], *args: *Args) -> T:
+        """Make the keys of an async call. Only a key function that needs a thread gets one."""
+        if self._keys_read_thread:
+            return await tenants.make_keys(self, partial(make, *args))
+        return make(*args)
+
+    def _akey(self, key: Any, version: int | None) -> Awaitable[str]:
+        return self._with_tenant(self._key, key, version)
 
     def _keys(self, keys: Iterable[Any], version: int | None) -> list[str]:
         return [self._key(key, version) for key in keys]

@@ -100,7 +100,7 @@ class ExtraMethods(CacheBase):
 
     async def attl(self, key: Any, version: int | None = None) -> int | None:
         """Return the seconds until a value expires, None if it never does, or 0 if it is missing."""
-        return await self._arun(0, protocol.time_to_live, self._key(key, version))
+        return await self._arun(0, protocol.time_to_live, await self._akey(key, version))
 
     def delete_pattern(
         self,
@@ -129,7 +129,7 @@ class ExtraMethods(CacheBase):
 
         This scans the server, ``itersize`` keys at a time. ``prefix`` overrides ``KEY_PREFIX``.
         """
-        glob = self._pattern(pattern, version, prefix)
+        glob = await self._with_tenant(self._pattern, pattern, version, prefix)
         return await self._arun(
             0, protocol.delete_matching, glob, _page_size(itersize), effect=Effect(pattern=glob)
         )
