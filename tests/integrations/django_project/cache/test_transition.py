@@ -1,11 +1,15 @@
 """A rolling switch, in which the aliases "old", "default" and "final" stand for three processes."""
 
+import contextlib
 import io
+from contextvars import ContextVar
+from unittest import mock
 
 import pytest
 from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
+from django.db import connection
 
 from fencepost.integrations.django import get_client
 from fencepost.testing.django import Isolation
@@ -185,3 +189,94 @@ def test_switch_does_not_fill_the_server(configure, case):
             assert not caches["default"].switched()
         assert (len(caches["default"].get_many(names)) == len(names)) == (case != "control")
         redis.connection_pool.disconnect()
+
+
+SESSION = "django.contrib.sessions.cacheabc"
+tenant = ContextVar("tenant", default="")
+
+
+def by_schema(key, prefix, version):
+    return f"{getattr(connection, 'schema_name', 'public')}:{prefix}:{version}:{key}"
+
+
+def by_variable(key, prefix, version):
+    return f"{prefix}|{tenant.get() or 'public'}|{version}:{key}"
+
+
+def with_optional_tenant(key, prefix, version):
+    return f"{tenant.get()}{prefix}:{version}:{key}"
+
+
+def by_constant(key, prefix, version):
+    return f"shop:{version}:{key}"
+
+
+@contextlib.contextmanager
+def as_tenant(name):
+    token = tenant.set(name)
+    with mock.patch.object(connection, "schema_name", name, create=True):
+        yield
+    tenant.reset(token)
+
+
+@pytest.fixture
+def make_site(configure, own_server):
+    def make(function=None, new_has_it=True, **old):
+        new = {"BACKEND": TRANSITION, "OPTIONS": {"OLD_CACHE": "old"}, **old}
+        old |= {"BACKEND": DJANGO_REDIS, "LOCATION": own_server.unix_url, "KEY_FUNCTION": function}
+        new["KEY_FUNCTION"] = function if new_has_it else None
+        configure(CACHES={"old": old, "default": new})
+        return caches["old"], caches["default"]
+
+    yield make
+    caches["default"].source._redis.connection_pool.disconnect()
+
+
+@pytest.fixture
+def own_server():
+    with ServerProcess("valkey") as server:
+        yield server
+
+
+@pytest.mark.parametrize("function", [by_schema, by_variable, with_optional_tenant])
+def test_switch_refuses_to_sign_out_the_users_of_other_tenants(make_site, capsys, function):
+    old, both = make_site(function)
+    with as_tenant("acme.example"):
+        old.set_many({SESSION: "ann", "price": 49})
+    with pytest.raises(CommandError, match="hides 1 sessions"):
+        switch()
+    assert not both.switched()
+    switch("--force")
+    assert "Did not copy 2 keys" in capsys.readouterr().err
+    with as_tenant("acme.example"):
+        assert both.get(SESSION) is None  # This is what the refusal prevents.
+        switch("--undo")
+        assert both.get(SESSION) == "ann"  # A read copies it.
+    switch()
+    assert "Did not copy 1 keys" in capsys.readouterr().err
+    with as_tenant("acme.example"):
+        assert (both.switched(), both.get(SESSION)) == (True, "ann")
+
+
+@pytest.mark.parametrize("function", [None, by_constant, by_schema, by_variable])
+def test_unrelated_keys_neither_stop_a_switch_nor_warn(make_site, capsys, function):
+    old, both = make_site(function)
+    old.set(SESSION, "ann")
+    unrelated = ["celery-task-meta-1", "rq:job:1", "Queue::Mail:sent:1", f"blog:1:{SESSION}"]
+    both.source._redis.mset(dict.fromkeys(unrelated, "other"))
+    switch()
+    assert (both.get(SESSION), capsys.readouterr().err) == ("ann", "")
+
+
+def test_switch_refuses_a_new_cache_in_which_tenants_would_share_keys(make_site):
+    _, both = make_site(by_schema, new_has_it=False)
+    with pytest.raises(CommandError, match="the same KEY_FUNCTION"):
+        switch()
+    assert not both.switched()
+
+
+def test_switch_copies_a_cache_whose_prefix_is_the_namespace(make_site, namespace):
+    old, both = make_site(KEY_PREFIX=namespace)
+    old.set(SESSION, "ann")
+    switch()
+    assert both.get(SESSION) == "ann"

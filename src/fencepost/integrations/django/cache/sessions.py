@@ -28,6 +28,11 @@ def is_session(key: object) -> bool:
     return isinstance(key, str) and _SESSION_KEY.match(key) is not None
 
 
+def contains_session(stored: str) -> bool:
+    """Return whether a Redis key was made from the key of such a session."""
+    return _SESSION_KEY.search(stored) is not None
+
+
 def is_placeholder(key: object, value: object) -> bool:
     """Return whether storing ``value`` would overwrite a session that was never read."""
     return type(value) is UnreadSession and value.key == key

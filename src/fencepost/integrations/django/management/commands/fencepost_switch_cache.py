@@ -6,10 +6,12 @@ from argparse import ArgumentParser
 from typing import Any
 
 from django.core.cache import caches
+from django.core.cache.backends.base import BaseCache, default_key_func
 from django.core.management.base import BaseCommand, CommandError
 from redis.exceptions import RedisError
 
 from fencepost.errors import Refused
+from fencepost.integrations.django.cache import key_functions, sessions
 from fencepost.integrations.django.cache.transition import TransitionCache
 
 
@@ -25,7 +27,7 @@ class Command(BaseCommand):
         """Declare the command's options."""
         add = parser.add_argument
         add("alias", nargs="?", default="default", help="An alias in CACHES (default: default).")
-        add("--force", action="store_true", help="Switch even if the old keys cannot be listed.")
+        add("--force", action="store_true", help="Switch even if sessions may be lost.")
         add("--ignore-memory", action="store_true", help="Copy even if the server may fill up.")
         add("--undo", action="store_true", help="Read from the old cache again, before a rollback.")
 
@@ -45,11 +47,38 @@ class Command(BaseCommand):
                     "the old cache's keys cannot be listed, so only entries that were used since "
                     "the transition began are kept; wait for SESSION_COOKIE_AGE, and pass --force"
                 )
+            has_tenants = _has_tenants(cache.old) or cache.new._keys_read_thread  # noqa: SLF001
+            left = cache._left_behind(has_tenants=has_tenants)  # noqa: SLF001
+            if has_tenants and not force:
+                _check_tenants(cache, left)
             copied, skipped = cache.switch(check_memory=not options["ignore_memory"])
         except Refused as error:
             raise CommandError(f"the old cache still answers reads: {error}") from error
         except RedisError as error:
             raise CommandError(f"a server failed; run the command again: {error}") from error
+        if left:
+            self.stderr.write(
+                f"Did not copy {len(left)} keys that KEY_FUNCTION may have made for another tenant "
+                "or language. They are now misses; --undo reads from the old cache again."
+            )
         if skipped:
             self.stderr.write(f"Skipped {len(skipped)} unreadable keys, such as {skipped[:5]!r}.")
         return f"Synchronized {copied} keys. The new cache answers reads."
+
+
+def _has_tenants(cache: BaseCache) -> bool:
+    return key_functions.reads_thread(cache) or key_functions.reads_context(cache)
+
+
+def _check_tenants(cache: TransitionCache, left: set[str]) -> None:
+    """Refuse a switch that would mix the entries of tenants, or sign their users out."""
+    if cache.new.key_func is default_key_func and cache.old.key_func is not default_key_func:
+        raise Refused(
+            "only the old cache has a KEY_FUNCTION, so tenants would share the new cache's keys; "
+            "give the new entry the same KEY_FUNCTION, or pass --force"
+        )
+    if number := sum(map(sessions.contains_session, left)):
+        raise Refused(
+            f"KEY_FUNCTION hides {number} sessions of other tenants from this command, so their "
+            "users would be signed out; wait for SESSION_COOKIE_AGE, or pass --force"
+        )
