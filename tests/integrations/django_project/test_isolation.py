@@ -3,13 +3,16 @@
 import unittest
 
 import pytest
+import redis
 from django import test
 from django.core.cache import cache
 
+from fencepost import Client
 from fencepost.integrations.django import get_client, get_redis_connection
 from fencepost.integrations.django.likes import get_async_likes, get_likes
 from fencepost.likes import LikeStatus
 from fencepost.testing.django import FencepostTestMixin, Isolation, keep_likes_pending
+from fencepost.testing.django import _disconnect as disconnect
 from integrations.django_project.like_site import (
     counts,
     liked_post,
@@ -18,6 +21,7 @@ from integrations.django_project.like_site import (
     on_sqlite,
 )
 from support.flushers import automatic_flushers_of
+from support.servers.valkey import ServerProcess
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -128,3 +132,34 @@ def test_reset_of_an_outer_isolation_leaves_the_clients_on_the_inner_server():
         outer.reset()
         assert get_client().location == location
         assert cache.get("key") is None
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    "backend", ["django.core.cache.backends.redis.RedisCache", "django_redis.cache.RedisCache"]
+)
+def test_clear_of_an_overridden_cache_deletes_all_but_fenceposts_keys(
+    configure, namespace, backend
+):
+    with ServerProcess("valkey") as server, redis.from_url(server.unix_url) as raw:
+        options = {"namespace": namespace}
+        configure(FENCEPOST={"LOCATION": server.unix_url, "OPTIONS": options})
+        get_client().jobs("mail").task("receipt").send()
+        get_client().lock("report").acquire().release()
+        with Client.from_url(server.unix_url, namespace="other") as other:
+            other.jobs("mail").task("receipt").send()
+        cache.set("session", "live")
+        own = set(raw.keys())
+        entry = {"BACKEND": backend, "LOCATION": server.unix_url, "KEY_PREFIX": namespace}
+        override = test.override_settings(CACHES={"default": entry})
+        with Isolation(), override:
+            raw.set("tries", 1)
+            cache.set("price", 49)
+            assert len(raw.keys()) == len(own) + 2
+            cache.clear()
+            assert set(raw.keys()) == own
+            disconnect(["default"])
+        with override:  # This is the negative control.
+            cache.clear()
+            assert raw.keys() == []
+            disconnect(["default"])

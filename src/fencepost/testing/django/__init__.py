@@ -1,7 +1,8 @@
 """Run a Django project's tests on a private server, with likes in the test's own transaction.
 
 ``runner`` and ``plugin`` isolate a whole project. ``likes`` and ``outbox`` use the test's connection,
-which ``borrowed`` lends to SQLAlchemy. ``shared`` adapts the caches to ``FENCEPOST_TEST_URL``.
+which ``borrowed`` lends to SQLAlchemy. ``shared`` adapts the caches to ``FENCEPOST_TEST_URL``, and
+``overrides`` guards those of ``override_settings`` without it.
 ``worker_child`` isolates the children of ``fencepost_worker --processes``.
 """
 
@@ -26,11 +27,12 @@ from django.test import override_settings
 
 from fencepost import AsyncClient, Client
 from fencepost.integrations.django import clients, locations
-from fencepost.integrations.django.cache.transition import OldCache
+from fencepost.integrations.django.cache.old_cache import OldCache
 from fencepost.integrations.django.management import children
 from fencepost.integrations.django.orm import like_deletions
 from fencepost.testing.attach import attach, restorer
 from fencepost.testing.confine import server_of
+from fencepost.testing.django.overrides import spare_own_keys
 from fencepost.testing.scratch import ScratchServer
 from fencepost.testing.shared import SharedServer, is_configured
 
@@ -155,6 +157,8 @@ class Isolation:
 
             aliases |= foreign_caches()
             self._stack.enter_context(replace_later_caches(server.prefix, self._local_caches))
+        else:
+            self._stack.enter_context(spare_own_keys(server.url, _namespaces))
         moved = {}
         for alias in sorted(aliases):
             if (config := settings.CACHES.get(alias)) is None:
@@ -189,6 +193,14 @@ class Isolation:
             self._urls[client] = url
             attach(client, url, {}, location)
         return pair
+
+
+def _namespaces() -> set[str]:
+    """Return the default namespace, and those of the project's clients and settings."""
+    configs = [getattr(settings, "FENCEPOST", {}), *settings.CACHES.values()]
+    named = {each.get("OPTIONS", {}).get("namespace") for each in configs}
+    used = {pair.sync.namespace for pair in clients._clients.values()}
+    return {"fp", *filter(None, named), *used}
 
 
 def _database_for_child(connection: Any) -> dict[str, Any]:

@@ -32,7 +32,7 @@ def confine_backends() -> None:
 
 def foreign_caches() -> set[str]:
     """Return the aliases of all other Redis backends. Any host name could be the shared server's."""
-    return {alias for alias, config in settings.CACHES.items() if _is_foreign(config["BACKEND"])}
+    return {alias for alias, config in settings.CACHES.items() if is_foreign(config["BACKEND"])}
 
 
 def replace_later_caches(
@@ -46,7 +46,7 @@ def replace_later_caches(
 
     def create_or_replace(alias: str) -> Any:
         config = caches.settings[alias]
-        if not _is_foreign(config["BACKEND"]):
+        if not is_foreign(config["BACKEND"]):
             return create(alias)
         created[alias] = LocMemCache(f"{prefix} {alias}", config)
         return created[alias]
@@ -54,7 +54,8 @@ def replace_later_caches(
     return mock.patch.object(caches, "create_connection", create_or_replace)
 
 
-def _is_foreign(path: str) -> bool:
+def is_foreign(path: str) -> bool:
+    """Return whether a ``BACKEND`` is another library's backend for Redis or Valkey."""
     try:
         bases = import_string(path).__mro__
     except (ImportError, AttributeError):  # Django reports an invalid backend.
