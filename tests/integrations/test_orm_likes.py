@@ -353,3 +353,57 @@ def test_wrong_arguments_are_refused(site):
     for options in ({"likes": site.store}, {"user": site.User}, {"bind": site.session}):
         with pytest.raises(Refused, match="must be"):
             track_deletions(**{"likes": site.likes} | options)
+
+
+@on_sqlite
+@pytest.mark.parametrize("how", ["delete", "orphan"])
+def test_deleted_user_lowers_the_counts_of_each_kind_in_a_shared_table(
+    client, database_url, monkeypatch, how
+):
+    monkeypatch.setattr(_tracker, "_trackers", {})
+    site = define_models("no relationship")
+    site.Team.members = relationship(site.User, cascade="all, delete-orphan")
+    site.Comment.count = mapped_column(sa.Integer, default=0)
+    rows = sa.Table(
+        "kudos",
+        site.Post.metadata,
+        sa.Column("user_id", sa.ForeignKey("users.id")),
+        sa.Column("post_id", sa.ForeignKey("posts.id")),
+        sa.Column("comment_id", sa.ForeignKey("comments.id")),
+        sa.UniqueConstraint("post_id", "user_id"),
+        sa.UniqueConstraint("comment_id", "user_id"),
+    )
+    engine = sa.create_engine(database_url)
+    site.Post.metadata.create_all(engine)
+    removed = []
+    with Session(engine) as session:
+        team = site.Team(members=[site.User(id=1), site.User(id=2), site.User(id=3)])
+        session.add_all([team, site.Post(number=1), site.Comment(id=1)])
+        session.commit()
+        caches = []
+        for item, count in (
+            (site.Post.number, site.Post.count),
+            (site.Comment.id, site.Comment.count),
+        ):
+            store = SqlLikes(
+                engine,
+                item=item,
+                count=count,
+                likes=rows,
+                liked_at=None,
+                on_flush=lambda connection, added, gone: removed.extend(gone),
+            )
+            store.create_tables()
+            caches.append(client.likes(item.class_.__name__, store=store, options=OPTIONS))
+            track_deletions(caches[-1])
+            for user in (1, 2, 3):
+                caches[-1].like(1, user, durability="committed")
+        assert caches[0].forget_user(3) == 1
+        user = session.get(site.User, 1)
+        (session.delete if how == "delete" else team.members.remove)(user)
+        session.commit()
+        assert session.execute(sa.select(site.Post.count)).scalar_one() == 1
+        assert session.execute(sa.select(site.Comment.count)).scalar_one() == 2
+    assert [cache.status(1).count for cache in caches] == [1, 2]
+    assert removed == [(1, 3), (1, 1), (1, 1)]
+    engine.dispose()

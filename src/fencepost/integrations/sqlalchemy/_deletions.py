@@ -54,7 +54,11 @@ def _before_delete(
     mapper: Mapper[Any], _: Connection, instance: object, *, is_last: bool = False
 ) -> None:
     if (session := object_session(instance)) is not None:
-        for tracker, connection in trackers_of(session, mapper):
+        trackers = trackers_of(session, mapper)
+        # Only the flush finds orphans. Caches can share a table, so all read before one deletes.
+        for tracker, connection in trackers[1:]:
+            tracker.lock(session, connection, [instance])
+        for tracker, connection in trackers:
             runs_last = tracker.site_counts and mapper in _with_last_listener
             if runs_last == is_last:
                 tracker.remove_likes(session, connection, instance)

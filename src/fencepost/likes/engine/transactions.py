@@ -95,17 +95,19 @@ class InTransaction:
         self._fallback = fallback
         self._io = io
 
-    def blocked_likes_of(self, user: Id, saved: Iterable[Id]) -> int | None:
+    def blocked_likes_of(
+        self, user: Id, saved: Iterable[Id], *, locked: bool = False
+    ) -> int | None:
         """Count a user's likes if removing them could wait for the caller. Otherwise return None.
 
-        ``saved`` are the items of the user's rows.
+        ``saved`` are the items of the user's rows. With ``locked``, the caller holds those rows.
         """
         store = self._store
         key = store.user_key(user)
         items = {*self._deferred(), *saved}
         for shard in self._shards:
             items.update(map(store.item_id, run_sync(pending_items(self._io, shard, key))))
-        if not self._deferred() and not self.caller.may_hold_locks([*items]):
+        if not (locked or self._deferred() or self.caller.may_hold_locks([*items])):
             return None
         statuses = run_sync(self._read_uncached([*items], user))
         return sum(status.liked for status in statuses.values())

@@ -100,3 +100,17 @@ class Applause(models.Model):
     story = models.ForeignKey(Story, models.CASCADE)
     user = models.ForeignKey(Person, models.SET_NULL, null=True)
     at = models.IntegerField(null=True)
+
+
+class Kudos(models.Model):
+    """It has a nullable key for each kind of item, and outlives a story."""
+
+    user = models.ForeignKey(Person, models.PROTECT)
+    story = models.ForeignKey(Story, models.SET_NULL, null=True)
+    recipe = models.ForeignKey(Recipe, models.CASCADE, null=True)
+    picture = models.UUIDField(null=True)
+    sharer = models.ForeignKey(Person, models.SET_NULL, null=True, related_name="+")
+    value = models.SmallIntegerField(default=1)
+
+    class Meta:
+        unique_together = (("story", "user"), ("recipe", "user"), ("picture", "user"))

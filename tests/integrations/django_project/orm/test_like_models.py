@@ -3,6 +3,7 @@
 import json
 import time
 import unittest
+from functools import partial
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -18,7 +19,9 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from fencepost import Refused
-from fencepost.integrations.django.likes import get_async_likes, get_likes, store_of
+from fencepost.integrations.django.apps import create_tables
+from fencepost.integrations.django.likes import cache_of, get_async_likes, get_likes, store_of
+from fencepost.integrations.django.orm import like_deletions
 from fencepost.integrations.django.orm.like_models import LikeModels
 from fencepost.likes import LikeStatus
 from fencepost.likes.store import Change, ItemBatch, ShardId
@@ -497,3 +500,67 @@ def test_integer_field_holds_the_time_of_a_like(site, configure):
     with transaction.atomic():  # SQLite answers this through the ORM.
         assert likes.likers(story, 1) == first
         assert first.items + likes.likers(story, 1, first.after).items == [ann, bob]
+
+
+KUDOS = {
+    "stories": {"MODEL": "legacy.Kudos", "ITEM": "story", "COUNT": "upvotes"},
+    "recipes": {"MODEL": "legacy.Kudos", "ITEM": "recipe"},
+    "images": {"MODEL": "legacy.Kudos", "ITEM": "picture", "ITEM_MODEL": "legacy.Image"},
+}
+
+
+def give_kudos(site, user):
+    """Add a row for each kind of item, and two for stories that are then deleted."""
+    [sharer] = site.people(1)
+    add = partial(site.Kudos.objects.create, user_id=user)
+    add(story=site.Story.objects.create(upvotes=1), sharer_id=sharer)
+    add(recipe=site.Recipe.objects.create(like_count=1))
+    add(picture=site.Image.objects.create().pk)
+    add(story=None)
+    add(story=None, sharer_id=sharer)
+
+
+def kinds_left(site):
+    rows = site.Kudos.objects.order_by("pk").values("story", "recipe", "picture")
+    return [next(filter(row.get, row), "deleted") for row in rows]
+
+
+@on_every_database
+def test_forget_user_in_a_transaction_leaves_the_other_kinds_of_items(site, configure):
+    entries = {name: {**entry, "ON_FLUSH": site.hook} for name, entry in KUDOS.items()}
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": entries})
+    [ann] = site.people(1)
+    give_kudos(site, ann)
+    with transaction.atomic():
+        site.Story.objects.update(author=ann)
+        site.Recipe.objects.update(like_count=1)
+        assert get_likes("stories").forget_user(ann) == 1
+        assert kinds_left(site) == ["recipe", "picture"]
+        assert get_likes("recipes").forget_user(ann) == 1
+        assert kinds_left(site) == ["picture"]
+        assert get_likes("images").forget_user(ann) == 1
+    assert kinds_left(site) == []
+    assert (site.Story.objects.get().upvotes, site.Recipe.objects.get().like_count) == (0, 0)
+    assert [step for *_, step in site.committed] == [-1, -1, -1]
+
+
+@on_sqlite
+@pytest.mark.parametrize("name", ["stories", "recipes"])
+@pytest.mark.parametrize("variant", ["likes", "reactions", "control"])
+def test_forget_user_leaves_a_kind_of_item_that_has_no_cache(
+    site, configure, monkeypatch, name, variant
+):
+    entry = (
+        {**KUDOS[name], "KIND": "value", "KINDS": [1]} if variant == "reactions" else KUDOS[name]
+    )
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": {name: entry}})
+    create_tables("default")
+    if variant == "control":
+        monkeypatch.setattr(like_deletions, "_holds_other_item", lambda *_: False)
+    [ann] = site.people(1)
+    site.Kudos.objects.create(user_id=ann, story=site.Story.objects.create())
+    site.Kudos.objects.create(user_id=ann, recipe=site.Recipe.objects.create())
+    with transaction.atomic():
+        cache_of(name).forget_user(ann)
+    other = "recipe" if name == "stories" else "story"
+    assert kinds_left(site) == ([] if variant == "control" else [other])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
@@ -35,6 +36,17 @@ M = TypeVar("M")
 _NO_LIKES: Final = LikeStatus(False, 0)
 
 
+@dataclass(frozen=True, slots=True)
+class _FinishForgetting:
+    """The commit hook of a ``forget_user`` that has removed rows of ``model`` in a transaction."""
+
+    model: Any
+    forget: Callable[[], int]
+
+    def __call__(self) -> None:
+        self.forget()
+
+
 class ModelCache(SyncLikesBase):
     """The base of the sync APIs. It takes model instances, and works inside transactions."""
 
@@ -58,7 +70,13 @@ class ModelCache(SyncLikesBase):
         ``saved`` are the items of the user's rows.
         """
         in_transaction = self._engine.transaction
-        return None if in_transaction is None else in_transaction.blocked_likes_of(user, saved)
+        if in_transaction is None:
+            return None
+        # An earlier forget_user() has locked its user's rows, also those of other kinds of items.
+        model = self._store.schema.model
+        earlier = (each for each in self.caller.callbacks() if isinstance(each, _FinishForgetting))
+        locked = any(each.model is model for each in earlier)
+        return in_transaction.blocked_likes_of(user, saved, locked=locked)
 
     @cached_property
     def _ids(self) -> Arguments:
@@ -118,9 +136,10 @@ class ModelCache(SyncLikesBase):
             return super().forget_user(user)
         saved = like_deletions.lock_liked_items(schema, [user])
         schema.subtract_likes(saved, [user])
-        schema.remove(schema.likes(users=[user]))
+        schema.remove(like_deletions.rows_to_forget(schema, user))
         like_deletions.after_commit(schema, partial(submit_deletions, self), changed=saved)
-        transaction.on_commit(partial(super().forget_user, user), schema.using)
+        finish = _FinishForgetting(schema.model, partial(super().forget_user, user))
+        transaction.on_commit(finish, schema.using)
         return removed
 
     def _attach(

@@ -7,12 +7,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from django.db import models
-from django.db.models import F
+from django.db.models import F, Q
 
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.orm.like_models import LikeModels
 
 CASCADES: Final = (models.CASCADE, getattr(models, "DB_CASCADE", models.CASCADE))
+_LEAVES_NO_ROW: Final = (*CASCADES, models.PROTECT, models.RESTRICT)
+_ID_SUFFIXES: Final = ("_id", "_pk", "_uuid")
 
 
 @dataclass
@@ -80,6 +82,42 @@ def lock_items_by_key(schema: LikeModels, field: Any, values: Sequence[Any]) -> 
 
 def _likes_by_key(schema: LikeModels, field: Any, values: Sequence[Any]) -> Any:
     return schema.likes().filter((f"{field.attname}__in", values))
+
+
+def rows_to_forget(schema: LikeModels, user: Any) -> Any:
+    """Return a user's likes, also those of deleted items, but not those of another kind of item.
+
+    A model can have a nullable key for each kind. ``SET_NULL`` leaves a row without its item too.
+    """
+    rows = schema.likes(users=[user])
+    if not schema.item.null or schema.content_type is not None:
+        return rows
+    without_item = Q((schema.item.attname, None))
+    for key in schema.model._meta.concrete_fields:  # noqa: SLF001
+        if _holds_other_item(schema, key, rows.filter(without_item)):
+            rows = rows.exclude(without_item & _is_set(key))
+    return rows
+
+
+def _holds_other_item(schema: LikeModels, key: Any, rows: Any) -> bool:
+    """Return whether a field takes the item's place in these rows, which have no item."""
+    if key in schema.sibling_items:
+        return True
+    described = [schema.item, schema.user, *schema.values, *schema.where, *schema.on_unlike]
+    if schema.kinds is not None:
+        described.append(schema.kinds.field)
+    is_reference = key.is_relation or key.name.endswith(_ID_SUFFIXES)
+    if not (key.null and is_reference) or key in described:
+        return False
+    if schema.item.is_relation and schema.item.remote_field.on_delete in _LEAVES_NO_ROW:
+        return True
+    # A key that occurs beside an item is a detail of the like, such as its source.
+    beside_item = schema.likes().filter(_is_set(schema.item), _is_set(key))
+    return bool(rows.filter(_is_set(key)).exists() and not beside_item.exists())
+
+
+def _is_set(key: Any) -> Q:
+    return Q((f"{key.attname}__isnull", False))
 
 
 def after_commit(

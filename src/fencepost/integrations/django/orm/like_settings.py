@@ -158,6 +158,12 @@ class LikeSettings:
             raise ImproperlyConfigured(f"ON_FLUSH must name a plain function, got {hook!r}")
         return hook
 
+    @cached_property
+    def sibling_items(self) -> set[Any]:
+        """The other fields of the like model that hold the item of an entry in ``LIKES``."""
+        entries = map(LikeSettings, project_settings()["LIKES"])
+        return {each.item for each in entries if each.model is self.model} - {self.item}
+
     @property
     def has_dependents(self) -> bool:
         """Whether Django must handle other rows when a like is deleted."""
