@@ -116,6 +116,24 @@ def is_pristine(state: Any) -> bool:
     return bool(columns - state.dict.keys() <= state.expired_attributes)
 
 
+def lacks_columns(state: Any) -> bool:
+    """Return whether a saved row lacks a column that has expired, and that no query has omitted."""
+    return not _unloaded_columns(state).isdisjoint(state.expired_attributes)
+
+
+def _unloaded_columns(state: Any) -> set[str]:
+    """Return the columns of a saved row that a flush has expired, or an insert has left NULL."""
+    missing = _default_columns(state.mapper)[0] - state.dict.keys()
+    # load_only() and defer() leave a loader for each column that they omit.
+    return missing.difference(state.callables) if missing and state.has_identity else set()
+
+
+def is_detached_error(error: BaseException) -> bool:
+    """Return whether a row has raised an error because it needs a session to load an attribute."""
+    errors = sys.modules.get("sqlalchemy.orm.exc")
+    return errors is not None and isinstance(error, errors.DetachedInstanceError)
+
+
 @functools.lru_cache(maxsize=1024)
 def _default_columns(mapper: Any) -> tuple[set[str], set[str]]:
     """Return the columns that a query loads by default, and the ``query_expression()`` names."""
@@ -146,7 +164,8 @@ def split(row: Any, fields: Iterable[str]) -> tuple[bool, dict[str, Any]]:
             if not (name in links and links[name].back_populates):
                 with contextlib.suppress(InvalidRequestError):
                     getattr(row, name, None)
-    attributes: dict[str, Any] = {}
+    # SQLAlchemy reads a column that was never set as None, but a copy would raise for it.
+    attributes = dict.fromkeys(_unloaded_columns(state) - state.expired_attributes)
     for name, value in vars(row).items():
         if name in links and links[name].uselist:
             attributes[name] = list(collection_adapter(value))

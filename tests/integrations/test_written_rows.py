@@ -1,0 +1,146 @@
+"""``write_through`` caches an SQLAlchemy row only if its readers can use the columns."""
+
+from datetime import datetime
+
+import pytest
+from sqlalchemy import ForeignKey, create_engine, func
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import (
+    DeclarativeBase,
+    Mapped,
+    Session,
+    joinedload,
+    load_only,
+    mapped_column,
+    relationship,
+)
+from sqlalchemy.orm.exc import DetachedInstanceError
+
+from fencepost import AsyncClient
+from fencepost.cache import Loaded
+from fencepost.cache.protocol import write
+
+pytestmark = pytest.mark.anyio
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Author(Base):
+    __tablename__ = "authors"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    name: Mapped[str]
+    password: Mapped[str | None]
+
+
+class Article(Base):
+    __tablename__ = "articles"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    title: Mapped[str]
+    source: Mapped[str | None] = mapped_column(deferred=True)
+    updated_at: Mapped[datetime] = mapped_column(server_default=func.now(), onupdate=func.now())
+    author_id: Mapped[int] = mapped_column(ForeignKey(Author.id))
+    author: Mapped[Author] = relationship()
+
+
+@pytest.fixture
+def engine(sqlite_url):
+    engine = create_engine(sqlite_url)
+    Base.metadata.create_all(engine)
+    with Session(engine) as session, session.begin():
+        session.add(Article(id=1, title="old", author=Author(id=1, name="Ann")))
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+async def session(engine):
+    engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+    async with AsyncSession(engine, expire_on_commit=False) as session:
+        yield session
+    await engine.dispose()
+
+
+@pytest.fixture
+async def cache(server_url, namespace):
+    async with AsyncClient.from_url(server_url, namespace=namespace, timeout=60) as client:
+        yield client.cache("articles", type=Article, ttl=3600, intent=600)
+
+
+@pytest.mark.parametrize("end", ["flush", "commit"])
+@pytest.mark.parametrize("returns_row", [False, True])
+async def test_row_with_an_expired_column_is_not_cached(cache, session, end, returns_row):
+    article = await session.get(Article, 1)
+    await cache.set(1, article)
+
+    async def save(_):
+        article.title = "new"
+        await getattr(session, end)()
+        return Loaded(article) if returns_row else None
+
+    result = await cache.write_through(1, None if returns_row else article, save)
+    await session.commit()
+    assert (result.published, result.reason, await cache.peek(1)) == (False, "refused", None)
+
+
+async def test_control_cached_row_raises_for_its_expired_column(cache, session, monkeypatch):
+    monkeypatch.setattr(write, "lacks_columns", lambda _: False)
+    article = await session.get(Article, 1)
+    article.title = "new"
+    await cache.write_through(1, article, lambda _: session.commit())
+    with pytest.raises(DetachedInstanceError):
+        _ = (await cache.peek(1)).value.updated_at
+
+
+@pytest.mark.parametrize("related_is_expired", [False, True])
+async def test_refreshed_row_is_cached_if_its_related_rows_are_whole(
+    cache, session, related_is_expired
+):
+    article = await session.get(Article, 1, options=[joinedload(Article.author)])
+
+    async def save(_):
+        article.title = "new"
+        await session.commit()
+        await session.refresh(article, ["updated_at"])
+        if related_is_expired:
+            session.expire(article.author, ["name"])
+
+    assert (await cache.write_through(1, article, save)).published != related_is_expired
+
+
+@pytest.mark.parametrize("expires", [False, True])
+@pytest.mark.parametrize(
+    "options", [[], [load_only(Article.title)], [joinedload(Article.author).defer(Author.password)]]
+)
+def test_sync_session_supplies_expired_columns_but_not_omitted_ones(
+    client, engine, options, expires
+):
+    cache = client.cache("articles", type=Article, intent=600)
+    with Session(engine, expire_on_commit=expires) as session:
+        article = session.get(Article, 1, options=options)
+        article.title = "new"
+        assert cache.write_through(1, article, lambda _: session.commit()).published
+    assert cache.peek(1).value.title == "new"
+
+
+def test_row_that_a_closed_session_has_expired_is_not_cached(client, engine):
+    cache = client.cache("articles", type=Article, intent=600)
+    cache.set(2, Article(id=2, title="old"))
+
+    def save(article):
+        with Session(engine) as session, session.begin():
+            session.add(article)
+
+    result = cache.write_through(2, Article(id=2, title="new", author_id=1), save)
+    assert (result.published, result.reason, cache.peek(2)) == (False, "refused", None)
+
+
+async def test_new_row_is_cached_with_none_in_its_unset_columns(cache, session):
+    async def save(article):
+        session.add(article)
+        await session.commit()
+
+    article = Article(id=2, title="new", author=Author(id=2, name="Bob"))
+    assert (await cache.write_through(2, article, save)).published
+    assert (await cache.peek(2)).value.author.password is None
