@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from fencepost._context import ClientContext
 from fencepost._core import commands, keys
@@ -188,15 +188,24 @@ class LocalState:
         return {} if self.router is None else self.router.stats()
 
 
+V = TypeVar("V")
 _MAX_KEYS: Final = 1024
 _MAX_OUTLIVED_KEYS: Final = 16_384
 _MIN_RETRY_DELAY: Final = 1.0
+_WAIT_PAUSE: Final = 60.0
 
 
 class _Failure(NamedTuple):
     at: float
     error: Exception | None
     traceback: TracebackType | None  # Restored on each raise, so that it does not keep growing.
+
+
+def _remember(table: OrderedDict[str, V], keys: Iterable[str], value: V) -> None:
+    table.update(dict.fromkeys(keys, value))
+    with contextlib.suppress(KeyError):  # Threads share the table.
+        while len(table) > _MAX_OUTLIVED_KEYS:
+            table.popitem(last=False)
 
 
 class RecentFailures:
@@ -206,17 +215,20 @@ class RecentFailures:
         self._error_ttl = error_ttl
         self._by_key: OrderedDict[str, _Failure] = OrderedDict()
         self._outlived: OrderedDict[str, bool] = OrderedDict()  # These never expire.
+        self._paused_until: OrderedDict[str, float] = OrderedDict()
 
     def add_outlived(self, keys: Iterable[str]) -> None:
         """Record that a refresh has failed only because its request had ended."""
-        self._outlived.update(dict.fromkeys(keys, True))
-        with contextlib.suppress(KeyError):  # Threads share the table.
-            while len(self._outlived) > _MAX_OUTLIVED_KEYS:
-                self._outlived.popitem(last=False)
+        _remember(self._outlived, keys, True)
+
+    def pause_waits(self, keys: Iterable[str], now: float) -> None:
+        """Record that the source has failed, so that no reader waits for it again soon."""
+        _remember(self._paused_until, keys, now + _WAIT_PAUSE)
 
     def needs_waiter(self, key: str, now: float) -> bool:
         """Return whether a caller must wait for the next refresh, so that its request lasts."""
-        return key in self._outlived and not self.backing_off(key, now)
+        is_due = key in self._outlived and now >= self._paused_until.get(key, now)
+        return is_due and not self.backing_off(key, now)
 
     def take_outlived(self, keys: Iterable[str]) -> bool:
         """Return true to the one caller that becomes the waiter of any of these keys."""

@@ -164,6 +164,30 @@ async def test_no_reader_waits_after_a_failure_of_the_source(cache, monkeypatch)
     assert await visit(lambda: get(cache, Loader())) == "old"
 
 
+@only_if_refused
+@pytest.mark.parametrize("read", [get, get_many])
+@pytest.mark.parametrize(("pause", "value"), [(600, "old"), (0, "new")], ids=["paused", "over"])
+async def test_no_reader_waits_again_soon_for_a_source_that_is_down(
+    cache, monkeypatch, read, pause, value
+):
+    async def query_and_fail():
+        await query()
+        raise TimeoutError
+
+    monkeypatch.setattr(local_state, "_WAIT_PAUSE", pause)
+    monkeypatch.setattr(cache._failures, "backing_off", lambda *_: False)
+    await refresh_after_its_request(cache, read)
+    failing = Loader(query_and_fail)
+    failing.go.set()
+    assert await visit(lambda: read(cache, failing)) == "old"  # This reader finds the failure.
+    await refresh_after_its_request(cache, read)
+    loader = Loader()
+    if value == "new":
+        loader.go.set()
+    assert await visit(lambda: read(cache, loader)) == value
+    loader.go.set()
+
+
 @pytest.fixture(params=[True, pytest.param(False, marks=only_if_refused)], ids=["on", "control"])
 def takeover(request, monkeypatch):
     monkeypatch.setattr(
