@@ -32,6 +32,20 @@ def session_serial() -> int:
     return 0 if counter is None else int(counter())
 
 
+def open_session_connections() -> list[tuple[Any, Any]]:
+    """Return each session in a transaction with each of its connections, or else none."""
+    try:
+        sessions = sys.modules["sqlalchemy.orm.session"]._sessions.valuerefs()  # noqa: SLF001
+    except (AttributeError, KeyError):
+        return []
+    found = []
+    for reference in sessions:
+        if (session := reference()) is not None:
+            joined = getattr(session.get_transaction(), "_connections", {}).copy()
+            found += [(session, each) for each in {entry[0] for entry in joined.values()}]
+    return found
+
+
 def invalidate_pool(connection: Any, error: Exception) -> None:
     """Replace a pool's connections as SQLAlchemy does after a disconnect, or else only this one."""
     if invalidate := getattr(connection.engine.pool, "_invalidate", None):

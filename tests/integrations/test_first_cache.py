@@ -1,0 +1,59 @@
+"""A process creates its first cache inside a transaction, so no listener has seen that begin."""
+
+import json
+import sys
+
+import pytest
+
+from support import preloaded
+
+PROGRAM = """
+import json, sys
+import sqlalchemy as sa
+from sqlalchemy import orm
+from fencepost import Client
+from fencepost._core import undocumented
+
+url, namespace, database, kind = sys.argv[1:]
+if kind == "control":
+    undocumented.open_session_connections = list
+engine = sa.create_engine(database)
+with engine.begin() as connection:
+    connection.exec_driver_sql("CREATE TABLE stock AS SELECT 10 AS units")
+READ, WRITE = sa.text("SELECT units FROM stock"), sa.text("UPDATE stock SET units = 0")
+with Client.from_url(url, namespace=namespace, defaults="1.0", timeout=60) as client:
+    with engine.connect() if kind == "connection" else orm.Session(engine) as session:
+        session.execute(WRITE)
+        units = session.scalar(READ)
+        assert "fencepost.cache.views.sessions.sqlalchemy" not in sys.modules
+        cache = client.cache("stock", ttl=3600, intent=600)
+        cache.get("declared", lambda: session.scalar(READ), session=session)
+        cache.get("read earlier", lambda: units, session=session)
+        cache.get("undeclared", lambda: session.scalar(READ))
+        cache.get("no query", lambda: 1)
+        if kind != "connection":
+            cache.write_through("written", 0, lambda _: session.execute(WRITE))
+        session.rollback()
+        cache.get("next transaction", lambda: session.scalar(READ), session=session)
+    keys = "declared", "read earlier", "undeclared", "no query", "written", "next transaction"
+    print(json.dumps({key: entry.value for key in keys if (entry := cache.peek(key))}))
+engine.dispose()
+"""
+
+
+@pytest.mark.parametrize(
+    ("database_url", "kind"),
+    [
+        ("sqlite", "session"),
+        ("postgres", "session"),
+        ("mariadb", "session"),
+        ("sqlite", "connection"),
+        ("sqlite", "control"),
+    ],
+    indirect=["database_url"],
+)
+def test_rolled_back_write_is_not_cached(server_url, namespace, database_url, kind):
+    command = [sys.executable, "-c", PROGRAM, server_url, namespace, database_url, kind]
+    cached = json.loads(preloaded.Preloaded("sqlalchemy.orm").check_output(command))
+    wrong = {"read earlier": 0, "written": 0} if kind == "control" else {}
+    assert cached == {"no query": 1, "next transaction": 10, **wrong}
