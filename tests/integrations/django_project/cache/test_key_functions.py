@@ -6,7 +6,6 @@ import hashlib
 import inspect
 import logging
 import threading
-from contextvars import ContextVar
 from dataclasses import dataclass
 from types import SimpleNamespace
 
@@ -19,19 +18,20 @@ from django.core.cache import caches
 from django.db import connection, connections
 from django.utils import translation
 from django.utils.encoding import force_bytes
-from django.utils.functional import lazy
+from django.utils.functional import SimpleLazyObject, lazy
 from django.utils.module_loading import import_string
+from django.utils.text import slugify
 
 from fencepost.integrations.django import FencepostCache
 from fencepost.integrations.django.cache import tenants
 from fencepost.wire import notices
-from integrations.django_project.forum.tenancy import state
+from integrations.django_project.db.test_sync_middleware import REFUSES
+from integrations.django_project.forum.tenancy import state, variable
 
 log = logging.getLogger(__name__)
 local = state
 critical = Local(thread_critical=True)
 shared = Local()
-variable = ContextVar("tenant", default="public")
 holder = SimpleNamespace(state=local)
 by_thread = {}
 lock = threading.Lock()
@@ -64,6 +64,12 @@ def with_project_import(key, prefix, version):
     from integrations.django_project.forum import tenancy
 
     return f"{getattr(tenancy.state, 'tenant', 'public')}:{key}"
+
+
+def with_imported_variable(key, prefix, version):
+    from integrations.django_project.forum.tenancy import variable as own
+
+    return f"{own.get()}:{key}"
 
 
 def hashed_with_import(key, prefix, version):
@@ -117,6 +123,7 @@ IN_THREAD = {
     "default argument": lambda key, *_, own=local: f"{getattr(own, 'tenant', '')}:{key}",
     "thread id": lambda key, *_: f"{by_thread.get(threading.get_ident())}:{key}",
     "object": Keys(local),
+    "lazy object": Keys(SimpleLazyObject(lambda: local)),
     "critical Local": Keys(critical),
     "partial": functools.partial(Keys.__call__, Keys(local)),
     "decorated": logged(by_schema),
@@ -126,6 +133,9 @@ ON_LOOP = {
     "default": None,
     "hash": lambda key, prefix, version: f"{prefix}:{version}:{digest(key)}",
     "own import": hashed_with_import,
+    "project import": with_imported_variable,
+    "slug": lambda key, *_: slugify(key),
+    "model": lambda key, *_: key.pk if isinstance(key, db.models.Model) else key,
     "memoized": functools.lru_cache(lambda key, *_: digest(key)),
     "setting": lambda key, *_: f"{settings.TIME_ZONE}:{key}",
     "language": lambda key, *_: f"{translation.get_language()}:{key}",
@@ -292,6 +302,9 @@ async def test_task_keeps_its_own_tenant_after_a_response_behind_sync_middleware
 
     async def later():
         await sent.wait()
+        if REFUSES:
+            with pytest.raises(RuntimeError, match="thread_local_keys"):
+                await cache.aset("plan", "of no tenant")
         connection.schema_name = "acme"
         await cache.aset("plan", "acme")
 

@@ -1,5 +1,7 @@
-"""The state of a middleware that keeps its tenant in the thread."""
+"""Where a middleware can keep its tenant."""
 
 import threading
+from contextvars import ContextVar
 
 state = threading.local()
+variable = ContextVar("tenant", default="public")

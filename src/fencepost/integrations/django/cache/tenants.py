@@ -30,7 +30,19 @@ _without_tenant: Final[dict[tuple[int, str], str | None]] = {}
 
 async def make_keys(cache: BaseCache, make: Callable[[], T]) -> T:
     """Call ``make`` in the request's thread, unless only the event loop has the tenant."""
-    return make() if await _loop_has_the_tenant(cache) else await _in_request_thread(make)
+    if await _loop_has_the_tenant(cache):
+        return make()
+    try:
+        return await _in_request_thread(make)
+    except RuntimeError as error:
+        if outlived_request(
+            error
+        ):  # The loop's keys are those of no tenant, which all would share.
+            error.add_note(
+                "The cache's KEY_FUNCTION needs the tenant of a request that has ended. Select the "
+                "tenant in this task, or set thread_local_keys to False if keys have no tenant."
+            )
+        raise
 
 
 async def _loop_has_the_tenant(cache: BaseCache) -> bool:
