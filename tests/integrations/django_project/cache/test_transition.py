@@ -204,7 +204,15 @@ def by_variable(key, prefix, version):
 
 
 def with_optional_tenant(key, prefix, version):
-    return f"{tenant.get()}{prefix}:{version}:{key}"
+    return f"{tenant.get()}{tenant.get() and ':'}{prefix}:{version}:{key}"
+
+
+def with_label(key, prefix, version):
+    return f"{f'tenant:{tenant.get()}' if tenant.get() else 'global'}:{prefix}:{version}:{key}"
+
+
+def with_suffix(key, prefix, version):
+    return f"{prefix}{tenant.get() and '_'}{tenant.get()}:{version}:{key}"
 
 
 def by_constant(key, prefix, version):
@@ -238,9 +246,11 @@ def own_server():
         yield server
 
 
-@pytest.mark.parametrize("function", [by_schema, by_variable, with_optional_tenant])
+@pytest.mark.parametrize(
+    "function", [by_schema, by_variable, with_optional_tenant, with_label, with_suffix]
+)
 def test_switch_refuses_to_sign_out_the_users_of_other_tenants(make_site, capsys, function):
-    old, both = make_site(function)
+    old, both = make_site(function, KEY_PREFIX="shop")
     with as_tenant("acme.example"):
         old.set_many({SESSION: "ann", "price": 49})
     with pytest.raises(CommandError, match="hides 1 sessions"):
@@ -280,3 +290,13 @@ def test_switch_copies_a_cache_whose_prefix_is_the_namespace(make_site, namespac
     old.set(SESSION, "ann")
     switch()
     assert both.get(SESSION) == "ann"
+
+
+def test_session_that_the_new_cache_has_under_another_prefix_stops_no_switch(make_site):
+    old, both = make_site(by_schema)
+    old.key_prefix = "shop"
+    with as_tenant("acme"):
+        both.set(SESSION, "ann")
+    switch()
+    with as_tenant("acme"):
+        assert (both.switched(), both.get(SESSION)) == (True, "ann")

@@ -16,7 +16,8 @@ from fencepost.integrations.django.cache import sessions
 from fencepost.integrations.django.cache.base import escape_glob
 
 _DURABLE: Final = re.compile(r"\{[^:{}]+:(likes|jobs|cache):")
-_WORD: Final = r"[\w-]+(?:[.@][\w-]+)*"
+# A word, the version with its separators, or another character.
+_TOKEN: Final = re.compile(r"[^\W_]+|[^\w\0]?\x01[^\w\0]?|.", re.DOTALL)
 
 
 def is_fenceposts(name: str, namespaces: Iterable[str]) -> bool:
@@ -53,18 +54,22 @@ def of_other_tenants(cache: Any, names: Iterable[str], *, has_tenants: bool) -> 
     """
     code = None if has_tenants else getattr(cache.key_func, "__code__", None)
     constants = [each for each in code.co_consts if type(each) is str] if code else []
-    fixed = re.findall(_WORD, " ".join([str(cache.key_prefix), *constants]))
-    literals = re.split(f"({_WORD})", cache.make_key("\0", "\1"))
-    varies = [bool(re.fullmatch(_WORD, part)) and part not in fixed for part in literals]
-    shape = "".join(
-        _WORD if each else re.escape(part) for part, each in zip(literals, varies, strict=True)
-    )
-    if not any(varies):
-        if not has_tenants:
-            return set()
-        shape = f".+{shape}"  # The function adds a prefix only if there is a tenant.
+    fixed = re.findall(r"[^\W_]+", " ".join([str(cache.key_prefix), *constants]))
     version = rf"(\d+|{re.escape(str(cache.version))})"
-    pattern = re.compile(shape.replace("\0", ".*").replace("\1", version), re.DOTALL)
+    parts = []
+    varies = has_tenants
+    for token in _TOKEN.findall(cache.make_key("\0", "\1")):
+        if not token.isalnum():
+            parts.append(re.escape(token).replace("\0", ".*").replace("\1", version))
+        elif token in fixed:
+            parts.append(rf"(?<![^\W_]){token}(?![^\W_])")
+        elif not has_tenants:
+            parts.append(r"[\w.-]+")
+            varies = True
+    if not varies:
+        return set()
+    gap = ".*" if has_tenants else ""  # A tenant can add to any part.
+    pattern = re.compile(gap + gap.join(parts), re.DOTALL)
     return {name for name in names if pattern.fullmatch(name) and not parse_key(cache, name)}
 
 

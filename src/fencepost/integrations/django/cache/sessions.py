@@ -11,6 +11,7 @@ import re
 from typing import Any, Final
 
 _SESSION_KEY: Final = re.compile(r"django\.contrib\.sessions\.cache(?!d_db)")
+_STORED_SESSION: Final = re.compile(rf"{_SESSION_KEY.pattern}\w*")
 
 
 class UnreadSession(dict[str, Any]):
@@ -28,9 +29,10 @@ def is_session(key: object) -> bool:
     return isinstance(key, str) and _SESSION_KEY.match(key) is not None
 
 
-def contains_session(stored: str) -> bool:
-    """Return whether a Redis key was made from the key of such a session."""
-    return _SESSION_KEY.search(stored) is not None
+def session_in(stored: str) -> str | None:
+    """Return the key of such a session, if a Redis key was made from one."""
+    match = _STORED_SESSION.search(stored)
+    return None if match is None else match[0]
 
 
 def is_placeholder(key: object, value: object) -> bool:

@@ -137,7 +137,9 @@ class TransitionCache(BaseCache):
         if not source.listable:
             return set()
         found = of_other_tenants(self.old, source.scan(), has_tenants=has_tenants)
-        return found - self._new_keys() if found else found
+        # The new cache may have a session under another prefix.
+        present = {sessions.session_in(name) or name for name in self._new_keys()} if found else ()
+        return {name for name in found if (sessions.session_in(name) or name) not in present}
 
     def _free_memory(self) -> float:
         """Return the bytes that the new cache may still use. In a cluster, one node stands for all."""

@@ -77,7 +77,7 @@ def _check_tenants(cache: TransitionCache, left: set[str]) -> None:
             "only the old cache has a KEY_FUNCTION, so tenants would share the new cache's keys; "
             "give the new entry the same KEY_FUNCTION, or pass --force"
         )
-    if number := sum(map(sessions.contains_session, left)):
+    if number := sum(sessions.session_in(name) is not None for name in left):
         raise Refused(
             f"KEY_FUNCTION hides {number} sessions of other tenants from this command, so their "
             "users would be signed out; wait for SESSION_COOKIE_AGE, or pass --force"
