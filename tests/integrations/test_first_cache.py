@@ -4,8 +4,10 @@ import json
 import sys
 
 import pytest
+from sqlalchemy import make_url
 
 from support import preloaded
+from support.servers.databases import async_url
 
 PROGRAM = """
 import json, sys
@@ -57,3 +59,43 @@ def test_rolled_back_write_is_not_cached(server_url, namespace, database_url, ki
     cached = json.loads(preloaded.Preloaded("sqlalchemy.orm").check_output(command))
     wrong = {"read earlier": 0, "written": 0} if kind == "control" else {}
     assert cached == {"no query": 1, "next transaction": 10, **wrong}
+
+
+READER = """
+import asyncio, json, sys
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from fencepost import AsyncClient
+
+url, namespace, database = sys.argv[1:]
+
+async def main():
+    engine = create_async_engine(database)
+    async with AsyncClient.from_url(url, namespace=namespace, defaults="1.0", timeout=60) as client:
+        async with AsyncSession(engine) as session:
+            async def load():
+                return await session.scalar(sa.text("SELECT 1"))
+
+            await load()
+            cache = client.cache("stock", remember=600)
+            entries = [await cache.entry(1, load), await cache.entry(2, load, session=session)]
+    print(json.dumps([entry.published for entry in entries]))
+    await engine.dispose()
+
+asyncio.run(main())
+"""
+
+
+def test_transaction_that_has_only_read_fills_the_cache(server_url, namespace, database_url):
+    database = make_url(async_url(database_url))
+    command = [
+        sys.executable,
+        "-c",
+        READER,
+        server_url,
+        namespace,
+        database.render_as_string(False),
+    ]
+    published = json.loads(preloaded.Preloaded("sqlalchemy.orm").check_output(command))
+    knows_age = database.get_backend_name() not in ("mysql", "mariadb")
+    assert published == [True, knows_age]

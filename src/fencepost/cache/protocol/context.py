@@ -44,8 +44,7 @@ _COUNTERS: Final = (
 )
 _ADVICE: Final = {
     "uncommitted": "its loader's transaction had written; read the cache before the first write, "
-    "and pass a session that the loader shares with its caller as session=. A transaction that "
-    "began before the process's first cache counts too, so create that at start-up",
+    "and pass a session that the loader shares with its caller as session=",
     "request_state": "its session already held one of its rows, with attributes or relationships "
     "that may belong to that request; read the cache before you load the row in another way",
     "expired": "its loads keep losing their lease; the process is paused, holds the GIL or cannot "
@@ -141,7 +140,8 @@ class CacheRecorder:
             warn_after_load(
                 "cache %r did not store a value, because its loader's session is older than "
                 "remember or holds rows of unknown age; close sessions sooner or increase remember. "
-                "If its transaction began before the process's first cache, create that at start-up",
+                "A transaction's age is also unknown if it began before any cache had found "
+                "SQLAlchemy imported, so import that and create a cache before the first query",
                 cache,
             )
 
