@@ -12,11 +12,14 @@ from sqlalchemy.orm import (
     joinedload,
     load_only,
     mapped_column,
+    registry,
     relationship,
 )
 from sqlalchemy.orm.exc import DetachedInstanceError
+from sqlmodel import Field, SQLModel
 
 from fencepost import AsyncClient
+from fencepost._core.serialization import orm_rows
 from fencepost.cache import Loaded
 from fencepost.cache.protocol import write
 
@@ -144,3 +147,34 @@ async def test_new_row_is_cached_with_none_in_its_unset_columns(cache, session):
     article = Article(id=2, title="new", author=Author(id=2, name="Bob"))
     assert (await cache.write_through(2, article, save)).published
     assert (await cache.peek(2)).value.author.password is None
+
+
+async def test_set_names_the_expired_columns_of_a_row_once(cache, session, caplog, monkeypatch):
+    monkeypatch.setattr(orm_rows, "_reported_expired", set())
+    article = await session.get(Article, 1)
+    await cache.set(1, article)
+    assert caplog.messages == []
+    article.title = "new"
+    await session.commit()
+    await cache.set_many({1: article, 2: article})
+    assert caplog.text.count("lacks the columns updated_at") == 1
+
+
+@pytest.mark.parametrize("kind", [None, dict])
+def test_sqlmodel_row_is_not_cached_as_an_empty_dict(client, sqlite_url, kind):
+    class Model(SQLModel, registry=registry()):
+        pass
+
+    class Hero(Model, table=True):
+        id: int = Field(primary_key=True)
+        name: str
+
+    engine = create_engine(sqlite_url)
+    Model.metadata.create_all(engine)
+    cache = client.cache("heroes", intent=600, **({"type": kind} if kind else {}))
+    with Session(engine) as session:
+        session.add(hero := Hero(id=1, name="Ann"))
+        assert not cache.write_through(1, hero, lambda _: session.commit()).published
+        assert cache.write_through(1, hero, session.refresh).published
+    assert cache.peek(1).value == {"id": 1, "name": "Ann"}
+    engine.dispose()

@@ -24,6 +24,7 @@ RESULT_ROWS: Final = {
 }
 _BOOKKEEPING: Final = ("_sa_", "_AssociationProxy")
 _checked_mappers: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+_reported_expired: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 log = logging.getLogger("fencepost")
 
 
@@ -165,7 +166,10 @@ def split(row: Any, fields: Iterable[str]) -> tuple[bool, dict[str, Any]]:
                 with contextlib.suppress(InvalidRequestError):
                     getattr(row, name, None)
     # SQLAlchemy reads a column that was never set as None, but a copy would raise for it.
-    attributes = dict.fromkeys(_unloaded_columns(state) - state.expired_attributes)
+    missing = _unloaded_columns(state)
+    attributes = dict.fromkeys(missing - state.expired_attributes)
+    if len(attributes) < len(missing):
+        _warn_of_expired_columns(state.mapper, missing.difference(attributes))
     for name, value in vars(row).items():
         if name in links and links[name].uselist:
             attributes[name] = list(collection_adapter(value))
@@ -204,6 +208,18 @@ def fill(rows: list[tuple[Any, bool, dict[str, Any]]]) -> None:
             state = getattr(row, STATE)
             state.fencepost_changes = _UnsavedChanges(type(row), state.committed_state)
             _warn_of_dynamic_relationships(state.mapper)
+
+
+def _warn_of_expired_columns(mapper: Any, names: set[str]) -> None:
+    if mapper not in _reported_expired:
+        _reported_expired.add(mapper)
+        warn_after_load(
+            "a %s row for a cache or a job lacks the columns %s, as it can after a flush or a commit. "
+            "Its copies raise for them, and write_through does not cache it; call "
+            "await session.refresh(row) first",
+            mapper.class_.__name__,
+            ", ".join(sorted(names)),
+        )
 
 
 def _warn_of_dynamic_relationships(mapper: Any) -> None:
