@@ -556,7 +556,7 @@ def test_forget_user_leaves_a_kind_of_item_that_has_no_cache(
     configure(FENCEPOST={**settings.FENCEPOST, "LIKES": {name: entry}})
     create_tables("default")
     if variant == "control":
-        monkeypatch.setattr(like_deletions, "_holds_other_item", lambda *_: False)
+        monkeypatch.setattr(like_deletions, "rows_to_forget", lambda schema, _: schema.likes())
     [ann] = site.people(1)
     site.Kudos.objects.create(user_id=ann, story=site.Story.objects.create())
     site.Kudos.objects.create(user_id=ann, recipe=site.Recipe.objects.create())

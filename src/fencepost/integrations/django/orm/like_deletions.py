@@ -93,6 +93,8 @@ def rows_to_forget(schema: LikeModels, user: Any) -> Any:
     if not schema.item.null or schema.content_type is not None:
         return rows
     without_item = Q((schema.item.attname, None))
+    if schema.item.is_relation and schema.item.remote_field.on_delete in _LEAVES_NO_ROW:
+        return rows.exclude(without_item)
     for key in schema.model._meta.concrete_fields:  # noqa: SLF001
         if _holds_other_item(schema, key, rows.filter(without_item)):
             rows = rows.exclude(without_item & _is_set(key))
@@ -109,8 +111,6 @@ def _holds_other_item(schema: LikeModels, key: Any, rows: Any) -> bool:
     is_reference = key.is_relation or key.name.endswith(_ID_SUFFIXES)
     if not (key.null and is_reference) or key in described:
         return False
-    if schema.item.is_relation and schema.item.remote_field.on_delete in _LEAVES_NO_ROW:
-        return True
     # A key that occurs beside an item is a detail of the like, such as its source.
     beside_item = schema.likes().filter(_is_set(schema.item), _is_set(key))
     return bool(rows.filter(_is_set(key)).exists() and not beside_item.exists())
