@@ -6,6 +6,7 @@ Such a cache is not redirected, because its test may inspect that server or depe
 from __future__ import annotations
 
 import contextlib
+import inspect
 import sys
 import threading
 from collections.abc import Callable, Iterable
@@ -54,7 +55,8 @@ def _clear(cache: Any, namespaces: Callable[[], Iterable[str]], *args: Any, **kw
     with _patch_lock, contextlib.ExitStack() as stack:
         for module in filter(None, map(sys.modules.get, _COMMAND_MODULES)):
             stack.enter_context(mock.patch.object(module.ManagementCommands, "flushdb", flushdb))
-        return type(cache).clear(cache, *args, **kwargs)
+        method = type(cache).clear  # A test may have replaced it with a mock.
+        return (partial(method, cache) if inspect.isfunction(method) else method)(*args, **kwargs)
 
 
 def _text(name: str | bytes) -> str:
