@@ -96,6 +96,16 @@ class Keys:
         return getattr(self.source, "tenant", "public")
 
 
+class HasCurrent(type):
+    @property
+    def name(cls):
+        return current()
+
+
+class Tenant(metaclass=HasCurrent):
+    pass
+
+
 class TenantCache(FencepostCache):
     def make_key(self, key, version=None):
         return super().make_key(f"{current()}:{key}", version)
@@ -122,6 +132,7 @@ IN_THREAD = {
     "attribute": lambda key, *_: f"{getattr(holder.state, 'tenant', '')}:{key}",
     "default argument": lambda key, *_, own=local: f"{getattr(own, 'tenant', '')}:{key}",
     "thread id": lambda key, *_: f"{by_thread.get(threading.get_ident())}:{key}",
+    "metaclass": lambda key, *_: f"{Tenant.name}:{key}",
     "object": Keys(local),
     "lazy object": Keys(SimpleLazyObject(lambda: local)),
     "critical Local": Keys(critical),

@@ -215,6 +215,10 @@ def with_suffix(key, prefix, version):
     return f"{prefix}{tenant.get() and '_'}{tenant.get()}:{version}:{key}"
 
 
+def with_tenant_last(key, prefix, version):
+    return f"{prefix}:{version}:{key}:{tenant.get() or 'no_tenant'}"
+
+
 def by_constant(key, prefix, version):
     return f"shop:{version}:{key}"
 
@@ -247,7 +251,8 @@ def own_server():
 
 
 @pytest.mark.parametrize(
-    "function", [by_schema, by_variable, with_optional_tenant, with_label, with_suffix]
+    "function",
+    [by_schema, by_variable, with_optional_tenant, with_label, with_suffix, with_tenant_last],
 )
 def test_switch_refuses_to_sign_out_the_users_of_other_tenants(make_site, capsys, function):
     old, both = make_site(function, KEY_PREFIX="shop")

@@ -12,6 +12,7 @@ import dis
 import functools
 import gc
 import importlib.util
+import inspect
 import sys
 from contextvars import ContextVar
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
@@ -122,8 +123,10 @@ def _neighbours(item: Any, attributes: set[str]) -> list[object]:
             found += _imported(statement, item.__globals__.get("__package__"))
         return found
     if issubclass(kind, ModuleType | type):
-        scopes = map(vars, item.__mro__) if issubclass(kind, type) else [vars(item)]
-        return [scope[name] for scope in scopes for name in attributes.intersection(scope)]
+        owners = item.__mro__ + inspect.getmro(kind) if issubclass(kind, type) else (item,)
+        return [
+            scope[name] for scope in map(vars, owners) for name in attributes.intersection(scope)
+        ]
     is_container = str(kind.__module__).startswith(_CONTAINERS)
     return gc.get_referents(item) if is_container or _package(kind.__module__) not in _KNOWN else []
 

@@ -16,8 +16,9 @@ from fencepost.integrations.django.cache import sessions
 from fencepost.integrations.django.cache.base import escape_glob
 
 _DURABLE: Final = re.compile(r"\{[^:{}]+:(likes|jobs|cache):")
-# A word, the version with its separators, or another character.
-_TOKEN: Final = re.compile(r"[^\W_]+|[^\w\0]?\x01[^\w\0]?|.", re.DOTALL)
+_WORD: Final = re.compile(r"[^\W_]+")
+# A name such as example.com, the version with its separators, or another character.
+_TOKEN: Final = re.compile(r"[^\W_]+(?:[_.@-][^\W_]+)*|[^\w\0]?\x01[^\w\0]?|.", re.DOTALL)
 
 
 def is_fenceposts(name: str, namespaces: Iterable[str]) -> bool:
@@ -54,23 +55,20 @@ def of_other_tenants(cache: Any, names: Iterable[str], *, has_tenants: bool) -> 
     """
     code = None if has_tenants else getattr(cache.key_func, "__code__", None)
     constants = [each for each in code.co_consts if type(each) is str] if code else []
-    fixed = re.findall(r"[^\W_]+", " ".join([str(cache.key_prefix), *constants]))
+    fixed = _WORD.findall(" ".join([str(cache.key_prefix), *constants]))
     version = rf"(\d+|{re.escape(str(cache.version))})"
-    parts = []
-    varies = has_tenants
-    for token in _TOKEN.findall(cache.make_key("\0", "\1")):
-        if not token.isalnum():
-            parts.append(re.escape(token).replace("\0", ".*").replace("\1", version))
-        elif token in fixed:
-            parts.append(rf"(?<![^\W_]){token}(?![^\W_])")
-        elif not has_tenants:
-            parts.append(r"[\w.-]+")
-            varies = True
-    if not varies:
+    template = cache.make_key("\0", "\1")
+    if not has_tenants and {*_WORD.findall(template)} <= {*fixed}:
         return set()
-    gap = ".*" if has_tenants else ""  # A tenant can add to any part.
-    pattern = re.compile(gap + gap.join(parts), re.DOTALL)
-    return {name for name in names if pattern.fullmatch(name) and not parse_key(cache, name)}
+    parts = []
+    for piece in _TOKEN.findall(template):
+        if words := _WORD.findall(piece):
+            parts += [rf"(?<![^\W_]){word}(?![^\W_])" for word in words if word in fixed]
+        elif piece != "\0":
+            parts.append(re.escape(piece).replace("\1", version))
+    # A tenant can add text anywhere. Atomic groups keep the search linear.
+    pattern = re.compile("".join(f"(?>.*?{part})" for part in parts), re.DOTALL)
+    return {name for name in names if pattern.match(name) and not parse_key(cache, name)}
 
 
 class OldCache:
