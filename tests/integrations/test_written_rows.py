@@ -88,7 +88,7 @@ async def test_row_with_an_expired_column_is_not_cached(cache, session, end, ret
 
 
 async def test_control_cached_row_raises_for_its_expired_column(cache, session, monkeypatch):
-    monkeypatch.setattr(write, "lacks_columns", lambda _: False)
+    monkeypatch.setattr(write, "expired_columns", lambda _: set())
     article = await session.get(Article, 1)
     article.title = "new"
     await cache.write_through(1, article, lambda _: session.commit())
@@ -160,6 +160,14 @@ async def test_set_names_the_expired_columns_of_a_row_once(cache, session, caplo
     assert caplog.text.count("lacks the columns updated_at") == 1
 
 
+class Numbered(SQLModel):
+    id: int
+
+
+class Named(Numbered):
+    name: str | None = None
+
+
 @pytest.mark.parametrize("kind", [None, dict])
 def test_sqlmodel_row_is_not_cached_as_an_empty_dict(client, sqlite_url, kind):
     class Model(SQLModel, registry=registry()):
@@ -176,5 +184,9 @@ def test_sqlmodel_row_is_not_cached_as_an_empty_dict(client, sqlite_url, kind):
         session.add(hero := Hero(id=1, name="Ann"))
         assert not cache.write_through(1, hero, lambda _: session.commit()).published
         assert cache.write_through(1, hero, session.refresh).published
+        session.expire(hero, ["name"])
+        for model, published in ((Numbered, True), (Named, False)):
+            converted = client.cache(model.__name__, type=model, intent=600)
+            assert converted.write_through(1, hero, lambda _: None).published == published
     assert cache.peek(1).value == {"id": 1, "name": "Ann"}
     engine.dispose()

@@ -117,9 +117,9 @@ def is_pristine(state: Any) -> bool:
     return bool(columns - state.dict.keys() <= state.expired_attributes)
 
 
-def lacks_columns(state: Any) -> bool:
-    """Return whether a saved row lacks a column that has expired, and that no query has omitted."""
-    return not _unloaded_columns(state).isdisjoint(state.expired_attributes)
+def expired_columns(state: Any) -> set[str]:
+    """Return the columns of a saved row that have expired, except those that its query has omitted."""
+    return _unloaded_columns(state).intersection(state.expired_attributes)
 
 
 def _unloaded_columns(state: Any) -> set[str]:
