@@ -97,5 +97,5 @@ def test_transaction_that_has_only_read_fills_the_cache(server_url, namespace, d
         database.render_as_string(False),
     ]
     published = json.loads(preloaded.Preloaded("sqlalchemy.orm").check_output(command))
-    knows_age = database.get_backend_name() not in ("mysql", "mariadb")
+    knows_age = database.get_backend_name() == "postgresql"
     assert published == [True, knows_age]

@@ -44,7 +44,8 @@ _COUNTERS: Final = (
 )
 _ADVICE: Final = {
     "uncommitted": "its loader's transaction had written; read the cache before the first write, "
-    "and pass a session that the loader shares with its caller as session=",
+    "and pass a session that the loader shares with its caller as session=. A transaction that "
+    "began before the first cache can count too, so create one before the first query",
     "request_state": "its session already held one of its rows, with attributes or relationships "
     "that may belong to that request; read the cache before you load the row in another way",
     "expired": "its loads keep losing their lease; the process is paused, holds the GIL or cannot "
