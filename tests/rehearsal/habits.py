@@ -221,6 +221,14 @@ def sync_middleware_on_asgi(run):
     refresh(run, "stock", run.post, stale=f"Post {run.post}")
 
 
+@scenario("django", defaults="newest")
+def tenants_on_asgi(run):
+    """An async view caches a page, and ``KEY_FUNCTION`` reads the tenant of the connection."""
+    run.restart(asgi=True, tenants=True)
+    for tenant in ("acme", "globex"):
+        run.call("tenant_page", run.post, tenant, expect=tenant)
+
+
 @scenario("django")
 def one_key_in_each_row(run):
     """An invoice asks for one key in each of 500 rows, and another request deletes that key."""

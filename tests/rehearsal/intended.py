@@ -218,6 +218,12 @@ SINCE_1_1_0 = because(
     {"failure: timed out until stock is refreshed": None},
 )
 
+SINCE_1_2_0 = because(
+    "An async call makes its key in the request's thread, which has the tenant.",
+    "tenants_on_asgi *",
+    {"failure: tenant_page gives a wrong answer": None},
+)
+
 INTENDED = {
     "c73e3b2": SINCE_0_8_0,
     "44a5e70": SINCE_0_10_1,
@@ -225,4 +231,5 @@ INTENDED = {
     "ed7ac92": SINCE_1_0_0_RC2,
     "2315b6e": SINCE_1_0_0,
     "92ef938": SINCE_1_1_0,
+    "7180c1e": SINCE_1_2_0,
 }

@@ -59,6 +59,9 @@ if size := CONFIG.get("pool_size"):
 if CONFIG.get("sync_middleware"):
     MIDDLEWARE = [f"{__package__}.views.sync_middleware"]
 
+if CONFIG.get("tenants"):
+    CACHES["default"]["KEY_FUNCTION"] = f"{__package__}.tenants.make_key"
+
 if CONFIG.get("plain_likes"):
     FENCEPOST["LIKES"]["posts"] |= {"COUNT": None, "ON_FLUSH": None}
 

@@ -20,7 +20,7 @@ from django_tasks import default_task_backend
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.integrations.django.likes import get_likes
 from rehearsal.sites.common import ACTIONS, CONFIG, action, answer, async_answer, call_service
-from rehearsal.sites.django_site import tasks
+from rehearsal.sites.django_site import tasks, tenants
 from rehearsal.sites.django_site.models import Like, Order, Post, User
 
 if CONFIG.get("votes"):
@@ -165,6 +165,12 @@ async def stock(post):
 @action
 async def expire_stock(post):
     await stocks().invalidate(post, hard=False)
+
+
+@action
+async def tenant_page(post, tenant):
+    await sync_to_async(tenants.select)(tenant)  # A middleware does this.
+    return await cache.aget_or_set(f"page:{post}", lambda: tenant)
 
 
 @action
