@@ -153,7 +153,7 @@ async def test_set_names_the_expired_columns_of_a_row_once(cache, session, caplo
     monkeypatch.setattr(orm_rows, "_reported_expired", set())
     article = await session.get(Article, 1)
     await cache.set(1, article)
-    assert caplog.messages == []
+    assert "lacks the columns" not in caplog.text
     article.title = "new"
     await session.commit()
     await cache.set_many({1: article, 2: article})

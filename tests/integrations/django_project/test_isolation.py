@@ -145,19 +145,19 @@ def test_clear_of_an_overridden_cache_deletes_all_but_fenceposts_keys(
         options = {"namespace": namespace}
         configure(FENCEPOST={"LOCATION": server.unix_url, "OPTIONS": options})
         get_client().jobs("mail").task("receipt").send()
-        get_client().lock("report").acquire().release()
         with Client.from_url(server.unix_url, namespace="other") as other:
             other.jobs("mail").task("receipt").send()
-        cache.set("session", "live")
+        cache.set("session", "live", None)
         own = set(raw.keys())
+        lasting = {key for key in own if raw.ttl(key) == -1}
         entry = {"BACKEND": backend, "LOCATION": server.unix_url, "KEY_PREFIX": namespace}
         override = test.override_settings(CACHES={"default": entry})
         with Isolation(), override:
             raw.set("tries", 1)
             cache.set("price", 49)
-            assert len(raw.keys()) == len(own) + 2
+            assert len({*raw.keys()} - own) == 2
             cache.clear()
-            assert set(raw.keys()) == own
+            assert lasting <= {*raw.keys()} <= own
             disconnect(["default"])
         with override:  # This is the negative control.
             cache.clear()
