@@ -15,6 +15,7 @@ from fencepost import AsyncClient
 from fencepost.cache import Loaded
 from fencepost.cache.engine import provisional_sessions, writes
 from fencepost.cache.views.sessions import sqlalchemy as views
+from fencepost.cache.views.sessions.state import by_connection
 
 
 class Base(DeclarativeBase):
@@ -357,7 +358,7 @@ async def test_row_from_a_task_whose_context_is_still_referenced(cache, session)
 
 
 def test_transaction_that_began_before_the_listeners_is_reported(cache, session, caplog):
-    del views._transactions[session.connection()]
+    del by_connection[session.connection()]
     cache.write_through(1, 59, lambda _: session.execute(CHANGE))
     assert "commit inside save" in caplog.text
 

@@ -3,7 +3,6 @@
 import asyncio
 import subprocess
 import sys
-import threading
 from contextlib import suppress
 from contextvars import Context, copy_context
 
@@ -16,6 +15,7 @@ from sqlalchemy.pool import AsyncAdaptedQueuePool
 from fencepost import AsyncClient, Refused
 from fencepost._core.port import run_sync
 from fencepost.cache.engine.writes import Invalidation
+from fencepost.cache.views.sessions import observers, state
 from fencepost.cache.views.sessions import sqlalchemy as tracking
 from fencepost.cache.views.statements import may_write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
@@ -117,17 +117,17 @@ def test_transaction_does_not_scan_the_rows_of_a_session_without_a_cache(
     with Session(engine, expire_on_commit=expires) as session:
         session.add_all(users := [User(id=id, credit=0) for id in range(3, 200)])
         session.commit()
-        monkeypatch.setattr(tracking, "_row_states", lambda session: scans.append(session) or [])
+        monkeypatch.setattr(state, "row_states", lambda session: scans.append(session) or [])
         users[0].credit = 1
         session.commit()
     assert not scans
 
 
 def test_changed_interface_of_sqlalchemy_only_bypasses_the_cache(
-    engine, cache, credit, monkeypatch, caplog
+    engine, cache, credit, monkeypatch, caplog, request
 ):
-    monkeypatch.setattr(tracking, "_tracking_failed", threading.Event())
-    monkeypatch.setattr(tracking, "_row_states", lambda session: session.renamed)
+    request.addfinalizer(state.tracking_failed.clear)
+    monkeypatch.setattr(observers, "row_states", lambda session: session.renamed)
     with Session(engine) as session:
         assert session.get(User, 1).credit == credit(session, 1) == 49
     assert cache.peek("credit:1") is None

@@ -1,4 +1,10 @@
-"""Recognize database sessions. SQLAlchemy is imported only if the application has imported it."""
+"""Recognize database sessions. SQLAlchemy is imported only if the application has imported it.
+
+- ``listeners`` follows every transaction, and keeps its records in ``state``.
+- ``unseen`` asks the database about a transaction that began before the listeners.
+- ``observers`` collects what one loader or one ``save`` does.
+- ``sqlalchemy`` has the views, which read those records.
+"""
 
 from __future__ import annotations
 
