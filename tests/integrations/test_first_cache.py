@@ -10,7 +10,7 @@ from support import preloaded
 from support.servers.databases import async_url
 
 PROGRAM = """
-import json, sys
+import gc, json, sys
 import sqlalchemy as sa
 from sqlalchemy import orm
 from fencepost import Client
@@ -28,6 +28,7 @@ with Client.from_url(url, namespace=namespace, defaults="1.0", timeout=60) as cl
         session.execute(WRITE)
         units = session.scalar(READ)
         assert "fencepost.cache.views.sessions.sqlalchemy" not in sys.modules
+        gc.freeze()  # A scan of the heap would now miss the transaction.
         cache = client.cache("stock", ttl=3600, intent=600)
         cache.get("declared", lambda: session.scalar(READ), session=session)
         cache.get("read earlier", lambda: units, session=session)

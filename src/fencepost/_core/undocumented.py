@@ -104,7 +104,7 @@ def move_listener_first(target: Any, event: str, listener: Any) -> None:
     SQLAlchemy ignores ``insert=True`` for the events of a dialect.
     """
     for listeners in list(getattr(getattr(target.dispatch, event), "_clslevel", {}).values()):
-        if listener in listeners:
+        if listener in listeners and listeners[0] is not listener:  # A thread may be calling them.
             listeners.remove(listener)
             listeners.appendleft(listener)
 

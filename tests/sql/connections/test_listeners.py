@@ -5,7 +5,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import fencepost.cache.views.sessions.sqlalchemy
-import fencepost.sql.user_code.save_many  # noqa: F401  These two modules listen on the Engine class.
+import fencepost.sql.user_code.save_many  # noqa: F401  These two modules listen to every engine.
 from fencepost.sql.transactions import autocommit, autocommit_async
 
 SET_TENANT = "SELECT set_config('app.tenant', 'shop', true)"

@@ -7,6 +7,7 @@ one load, but a missing one hides a click.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache, lru_cache, partial
@@ -17,7 +18,6 @@ from sqlalchemy import (
     ClauseElement,
     Column,
     Connection,
-    CursorResult,
     Delete,
     Engine,
     event,
@@ -55,6 +55,7 @@ from fencepost.integrations.sqlalchemy._tracker import (
 )
 from fencepost.likes.sql.mapping.mapped import attribute_of, mapped_column
 from fencepost.likes.store import Id
+from fencepost.sql.connections import events
 
 log = logging.getLogger("fencepost.likes")
 _INFO_KEY: Final = "fencepost.written_likes"
@@ -83,6 +84,12 @@ def listen_to_statements() -> None:
     """Follow the statements that write a like table, or warn about them."""
     # A listener of do_orm_execute would break yield_per with selectinload in SQLAlchemy 2.0.
     event.listen(Engine, "after_execute", _after_execute)
+
+
+@cache
+def listen_to_delete_statements() -> None:
+    """Warn about deletions by user. Only a connection that deletes likes gets a listener."""
+    events.before_statement(_before_statement)
 
 
 def _before_flush(session: Session, *_: object) -> None:
@@ -186,6 +193,29 @@ def _stored_value(connection: Connection, instance: object, column: Column[Any])
     return connection.scalar(select(own).select_from(mapper.persist_selectable).where(*of_row))
 
 
+def _before_statement(context: Any, _sql: str) -> None:
+    if context.isdelete:
+        with contextlib.suppress(AttributeError, TypeError):  # Only a warning is at stake.
+            if followers_of(table_names(_statement_of(context).table)):
+                events.listen_on(context.root_connection, "after_cursor_execute", _after_statement)
+
+
+def _after_statement(
+    connection: Connection, cursor: Any, _sql: str, _parameters: Any, context: Any, _many: bool
+) -> None:
+    with contextlib.suppress(Exception):  # The statement has run, and only a warning is at stake.
+        if context.isdelete:
+            statement = _statement_of(context)
+            for tracker in _followers(connection, statement, context.execution_options):
+                if not tracker.follows_changes:
+                    _check_deletion(tracker, statement, context, cursor)
+
+
+def _statement_of(context: Any) -> Any:
+    statement = context.invoked_statement
+    return getattr(statement, "element", statement)  # That of from_statement().
+
+
 def _after_execute(
     connection: Connection,
     statement: Any,
@@ -199,9 +229,7 @@ def _after_execute(
         statement = getattr(statement, "element", statement)  # That of from_statement().
         if getattr(statement, "is_dml", False):
             for tracker in _followers(connection, statement, options):
-                if not tracker.follows_changes:
-                    _check_deletion(tracker, statement, many or [one], result)
-                elif not _keeps_likes(tracker, statement, many or [one]):
+                if tracker.follows_changes and not _keeps_likes(tracker, statement, many or [one]):
                     _follow(tracker, connection, statement, many or [one], result)
         for cte in getattr(compiled, "ctes", None) or ():
             # These are the clauses of a cached statement, so their values may be those of another call.
@@ -294,18 +322,13 @@ def _follow(
         _warn_about_statement(tracker.likes.name, sql, advice)
 
 
-def _check_deletion(
-    tracker: Tracker,
-    statement: Delete,
-    parameters: Sequence[Mapping[str, Any]],
-    result: CursorResult[Any],
-) -> None:
+def _check_deletion(tracker: Tracker, statement: Delete, context: Any, cursor: Any) -> None:
     """Warn if a DELETE by user has removed likes of any item, as a view for closing accounts does."""
     # SQLite counts the rows of RETURNING only when they are fetched.
-    is_counted = not (result.returns_rows and result.dialect.name == "sqlite")
-    if is_counted and result.rowcount == 0:
+    is_counted = not (cursor.description and context.dialect.name == "sqlite")
+    if is_counted and cursor.rowcount == 0:
         return
-    values_of = partial(written_values, statement, str(result.context.compiled), parameters)
+    values_of = partial(written_values, statement, context.statement, context.compiled_parameters)
     for column, value in tracker.tables.where.items():
         deleted = values_of(column.name)
         if not (isinstance(value, ClauseElement) or is_incomplete(deleted) or value in deleted):

@@ -15,11 +15,10 @@ from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.util import await_only
 
 from fencepost._core import sql_limits
-from fencepost.sql.connections import connecting
+from fencepost.sql.connections import connecting, events
 from fencepost.sql.connections.watchdog import Wait
 from fencepost.sql.types import MYSQL
 
-_ON_CURSOR: Final = ("do_execute", "do_executemany", "do_execute_no_params")
 _ON_CONNECTION: Final = ("do_ping", "do_commit", "do_rollback", "set_isolation_level")
 _INSTALLED: Final = "_fencepost_watched"
 
@@ -33,7 +32,7 @@ def install(dialect: Dialect) -> None:
     if attributes.setdefault(_INSTALLED, claim) is not claim:  # Another thread was first.
         return
     closing = ["do_terminate"] if dialect.is_async else []  # Only async drivers wait in it.
-    for name in (*_ON_CURSOR, *_ON_CONNECTION, *closing):
+    for name in (*events.ON_CURSOR, *_ON_CONNECTION, *closing):
         attributes[name] = _wrap(dialect, name)
     attributes["connect"] = partial(_connect, dialect, dialect.connect)
 
@@ -42,8 +41,8 @@ def install(dialect: Dialect) -> None:
 def install_on_all_engines() -> None:
     """Prepare each engine at its next use, because a loader or ``save_many`` can choose any."""
 
-    @event.listens_for(Engine, "engine_connect")
-    def on_checkout(connection: Connection) -> None:
+    @events.before_begin
+    def before_begin(connection: Connection) -> None:
         install(connection.dialect)
 
     @event.listens_for(Engine, "do_connect")
@@ -53,7 +52,7 @@ def install_on_all_engines() -> None:
 
 def _wrap(dialect: Dialect, name: str) -> Callable[..., Any]:
     method = getattr(dialect, name)
-    on_cursor = name in _ON_CURSOR
+    on_cursor = name in events.ON_CURSOR
 
     def call(*args: Any, **kwargs: Any) -> Any:
         block = sql_limits.watched()

@@ -13,6 +13,7 @@ from sqlalchemy.engine import ExceptionContext
 
 from fencepost._core import forks
 from fencepost.journal.flushing import deadlines
+from fencepost.sql.connections import events
 
 _running: Final[dict[object, Stopwatch]] = {}
 forks.after_fork(_running.clear)
@@ -62,12 +63,9 @@ class Stopwatch:
             self.pause()
 
 
-# Unlike before_cursor_execute, these events follow all statement listeners of the application.
-@event.listens_for(Engine, "do_execute")
-@event.listens_for(Engine, "do_executemany")
-@event.listens_for(Engine, "do_execute_no_params")
-def _before_statement(*arguments: Any) -> None:
-    if _running and (stopwatch := _running.get(getattr(arguments[-1], "root_connection", None))):
+@events.before_statement
+def _before_statement(context: Any, _statement: str) -> None:
+    if _running and (stopwatch := _running.get(context.root_connection)):
         stopwatch.pause()
 
 

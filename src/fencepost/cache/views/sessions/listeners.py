@@ -3,6 +3,7 @@
 Importing this module adds listeners to all engines and sessions, because a transaction begins
 before any cache sees it. A transaction that began before the import has an unknown age, and
 may have changed rows. The first loader that queries it asks the database.
+None may use a connection's event on the ``Engine`` class. ``sql.connections.events`` gives the reason.
 
 The listeners also run for code that uses no cache, so a changed interface must not make them raise.
 Every session then counts as a writer, and so bypasses the cache.
@@ -15,7 +16,7 @@ import re
 from typing import Any, Final
 from weakref import ref
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Pool, event
 from sqlalchemy.engine import Dialect, ExceptionContext
 from sqlalchemy.orm import Session, SessionTransaction
 
@@ -45,43 +46,69 @@ from fencepost.cache.views.sessions.state import (
     undone_at,
 )
 from fencepost.cache.views.statements import changed_table, changes_rows, may_lock, may_write
-from fencepost.sql.connections import driver_calls
+from fencepost.sql.connections import driver_calls, events
 
 _MAX_CACHED_STATEMENT: Final = 8192  # Longer ones have lists of values, and rarely recur.
 _ROLLBACK: Final = re.compile(r"\s*(/\*.*?\*/\s*)?ROLLBACK\b", re.IGNORECASE)
 _QUERY: Final = re.compile(r"\s*(SELECT|WITH)\b", re.IGNORECASE)  # SET TRANSACTION must come first.
-_cached_may_lock: Final = functools.lru_cache(maxsize=256)(may_lock)
+_CONDITIONAL: Final = re.compile(r"\b(NOTHING|IGNORE|WHERE)\b")
 
 
-@event.listens_for(Engine, "engine_connect")
-def _on_checkout(connection: Connection) -> None:
+def _on_checkout(_driver: object, _record: object, pooled: object) -> None:
     if (load := loading.get()) is not None:
-        load.opened(connection)
+        load.checked_out(pooled)
 
 
-@event.listens_for(Engine, "begin")
-@event.listens_for(Engine, "begin_twophase")
 @fail_safe
-def _on_begin(connection: Connection, *_: object) -> None:
+def _on_begin(connection: Connection) -> None:
     by_connection[connection] = Transaction()
+    if (load := loading.get()) is not None:
+        load.began(connection)
 
 
-@event.listens_for(Engine, "before_cursor_execute")
 @fail_safe
-def _on_statement(connection: Connection, cursor: object, statement: str, *_: object) -> None:
-    for save in saving.get():
-        if save.is_active and may_write(statement):
-            user = session_of(connection) or connection
-            save.written[connection] = user, user.get_transaction()
+def _on_statement(context: Any, sent: str) -> None:
+    connection = context.root_connection
+    # A listener may have added a comment that is unique, or that hides where the statement ends.
+    statement = getattr(context, "statement", sent)
     transaction = by_connection.get(connection) or transaction_of(connection)
-    if transaction.is_unseen and loading.get() is not None and _QUERY.match(statement):
-        transaction.is_unseen = False
-        if (age := unseen.age_if_read_only(connection)) is not None:
-            transaction.began = clock() - age
-            transaction.changed = False
-    transaction.began = min(transaction.began, clock())
+    if (load := loading.get()) is not None:
+        if transaction.is_unseen and _QUERY.match(statement):
+            _ask_database(connection, transaction)
+        load.queried(connection, transaction)
+    if transaction.began == NOT_YET:
+        transaction.began = clock()
+    if transaction.written or len(statement) > _MAX_CACHED_STATEMENT or not _only_reads(statement):
+        _note_work(context, transaction, statement)
+    if session := transaction.session and transaction.session():
+        state = state_of(session)
+        if not is_claimed_here(state):
+            _claim(session, state)
+        if state.rows_read != NOT_YET and not session.identity_map:
+            state.rows_read = NOT_YET
+        if load is not None:
+            load.inspect(session)
+
+
+def _ask_database(connection: Connection, transaction: Transaction) -> None:
+    transaction.is_unseen = False
+    if (age := unseen.age_if_read_only(connection)) is not None:
+        transaction.began = clock() - age
+        transaction.changed = False
+
+
+@functools.lru_cache(maxsize=256)
+def _only_reads(statement: str) -> bool:
+    return not (may_write(statement) or may_lock(statement))
+
+
+def _note_work(context: Any, transaction: Transaction, statement: str) -> None:
+    """Record a statement that may write or lock, or that follows a write."""
+    connection = context.root_connection
+    if saving.get() and is_saving() and may_write(statement):
+        _note_save(context, transaction, statement)
     transaction.written = transaction.written or may_write(statement)
-    if transaction.written or _may_lock(statement):
+    if transaction.written or may_lock(statement):
         transaction.holder = ref(connection)
         note_used(connection)
     if transaction.written and _ROLLBACK.match(statement):
@@ -90,19 +117,20 @@ def _on_statement(connection: Connection, cursor: object, statement: str, *_: ob
         follow_change(transaction, changed_table(statement))
     if transaction.written and not transaction.changed:
         transaction.changed = changes_rows(statement)
-    if (load := loading.get()) is not None:
-        load.queried(connection, transaction)
-    if session := transaction.session and transaction.session():
-        state = state_of(session)
-        if not is_claimed_here(state):
-            _claim(session, state)
-        if not session.identity_map:
-            state.rows_read = NOT_YET
-        if load is not None:
-            load.inspect(session)
 
 
-@event.listens_for(Engine, "after_cursor_execute")
+def _note_save(context: Any, transaction: Transaction, statement: str) -> None:
+    connection = context.root_connection
+    user = session_of(connection) or connection
+    for save in saving.get():
+        if save.is_active:
+            save.written[connection] = user, user.get_transaction()
+    events.listen_on(connection, "after_cursor_execute", _on_result)
+    # A bulk insert has already looked for listeners, so it could skip every row unseen.
+    if context.execute_style.name == "INSERTMANYVALUES" and _CONDITIONAL.search(statement):
+        transaction.in_doubt = True
+
+
 @fail_safe
 def _on_result(connection: Connection, cursor: Any, statement: str, *_: object) -> None:
     """Notice a save whose statement has changed no row, such as an update with an unknown id."""
@@ -113,40 +141,34 @@ def _on_result(connection: Connection, cursor: Any, statement: str, *_: object) 
             transaction_of(connection).in_doubt = True
 
 
-driver_calls.install_on_all_engines()  # For load_timeout.
+def watch_rollback(connection: Connection) -> None:
+    """Record from now on when a connection rolls back a write."""
+    events.listen_on(connection, "rollback", _on_rollback)
 
 
-@event.listens_for(Engine, "rollback")
 @fail_safe
 def _on_rollback(connection: Connection) -> None:
     if (transaction := by_connection.get(connection)) is not None and transaction.written:
-        transaction.undone, undone_at[connection] = True, clock()
+        undone_at[connection] = clock()
 
 
-@event.listens_for(Dialect, "handle_error")
 @fail_safe
 def _on_error(context: ExceptionContext) -> None:
     # PostgreSQL now answers COMMIT with a rollback, and nothing raises.
     transaction_of(context.connection).in_doubt = True
 
 
-# A listener of the application that raises its own error ends the chain.
-undocumented.move_listener_first(Dialect, "handle_error", _on_error)
-
-
-@event.listens_for(Session, "after_transaction_create")
 @fail_safe
 def _on_session_begin(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
         state = state_of(session)
-        if not keeps_rows(session):
+        if not keeps_rows(session, state):
             state.rows_read = NOT_YET
         state.expired = False
         note_used(session)
         _claim(session, state)
 
 
-@event.listens_for(Session, "after_begin")
 @fail_safe
 def _on_connect(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     if transaction.parent is None:
@@ -166,22 +188,27 @@ def _join(session: Session, connection: Connection) -> None:
     state_of(session).transactions.append(transaction)
 
 
-@event.listens_for(Session, "after_transaction_end")
+@fail_safe
+def _on_commit(session: Session) -> None:
+    state_of(session).committed = not session.in_nested_transaction()
+
+
 @fail_safe
 def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
         state = state_of(session)
-        state.rows_read = min([state.rows_read, *(ended.began for ended in state.transactions)])
-        if any(ended.undone for ended in state.transactions):
-            undone_at[session] = clock()
-        # Only a transaction that the session had joined goes on. A test suite rolls that one back
-        # at its end, and expects the cache to work until then.
         for ended in state.transactions:
+            state.rows_read = min(state.rows_read, ended.began)
+            if ended.written and not state.committed:
+                undone_at[session] = clock()
+            # Only a transaction that the session had joined goes on. A test suite rolls that one
+            # back at its end, and expects the cache to work until then.
             ended.changed = False
-        state.transactions, state.expired = [], session.expire_on_commit
+        state.transactions = []
+        state.expired = session.expire_on_commit
+        state.committed = False
 
 
-@event.listens_for(Session, "detached_to_persistent")
 @fail_safe
 def _on_attach(session: Session, instance: object) -> None:
     state = state_of(session)
@@ -196,9 +223,18 @@ def _adopt_open_sessions() -> None:
         _join(session, connection)
 
 
+# Another thread may call a listener at once, so all of their helpers must exist first.
+driver_calls.install_on_all_engines()  # For load_timeout.
+events.before_statement(_on_statement)
+# In this order: a transaction that begins between the two counts as unseen, and hides no write.
+events.before_begin(_on_begin)
+event.listen(Pool, "checkout", _on_checkout)
+event.listen(Session, "after_transaction_create", _on_session_begin)
+event.listen(Session, "after_begin", _on_connect)
+event.listen(Session, "after_commit", _on_commit)
+event.listen(Session, "after_transaction_end", _on_session_end)
+event.listen(Session, "detached_to_persistent", _on_attach)
+event.listen(Dialect, "handle_error", _on_error)
+# A listener of the application that raises its own error ends the chain.
+undocumented.move_listener_first(Dialect, "handle_error", _on_error)
 _adopt_open_sessions()
-
-
-def _may_lock(statement: str) -> bool:
-    is_short = len(statement) <= _MAX_CACHED_STATEMENT
-    return _cached_may_lock(statement) if is_short else may_lock(statement)

@@ -39,6 +39,7 @@ class LoadObserver:
         self._active = False
         self._first_session = undocumented.session_serial()
         self._app_context = undocumented.live_app_context()
+        self._pooled: set[ref[Any]] = set()  # Other libraries use a pool too, without an engine.
         self._opened: list[ref[Connection]] = []
         self._queried: dict[Transaction, ref[Connection]] = {}
         self._unflushed: set[int] = set()  # The sessions that had modified rows when inspected.
@@ -57,9 +58,15 @@ class LoadObserver:
         self._active = False  # A task that the loader has started keeps its context.
         loading.set(self._outer)
 
-    def opened(self, connection: Connection) -> None:
-        """Record that the loader has taken a connection from a pool."""
+    def checked_out(self, pooled: object) -> None:
+        """Record that the loader has taken a driver's connection from a pool."""
         if self._active:
+            self._pooled.add(ref(pooled))
+
+    def began(self, connection: Connection) -> None:
+        """Record a connection that begins a transaction, if the loader has taken it from its pool."""
+        is_usable = not (connection.closed or connection.invalidated)
+        if self._active and is_usable and ref(connection.connection) in self._pooled:
             self._opened.append(ref(connection))
 
     def queried(self, connection: Connection, transaction: Transaction) -> None:

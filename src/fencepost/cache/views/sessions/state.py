@@ -36,7 +36,6 @@ class Transaction:
     began: float = NOT_YET
     written: bool = False
     changed: bool = False  # It has visibly changed rows since a session last left it.
-    undone: bool = False  # It has written and was rolled back.
     in_doubt: bool = False  # A write's value may differ from what the transaction commits.
     saved_tables: frozenset[str | None] = frozenset()  # Saves have changed them; None is unknown.
     is_unseen: bool = False  # It began before the listeners, and the database has not been asked.
@@ -51,6 +50,7 @@ class SessionState:
     rows_read: float
     transactions: list[Transaction] = field(default_factory=list)
     expired: bool = False  # The end of the last transaction expired every row.
+    committed: bool = False  # Its transaction has committed, and is about to end.
     uses_cache: bool = False
     has_attached: bool = False  # A detached row has joined it at some time.
     owner: ref[_Owner] | None = None
@@ -129,11 +129,10 @@ def row_states(session: Session) -> list[Any]:
     return [inspect(row) for row in session.identity_map.values()]
 
 
-def keeps_rows(session: Session) -> bool:
+def keeps_rows(session: Session, state: SessionState) -> bool:
     """Return whether a session may hold rows that are not expired."""
-    state = state_of(session)
     rows = session.identity_map
-    if state.expired:
+    if state.expired or not rows:
         return False
     # Every session comes here, so only one that uses a cache pays for a scan of all its rows.
     limit = len(rows) if state.uses_cache else _MAX_SCANNED
@@ -156,8 +155,7 @@ def note_used(user: Connection | Session) -> None:
 
 
 def _owned_transactions() -> list[Connection | Session]:
-    users = (reference() for reference in _owned.get())
-    return [user for user in users if user is not None and user.in_transaction()]
+    return [user for each in _owned.get() if (user := each()) is not None and user.in_transaction()]
 
 
 def claim(state: SessionState) -> None:

@@ -21,14 +21,12 @@ _MYSQL_WRITES: Final = (
 def age_if_read_only(connection: Connection) -> float | None:
     """Return the seconds since a transaction's snapshot, or None if it may have written.
 
-    Only PostgreSQL reports that age. It is ``math.inf`` elsewhere.
+    Only PostgreSQL reports that age. It is ``math.inf`` on MySQL. SQLite's driver knows whether
+    it has written, so ``autocommits()`` answers there.
     Call this while the connection executes a statement, because an async driver needs its greenlet.
     """
     dialect = connection.dialect
     with contextlib.suppress(Exception):  # The caller's own statement reports a failure.
-        if dialect.name == "sqlite":
-            driver = connection.connection.driver_connection
-            return None if getattr(driver, "in_transaction", True) else math.inf
         if dialect.name in ("mysql", "mariadb"):
             return None if _rows(connection, _MYSQL_WRITES) else math.inf
         if dialect.name == "postgresql" and (dialect.server_version_info or ()) >= (10,):

@@ -1,0 +1,73 @@
+"""Observes the transactions and statements of all engines, and keeps them on SQLAlchemy's fast path.
+
+One listener of a connection's event on the ``Engine`` class, even an empty one, sends every statement
+of the process through all of those events. The events of dialects, pools and sessions do not.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, Final
+
+from sqlalchemy import Connection, Dialect, Engine, RootTransaction, event
+from sqlalchemy.exc import InvalidRequestError
+
+from fencepost._core import undocumented
+
+ON_CURSOR: Final = ("do_execute", "do_executemany", "do_execute_no_params")
+StatementListener = Callable[[Any, str], None]
+BeginListener = Callable[[Connection], None]
+
+# Features are imported while other threads run statements. A list may grow while they iterate it,
+# but SQLAlchemy's own collections of listeners would raise.
+_statement_listeners: Final[list[StatementListener]] = []
+_begin_listeners: Final[list[BeginListener]] = []
+
+
+def before_statement(listener: StatementListener) -> StatementListener:
+    """Call a listener with each statement's execution context and text, after ``before_cursor_execute``."""
+    _statement_listeners.append(listener)
+    return listener
+
+
+def before_begin(listener: BeginListener) -> BeginListener:
+    """Call a listener when a connection begins a transaction, before the listeners of ``begin``."""
+    _begin_listeners.append(listener)
+    _wrap_begin()
+    return listener
+
+
+def listen_on(connection: Connection, name: str, listener: Callable[..., None]) -> None:
+    """Add a listener to one connection, or else to all. A repeated call adds nothing."""
+    try:
+        event.listen(connection, name, listener)
+    except InvalidRequestError:  # 2.0.23 refuses a connection of engine.execution_options().
+        if not event.contains(Engine, name, listener):
+            event.listen(Engine, name, listener)
+
+
+@functools.cache
+def _wrap_begin() -> None:
+    """Wrap the constructor of transactions, because no dialect, pool or session sees each of them begin."""
+    construct = RootTransaction.__init__
+
+    @functools.wraps(construct)
+    def begin(self: RootTransaction, connection: Connection, *args: Any, **kwargs: Any) -> None:
+        for listener in _begin_listeners:
+            listener(connection)
+        construct(self, connection, *args, **kwargs)
+
+    RootTransaction.__init__ = begin  # type: ignore[method-assign]
+
+
+def _on_statement(_cursor: object, statement: str, *rest: Any) -> None:
+    if (context := rest[-1]) is not None:  # A dialect's own statements may have none.
+        for listener in _statement_listeners:
+            listener(context, statement)
+
+
+for _name in ON_CURSOR:
+    event.listen(Dialect, _name, _on_statement)
+    # A listener of the application that runs the statement itself ends the chain.
+    undocumented.move_listener_first(Dialect, _name, _on_statement)
