@@ -42,10 +42,8 @@ _COUNTERS: Final = (
     *("rejected_writing", "rejected_older", "discarded", "wait_timeouts", "server_failures"),
     *("release_failed", "ends_lost"),
 )
+_NOT_STORED: Final = "cache %r did not store %r, because %s"
 _ADVICE: Final = {
-    "uncommitted": "its loader's transaction had written; read the cache before the first write, "
-    "and pass a session that the loader shares with its caller as session=. A transaction that "
-    "began before the first cache can count too, so create one before the first query",
     "request_state": "its session already held one of its rows, with attributes or relationships "
     "that may belong to that request; read the cache before you load the row in another way",
     "expired": "its loads keep losing their lease; the process is paused, holds the GIL or cannot "
@@ -124,7 +122,12 @@ class CacheRecorder:
     def explain_once(self, cache: str, key: str, reason: str) -> None:
         """Log the first value that is not stored for a reason which the application can remove."""
         if advice := self._unexplained.pop(reason, None):
-            warn_after_load("cache %r did not store %r, because %s", cache, key, advice)
+            warn_after_load(_NOT_STORED, cache, key, advice)
+
+    def warn_uncommitted(self, cache: str, key: str, explain: Callable[[], str]) -> None:
+        """Warn once about uncommitted changes. Only that first call pays for naming them."""
+        if _NOT_STORED not in self._warned:
+            self.warn_once(_NOT_STORED, cache, key, explain())
 
     def warn_attached_row(self, cache: str) -> None:
         """Warn once that a row from elsewhere keeps a session from filling the cache."""

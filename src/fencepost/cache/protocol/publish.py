@@ -485,6 +485,8 @@ async def call_loader(
                 values = dict.fromkeys(tokens, value)
         ended_ms, candidates = io.server_ms(), {}
         private = UNCOMMITTED if rows and rows.saw_uncommitted() else ""
+        if private:
+            ctx.recorder.warn_uncommitted(ctx.name, next(iter(tokens)), rows.explain_writes)
         for key in tokens:
             candidate = Candidate(began, began_ms, ended_ms, read.tags, private=private)
             candidates[key] = candidate.fill(ctx, key, values.get(key), previous, rows)

@@ -486,6 +486,9 @@ async def load_uncommitted(
         found = await evaluate(io, ctx, dict(zip(keys, replies, strict=True)), read, sent)
         results = {key: result for key in keys if (result := found[key].result()) is not None}
     if missing := {key: NOT_FOUND for key in keys if key not in results}:
+        if read.view is not None:  # The loader could flush the changes, which hides their names.
+            explain = read.view._explain_writes  # noqa: SLF001
+            ctx.recorder.warn_uncommitted(ctx.name, next(iter(missing)), explain)
         results |= await load_uncached(io, ctx, missing, load, read, "unpublished")
     return results
 

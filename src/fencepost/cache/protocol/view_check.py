@@ -123,9 +123,12 @@ class ViewCheck:
         """
         if not (self.needs_proof() or self._reads):
             return {}
-        if self._written:
-            return dict.fromkeys(keys, UNCOMMITTED)
         ctx = self._ctx
+        if self._written:
+            if loads and keys:
+                explain = self._view._explain_writes  # noqa: SLF001
+                ctx.recorder.warn_uncommitted(ctx.name, next(iter(keys)), explain)
+            return dict.fromkeys(keys, UNCOMMITTED)
         if self.started - self._snapshot_began >= ctx.options.remember:
             if self._has_attached_row:
                 ctx.recorder.warn_attached_row(ctx.name)

@@ -2,4 +2,5 @@
 
 ``view`` defines the interface, and ``sessions`` implements it for SQLAlchemy. ``statements`` recognizes
 writes and locks in SQL text. ``requests`` dates the rows that a web request has read.
+``uncommitted`` words the warning about a transaction that has written.
 """

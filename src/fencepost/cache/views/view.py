@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from fencepost.cache.views import uncommitted
 from fencepost.cache.views.requests import EarlierReads
 from fencepost.cache.views.statements import may_write as may_write
 
@@ -38,6 +39,10 @@ class SourceView(ABC):
         """Return whether the transaction keeps a connection from the pool."""
         return self.age() is not None
 
+    def _explain_writes(self) -> str:
+        """Return the cause of ``has_written()`` and its remedy, for a warning."""
+        return uncommitted.explanation()
+
     def _sessions(self) -> list[Any]:
         """Return the ORM sessions whose rows the loader may return."""
         return []
@@ -54,6 +59,10 @@ class SourceView(ABC):
 class _Combined(SourceView):
     def __init__(self, views: list[SourceView]) -> None:
         self._views = views
+
+    def _explain_writes(self) -> str:
+        writer = next((view for view in self._views if view.has_written()), self._views[0])
+        return writer._explain_writes()  # noqa: SLF001
 
     def _sessions(self) -> list[Any]:
         return [session for view in self._views for session in view._sessions()]  # noqa: SLF001

@@ -193,13 +193,30 @@ def test_writing_request_does_not_wait_for_a_load_that_is_never_stored(
     database, make_cache, caplog
 ):
     cache = make_cache(OPTIONS={"lease": 3600})
-    get_or_set._warn_uncommitted.cache_clear()
+    get_or_set._has_warned.clear()
     with transaction.atomic():
         Member.objects.create()
         cache.get_or_set("k", count)
         # The inner call meets the marker of the outer one, as a concurrent request would.
         assert cache.get_or_set("k", lambda: cache.get_or_set("k", count)) == 1
     assert caplog.text.count("did not store") == 1
+
+
+@sqlite_only
+def test_warning_names_the_table_and_its_advice_fills_the_cache(database, readers, caplog):
+    get_or_set._has_warned.clear()
+    with transaction.atomic():
+        Member.objects.create()
+        assert {read() for read in readers} == {1}
+    messages = [message for message in caplog.messages if "did not store" in message]
+    assert len(messages) == 3  # Django's cache, and the native cache of each API.
+    for message in messages:
+        assert f"(the table {Member._meta.db_table})" in message
+        assert message.endswith("after them with transaction.on_commit()")
+    with transaction.atomic():
+        transaction.on_commit(Member.objects.create)
+        assert {read() for read in readers} == {1}
+    assert ({read() for read in readers}, count()) == ({1}, 2)
 
 
 @sqlite_only

@@ -3,7 +3,7 @@
 - ``listeners`` follows every transaction, and keeps its records in ``state``.
 - ``unseen`` asks the database about a transaction that began before the listeners.
 - ``observers`` collects what one loader or one ``save`` does.
-- ``sqlalchemy`` has the views, which read those records.
+- ``sqlalchemy`` has the views, which read those records. ``changes`` explains them in a warning.
 """
 
 from __future__ import annotations

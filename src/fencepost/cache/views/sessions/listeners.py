@@ -107,7 +107,9 @@ def _note_work(context: Any, transaction: Transaction, statement: str) -> None:
     connection = context.root_connection
     if saving.get() and is_saving() and may_write(statement):
         _note_save(context, transaction, statement)
-    transaction.written = transaction.written or may_write(statement)
+    if not transaction.written and may_write(statement):
+        transaction.written = True
+        transaction.first_write = statement
     if transaction.written or may_lock(statement):
         transaction.holder = ref(connection)
         note_used(connection)

@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session, scoped_session
 from fencepost._core import undocumented
 from fencepost._core.serialization.orm_rows import is_pristine
 from fencepost._core.serialization.values import rows_in
+from fencepost.cache.views.sessions import changes
 from fencepost.cache.views.sessions.state import (
     Transaction,
     autocommits,
@@ -37,6 +38,7 @@ class LoadObserver:
 
     def __init__(self, view: SourceView | None) -> None:
         self._active = False
+        self._is_declared = view is not None
         self._first_session = undocumented.session_serial()
         self._app_context = undocumented.live_app_context()
         self._pooled: set[ref[Any]] = set()  # Other libraries use a pool too, without an engine.
@@ -78,6 +80,19 @@ class LoadObserver:
 
     def saw_uncommitted(self) -> bool:
         """Return whether the loader has queried a transaction whose writes can still be undone."""
+        return any(self._uncommitted())
+
+    def explain_writes(self) -> str:
+        """Return the cause of ``saw_uncommitted()`` and its remedy, for a warning."""
+        transaction, session = next(self._uncommitted(), (Transaction(), None))
+        explanation = changes.explain([transaction], session)
+        if self._is_declared:
+            return explanation
+        return (
+            f"{explanation}. Also pass a session that the loader shares with its caller as session="
+        )
+
+    def _uncommitted(self) -> Iterator[tuple[Transaction, Session | None]]:
         for transaction, reference in self._queried.copy().items():
             connection = reference()
             if connection is None or transaction_of(connection) is not transaction:
@@ -85,8 +100,7 @@ class LoadObserver:
             session = transaction.session() if transaction.session else None
             unflushed = session is not None and session.hash_key in self._unflushed
             if unflushed or (transaction.changed and not autocommits(connection)):
-                return True
-        return False
+                yield transaction, session
 
     def left_connection(self) -> bool:
         """Return whether the loader has kept a connection, other than in a session of its caller."""

@@ -35,6 +35,7 @@ class Transaction:
 
     began: float = NOT_YET
     written: bool = False
+    first_write: str = ""
     changed: bool = False  # It has visibly changed rows since a session last left it.
     in_doubt: bool = False  # A write's value may differ from what the transaction commits.
     saved_tables: frozenset[str | None] = frozenset()  # Saves have changed them; None is unknown.

@@ -20,8 +20,8 @@ As in ``fencepost.cache``, a caller waits for at most two loads that are not sto
 from __future__ import annotations
 
 import contextlib
-import functools
 import math
+import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
@@ -52,6 +52,7 @@ _TTL_STEP: Final = 0.001  # The server rounds a TTL to this many seconds.
 _MAX_UNSTORED: Final = 1024
 _unstored: Final[set[str]] = set()
 """The keys whose last load in this process was not stored, because its transaction had written."""
+_has_warned: Final = threading.Event()
 
 
 async def get_or_load(
@@ -248,13 +249,11 @@ async def _load_outdated(
     return value
 
 
-@functools.cache
-def _warn_uncommitted() -> None:
-    log.warning(
-        "get_or_set() did not store a value, because its function queried a transaction that had "
-        "written; call it before the first write, or outside the transaction",
-        stack_info=True,
-    )
+def _warn_uncommitted(view: WaiterView) -> None:
+    if not _has_warned.is_set():
+        _has_warned.set()
+        message = "get_or_set() did not store a value, because %s"
+        log.warning(message, view._explain_writes(), stack_info=True)  # noqa: SLF001
 
 
 async def _is_current(io: Port, key: str, view: WaiterView) -> bool:
@@ -263,7 +262,7 @@ async def _is_current(io: Port, key: str, view: WaiterView) -> bool:
         if len(_unstored) >= _MAX_UNSTORED:
             _unstored.clear()
         _unstored.add(key)
-        _warn_uncommitted()
+        _warn_uncommitted(view)
         return False
     return not _has_read(view) or await _check_age(io, key, view) is not None
 
