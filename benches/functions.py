@@ -9,6 +9,7 @@ from benches.rounds import Row, Settings, compare_clients
 from support.servers.valkey import ServerProcess
 
 PEERS = ("Flask-Caching", "dogpile.cache")
+INVALIDATION_PEERS = ("Flask-Caching delete_memoized", "Flask-Caching delete", "dogpile.cache")
 LOCAL_PEERS = ("cachetools",)
 NETWORK_DELAY = 0.0003
 """The seconds that a proxy adds to each round trip of a site's workload."""
@@ -39,9 +40,10 @@ def run(settings: Settings) -> Iterator[Row]:
                 work, "functions", PEERS, settings, None, url=url, workload=workload
             )
     for work, workload in WORKLOADS.items():
+        peers = INVALIDATION_PEERS if workload.startswith("invalidate") else PEERS
         with ServerProcess(port=0) as server:
             yield compare_clients(
-                work, "functions", PEERS, settings, None, url=server.url, workload=workload
+                work, "functions", peers, settings, None, url=server.url, workload=workload
             )
     for work, workload in LOCAL_WORKLOADS.items():
         yield compare_clients(work, "local", LOCAL_PEERS, settings, None, workload=workload)

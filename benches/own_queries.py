@@ -10,6 +10,12 @@ from benches.rounds import Row, Settings, compare_clients
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess
 
+SITES = {
+    "SQLAlchemy request": "sqlalchemy",
+    "SQLAlchemy request, with likes": "likes",
+    "Django request": "django",
+}
+
 
 def run(settings: Settings) -> Iterator[Row]:
     """Compare a process that has used a cache with one that has not imported fencepost."""
@@ -20,17 +26,20 @@ def run(settings: Settings) -> Iterator[Row]:
             f"""
             CREATE TABLE products (id int PRIMARY KEY, title text, price int);
             INSERT INTO products SELECT n, 'Desk ' || n, 7 FROM generate_series(1, {PRODUCTS}) n;
+            CREATE TABLE likes (
+                product_id int REFERENCES products, user_id int, PRIMARY KEY (product_id, user_id)
+            );
             ANALYZE products
             """
         )
-        for orm in ("SQLAlchemy", "Django"):
+        for work, site in SITES.items():
             yield compare_clients(
-                f"{orm} request",
+                work,
                 "own_queries",
                 ["plain"],
                 settings,
                 None,
-                orm=orm,
+                site=site,
                 url=server.url,
                 database=database.url(),
             )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -59,6 +60,7 @@ def _info_total(urls: Sequence[str], section: str, *fields: str) -> float:
 
 def python_for(library: str) -> Path:
     """Return the interpreter of a library's environment, or this one if it has none."""
+    library = library.split()[0]  # A second word names another way to use the library.
     has_environment = (peers.REQUIREMENTS / f"{library}.txt").exists()
     return peers.python_of(library) if has_environment else Path(sys.executable)
 
@@ -68,7 +70,7 @@ def client_process(
     module: str, library: str, cpu: Callable[[], float] | None, arguments: Mapping[str, Any]
 ) -> Iterator[Contestant]:
     """Start a library's client from ``benches.clients``, in its own environment if it has one."""
-    name = f"{module}:{library.lower().replace('-', '_').replace('.', '_')}"
+    name = f"{module}:{re.sub('[-. ]', '_', library.lower())}"
     command = [python_for(library), "-m", "benches.clients", name, json.dumps(arguments)]
     pipe = subprocess.PIPE
     env = os.environ | {"PGAPPNAME": library}  # The check of plans tells the sides apart by it.

@@ -37,9 +37,9 @@ def _by_library(*setups: Setup) -> dict[str, Setup]:
     return {setup.library: setup for setup in setups}
 
 
-def _in_django(setup: Setup) -> Setup:
+def _in_django(setup: Setup, **env: str) -> Setup:
     settings = f"benches.job_apps.{setup.library.lower()}_settings"
-    return replace(setup, env={"DJANGO_SETTINGS_MODULE": settings})
+    return replace(setup, env={"DJANGO_SETTINGS_MODULE": settings, **env})
 
 
 THREADS = _by_library(
@@ -64,6 +64,13 @@ DJANGO = {
     "fencepost": _in_django(Setup("fencepost", "django", "django fencepost_worker")),
     "Celery threads": _in_django(THREADS["Celery"]),
     "Celery processes": _in_django(PROCESSES["Celery"]),
+    "Celery threads with results": _in_django(THREADS["Celery"], BENCH_RESULTS="1"),
+    "Celery processes with results": _in_django(PROCESSES["Celery"], BENCH_RESULTS="1"),
+}
+DJANGO_SENDERS = {
+    "fencepost": DJANGO["fencepost"],
+    "Celery": DJANGO["Celery processes"],
+    "Celery with results": DJANGO["Celery processes with results"],
 }
 
 
@@ -81,7 +88,7 @@ def throughput(settings: Settings) -> Iterator[Row]:
         sleep="10 ms jobs, 2 workers of 10 threads",
     )
     yield from _backlogs(PROCESSES, settings, noop="No-op jobs, 2 processes")
-    yield _sends("Send a Django task", _by_library(*DJANGO.values()), settings)
+    yield _sends("Send a Django task", DJANGO_SENDERS, settings)
     yield from _backlogs(
         DJANGO, settings, noop="Django tasks, no-op", cache="Django tasks, cache read"
     )

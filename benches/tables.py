@@ -27,20 +27,26 @@ SUMMARY = {  # The rows that open docs/benchmarks.md, with the descriptions that
         "Function, misses": "Misses of a function",
         "Invalidation, 1 argument": "Invalidations of a call with one argument",
         "Invalidation, 3 arguments": "Invalidations of a call with three arguments",
+        "In-process misses": "In-process misses",
     },
     "[Your own queries](#cost-to-your-own-queries)": {
         "SQLAlchemy request": "Three reads and a commit in SQLAlchemy",
+        "SQLAlchemy request, with likes": "The same request on a site with likes",
         "Django request": "Three reads and a commit in Django",
     },
     "[Locks](benchmark-details.md#locks-jobs-http-and-django)": {
         "Lock, 1 thread": "Acquire and release in one thread",
     },
     "[Jobs](benchmark-details.md#sync-jobs)": {
+        "Send a job": "Sending a job",
         "No-op jobs, 10 threads": "No-op jobs in threads",
         "10 ms jobs, 10 threads": "10 ms jobs in threads",
         "No-op jobs, 2 workers of 10 threads": "No-op jobs in two threaded workers",
-        "No-op jobs, 2 processes": "No-op jobs in child processes",
+        "10 ms jobs, 2 workers of 10 threads": "10 ms jobs in two threaded workers",
+        "No-op jobs, 2 processes": "No-op jobs in child processes. Those of dramatiq and huey fetch "
+        "their own jobs, as separate fencepost workers do",
         "Django tasks, no-op": "No-op Django tasks",
+        "Django tasks, cache read": "Django tasks that read the cache",
         "Django tasks, query": "Django tasks that run a query",
     },
 }

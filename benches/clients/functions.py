@@ -84,7 +84,9 @@ async def fencepost(url: str, workload: str) -> AsyncIterator[RunRound]:
         )
 
 
-async def flask_caching(url: str, workload: str) -> AsyncIterator[RunRound]:
+async def flask_caching(
+    url: str, workload: str, *, memoize: bool = False
+) -> AsyncIterator[RunRound]:
     from flask import Flask
     from flask_caching import Cache
 
@@ -95,13 +97,21 @@ async def flask_caching(url: str, workload: str) -> AsyncIterator[RunRound]:
         return f"users:{args}"
 
     def decorate(function: Callable[..., Any]) -> Any:
-        # memoize() would add a round trip to each call, for the function's version.
+        if memoize:
+            cached = cache.memoize(TTL)(function)
+            cached.invalidate = partial(cache.delete_memoized, cached)
+            return cached
+        # memoize() adds a round trip to each call, for the function's version.
         cached = cache.cached(TTL, make_cache_key=key)(function)
         cached.invalidate = lambda *args: cache.delete(key(*args))
         return cached
 
     with app.app_context():
         yield await asyncio.to_thread(_rounds, decorate, url, workload)
+
+
+flask_caching_delete = flask_caching
+flask_caching_delete_memoized = partial(flask_caching, memoize=True)
 
 
 async def dogpile_cache(url: str, workload: str) -> AsyncIterator[RunRound]:

@@ -11,9 +11,12 @@ from benches.clients import DEFAULTS, Round, RunRound, in_threads
 
 PRODUCTS = 10_000
 _IDS = itertools.cycle(range(1, PRODUCTS + 1))
+_like_caches = []  # A site keeps them, with their flushers.
 
 
-def _sqlalchemy(url: str, database: str, with_cache: bool) -> Callable[[], list[int]]:
+def _sqlalchemy(
+    url: str, database: str, with_cache: bool, *, with_likes: bool = False
+) -> Callable[[], list[int]]:
     import sqlalchemy as sa
     from sqlalchemy import orm
 
@@ -26,12 +29,27 @@ def _sqlalchemy(url: str, database: str, with_cache: bool) -> Callable[[], list[
         title = sa.Column(sa.Text)
         price = sa.Column(sa.Integer)
 
+    class Like(Base):
+        __tablename__ = "likes"
+        product_id = sa.Column(sa.ForeignKey(Product.id), primary_key=True)
+        user_id = sa.Column(sa.Integer, primary_key=True)
+
     engine = sa.create_engine(database)
     if with_cache:
         from fencepost import Client
 
-        cache = Client.from_url(url, defaults=DEFAULTS).cache("prices")
-        assert cache.get(1, lambda: 7) == 7
+        client = Client.from_url(url, defaults=DEFAULTS)
+        assert client.cache("prices").get(1, lambda: 7) == 7
+    if with_cache and with_likes:
+        from fencepost.integrations.sqlalchemy import track_deletions
+        from fencepost.likes import SqlLikes
+
+        store = SqlLikes(engine, item=Product.id, likes=Like, count=None, liked_at=None)
+        store.create_tables()
+        likes = client.likes("products", store=store)
+        _like_caches.append(likes)
+        track_deletions(likes)
+        assert likes.like(1, 7).count == 1
 
     def request() -> list[int]:
         with orm.Session(engine) as session, session.begin():
@@ -86,8 +104,15 @@ def _django(url: str, database: str, with_cache: bool) -> Callable[[], list[int]
     return request
 
 
-async def _site(orm: str, url: str, database: str, *, with_cache: bool) -> AsyncIterator[RunRound]:
-    request = {"SQLAlchemy": _sqlalchemy, "Django": _django}[orm](url, database, with_cache)
+_SITES = {
+    "sqlalchemy": _sqlalchemy,
+    "likes": partial(_sqlalchemy, with_likes=True),
+    "django": _django,
+}
+
+
+async def _site(site: str, url: str, database: str, *, with_cache: bool) -> AsyncIterator[RunRound]:
+    request = _SITES[site](url, database, with_cache)
 
     def checked() -> None:
         assert request() == [7, 7, 7]
