@@ -193,7 +193,7 @@ def test_writing_request_does_not_wait_for_a_load_that_is_never_stored(
     database, make_cache, caplog
 ):
     cache = make_cache(OPTIONS={"lease": 3600})
-    get_or_set._has_warned.clear()
+    get_or_set._warned.clear()
     with transaction.atomic():
         Member.objects.create()
         cache.get_or_set("k", count)
@@ -204,7 +204,7 @@ def test_writing_request_does_not_wait_for_a_load_that_is_never_stored(
 
 @sqlite_only
 def test_warning_names_the_table_and_its_advice_fills_the_cache(database, readers, caplog):
-    get_or_set._has_warned.clear()
+    get_or_set._warned.clear()
     with transaction.atomic():
         Member.objects.create()
         assert {read() for read in readers} == {1}

@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
@@ -52,7 +51,7 @@ _TTL_STEP: Final = 0.001  # The server rounds a TTL to this many seconds.
 _MAX_UNSTORED: Final = 1024
 _unstored: Final[set[str]] = set()
 """The keys whose last load in this process was not stored, because its transaction had written."""
-_has_warned: Final = threading.Event()
+_warned: Final[set[str]] = set()
 
 
 async def get_or_load(
@@ -250,9 +249,9 @@ async def _load_outdated(
 
 
 def _warn_uncommitted(view: WaiterView) -> None:
-    if not _has_warned.is_set():
-        _has_warned.set()
-        message = "get_or_set() did not store a value, because %s"
+    message = "get_or_set() did not store a value, because %s"
+    if message not in _warned:
+        _warned.add(message)
         log.warning(message, view._explain_writes(), stack_info=True)  # noqa: SLF001
 
 
