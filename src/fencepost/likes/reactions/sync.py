@@ -77,6 +77,12 @@ class Reactions(SyncLikesBase):
                 can have 100 of them.
             Unavailable, Overloaded: Nothing was applied.
             OutcomeUnknown: The change may have been applied. It is safe to call again.
+
+        Examples:
+            >>> reactions.react(item=1, user=7, kind="up").counts
+            {'up': 1, 'down': 0}
+            >>> reactions.react(item=1, user=7, kind="down").counts  # The user switches.
+            {'up': 0, 'down': 1}
         """
         change = self._kinds.adding(kind)
         return to_result(self._kinds, run_sync(self._set(item, user, change, durability)))
@@ -101,6 +107,12 @@ class Reactions(SyncLikesBase):
             Refused: An id or the kind is invalid, or the database rejected a ``"committed"`` change.
             Unavailable, Overloaded: Nothing was applied.
             OutcomeUnknown: The change may have been applied. It is safe to call again.
+
+        Examples:
+            >>> reactions.react(item=1, user=7, kind="up").total
+            1
+            >>> reactions.unreact(item=1, user=7).total
+            0
         """
         change = self._kinds.removing(kind)
         return to_result(self._kinds, run_sync(self._set(item, user, change, durability)))
@@ -122,6 +134,13 @@ class Reactions(SyncLikesBase):
 
         Cached items take one round trip in total, and the others share one read of SQL. Items that do
         not exist are omitted.
+
+        Examples:
+            >>> result = reactions.react(item=2, user=7, kind="up")
+            >>> for item, status in reactions.status_many([1, 2], user=7).items():
+            ...     print(item, status.counts, "up" in status.mine)
+            1 {'up': 0, 'down': 0} False
+            2 {'up': 1, 'down': 0} True
         """
         return to_page(self._kinds, run_sync(self._engine.reader.status_many(items, user)))
 
