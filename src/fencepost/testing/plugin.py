@@ -5,6 +5,9 @@ own server, which stops even if the process is killed. ``FENCEPOST_URL`` is neve
 the server and are isolated by namespace, so no data is deleted between them. The clients of
 ``fencepost_attach`` keep their namespaces, so they get a second server that is emptied for each test.
 
+The option ``fencepost_defaults`` in pytest's configuration gives the client fixtures a defaults
+version. An attached client keeps its own.
+
 With ``FENCEPOST_TEST_URL``, no server starts. Two random prefixes on that server replace the two
 servers, and a test that needs a server of its own is skipped.
 """
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Engine
 
     from fencepost import AsyncClient, Client
+    from fencepost._core.defaults import Version
     from fencepost.likes import LikeStore
     from fencepost.server import EmbeddedServer
     from fencepost.testing import Progress, Report, Scenario, ScratchServer
@@ -33,6 +37,27 @@ if TYPE_CHECKING:
 # Projects import single fixtures by name, so a fixture must not gain a dependency on another.
 
 _ClientT = TypeVar("_ClientT", "Client", "AsyncClient")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the option ``fencepost_defaults`` to pytest's configuration."""
+    parser.addini("fencepost_defaults", "The defaults version of the client fixtures, such as 1.0.")
+
+
+def _defaults_version(config: pytest.Config) -> Version | None:
+    from fencepost._core.defaults import Defaults
+    from fencepost.errors import Refused
+
+    try:
+        # An INI file keeps the quotes of "1.0".
+        version: Version | None = config.getini("fencepost_defaults").strip("\"'") or None
+    except ValueError:  # The project has imported the fixtures without the plugin.
+        return None
+    try:
+        Defaults(version)
+    except Refused as error:
+        raise Refused(f"cannot use pytest's option fencepost_defaults: {error}") from None
+    return version
 
 
 def _skip_without_own_server() -> NoReturn:
@@ -51,12 +76,16 @@ class _NoServer:
         _skip_without_own_server()
 
 
-def _new_client(kind: type[_ClientT], server: object, namespace: str) -> _ClientT:
+def _new_client(
+    kind: type[_ClientT], server: object, namespace: str, config: pytest.Config
+) -> _ClientT:
+    defaults = _defaults_version(config)
     if not isinstance(server, _NoServer):
-        return kind.from_url(cast("EmbeddedServer", server).url, namespace=namespace)
+        url = cast("EmbeddedServer", server).url
+        return kind.from_url(url, namespace=namespace, defaults=defaults)
     from fencepost.testing.confine import confine
 
-    client = server.shared.new_client(kind, namespace)
+    client = server.shared.new_client(kind, namespace, defaults)
     confine(client, server.shared)
     return client
 
@@ -95,27 +124,33 @@ def fencepost_namespace(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def fencepost_client(
-    fencepost_server: EmbeddedServer, fencepost_namespace: str
+    fencepost_server: EmbeddedServer, fencepost_namespace: str, pytestconfig: pytest.Config
 ) -> Iterator[AsyncClient]:
-    """An ``AsyncClient`` in this test's namespace, closed after the test."""
+    """An ``AsyncClient`` in this test's namespace, closed after the test.
+
+    Pytest's option ``fencepost_defaults`` selects its defaults version.
+    """
     from fencepost import AsyncClient
     from fencepost.testing.attach import close
 
     # A sync fixture works with any async plugin. The client connects in the event loop that first
     # uses it and can be closed from another loop.
-    client = _new_client(AsyncClient, fencepost_server, fencepost_namespace)
+    client = _new_client(AsyncClient, fencepost_server, fencepost_namespace, pytestconfig)
     yield client
     close(client)
 
 
 @pytest.fixture
 def fencepost_sync_client(
-    fencepost_server: EmbeddedServer, fencepost_namespace: str
+    fencepost_server: EmbeddedServer, fencepost_namespace: str, pytestconfig: pytest.Config
 ) -> Iterator[Client]:
-    """A ``Client`` in this test's namespace, closed after the test."""
+    """A ``Client`` in this test's namespace, closed after the test.
+
+    Pytest's option ``fencepost_defaults`` selects its defaults version.
+    """
     from fencepost import Client
 
-    with _new_client(Client, fencepost_server, fencepost_namespace) as client:
+    with _new_client(Client, fencepost_server, fencepost_namespace, pytestconfig) as client:
         yield client
 
 
