@@ -64,6 +64,43 @@ class First(TestCase):
 class Second(First):
     pass
 """
+CLASS_DATA = """
+def frozen(cls):  # Like freezegun, it keeps the method that it finds on import.
+    set_up = cls.setUpClass
+    cls.setUpClass = classmethod(lambda _: set_up())
+    return cls
+
+@frozen
+class Frozen(First):
+    pass
+
+class Data:
+    @classmethod
+    def setUpTestData(cls):
+        cache.set("key", "class")
+
+class Base(Data, TestCase):
+    pass
+
+@frozen
+class FrozenBase(Base):
+    pass
+
+class Inheriting(FrozenBase):
+    def test_one(self):
+        assert cache.get("key") is None
+
+class Extending(Base):
+    @classmethod
+    def setUpTestData(cls):
+        super().setUpTestData()
+        assert cache.get("key") == "class"
+
+    def test_own_call_empties_nothing(self):
+        assert cache.get("key") is None
+        self.setUpTestData()
+        assert cache.get("key") == "class"
+"""
 FAILING_SUBTEST = """
     def test_numbers(self):
         with self.subTest(number=7):
@@ -223,9 +260,9 @@ def run(tmp_path):
 def test_every_test_gets_an_empty_server_and_the_configured_one_gets_nothing(run, command):
     with ServerProcess("valkey") as server, Client.from_url(server.unix_url, timeout=30) as client:
         client.command("CONFIG", "RESETSTAT")
-        code, output = run(command, url=server.unix_url)
+        code, output = run(command, TESTS + CLASS_DATA, url=server.unix_url)
         assert code == 0, output
-        assert "Ran 4 tests" in output or "4 passed" in output
+        assert "Ran 8 tests" in output or "8 passed" in output
         assert b"total_connections_received:0" in client.command("INFO", "stats")
 
 

@@ -12,6 +12,7 @@ from unittest import TestCase, mock
 
 from django import test as django_test
 from django.test.runner import DiscoverRunner, ParallelTestSuite, RemoteTestRunner
+from django.test.utils import iter_test_cases
 
 from fencepost.testing.django import Isolation, keep_likes_pending
 from fencepost.testing.shared import PARENT_VARIABLE, SharedServer, is_configured
@@ -20,29 +21,43 @@ __all__ = ["FencepostRunner"]
 
 
 @contextlib.contextmanager
-def _resetting(isolation: Isolation, pending_likes: bool) -> Iterator[None]:
-    """Empty the server now, and after each ``setUpTestData`` and each test in the block."""
+def _resetting(suite: Any, isolation: Isolation, pending_likes: bool) -> Iterator[None]:
+    """Empty the server now, and after each ``setUpTestData`` and each test of the suite."""
     run = TestCase.run
-    set_up_class = vars(django_test.TestCase)["setUpClass"]
+    in_test = False
 
     # Nothing is stored on the test, because Django pickles it to report a subtest.
     def run_and_reset(test: TestCase, result: Any = None) -> Any:
+        nonlocal in_test
+        in_test = True
         try:
             with keep_likes_pending() if pending_likes else contextlib.nullcontext():
                 return run(test, result)
         finally:
+            in_test = False
             isolation.reset()
 
     # A reset in run() would be too late, because Django sets up each test before it calls that.
-    def set_up_and_reset(cls: type) -> None:
-        set_up_class.__get__(None, cls)()
-        isolation.reset()
+    # One in setUpClass() would miss a class whose decorator has kept the original, as freezegun does.
+    def patch_test_data(owner: Any) -> contextlib.AbstractContextManager[Any]:
+        own = vars(owner).get("setUpTestData")
 
+        def set_up_and_reset(cls: Any, *args: Any, **kwargs: Any) -> Any:
+            set_up = own.__get__(None, cls) if own else super(owner, cls).setUpTestData
+            result = set_up(*args, **kwargs)
+            if cls is owner and not in_test:  # A subclass or a test may call it too.
+                isolation.reset()
+            return result
+
+        return mock.patch.object(owner, "setUpTestData", classmethod(set_up_and_reset))
+
+    # For a subclass of a decorated class, freezegun sets up the base class instead.
+    classes = {cls for test in iter_test_cases(suite) for cls in type(test).__mro__}
     isolation.reset()
-    with (
-        mock.patch.object(TestCase, "run", run_and_reset),
-        mock.patch.object(django_test.TestCase, "setUpClass", classmethod(set_up_and_reset)),
-    ):
+    with mock.patch.object(TestCase, "run", run_and_reset), contextlib.ExitStack() as stack:
+        for cls in classes:
+            if issubclass(cls, django_test.TestCase):
+                stack.enter_context(patch_test_data(cls))
         yield
 
 
@@ -62,7 +77,7 @@ class _WorkerRunner(RemoteTestRunner):
     pending_likes = False
 
     def run(self, test: Any) -> Any:
-        with _resetting(_isolate_worker(), self.pending_likes):
+        with _resetting(test, _isolate_worker(), self.pending_likes):
             return super().run(test)
 
 
@@ -115,7 +130,7 @@ class FencepostRunner(DiscoverRunner):
         with contextlib.ExitStack() as stack:
             if not isinstance(suite, _ParallelSuite):
                 isolation = self._isolation or stack.enter_context(Isolation())
-                stack.enter_context(_resetting(isolation, self.pending_likes))
+                stack.enter_context(_resetting(suite, isolation, self.pending_likes))
             else:
                 if self.pending_likes:
                     suite.runner_class = _PendingWorkerRunner
