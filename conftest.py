@@ -3,10 +3,14 @@
 Each block runs as a program. The blocks of a page share one folder and one server, whose URL is in
 ``FENCEPOST_URL``. A block whose first line is ``# name.py`` is saved under that name, so later blocks
 can import it. A ``text`` block directly after a Python block is its expected output.
+
+A ``sh`` block runs only if it has such an output. Each of its lines is one call of ``python`` or
+``fencepost``. A block that starts with ``# pytest.ini`` configures the tests of its page.
 """
 
 import os
 import re
+import shlex
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -28,6 +32,7 @@ pytest_plugins = [
     "support.timeouts",
 ]
 COSTLY_LIBRARIES = ("sqlalchemy", "sqlalchemy.orm")
+PROGRAMS = {"python": [sys.executable], "fencepost": [sys.executable, "-m", "fencepost"]}
 
 
 def pytest_xdist_auto_num_workers():
@@ -50,7 +55,20 @@ def run_block(example):
     for block in example.document:
         if block.line <= example.line and block.line not in finished:
             finished.add(block.line)
-            run_program(block, folder, env)
+            is_shell = block.document.text.startswith("```sh", block.start)
+            output, errors = (run_commands if is_shell else run_program)(block, folder, env)
+            if expected := expected_output(block.document, block):
+                assert output == expected, errors
+
+
+def expected_output(document, block):
+    found = re.match(r"(?:```)?\s*```text\n(.*?)```", document.text[block.end :], re.DOTALL)
+    return found and found[1]
+
+
+def shell_blocks_with_output(document):
+    blocks = CodeBlockParser("sh", run_block)(document)
+    return [block for block in blocks if expected_output(document, block)]
 
 
 def imports_of(code, folder):
@@ -72,19 +90,29 @@ def run_program(block, folder, env):
     file = folder / (name[1] if name else f"example_{block.line}.py")
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(block.parsed, encoding="utf-8")
-    runner = ["-m", "pytest", "-q"] if file.name.startswith("test_") else []
-    command = [sys.executable, *runner, file]
-    result = imports_of(block.parsed, folder).run(
-        command, cwd=folder, env=env, capture_output=True, text=True, timeout=110
-    )
+    if ini := re.search(r"```ini\n(# pytest\.ini\n.*?)```", block.document.text, re.DOTALL):
+        (folder / "pytest.ini").write_text(ini[1], encoding="utf-8")
+    runner = ["-m", "pytest", "-q", "--strict-config"] if file.name.startswith("test_") else []
+    return run(imports_of(block.parsed, folder), [sys.executable, *runner, file], folder, env)
+
+
+def run_commands(block, folder, env):
+    results = []
+    for line in block.parsed.splitlines():
+        program, *arguments = shlex.split(line, comments=True)
+        results.append(run(preloaded.WORKER, [*PROGRAMS[program], *arguments], folder, env))
+    outputs, errors = zip(*results, strict=True)
+    return "".join(outputs), "".join(errors)
+
+
+def run(imports, command, folder, env):
+    result = imports.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=110)
     assert result.returncode == 0, result.stdout + result.stderr
-    following = block.document.text[block.end :]
-    if expected := re.match(r"(?:```)?\s*```text\n(.*?)```", following, re.DOTALL):
-        assert result.stdout == expected[1], result.stderr
+    return result.stdout, result.stderr
 
 
 pytest_collect_file = Sybil(
-    parsers=[CodeBlockParser("python", run_block)],
+    parsers=[CodeBlockParser("python", run_block), shell_blocks_with_output],
     patterns=["README.md", "docs/*.md", "docs/*/*.md"],
     fixtures=["page_environment"],
 ).pytest()

@@ -10,6 +10,7 @@ import click
 import pytest
 
 from fencepost.cli.params import load_object
+from support import preloaded
 
 APPLICATION = """
 from flask import Flask, current_app
@@ -30,6 +31,16 @@ def create_app():
     app.mail, app.reports = mail, reports
     greet.named("only", remember=600).send()
     return app
+"""
+CLOSED = """
+from fencepost import Client
+
+with Client.from_url({url!r}, namespace={namespace!r}) as client:
+    mail = client.jobs("mail")
+"""
+REOPENING_HOOK = """
+lifespan = client.lifespan()
+mail.on_startup(lambda: lifespan.__enter__())
 """
 
 
@@ -94,3 +105,14 @@ def test_wrong_call_of_a_factory_is_a_usage_error(name: str, message: str) -> No
 def test_failure_inside_a_factory_keeps_its_traceback() -> None:
     with pytest.raises(TypeError):
         load_object("json:loads(1)")
+
+
+@pytest.mark.parametrize(
+    ("hook", "code"), [("", 1), (REOPENING_HOOK, 0)], ids=["closed", "reopened"]
+)
+def test_worker_names_the_cure_for_a_closed_client(tmp_path, server_url, namespace, hook, code):
+    (tmp_path / "app.py").write_text(CLOSED.format(url=server_url, namespace=namespace) + hook)
+    command = [sys.executable, "-m", "fencepost", "jobs", "work", "--burst", "app:mail"]
+    run = preloaded.WORKER.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert run.returncode == code, run.stderr
+    assert "create the client at module level, outside a `with` block" in run.stderr
