@@ -10,7 +10,7 @@ import asyncio
 import dataclasses
 import random
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import Any
 
 import pytest
@@ -50,12 +50,15 @@ class Watch:
                 self.violations.append(f"{lease!r} overlaps {other!r}")
 
 
-async def use(
-    api: QuorumAdapter, watch: Watch, scripts: VoteScripts, finished: Callable[[], bool]
-) -> None:
-    lock = api.lock(ttl=TTL, wait=2)
+def lock_with(api: QuorumAdapter, scripts: VoteScripts, **options: Any) -> Any:
+    lock = api.lock(**options)
     requests = dataclasses.replace(lock._target.requests, scripts=scripts)
     lock._target = dataclasses.replace(lock._target, requests=requests)
+    return lock
+
+
+async def use(api: QuorumAdapter, watch: Watch, finished: Callable[[], bool]) -> None:
+    lock = api.lock(ttl=TTL, wait=2)
     while not finished():
         before = watch.greatest
         try:
@@ -105,9 +108,7 @@ async def disrupt(
     return times
 
 
-async def run(
-    scripts: VoteScripts, seconds: float, seed: int, until_violation: bool
-) -> tuple[Watch, int]:
+async def run(seconds: float, seed: int) -> tuple[Watch, int]:
     require("valkey", find_binary("valkey") is not None)
     watch, rng = Watch(), random.Random(seed)
     with ExitStack() as stack:
@@ -120,13 +121,13 @@ async def run(
         end = clock() + seconds
 
         def finished() -> bool:
-            return clock() > end or (until_violation and bool(watch.violations))
+            return clock() > end
 
         try:
             await apis[0].init()
             disruptions, *_ = await asyncio.gather(
                 disrupt(servers, rng, finished),
-                *(use(api, watch, scripts, finished) for api in apis for _ in range(2)),
+                *(use(api, watch, finished) for api in apis for _ in range(2)),
             )
         finally:
             for api in apis:
@@ -137,15 +138,41 @@ async def run(
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(3))
 async def test_mutual_exclusion_under_server_failures(seed: int) -> None:
-    watch, disruptions = await run(VOTE_SCRIPTS, 20.0, seed, until_violation=False)
+    watch, disruptions = await run(20.0, seed)
     assert watch.violations == []
     assert watch.acquired > 10
     assert disruptions > 10
 
 
+async def acquire_around_restarts(scripts: VoteScripts) -> Watch:
+    """Acquire a lock, restart a majority of the servers empty, and acquire it with another client."""
+    require("valkey", find_binary("valkey") is not None)
+    ttl = 3600  # No renewal, expiry or end of a quarantine falls within the test.
+    watch = Watch()
+    async with AsyncExitStack() as stack:
+        servers = [stack.enter_context(ServerProcess("valkey")) for _ in range(5)]
+        urls = [server.url for server in servers]
+        first, second = (QuorumAdapter("async", urls, "r", max_ttl=ttl) for _ in range(2))
+        stack.push_async_callback(first.close)
+        stack.push_async_callback(second.close)
+        await first.init()
+        for server in servers[3:]:  # The acquire then waits for every vote that will be lost.
+            server.kill()
+        watch.active.append(await lock_with(first, scripts, ttl=ttl).acquire())
+        for server in servers[:3]:
+            await asyncio.to_thread(server.restart, empty=True)
+        with suppress(Unavailable, LockTimeout):
+            watch.acts(await lock_with(second, scripts, ttl=ttl, wait=0).acquire())
+    return watch
+
+
 @pytest.mark.robustness
-@pytest.mark.timeout(700)
+async def test_restarted_majority_admits_no_second_holder() -> None:
+    watch = await acquire_around_restarts(VOTE_SCRIPTS)
+    assert watch.violations == []
+
+
+@pytest.mark.robustness
 async def test_control_server_failures_without_quarantine() -> None:
-    """Stops at the first overlap, which can take several minutes on a busy machine."""
-    watch, _ = await run(TRUSTS_EMPTY, 600.0, 1, until_violation=True)
+    watch = await acquire_around_restarts(TRUSTS_EMPTY)
     assert watch.violations
