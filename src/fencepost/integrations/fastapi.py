@@ -56,6 +56,10 @@ def lifespan(
 
     Raises:
         Refused: A service is none of these.
+
+    Examples:
+        >>> from fastapi import FastAPI
+        >>> app = FastAPI(lifespan=lifespan(client, mail))  # It runs a worker for the queue.
     """
     factories = [_factory(service) for service in services]
 

@@ -38,6 +38,14 @@ class FlaskClient(Client):
         defaults: The version of the defaults, such as ``"1.0"``. Caches and queues use it from their
             creation too. ``FENCEPOST_DEFAULTS`` can supply it only if ``app`` is passed here.
         observe: An event listener.
+
+    Examples:
+        >>> from flask import Flask
+        >>> client = FlaskClient(defaults="1.0")
+        >>> prices = client.cache("prices")
+        >>> app = Flask("shop")
+        >>> app.config["FENCEPOST_URL"] = redis_url
+        >>> client.init_app(app)
     """
 
     def __init__(

@@ -182,6 +182,11 @@ class Jobs(TypedQueue[Decorator, CronDecorator, SyncTask[..., Any], JobHandle[An
         Raises:
             Unavailable: A batch and all later ones were not sent. Earlier batches were.
             OutcomeUnknown: A batch may have been sent, and later ones were not.
+
+        Examples:
+            >>> jobs = mail.add_many(welcome.message(user_id) for user_id in (7, 8, 9))
+            >>> mail.count().ready
+            3
         """
         return run_sync(self._add_many(messages))
 
@@ -267,5 +272,11 @@ class Jobs(TypedQueue[Decorator, CronDecorator, SyncTask[..., Any], JobHandle[An
             concurrency: Number of jobs to run at once, from 1 to 1000.
             grace: Time that running jobs get to finish on shutdown, before they are requeued.
             name: Prefix of the worker's name in logs and the CLI. The default is ``host:pid``.
+
+        Examples:
+            >>> job = welcome.send(7)
+            >>> mail.worker(concurrency=4).run(burst=True)  # It returns when no job is ready.
+            >>> job.status().state
+            'done'
         """
         return Worker(self, concurrency, grace, name)

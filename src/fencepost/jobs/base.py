@@ -130,6 +130,14 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
 
         Raises:
             Refused: An option is invalid, or the task's name is taken.
+
+        Examples:
+            >>> mail = client.jobs("mail")
+            >>> @mail.job(retries=5, retry_on=ConnectionError)
+            ... def welcome(user_id: int) -> str:
+            ...     return f"welcomed {user_id}"
+            >>> welcome(7)  # A direct call runs here. welcome.send(7) enqueues a job.
+            'welcomed 7'
         """
         if _:
             raise TypeError(
@@ -174,6 +182,12 @@ class TypedQueue(QueueBase, Generic[DecoratorT, CronDecoratorT, TaskT, HandleT])
 
         Raises:
             Refused: The expression, the time zone, an argument or an option is invalid.
+
+        Examples:
+            >>> @mail.cron("0 9 * * MON", tz="Europe/Paris")
+            ... def send_digest() -> None: ...
+            >>> [f"{run:%A %H:%M}" for run in send_digest.preview(1)]
+            ['Monday 09:00']
         """
         _refuse_bare_decorator(expression, '@queue.cron("0 3 * * *")')
         return self._schedule_decorator(

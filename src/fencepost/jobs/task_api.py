@@ -93,6 +93,11 @@ class SyncTask(Task[P, R]):
             Refused: The arguments do not match the function, cannot be encoded or are too large.
             Unavailable: The job was not sent.
             OutcomeUnknown: The job may still run. Only ``named(id, remember=...)`` is safe to repeat.
+
+        Examples:
+            >>> job = welcome.send(user_id=7)
+            >>> job.status().state  # It waits for a worker.
+            'ready'
         """
         [(verdict, id)] = run_sync(self.binding.enqueue([self.new(args, kwargs)]))
         return JobHandle(self.binding, id, verdict, self)
@@ -100,7 +105,13 @@ class SyncTask(Task[P, R]):
     def after(
         self, seconds: Duration = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
     ) -> SyncTiming[P, R]:
-        """Delay the job on the server's clock, as in ``welcome.after(hours=24).send(7)``."""
+        """Delay the job on the server's clock, as in ``welcome.after(hours=24).send(7)``.
+
+        Examples:
+            >>> job = welcome.after(hours=24).send(7)
+            >>> job.status().state
+            'due'
+        """
         return SyncTiming(self).after(seconds, minutes=minutes, hours=hours, days=days)
 
     def at(self, at: datetime) -> SyncTiming[P, R]:
@@ -108,7 +119,14 @@ class SyncTask(Task[P, R]):
         return SyncTiming(self).at(at)
 
     def named(self, id: Key, *, remember: Duration = 0) -> SyncTiming[P, R]:
-        """Set the job's id. Duplicates are dropped while the job exists, and for ``remember``."""
+        """Set the job's id. Duplicates are dropped while the job exists, and for ``remember``.
+
+        Examples:
+            >>> for _ in range(2):
+            ...     job = welcome.named("welcome:7", remember=3600).send(7)
+            >>> job.id, mail.count().ready
+            ('welcome:7', 1)
+        """
         return SyncTiming(self).named(id, remember=remember)
 
     def expires(self, deadline: datetime | Duration) -> SyncTiming[P, R]:

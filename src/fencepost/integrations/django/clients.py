@@ -51,7 +51,13 @@ fallback_location: str | None = None
 
 
 def get_client() -> Client:
-    """Return the process's client for the ``FENCEPOST`` setting. Do not close it."""
+    """Return the process's client for the ``FENCEPOST`` setting. Do not close it.
+
+    Examples:
+        >>> prices = get_client().cache("prices", ttl=600)
+        >>> prices.get("lamp", lambda: 49)
+        49
+    """
     return clients_for(None, {}).sync
 
 

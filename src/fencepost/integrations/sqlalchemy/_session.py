@@ -61,6 +61,14 @@ def invalidate_on_commit(
 
     Raises:
         Refused: An argument is invalid. Nothing was registered.
+
+    Examples:
+        >>> prices = client.cache("prices")
+        >>> result = prices.set("lamp", 49)
+        >>> invalidate_on_commit(session, prices, "lamp")
+        >>> session.commit()
+        >>> prices.get("lamp", lambda: 59)
+        59
     """
     if isinstance(session, scoped_session | async_scoped_session):
         session = session()

@@ -39,6 +39,14 @@ def add(
 
     Raises:
         Refused: The task or its arguments are invalid, or ``where`` is async or in autocommit mode.
+
+    Examples:
+        >>> from fencepost.jobs import outbox
+        >>> outbox.create_tables(engine)
+        >>> with engine.begin() as connection:
+        ...     job_id = outbox.add(connection, welcome, 7)
+        >>> outbox.Relay(client, engine).once()  # It delivers the committed job.
+        1
     """
     if not isinstance(task, Task | Timing):
         raise Refused(f"outbox.add() takes a task, got {task!r}")

@@ -86,6 +86,13 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         Concurrent callers in all processes wait for one call of ``default``, which runs in its
         caller's thread. The result is not stored if the key is set or deleted during the call.
         The caller then gets the value that was set, or else its own result.
+
+        Examples:
+            >>> from django.core.cache import cache
+            >>> cache.get_or_set("price:lamp", lambda: 49, timeout=600)
+            49
+            >>> cache.get_or_set("price:lamp", lambda: 59, timeout=600)
+            49
         """
         if isinstance(default, _CONSTANTS) or (expiry := self._expiry(timeout)) == 0:
             return super().get_or_set(key, default, timeout, version)

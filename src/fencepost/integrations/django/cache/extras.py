@@ -154,6 +154,12 @@ class ExtraMethods(CacheBase):
             blocking: Whether to wait for the lock.
             blocking_timeout: How long to wait. None waits without a limit.
             thread_local: If false, another thread may release the lock.
+
+        Examples:
+            >>> from django.core.cache import cache
+            >>> with cache.lock("rebuild-feeds", timeout=30):
+            ...     cache.lock("rebuild-feeds").locked()
+            True
         """
         name = f"django:{self.make_key(key, version)}"
         ttl = min(max(seconds(timeout or 10), 0.1), 86_400)  # A lease must be in this range.
