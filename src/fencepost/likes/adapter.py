@@ -124,6 +124,11 @@ def resembles_store(given: object) -> bool:
     return hasattr(given, LikeStore.item_key.__name__) or hasattr(given, LikeStore.epoch.__name__)
 
 
+def keeps_totals(store: object) -> bool:
+    """Return whether a store's count columns include likes that have no rows."""
+    return getattr(store, "_keeps_totals", False) is True  # A mock has every attribute.
+
+
 def apply_defaults(store: LikeStore, defaults: Mapping[str, Any]) -> None:
     """Give a client's defaults to a store that takes them. Do so before you create its adapter."""
     if apply := getattr(store, "apply_defaults", None):

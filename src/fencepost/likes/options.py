@@ -75,7 +75,8 @@ class LikeOptions:
             are not cached.
         trust_count: Whether an item shows its count column. Otherwise the rows of an item up
             to ``full_max`` are counted, which hides a column that has drifted but costs the database
-            more. The default is False, or True with ``defaults="1.0"``.
+            more. The default is False, or True with ``defaults="1.0"``. A store with ``keep_totals``
+            makes it True. Reaction caches ignore it.
         auto_flush: Whether a process that likes or reads starts a flusher by itself. That flusher
             stands by while another one works, and flushes once more when the client closes or the
             process exits. In a process that has only read, it saves only abandoned changes. The

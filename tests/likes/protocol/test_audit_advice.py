@@ -104,3 +104,11 @@ def test_advice_removes_the_differences_that_give_it(make_site, votes, damage, c
     assert left <= {each for each in advice if each[1:] not in ((cure,), ())}
     if (damage, cure) == (drifted_count, "invalidate"):  # The negative control.
         assert left == {each for each in advice if "repair" in each}
+
+
+@pytest.mark.parametrize("restore", [changed_rows, deleted_item])
+def test_restored_database_is_among_the_causes(make_site, restore):
+    forum = Forum(make_site(), votes=False)
+    restore(forum)
+    differences = forum.cache.audit().differences
+    assert {"the database was restored" in each.explanation for each in differences} == {True}

@@ -56,7 +56,8 @@ class LikeCountField(ProtectedField, models.PositiveIntegerField):
 
     It starts at 0 and is not editable. Even ``save(update_fields=[...])`` does not write it. To set it
     deliberately, use ``QuerySet.update()``, and count distinct users as ``repair()`` does. To show it
-    in the admin, list it in ``readonly_fields``.
+    in the admin, list it in ``readonly_fields``. If it includes pruned or imported likes, set
+    ``KEEP_TOTALS``, or a recount erases them.
     """
 
 

@@ -30,9 +30,9 @@ class AbstractLike(models.Model):
             abstract = True
 
     def save(self, *args: Any, **kwargs: Any) -> None:
-        """Save the like and recount its item."""
+        """Save the like and recount its item, unless ``KEEP_TOTALS`` is set."""
         change_like(self, kwargs.get("using"), partial(super().save, *args, **kwargs))
 
     def delete(self, using: str | None = None, keep_parents: bool = False) -> Any:
-        """Delete the like and recount its item."""
+        """Delete the like and recount its item, unless ``KEEP_TOTALS`` is set."""
         return change_like(self, using, partial(super().delete, using, keep_parents))

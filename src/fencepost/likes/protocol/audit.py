@@ -29,6 +29,7 @@ from fencepost._core.script import OtherServer
 from fencepost.journal.protocol import all_dirty, dirty_items, retries_exhausted
 from fencepost.likes import pending
 from fencepost.likes import scripts as s
+from fencepost.likes.adapter import keeps_totals
 from fencepost.likes.kinds import text_of
 from fencepost.likes.protocol import layout, lifecycle
 from fencepost.likes.protocol.flush import shard_batches
@@ -42,6 +43,11 @@ _PAGE_SIZE: Final = 1_000
 _SUSPECTS_PER_READ: Final = 500
 _FIELDS_PER_BATCH: Final = 5_000  # Bounds the time for which a batch blocks the shard's flushes.
 _CALL_REPAIR: Final = "; call repair()"
+REPAIR_CAVEAT: Final = (
+    "If a count column includes pruned or imported likes, first give the store keep_totals=True "
+    "(KEEP_TOTALS in Django), or repair() erases them"
+)
+"""Follows any advice to repair, because a repair recounts all items, whatever it was called for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +75,7 @@ class Difference:
 def explain(difference: Difference, *, repaired: bool) -> str:
     """Return the explanation for a command's output. A repair does not advise another."""
     text = difference.explanation
-    return text.removesuffix(_CALL_REPAIR) if repaired else text
+    return text.partition(_CALL_REPAIR)[0] if repaired else text
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,6 +226,7 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
     """Return the differences between an item's cached state, its journal and its rows."""
     store, (cached, sql) = shard.store, state
     differences: list[Difference] = []
+    call_repair = _CALL_REPAIR if keeps_totals(store) else f"{_CALL_REPAIR}. {REPAIR_CAVEAT}"
 
     def report(kind: str, expected: object, found: object, cause: str) -> None:
         differences.append(
@@ -230,17 +237,20 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
         cause = "the server lost the list of due items; the changes are now scheduled"
         report("stranded", "a scheduled flush", f"{cached.size} unscheduled changes", cause)
     if sql.count is None:
-        cause = "the item was deleted directly in SQL, or its deletion has not finished"
+        cause = (
+            "the item was deleted directly in SQL, or its deletion has not finished, or the "
+            "database was restored from a backup"
+        )
         if cached.size:
             report("orphan", "no changes", f"{cached.size} changes", f"{cause}; call drain()")
         if cached.count is not None:
-            report("count", "no such item", cached.count, cause + _CALL_REPAIR)
+            report("count", "no such item", cached.count, cause + call_repair)
         return differences
     has_drifted = sql.count != sql.rows
     if has_drifted:
-        report("rows", sql.rows, sql.count, f"the count column differs from the rows{_CALL_REPAIR}")
+        report("rows", sql.rows, sql.count, f"the count column differs from the rows{call_repair}")
     for column, right, stored in sql.wrong_columns:
-        report("rows", right, stored, f"the column {column} differs from the rows{_CALL_REPAIR}")
+        report("rows", right, stored, f"the column {column} differs from the rows{call_repair}")
     saved = {store.user_key(user): each for user, each in pending.states_of(sql.liked).items()}
     # A flush would skip these. An entry that awaits its acknowledgement is old too, but it either
     # agrees with its row or is a dead letter.
@@ -263,12 +273,15 @@ async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[
 
     changes = {user: entry[0] for user, entry in cached.journal.items() if user not in superseded}
     true_count = pending.count_after(sql.rows, changes, saved)
-    cause = "rows were changed directly in SQL; call invalidate() after such writes"
+    cause = (
+        "rows were changed directly in SQL; call invalidate() after such writes. If the database "
+        "was restored from a backup, use invalidate_all()"
+    )
     # After invalidate(), a load would read the same column again.
-    count_cause = f"the count column is wrong too{_CALL_REPAIR}" if has_drifted else cause
+    count_cause = f"the count column is wrong too{call_repair}" if has_drifted else cause
     if cached.listed and not cached.size:
         cause = "the server lost the item's journal, so these changes never reached SQL"
-        count_cause = cause = cause + _CALL_REPAIR
+        count_cause = cause = cause + call_repair
     if pending.distance(cached.count, true_count) > cached.size - len(cached.journal):
         report("count", true_count, cached.count, count_cause)
     for user, shown in sorted(cached.states.items()):

@@ -150,6 +150,7 @@ class _OrmStore:
         real = self._real = ModelStore(schema)
         real.write_through = True
         self.may_have_orphans = real.may_have_orphans
+        self._keeps_totals = real._keeps_totals
         self._per_like = per_like(schema)
         for name in (*_CONVERSIONS, *_BORROWED):
             setattr(self, name, getattr(real, name))
@@ -210,7 +211,9 @@ class _OrmStore:
         repair: bool,
     ) -> Inspected:
         count, rows, likers = self._read([item])[item]
-        if repair and self.schema.count is not None:
+        if self._keeps_totals:
+            rows = count or 0
+        elif repair and self.schema.count is not None:
             self.schema.items([item]).update(**{self.schema.count.attname: rows})
         return Inspected("", count, rows, tuple(user for user in users if user in likers))
 

@@ -78,14 +78,18 @@ class AtomicBlock:
         self, kinds: ModelKinds, pending: Mapping[Id, Mapping[Id, StateChange]], user: Id | None
     ) -> dict[Id, LikeStatus]:
         schema = self._schema
+        kept = kinds.counts if schema.keeps_totals else {}
+        keys = [*map(require_kinds(self._store).checked_key, kept)]
+        # A flush between the two statements changes a total, but not its part that has no rows.
+        columns = schema.item_id.attname, *map(schema.without_rows, kept.values())
         found = {}
         for batch in batches(pending):
             users = {user, *(author for item in batch for author in pending[item])} - {None}
             groups = self._count_kinds(kinds, batch, users)
-            for value in schema.items(batch).values_list(schema.item_id.attname, flat=True):
+            for value, *without_rows in schema.items(batch).values_list(*columns):
                 item = _stored_id(schema.target, value)
                 rows = groups.get(item, ())
-                numbers: Counter[str] = Counter()
+                numbers = Counter(dict(zip(keys, without_rows, strict=True)))
                 for _, kind, number in rows:
                     numbers[kind] += number
                 by_user = grouped((author, kind) for author, kind, _ in rows)

@@ -66,6 +66,7 @@ class ModelStore(SqlLikes):
             on_unlike=tables.by_column(schema.on_unlike) or None,
             on_flush=self._call_hook if has_hook else None,
             preserve_onupdate=schema.config.get("PRESERVE_ONUPDATE"),
+            keep_totals=schema.keeps_totals,
             **tables.kind_options(schema, items),
         )
 

@@ -252,6 +252,10 @@ class LikeModels(LikeSettings):
         for batch in batches(ids):
             self.items(batch).filter(changes).update(**lowered)
 
+    def without_rows(self, field: Any) -> Any:
+        """Return the expression for the part of a total that has no rows, in a query of ``items()``."""
+        return self._lowered(field, self.of_outer_item(self.likes()))
+
     def _lowered(self, field: Any, rows: Any) -> Any:
         number = self._total(field, rows)
         current = Coalesce(field.attname, 0, output_field=models.IntegerField())

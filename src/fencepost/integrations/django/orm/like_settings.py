@@ -23,6 +23,7 @@ from fencepost.integrations.django.orm.like_kinds import KIND_SETTINGS, ModelKin
 _SETTINGS: Final = (
     *("MODEL", "ITEM", "ITEM_MODEL", "USER", "COUNT", "LIKED_AT", "LIKED_AT_UNIT", "DATABASE"),
     *("WHERE", "VALUES", "ON_UNLIKE", "ON_FLUSH", "PRESERVE_ONUPDATE", "RECOUNT", "OPTIONS"),
+    "KEEP_TOTALS",
     *KIND_SETTINGS,
 )
 
@@ -39,6 +40,7 @@ class LikeSettings:
         totals: All of the item's fields that hold a count or the score.
         unique_sets: The fields of each unique key that includes the item and the user.
         converts_rows: Whether a flush may turn another row, such as a downvote, into a like.
+        keeps_totals: Whether the totals include likes without rows, so that none is recounted.
         recounts: The totals that fencepost sets after the ORM has changed like rows.
         recounts_edits: Whether that includes saving and deleting the rows of a plain model.
         recounts_cascades: Whether a cascade through a third foreign key sets any total.
@@ -78,11 +80,17 @@ class LikeSettings:
         self._resolve_totals()
         self._resolve_keys()
         self.is_abstract_like = hasattr(model, "_is_abstract_like")
+        self.keeps_totals = config.get("KEEP_TOTALS", False)
+        if not isinstance(self.keeps_totals, bool):
+            raise ImproperlyConfigured(
+                f"KEEP_TOTALS must be True or False, got {self.keeps_totals!r}"
+            )
         # With an ordinary count field, the project's own code adjusts it.
         self.recounts = [
             field
             for field in self.totals
-            if self.is_abstract_like or isinstance(field, ProtectedField)
+            if not self.keeps_totals
+            and (self.is_abstract_like or isinstance(field, ProtectedField))
         ]
         defaults = Defaults(project_settings().get("DEFAULTS")).of("django_likes")
         self.recounts_edits = config.get("RECOUNT", defaults.get("recount") or bool(self.kinds))

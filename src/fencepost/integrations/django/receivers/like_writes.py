@@ -77,7 +77,7 @@ class LikeQuerySet(models.QuerySet):
     __module__ = "fencepost.integrations.django.like_signals"
 
     def delete(self) -> Any:
-        """Delete the likes and recount their items."""
+        """Delete the likes and recount their items, unless ``KEEP_TOTALS`` is set."""
         using = undocumented.write_alias(self)
         rows = undocumented.written_rows(self)
         return _change_likes(self.model, using, super().delete, rows=rows)
@@ -85,7 +85,7 @@ class LikeQuerySet(models.QuerySet):
     vars(delete).update(alters_data=True, queryset_only=True)  # Managers must not have delete().
 
     def bulk_create(self, objs: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
-        """Insert the likes and recount their items."""
+        """Insert the likes and recount their items, unless ``KEEP_TOTALS`` is set."""
         objs = list(objs)
         using = undocumented.write_alias(self)
         overwrites = any(args[2:3]) or kwargs.get("update_conflicts", False)
@@ -96,7 +96,8 @@ class LikeQuerySet(models.QuerySet):
         """Update the rows. If they are reactions, as in a switch of votes, recount their items.
 
         The rows are found by primary key just before the write. Call ``repair()`` if the update
-        changes that key, or may have matched a row that was saved in between.
+        changes that key, or may have matched a row that was saved in between. Totals with pruned or
+        imported likes need ``KEEP_TOTALS``, which turns both recounts off.
         """
         schemas = [
             each

@@ -11,6 +11,7 @@ from sqlalchemy import Connection, Table, inspect, select, text
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
+from fencepost.likes.protocol.audit import REPAIR_CAVEAT
 from fencepost.likes.sql.checks import collations
 from fencepost.likes.sql.checks.audit import count_rows, wrong_columns
 from fencepost.likes.sql.mapping.charsets import unsendable
@@ -95,6 +96,8 @@ def setup_warnings(connection: Connection, tables: LikeTables) -> list[str]:
 
 def drift_warnings(connection: Connection, tables: LikeTables) -> list[str]:
     """Describe each of the item's columns that differs from the rows, among a few items."""
+    if tables.keep_totals:
+        return []
     return _run(connection, tables, (_examine_count, _examine_totals))
 
 
@@ -134,13 +137,20 @@ def _examine_join(connection: Connection, tables: LikeTables) -> Iterator[str]:
         raise
 
 
+def _newest_and_oldest(connection: Connection, tables: LikeTables) -> list[Any]:
+    """Return a few items. The oldest are the likeliest to have pruned or imported likes."""
+    query = select(tables.item).where(tables.item.is_not(None)).limit(_SAMPLE)
+    newest = connection.scalars(query.order_by(tables.item.desc())).all()
+    oldest = connection.scalars(query.order_by(tables.item)).all()
+    return [*dict.fromkeys([*newest, *oldest])]
+
+
 def _examine_count(connection: Connection, tables: LikeTables) -> Iterator[str]:
     """Warn about a wrong count among a few items."""
     if tables.count is None:
         return
-    newest = select(tables.item).order_by(tables.item.desc()).limit(_SAMPLE)
     liked = select(tables.like_item).where(tables.is_like).limit(_SAMPLE)
-    items = {*connection.scalars(newest), *connection.scalars(liked)} - {None}
+    items = {*_newest_and_oldest(connection, tables), *connection.scalars(liked)} - {None}
     query = select(tables.item, tables.count_or_zero)
     small = query.where(tables.count_or_zero <= _MAX_SAMPLED_COUNT)
     counts = dict(rows_in(connection, small, tables.item, [*items]))
@@ -149,20 +159,21 @@ def _examine_count(connection: Connection, tables: LikeTables) -> Iterator[str]:
             yield (
                 f"{tables.count} is {counts[item]} for item {item!r}, but the table "
                 f"{tables.likes.name} has {rows} likes of it. If some of its rows are not likes, give "
-                "the store where=. If the count is wrong, call repair()"
+                f"the store where=. If the count is wrong, call repair(). {REPAIR_CAVEAT}"
             )
             return
 
 
 def _examine_totals(connection: Connection, tables: LikeTables) -> Iterator[str]:
-    """Warn about each wrong column among the newest items."""
+    """Warn about each wrong column among a few items."""
     kinds = tables.kinds
     if kinds is None or tables.totals is None or not tables.totals.columns:
         return
-    newest = select(tables.item, *tables.totals.columns).order_by(tables.item.desc()).limit(_SAMPLE)
+    query = select(tables.item, *tables.totals.columns)
+    sample = rows_in(connection, query, tables.item, _newest_and_oldest(connection, tables))
     small = [
         item
-        for item, *numbers in connection.execute(newest)
+        for item, *numbers in sample
         if all(abs(number or 0) <= _MAX_SAMPLED_COUNT for number in numbers)
     ]
     tallies = count_kinds(connection, tables, kinds, small)
@@ -174,7 +185,7 @@ def _examine_totals(connection: Connection, tables: LikeTables) -> Iterator[str]
         yield (
             f"{tables.items.name}.{name} is {stored} for item {item!r}, but its rows in the table "
             f"{tables.likes.name} give {right}. If some of them are not reactions, give the store "
-            "where=. If the column is wrong, call repair()"
+            f"where=. If the column is wrong, call repair(). {REPAIR_CAVEAT}"
         )
 
 

@@ -64,15 +64,20 @@ class Auditor:
     def _count(
         self, connection: Connection, stored: Mapping[Id, int | None]
     ) -> dict[Id, Inspected]:
-        """Count the rows of each item, and compare them with its columns."""
+        """Count the rows of each item, and compare them with its columns.
+
+        With ``keep_totals``, the totals take the place of the rows, so no column ever differs.
+        """
         tables = self._tables
         rows: Mapping[Id, int]
         wrong = {}
-        if tables.kinds is None:
-            rows = count_rows(connection, tables, [*stored])
-        else:
+        if tables.kinds is not None:
             rows = count_kinds(connection, tables, tables.kinds, [*stored])
             wrong = wrong_columns(connection, tables, rows)
+        elif tables.keep_totals:
+            rows = {item: count or 0 for item, count in stored.items()}
+        else:
+            rows = count_rows(connection, tables, [*stored])
         return {
             item: Inspected(
                 count=rows[item] if count is None else count,
@@ -108,7 +113,7 @@ def wrong_columns(
 ) -> dict[Id, list[tuple[str, int, int]]]:
     """Return ``Inspected.wrong_columns`` for each item that has any."""
     totals = tables.totals
-    if totals is None or not totals.columns:
+    if totals is None or not totals.columns or tables.keep_totals:
         return {}
     rows = rows_in(connection, select(tables.item, *totals.columns), tables.item, [*tallies])
     return grouped(

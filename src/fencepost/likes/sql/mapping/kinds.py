@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 from typing import Any, TypeVar
@@ -181,6 +182,24 @@ class Totals:
                 "score= is the sum of the kinds, so they must be integers; for other kinds, set "
                 "weights="
             )
+
+    def column_per_kind(self) -> dict[str, Column[Any]]:
+        """Return each kind's own column by its key, or raise ``Refused`` if one has none."""
+        listed = self._kinds.listed
+        if not listed:
+            raise Refused(
+                "keep_totals needs a count column for each kind, so list the kinds in kinds= and "
+                "their columns in counts= (KINDS and COUNTS in Django)"
+            )
+        uses = Counter(self._counts.values())
+        own = {key: column for key, column in self._counts.items() if uses[column] == 1}
+        if missing := [self._kinds.value(key) for key in listed | self._counts if key not in own]:
+            raise Refused(
+                "keep_totals needs a separate count column for each kind, but counts= (COUNTS in "
+                f"Django) has none for {missing!r:.200}. A score or a sum does not give those counts, "
+                "so add the columns and fill them from your totals in SQL"
+            )
+        return own
 
     def of(self, numbers: Mapping[str, int]) -> list[int]:
         """Return what each column holds for these numbers of reactions, which are given by key."""

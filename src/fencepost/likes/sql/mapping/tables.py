@@ -91,6 +91,7 @@ class TableOptions(TypedDict):
     counts: NotRequired[Mapping[Any, ColumnRef] | None]
     score: NotRequired[ColumnRef | None]
     weights: NotRequired[Mapping[Any, int] | None]
+    keep_totals: NotRequired[bool]
 
 
 class LikeTables:
@@ -108,6 +109,8 @@ class LikeTables:
         counts: Writes the item's count columns, if there are any.
         kinds: The kind column, or None for plain likes.
         totals: What each kind adds to the count columns, or None for plain likes.
+        keep_totals: Whether the count columns include likes that have no rows.
+        kept_counts: With ``keep_totals``, the column of each kind by its key. Otherwise it is empty.
 
     Raises:
         Refused: A column is missing or has the wrong type, or a required column has no value.
@@ -135,6 +138,7 @@ class LikeTables:
         counts: Any = None,
         score: Any = None,
         weights: Any = None,
+        keep_totals: bool = False,
     ) -> None:
         dialects.require_supported(dialect)
         if preserve_onupdate is not None and not isinstance(preserve_onupdate, bool):
@@ -167,6 +171,7 @@ class LikeTables:
             raise Refused("weights= needs the kind column; set kind=")
         elif self.count is not None:
             self.counts = Counts(self.item, [self.count], preserve_onupdate)
+        self._resolve_kept_totals(keep_totals)
         self.keys = UniqueKeys(
             self.like_item,
             self.like_user,
@@ -223,6 +228,14 @@ class LikeTables:
                 numbers[item][self.kinds.key(kind)] += step
         sums = {item: self.totals.of(of_item) for item, of_item in numbers.items()}
         return {item: row for item, row in sums.items() if any(row)}
+
+    def _resolve_kept_totals(self, keep_totals: bool) -> None:
+        if not isinstance(keep_totals, bool):
+            raise Refused(f"keep_totals must be True or False, got {keep_totals!r}")
+        self.keep_totals = keep_totals
+        self.kept_counts = self.totals.column_per_kind() if keep_totals and self.totals else {}
+        if keep_totals and self.counts is None:
+            raise Refused("keep_totals needs a count column; set count= (COUNT in Django)")
 
     def _resolve_items(self, item: Any, count: Any) -> None:
         item, count = (getattr(column, "expression", column) for column in (item, count))

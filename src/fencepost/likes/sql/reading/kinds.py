@@ -1,15 +1,17 @@
-"""The reads that return kinds. They count rows, and never use the item's columns."""
+"""The reads that return kinds. They count rows, and use the item's columns only for ``keep_totals``."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 from sqlalchemy import URL, Connection, Text, cast, func, select
+from sqlalchemy.dialects.postgresql import array
 
 from fencepost._core.iterables import grouped
-from fencepost.likes.pending import KindsBy, Tally
+from fencepost.likes.pending import KindsBy, Tally, by_kind
 from fencepost.likes.records import new_snapshot
 from fencepost.likes.sql.batches.postgres import Precompiled, array_literal, for_pairs, unnested
 from fencepost.likes.sql.mapping.charsets import SuppressUnstorable
@@ -126,6 +128,7 @@ class KindStatusReads:
 
     def __init__(self, tables: LikeTables, kinds: KindColumn, reads: KindReads) -> None:
         self._kinds = kinds
+        self._tables = tables
         self._reads = reads
         self._statement = Precompiled(_status_query(tables, kinds)) if reads.postgres else None
 
@@ -162,9 +165,14 @@ class KindStatusReads:
         def tally(numbers: list[Any]) -> Tally:
             return Tally({kinds.key(kind_of(stored)): number for stored, number in numbers})
 
+        def kept_tally(found: list[Any]) -> Tally:
+            numbers, stored = found
+            return _at_least_columns(self._tables, tally(numbers), stored)
+
+        count = kept_tally if self._tables.keep_totals else tally
         return Statuses(
             [epoch or 0 for epoch in epochs],
-            [None if numbers is None else tally(numbers) for numbers in counts],
+            [None if numbers is None else count(numbers) for numbers in counts],
             kinds.by_owner((index, kind_of(stored)) for stored, index in rows),
         )
 
@@ -172,7 +180,7 @@ class KindStatusReads:
 def count_kinds(
     connection: Connection, tables: LikeTables, kinds: KindColumn, items: Sequence[Id]
 ) -> dict[Id, Tally]:
-    """Return the number of each item's reactions of each kind."""
+    """Return the number of each item's reactions of each kind, as a status shows it."""
     query = (
         select(tables.like_item, kinds.column, tables.number_of_likes)
         .where(tables.is_like)
@@ -180,7 +188,18 @@ def count_kinds(
     )
     rows = rows_in(connection, query, tables.like_item, items)
     found = grouped((str(item), (kinds.key(kind), number)) for item, kind, number in rows)
-    return {item: Tally(dict(found.get(str(item), ()))) for item in items}
+    tallies = {item: Tally(dict(found.get(str(item), ()))) for item in items}
+    if tables.keep_totals:
+        columns = select(tables.item, *tables.kept_counts.values())
+        for item, *stored in rows_in(connection, columns, tables.item, items):
+            tallies[item] = _at_least_columns(tables, tallies[item], stored)
+    return tallies
+
+
+def _at_least_columns(tables: LikeTables, rows: Tally, stored: Sequence[Any]) -> Tally:
+    """Return the larger of each kind's rows and its value among those of ``kept_counts``."""
+    columns = zip(tables.kept_counts, stored, strict=True)
+    return Tally(by_kind(rows) | Counter({key: int(number or 0) for key, number in columns}))
 
 
 def _status_query(tables: LikeTables, kinds: KindColumn) -> Any:
@@ -194,11 +213,10 @@ def _status_query(tables: LikeTables, kinds: KindColumn) -> Any:
         .group_by(*kinds.groups)
         .correlate(tables.items)
     )
-    tally = (
-        select(func.to_json(func.array(numbers.scalar_subquery())))
-        .where(tables.item == wanted.c.id)
-        .correlate(wanted)
-    )
+    counts = func.to_json(func.array(numbers.scalar_subquery()))
+    if tables.keep_totals:  # A function takes at most 100 arguments, but an array has no limit.
+        counts = func.json_build_array(counts, array([*tables.kept_counts.values()]))
+    tally = select(counts).where(tables.item == wanted.c.id).correlate(wanted)
     rows = for_pairs(tables, select(kinds.column).where(tables.is_like))
     lists = (
         select(epoch.scalar_subquery()).select_from(shards).order_by(shards.c.n),

@@ -14,7 +14,7 @@ from fencepost._core.text import printable, progress_bar, reaction_change
 from fencepost.errors import FencepostError
 from fencepost.integrations.django.clients import project_settings
 from fencepost.likes import DeadLetter, Likes, ReactionDeadLetter, Reactions
-from fencepost.likes.protocol.audit import explain
+from fencepost.likes.protocol.audit import Difference, explain
 
 _ACTIONS: Final = (
     "status",
@@ -44,6 +44,7 @@ class Command(BaseCommand):
         "(discard-journal), change its shards (reshard), or start "
         "to cache likers once no process of release 0.5 or earlier is left (finish-upgrade). "
         "The action preload caches the whole table. "
+        "The action repair erases pruned or imported likes from counts, unless KEEP_TOTALS is set. "
         "Exits 1 if a problem remains."
     )
 
@@ -143,11 +144,7 @@ class Command(BaseCommand):
             summary, problems = f"{left} items are left", ["run status for the cause"] * bool(left)
         elif action in ("audit", "repair"):
             report = likes.audit() if action == "audit" else likes.repair()
-            problems = [
-                f"item {each.item}, {each.kind}: expected {each.expected}, found {each.found} "
-                f"({explain(each, repaired=action == 'repair')})"
-                for each in report.differences
-            ]
+            problems = [_difference(each, action) for each in report.differences]
             verb = "found" if action == "audit" else "repaired"
             summary = f"{report.items} items compared, {len(problems)} differences {verb}"
         else:
@@ -164,6 +161,14 @@ def _finish_upgrade(likes: Likes | Reactions, undo: bool) -> str:
         return "a reaction cache has no upgrade to finish or undo"
     likes.finish_upgrade(undo=undo)
     return f"the upgrade is {'undone' if undo else 'finished'}"
+
+
+def _difference(difference: Difference, action: str) -> str:
+    cause, period, note = explain(difference, repaired=action == "repair").partition(". ")
+    return (
+        f"item {difference.item}, {difference.kind}: expected {difference.expected}, "
+        f"found {difference.found} ({cause}){period}{note}"
+    )
 
 
 def _describe(letter: DeadLetter | ReactionDeadLetter) -> str:
