@@ -4,15 +4,18 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import product
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
 from django.apps import apps
 from django.conf import settings
+from django.core.exceptions import ObjectDoesNotExist
 from django.core.management import call_command
 from django.db import connection
 
 from fencepost.integrations.django.likes import get_likes, get_reactions
+from fencepost.integrations.sqlalchemy import _changes, track_deletions
 from fencepost.likes import SqlLikes
 from integrations.django_project.merging.site import (
     LONG_AGO,
@@ -50,23 +53,29 @@ def kind():
 
 
 @pytest.fixture
-def site(request, orm, kind, database_url):
+def keep_totals():
+    return False
+
+
+@pytest.fixture
+def site(request, orm, kind, keep_totals, database_url):
     waits = {"timeout": 60} if database_url.startswith("sqlite") else {}
     site = Site(orm, kind == "votes", sa.create_engine(database_url, connect_args=waits))
     if orm == "django":
-        use_django(request, site, database_url)
+        use_django(request, site, database_url, keep_totals)
     else:
-        use_sqlalchemy(request, site)
+        use_sqlalchemy(request, site, keep_totals)
     yield site
     site.engine.dispose()
 
 
-def use_sqlalchemy(request, site):
+def use_sqlalchemy(request, site, keep_totals):
     columns = {"count": Post.like_count}
     if site.votes:
         counts = {1: Post.ups, -1: Post.downs}
         columns = {"count": None, "counts": counts, "score": Post.score}
         columns |= {"kind": "value", "kinds": [1, -1]}
+    columns["keep_totals"] = keep_totals
     Base.metadata.create_all(site.engine)
     store = SqlLikes(site.engine, item=Post.id, likes=Like, on_flush=site.on_flush, **columns)
     store.create_tables()
@@ -75,9 +84,9 @@ def use_sqlalchemy(request, site):
     site.install(make("posts", store=store, **OPTIONS), Post, Like)
 
 
-def use_django(request, site, url):
+def use_django(request, site, url, keep_totals):
     entry = {"MODEL": "merging.Like", "ITEM": "post", "LIKED_AT": "liked_at"}
-    entry |= {"ON_FLUSH": site.on_flush, "OPTIONS": OPTIONS}
+    entry |= {"ON_FLUSH": site.on_flush, "OPTIONS": OPTIONS, "KEEP_TOTALS": keep_totals}
     if site.votes:
         counts = {1: "ups", -1: "downs"}
         entry |= {"KIND": "value", "KINDS": [1, -1], "COUNTS": counts, "SCORE": "score"}
@@ -276,6 +285,47 @@ def test_control_merge_that_reads_before_its_locks_is_wrong(site, protection, re
     move = Move(site, "post")
     merge_during_a_flush(move)
     assert "totals" in move.wrong_parts()
+
+
+@with_both_orms
+@pytest.mark.parametrize(("kind", "keep_totals"), [("votes", True)])
+def test_merges_keep_the_votes_that_have_no_rows(site):
+    site.seed({(1, "ann"): 1, (1, "bob"): -1, (2, "ann"): 1, (2, "cy"): 1, (3, "bob"): 1})
+    with site.engine.begin() as db:  # The columns of post 3 stay below its rows.
+        db.execute(sa.update(Post).filter_by(id=1).values(ups=10, downs=50, score=-40))
+        db.execute(sa.update(Post).filter_by(id=2).values(ups=500, downs=3, score=497))
+    with pytest.raises((sa.exc.NoResultFound, ObjectDoesNotExist)):
+        site.recipes.merge("post", 1, 99)
+    columns = sa.select(Post.ups, Post.downs, Post.score).where(Post.id < 3).order_by(Post.id)
+    for old in 1, 1, 2:  # Neither a repetition nor a merge into itself adds anything.
+        site.recipes.merge("post", old, 2)
+        assert site.read(columns) == [(0, 0, 0), (509, 53, 456)]
+    site.recipes.merge("user", "bob", "cy")
+    assert site.read(columns) == [(0, 0, 0), (509, 52, 457)]
+    assert [each.score for each in site.likes.status_many([1, 2, 3]).values()] == [0, 457, 1]
+
+
+@on_sqlite
+@with_both_orms
+def test_account_merge_commits_batches_and_gives_no_advice(site, monkeypatch, caplog):
+    posts = range(1, 503)
+    rows = [{"post_id": post, "user_id": "old"} for post in posts]
+    twins = [{"post_id": post, "user_id": "new"} for post in (1, 502)]
+    with site.engine.begin() as db:
+        db.execute(sa.insert(Post), [{"id": post, "like_count": 9} for post in posts])
+        db.execute(sa.insert(Like).values(liked_at=LONG_AGO), rows + twins)
+    if site.orm == "sqlalchemy":
+        track_deletions(site.likes)
+        _changes._warn_about_user.cache_clear()
+    monkeypatch.setattr(site.recipes, "update_totals", Mock(side_effect=[None, Crash, None]))
+    with pytest.raises(Crash):
+        site.recipes.merge("user", "old", "new")
+    assert site.likes.count_liked_by("old") == 2
+    site.recipes.merge("user", "old", "new")
+    assert [*map(site.likes.count_liked_by, ("old", "new"))] == [0, 502]
+    changed = sa.select(Post.id, Post.like_count).where(Post.like_count != 9)
+    assert site.read(changed) == [(1, 8), (502, 8)]
+    assert "call forget_user()" not in caplog.text
 
 
 @on_sqlite
