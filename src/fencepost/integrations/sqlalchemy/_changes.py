@@ -342,7 +342,8 @@ def _warn_about_user(name: str) -> None:
     log.warning(
         "likes %r: a statement deletes likes by their user, and counts, pages and on_flush miss "
         "that. To delete an account, call forget_user() before that transaction. Call repair() "
-        "to correct the counts",
+        "to correct the counts. If they include pruned or imported likes, repair() erases those, so "
+        "give the store keep_totals=True instead. After pruning, only call invalidate_all()",
         name,
     )
 
