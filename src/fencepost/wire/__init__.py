@@ -10,6 +10,7 @@ combines the calls of background threads. ``tcp`` keeps the kernel from deliveri
 ``sentinel`` follows the highest configuration epoch.
 
 ``config`` turns a ``url`` into ``options`` and an ``endpoint``, which returns an ``address``.
+``tls`` builds the address's context, and follows renewed certificates.
 ``factory`` then chooses a ``transport``. Transports share the retry loop in ``base``, the
 ``handshake``, the encoding in ``resp`` and the errors in ``failures``.
 

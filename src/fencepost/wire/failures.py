@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import ssl
+from typing import Final
 
 from fencepost._core.services import closed_error
 from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Unavailable
+
+_STRICT_CHECKS: Final = range(78, 95)  # OpenSSL's X509_V_ERR codes for a malformed certificate.
 
 
 def lost(reason: str) -> OutcomeUnknown:
@@ -22,6 +25,13 @@ def unsent(reason: str) -> Unavailable:
 
 def unreachable(address: str, error: Exception) -> Unavailable:
     """Return the error for a connection that could not be opened."""
+    if getattr(error, "verify_code", None) in _STRICT_CHECKS:
+        return Denied(
+            f"the certificate of {address} is not trusted: {error}. Nothing was sent. "
+            "Python 3.13 and newer check a certificate's form strictly. To verify it as Python 3.12 "
+            "does, add ssl_exclude_verify_flags=VERIFY_X509_STRICT to the URL's query, or clear "
+            "that flag in your ssl_context"
+        )
     if isinstance(error, ssl.SSLCertVerificationError):
         return Denied(
             f"the certificate of {address} is not trusted: {error}. Nothing was sent. "

@@ -128,6 +128,7 @@ class Sentinels(Discovery):
             username=url.options.pop("sentinel_username", ""),
             password=url.options.pop("sentinel_password", ""),
             tls=settings.tls,
+            tls_files=settings.tls_files,
             sentinel=True,
             protocol=2,
         )

@@ -520,7 +520,7 @@ async def _open_socket(
     async def create(ip: str, port: int) -> tuple[asyncio.Transport, AsyncConnection]:
         name = address.host if address.tls else None
         return await loop.create_connection(
-            factory, ip, port, ssl=address.tls, server_hostname=name
+            factory, ip, port, ssl=address.current_tls(), server_hostname=name
         )
 
     if address.path:

@@ -294,10 +294,10 @@ def open_socket(address: Address, timeout: float) -> socket.socket:
             sock.connect(address.path)
             return sock
         tcp.tune(sock)
-        if address.tls is not None:
-            if address.tls.sslsocket_class.__module__ == "ssl":
-                address.tls.sslsocket_class = ssl.SSLSocket  # gevent may have replaced it since.
-            return address.tls.wrap_socket(sock, server_hostname=address.host)
+        if (tls := address.current_tls()) is not None:
+            if tls.sslsocket_class.__module__ == "ssl":
+                tls.sslsocket_class = ssl.SSLSocket  # gevent may have replaced it since.
+            return tls.wrap_socket(sock, server_hostname=address.host)
         return sock
     except BaseException:
         sock.close()

@@ -1,6 +1,7 @@
 """Settings, including those of other Redis backends, and the policy for server failures."""
 
 import asyncio
+import ssl
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -9,7 +10,9 @@ from django.core.exceptions import ImproperlyConfigured
 
 from fencepost import Unavailable
 from fencepost.integrations.django import get_client
+from fencepost.integrations.django.cache.options import _pop_url_options
 from fencepost.wire import notices
+from fencepost.wire.address import parse_url
 from support.servers.valkey import ServerProcess
 
 
@@ -129,3 +132,20 @@ def test_option_that_the_previous_backend_ignored_is_named_once(
     warned = [each.split()[0] for each in caplog.messages if "cache's OPTIONS" in each]
     assert warned == ([named] if named else [])
     assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        [],
+        [ssl.VERIFY_X509_STRICT, "VERIFY_X509_PARTIAL_CHAIN"],
+        ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN,
+    ],
+)
+def test_verify_flags_are_accepted_in_the_form_of_redis_py(flags):
+    options = {
+        "ssl_include_verify_flags": [ssl.VERIFY_X509_STRICT],
+        "ssl_exclude_verify_flags": flags,
+    }
+    context = parse_url(f"rediss://a.invalid?{_pop_url_options(options)}").tls
+    assert (ssl.VERIFY_X509_STRICT in context.verify_flags) == (not flags)

@@ -171,6 +171,14 @@ def _pop_url_options(options: dict[str, Any]) -> str:
             value = options.pop(name)
             if name == "ssl_cert_reqs" and not isinstance(value, str):
                 value = ssl.VerifyMode(value or 0).name.removeprefix("CERT_").lower()
+            if name.endswith("_verify_flags") and value is not None:
+                value = _flag_names(value) or None
             if value is not None:
                 query[name] = value
     return urlencode(query)
+
+
+def _flag_names(value: object) -> str:
+    """Write one or more ``ssl.VerifyFlags``, or their names, as a URL lists them."""
+    flags = value if isinstance(value, list | tuple | set | frozenset) else [value]
+    return ",".join(str(getattr(flag, "name", flag)) for flag in flags).replace("|", ",")

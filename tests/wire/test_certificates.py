@@ -1,0 +1,112 @@
+"""Renewed certificate files, and the advice for a certificate that fails strict checks."""
+
+import contextlib
+import ssl
+
+import pytest
+import trustme
+from cryptography import x509
+
+from fencepost import Denied
+from fencepost.wire.address import parse_url
+from fencepost.wire.config import parse_endpoint
+from support.require import require
+from support.servers.ports import free_port
+from support.servers.valkey import ServerProcess, find_binary
+
+from .clients import every_api
+from .features import LONG
+
+
+def write_pair(folder, issued):
+    issued.cert_chain_pems[0].write_to_path(folder / "cert")
+    issued.private_key_pem.write_to_path(folder / "key")
+
+
+@pytest.fixture
+def authority(tmp_path):
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca")
+    write_pair(tmp_path, authority.issue_cert("app"))
+    return authority
+
+
+@pytest.fixture
+def query(tmp_path, authority):
+    return f"ssl_ca_certs={tmp_path}/ca&ssl_certfile={tmp_path}/cert&ssl_keyfile={tmp_path}/key"
+
+
+@contextlib.contextmanager
+def serve(authority):
+    """Run a server that requires a client certificate, and yield its URL."""
+    require("redis", find_binary("redis") is not None)
+    port = free_port()
+    with (
+        authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.tempfile() as pair,
+        authority.cert_pem.tempfile() as ca,
+        ServerProcess(
+            "redis",
+            *("--tls-port", str(port), "--tls-ca-cert-file", ca),
+            *("--tls-cert-file", pair, "--tls-key-file", pair),
+        ),
+    ):
+        yield f"rediss://127.0.0.1:{port}"
+
+
+@every_api
+async def test_connection_uses_renewed_files(connect, query, tmp_path):
+    successor = trustme.CA()
+    with serve(successor) as url:
+        api = connect(f"{url}?{query}", timeout=LONG)
+        with pytest.raises(Denied, match="ssl_ca_certs"):
+            await connect(f"{url}?{query}", timeout=LONG).command("PING")
+        for name in ("ca", "cert", "key"):
+            (tmp_path / name).rename(tmp_path / f"{name}.old")
+        successor.cert_pem.write_to_path(tmp_path / "ca")
+        write_pair(tmp_path, successor.issue_cert("app"))
+        assert await api.command("PING") == b"PONG"
+        await api.close()
+
+
+def test_half_written_pair_keeps_the_last_good_context(authority, query, tmp_path):
+    address = parse_url(f"rediss://cache.invalid?{query}")
+    assert address.current_tls() is address.tls
+    for number in range(2):
+        good = address.current_tls()
+        issued = authority.issue_cert("app")
+        (tmp_path / "cert").rename(tmp_path / f"cert.{number}")
+        assert address.current_tls() is good
+        issued.cert_chain_pems[0].write_to_path(tmp_path / "cert")
+        assert address.current_tls() is good
+        issued.private_key_pem.write_to_path(tmp_path / "key")
+        assert good is not address.current_tls() is address.current_tls()
+
+
+def test_sentinels_trust_both_the_new_and_the_replaced_ca(authority, query, tmp_path):
+    endpoint = parse_endpoint(f"rediss+sentinel://cache.invalid/main?{query}")
+    successor = trustme.CA()
+    (tmp_path / "ca").rename(tmp_path / "ca.old")
+    successor.cert_pem.write_to_path(tmp_path / "ca")
+    both = {ssl.PEM_cert_to_DER_cert(ca.cert_pem.bytes().decode()) for ca in (authority, successor)}
+    for address in (endpoint.primary, *endpoint.watchers):
+        assert both <= set(address.current_tls().get_ca_certs(binary_form=True))
+
+
+@every_api
+async def test_strict_rejection_names_a_cure_that_verifies(connect, authority, query, monkeypatch):
+    add = x509.CertificateBuilder.add_extension
+
+    def without_key_id(builder, extension, critical):
+        skip = isinstance(extension, x509.AuthorityKeyIdentifier)
+        return builder if skip else add(builder, extension, critical)
+
+    monkeypatch.setattr(x509.CertificateBuilder, "add_extension", without_key_id)
+    cure = "ssl_exclude_verify_flags=VERIFY_X509_STRICT"
+    with serve(authority) as url:
+        strict = f"{url}?{query}&ssl_include_verify_flags=VERIFY_X509_STRICT"
+        with pytest.raises(Denied, match=cure) as caught:
+            await connect(strict, timeout=LONG).command("PING")
+        assert "ssl_cert_reqs" not in str(caught.value)
+        api = connect(f"{strict}&{cure}", timeout=LONG)
+        assert await api.command("PING") == b"PONG"
+        await api.close()
