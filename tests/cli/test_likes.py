@@ -352,3 +352,19 @@ def test_discard_journal_needs_confirmation(app, tmp_path):
     assert "of 2 items" in run("discard-journal", "--app", app, "--yes").output
     assert run("drain", "--app", app).exit_code == 0
     assert rows(tmp_path) == {1: 0, 2: 0}
+
+
+@pytest.mark.usefixtures("empty_folder")
+def test_command_without_app_refuses_another_sites_database(client, server_url, tmp_path):
+    engine = open_database(tmp_path / "site.db")
+    where = ["--url", server_url, "--namespace", client.namespace, "--database", str(engine.url)]
+    assert run("status", *where).exit_code == 0  # Campus may be about to start.
+    client.likes("posts", store=SqlLikes(engine, **TABLES)).check()
+    for command in ("drain", "status", "audit"):
+        result = run(command, "--json", *where)
+        assert result.exit_code == 1
+        assert re.search("likes of 'posts', and .* --app", result.output)
+    client.likes("activities", store=SqlLikes(engine, **TABLES)).check()
+    assert run("status", *where).exit_code == 0
+    client.close()
+    engine.dispose()

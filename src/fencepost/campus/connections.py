@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+from sqlalchemy import select
 from sqlalchemy.exc import DBAPIError
 
 from fencepost import AsyncClient
-from fencepost._core.keys import escape
+from fencepost._core.keys import escape, unescape
 from fencepost.campus.domain.tables import activities, activities_likes, open_engine
 from fencepost.campus.logs import log
 from fencepost.errors import Refused
@@ -47,6 +48,24 @@ def stored_shards(engine: Engine, namespace: str) -> int | None:
         return fence.shards_of(connection, f"likes:{escape(namespace)}:activities")
 
 
+def _refuse_another_site(engine: Engine) -> None:
+    """Refuse a site's own database, in which a command would do nothing and report success.
+
+    A database without any like cache passes, because campus may be about to start in it.
+    """
+    columns = fence.fences.c
+    query = select(columns.scope).where(columns.scope.like("likes:%:%"), columns.shards > 0)
+    with engine.connect() as connection:
+        names = {unescape(scope.split(":")[2]) for scope in connection.scalars(query)}
+    names.discard("activities")  # That is campus in another namespace.
+    if names:
+        raise Refused(
+            f"this database has the likes of {', '.join(map(repr, sorted(names)))}, and none of "
+            "campus. For your own likes, pass --app package.module:name. In Django, run "
+            "`manage.py fencepost_likes`"
+        )
+
+
 def open_likes(
     client: AsyncClient, store: SqlLikes, *, embedded: bool = False, shards: int | None = None
 ) -> AsyncLikes:
@@ -66,7 +85,7 @@ async def likes_of(settings: Settings) -> AsyncIterator[AsyncLikes]:
     """Open the likes of an existing installation without serving HTTP.
 
     Raises:
-        Refused: The data directory holds no installation.
+        Refused: The data directory holds no installation, or the database is another site's.
     """
     # Never create one here: likes that belong to another database would be lost in a new one.
     for url, path in (
@@ -83,6 +102,8 @@ async def likes_of(settings: Settings) -> AsyncIterator[AsyncLikes]:
     try:
         try:
             shards = stored_shards(engine, settings.namespace)
+            if shards is None:
+                _refuse_another_site(engine)
         except DBAPIError as error:  # The backlog matters most while the database is down.
             log.warning("assuming the default number of shards: %s", error.orig)
             shards = None

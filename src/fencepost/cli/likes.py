@@ -323,7 +323,10 @@ def audit(sample: int | None, as_json: bool, **options: Any) -> None:
 @_common_options
 @_sample_option
 def repair(sample: int | None, as_json: bool, **options: Any) -> None:
-    """Find and repair differences between cached likes, SQL rows and counts."""
+    """Find and repair differences between cached likes, SQL rows and counts.
+
+    Recounting a column erases pruned or imported likes, unless the store has keep_totals=True.
+    """
     _compare(sample, as_json, options, fix=True)
 
 
