@@ -271,11 +271,14 @@ def show(target: Target, queue: str, id: str) -> None:
         lines.append(f"  {job.task or 'unreadable'}({', '.join(format_arguments(job.call))})")
     elif job.task:
         lines.append(f"  {job.task}, whose arguments are no longer stored")
-    lines += [f"  {line}" for line in status.counts.traceback.splitlines()]
+    if job.traceback_note:
+        lines.append(f"  {job.traceback_note}")
+    lines += [f"  {line}" for line in job.traceback.splitlines()]
     if status.state == "gone":
         lines.append("  It has left the queue, and no result is stored.")
     row = dataclasses.asdict(status) | {"outcome": _decode_outcome(status), "history": entries}
     row |= {"task": job.task or None, "args": None, "kwargs": None}
+    row["similar_failure"] = job.similar_failure
     if job.call:
         row |= {"args": job.call.args, "kwargs": job.call.kwargs}
     unknown = f"no job {id!r} in {target.describe('queue', queue)}"

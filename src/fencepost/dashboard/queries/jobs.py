@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from dataclasses import dataclass
 from typing import Literal
 
@@ -10,7 +11,7 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.jobs import JobStatus, history, protocol
 from fencepost.jobs.encoding.record import Body, Metadata, record_digest, unpack_for_display
-from fencepost.jobs.inspect import job_version
+from fencepost.jobs.inspect import Failure, job_version, last_error
 from fencepost.jobs.protocol import QueueContext
 from fencepost.jobs.scripts import Moved
 from fencepost.jobs.selection import own_call
@@ -26,6 +27,23 @@ class JobReport:
     call: Body | None
     events: history.Events
     digest: str = ""
+    similar_failure: Failure | None = None
+
+    @property
+    def traceback(self) -> str:
+        """The job's own traceback, or else that of a similar failure."""
+        return (self.similar_failure or self.status.counts).traceback
+
+    @property
+    def traceback_note(self) -> str:
+        """Why the job's own traceback is not shown, or an empty string."""
+        similar = self.similar_failure
+        if not _lacks_traceback(self.status) or (similar and similar.id == self.id):
+            return ""
+        limit = "While 100 jobs of a queue are retrying, a further failure stores no traceback."
+        if similar:
+            return f"{limit} This one is from another job with the same task and error type, {similar.id}."
+        return f"{limit} Search the worker's log for this task and error type."
 
     @property
     def known(self) -> bool:
@@ -62,8 +80,25 @@ async def read_job(
     events = await history.of_job(io, queue, id, max_events)
     if record is None:
         return JobReport(id, status, None, events)
-    call = own_call(unpack_for_display(record))
-    return JobReport(id, status, call, events, record_digest(record))
+    body = unpack_for_display(record)
+    similar = None
+    if _lacks_traceback(status):
+        similar = await _similar_failure(io, queue, body.task, status.counts.reason)
+    return JobReport(id, status, own_call(body), events, record_digest(record), similar)
+
+
+async def _similar_failure(io: Port, queue: QueueContext, task: str, reason: str) -> Failure | None:
+    """Return the queue's latest failure, if it has the same task and error type."""
+    latest = await last_error(io, queue)
+    if latest is None or latest.task != task or not latest.traceback:
+        return None
+    return latest if latest.reason.partition(":")[0] == reason.partition(":")[0] else None
+
+
+def _lacks_traceback(status: JobStatus) -> bool:
+    """A crash, a snooze and a requested retry never have one."""
+    has_raised = re.match(r"(?!Retry:)\w+:", status.counts.reason) is not None
+    return has_raised and status.state != "dead" and not status.counts.traceback
 
 
 async def make_ready(

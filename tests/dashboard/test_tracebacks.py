@@ -1,0 +1,59 @@
+"""Beyond 100 retrying jobs, a job shows a similar job's traceback, or says where to find one."""
+
+import asyncio
+
+import pytest
+from click.testing import CliRunner
+
+from fencepost.cli import main
+from fencepost.jobs import Backoff, Retry
+from fencepost.jobs.protocol import WorkerIdentity
+from support.until import until_sync
+from support.worlds.jobs import QueueDriver, ack_with, make_job
+
+
+def fail(queue, reasons):
+    worker = WorkerIdentity(f"w{len(reasons)}")
+    queue.add(*map(make_job, reasons))
+    claims = queue.take(worker, len(reasons))
+    acks = [ack_with(claim, "R", 3_600_000, f"{reasons[claim.id]}\x1eline") for claim in claims]
+    queue.turn(worker, 0, *acks)
+
+
+@pytest.fixture
+def queue(client):
+    queue = QueueDriver(client)
+    fail(queue, {f"early{number}": "OSError: down" for number in range(100)})
+    return queue
+
+
+@pytest.fixture
+def show(server_url, namespace):
+    where = ["--url", server_url, "--namespace", namespace]
+    return lambda id: CliRunner().invoke(main, ["jobs", "show", "x", id, *where]).output
+
+
+@pytest.mark.usefixtures("queue")
+async def test_each_task_and_error_type_leads_to_its_line(client, show, visit, caplog):
+    jobs = client.jobs("x")
+
+    @jobs.job(backoff=Backoff(3000))
+    def invoice(divisor: int) -> None:
+        share = 1 / divisor  # the division
+        raise KeyError(share)  # the lookup
+
+    @jobs.job(backoff=Backoff(3000))
+    def receipt(later: int) -> None:
+        raise Retry(after=3000) if later else KeyError  # the receipt
+
+    calls = [(invoice, 0), (receipt, 0), (invoice, 1), (invoice, 1), (receipt, 1)]
+    for id, (task, argument) in zip("abcde", calls, strict=True):
+        task.named(id).send(argument)
+    await asyncio.to_thread(jobs.worker(concurrency=1).run, burst=True)
+    for id, line in {"a": "division", "b": "receipt", "c": "lookup", "d": "lookup"}.items():
+        for text in (show(id), (await visit().get(f"/job?name=x&id={id}")).text):
+            assert ("# the lookup" in text) == (line == "lookup")
+            assert ("log for this task" in text) == (line != "lookup")
+            assert ("another job" in text) == (id == "c")
+        until_sync(lambda line=line: f"# the {line}" in caplog.text)
+    assert "traceback" not in show("e")
