@@ -69,6 +69,7 @@ def doctor(
 
     The checks cover version, eviction, memory, persistence, replication, Sentinel failover,
     permissions, clock offset, schema versions, unfinished upgrades of likes and the database role.
+    Likes, reactions and write-behind values that are not being saved get a warning with the cause.
     Notes give the estimated sizes of the keys and tables.
     Pass the URLs that the application uses. Without --url, the server of the data folder is checked.
 

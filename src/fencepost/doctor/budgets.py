@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from fencepost._core import commands
 from fencepost._core.keys import escape, like_shard, unescape
 from fencepost._core.port import Port
+from fencepost.dashboard.queries.discovery import escape_glob
 from fencepost.doctor.findings import Finding
 from fencepost.doctor.node import Node, decode
 from fencepost.errors import Denied, ServerError
@@ -34,7 +34,7 @@ async def check_budgets(node: Node, namespace: str) -> list[Finding]:
 
 
 async def _count_defaults(io: Port, namespace: str) -> int:
-    prefix = re.sub(r"[\\*?\[\]]", r"\\\g<0>", escape(namespace))
+    prefix = escape_glob(escape(namespace))
     pattern = f"{{{prefix}:likes:*:000}}:sweep"
     names: set[str] = set()
     cursor = b"0"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -12,7 +13,8 @@ from fencepost._core.port import run_sync
 from fencepost.client import Client
 from fencepost.doctor.budgets import check_budgets
 from fencepost.doctor.findings import Finding
-from fencepost.doctor.key_sizes import estimate_keys
+from fencepost.doctor.journals import check_journals
+from fencepost.doctor.key_sizes import describe_other_keys, estimate_keys
 from fencepost.doctor.node import Node
 from fencepost.doctor.permissions import check_permissions
 from fencepost.doctor.server import check_server
@@ -24,6 +26,7 @@ from fencepost.wire.sentinel import Sentinels
 from fencepost.wire.sync.connection import open_connection
 
 _TIMEOUT: Final = 5.0
+_HANG_UP: Final = re.compile(r"the handshake with .* failed: .*(closed|reset|aborted|Broken pipe)")
 _QUERIES: Final = ("MASTER", "REPLICAS", "SENTINELS", "CKQUORUM")
 
 
@@ -39,14 +42,17 @@ def check_servers(url: str, namespace: str, *, embedded: bool = False) -> list[F
             if isinstance(slots := client.endpoint, Slots):
                 primaries = {str(address): key for address, key in slots.primaries().items()}
             for name, key in primaries.items():
+                node = Node(client.port, key)
                 try:
-                    results = run_sync(check_server(Node(client.port, key), embedded=embedded))
+                    others = run_sync(describe_other_keys(node, namespace))
+                    results = run_sync(check_server(node, embedded=embedded, other_keys=others))
                 except FencepostError as error:
                     results = [_connection_failure(error)]
                 else:
                     with suppress(FencepostError):  # A size must not fail the check.
-                        results += run_sync(estimate_keys(Node(client.port, key), namespace))
+                        results += run_sync(estimate_keys(node, namespace))
                 findings += [replace(finding, node=name) for finding in results]
+            findings += run_sync(check_journals(client))
             # The permission probes are writes, which a server with these problems rejects anyway.
             blocking = ("connection", "replication", "persistence")
             if not any(found.level == "danger" and found.check in blocking for found in findings):
@@ -60,6 +66,11 @@ def check_servers(url: str, namespace: str, *, embedded: bool = False) -> list[F
 
 def _connection_failure(error: FencepostError) -> Finding:
     fix = "Check that the URL names a running primary and has the right credentials."
+    if _HANG_UP.search(str(error)):
+        fix += (
+            " A proxy such as twemproxy hangs up on commands that it does not know, so connect to "
+            "the server itself. A port that expects TLS hangs up too, and needs rediss://."
+        )
     return Finding("danger", "connection", str(error), fix)
 
 

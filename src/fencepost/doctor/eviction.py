@@ -1,7 +1,7 @@
 """Explain what a server's eviction settings mean for the keys that it holds now.
 
 ``OBJECT``, ``PTTL`` and ``MEMORY USAGE`` do not count as accesses, so sampling does not change which
-keys the server evicts. The keyspace is never scanned, and keys are read in small batches.
+keys the server evicts. Keys are read in small batches, and only a nearly full server is scanned.
 """
 
 from __future__ import annotations
@@ -16,8 +16,15 @@ from fencepost._core import commands
 from fencepost._core.keys import escape
 from fencepost._core.port import Port
 from fencepost.doctor.findings import Finding, Level, worst_first
+from fencepost.doctor.key_sizes import describe_other_keys
 from fencepost.doctor.node import Node, decode
-from fencepost.doctor.server import EVICTION_FIX, NEARLY_FULL, check_eviction, check_memory
+from fencepost.doctor.server import (
+    EVICTION_FIX,
+    NEARLY_FULL,
+    check_eviction,
+    check_memory,
+    with_other_keys,
+)
 from fencepost.errors import Denied, ServerError
 
 LFU_INITIAL: Final = 5
@@ -72,6 +79,7 @@ class MemoryReport:
     uptime: float
     sample: tuple[SampledKey, ...] = ()
     unavailable: tuple[str, ...] = ()  # sampling commands that the server rejected
+    other_keys: str = ""  # says so if other programs have filled the server
 
     def number(self, name: str, default: int) -> int:
         """Return an integer setting, or ``default`` if it is unknown."""
@@ -129,6 +137,7 @@ async def collect(
         uptime=float(info.get("uptime_in_seconds", 0)),
         sample=tuple(sample),
         unavailable=tuple(sorted(unavailable)),
+        other_keys=await describe_other_keys(Node(io), namespace),
     )
 
 
@@ -227,7 +236,8 @@ def _memory(report: MemoryReport) -> Iterator[Finding]:
     if report.used >= NEARLY_FULL * report.limit:
         rejects = report.policy == "noeviction" or little_to_evict
         text = f"{usage} At 100%, {'writes are rejected' if rejects else 'keys are evicted'}."
-        yield Finding("warning", "memory", text, "Raise maxmemory.")
+        full = Finding("warning", "memory", text, "Raise maxmemory.")
+        yield with_other_keys(full, report.other_keys)
     else:
         yield Finding("ok", "memory", usage)
     if report.evicted:

@@ -1,4 +1,4 @@
-"""Estimate the memory that each kind of key takes on one server. Sizes are only ever notes."""
+"""Estimate the memory that each kind of key takes on one server."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from fencepost._core.keys import escape
 from fencepost._core.script import Call
 from fencepost.doctor.findings import FEATURES, Finding, size_note
 from fencepost.doctor.node import Node, decode
+from fencepost.doctor.server import NEARLY_FULL
+from fencepost.errors import FencepostError
 
 _MAX_SCANS: Final = 50
 _KEYS_PER_SCAN: Final = 1000
@@ -37,9 +39,64 @@ _KINDS: Final = (  # The first match counts.
 )
 
 
+class _Usage(NamedTuple):
+    keys: int
+    size: int | None  # In bytes, if the server allows MEMORY.
+
+
 async def estimate_keys(node: Node, namespace: str) -> list[Finding]:
     """Return a note for each kind of key that exists. A server that forbids SCAN gives none."""
     keys, scale = await _scan(node)
+    notes = []
+    for kind, found in sorted(_by_kind(keys, namespace).items()):
+        usage = await _estimate(node, found, scale)
+        notes.append(size_note(kind.name, usage.keys, "key", usage.size, kind.features))
+    return notes
+
+
+async def describe_other_keys(node: Node, namespace: str) -> str:
+    """Return a sentence if keys outside the namespace have filled the server, or else nothing."""
+    info = await node.info()
+    if not 0 < NEARLY_FULL * int(info.get("maxmemory", 0)) <= int(info.get("used_memory", 0)):
+        return ""
+    databases = {
+        name: int(match[1])
+        for name, value in info.items()
+        if (match := re.match(r"keys=(\d+)", value))
+    }
+    total = _Usage(sum(databases.values()), int(info.get("used_memory_dataset", 0)))
+    try:
+        share, measure = await _share_of_others(node, namespace, total)
+    except FencepostError:  # An estimate must not fail the check.
+        return ""
+    if share <= 0.5:
+        return ""
+    return (
+        f"Keys of other programs, outside the namespace {namespace!r}, make up about {share:.0%} "
+        f"of the {measure} in {', '.join(databases)}."
+    )
+
+
+async def _share_of_others(node: Node, namespace: str, total: _Usage) -> tuple[float, str]:
+    """Return the share of the ``data``, or of the ``keys`` if the server hides their sizes."""
+    keys, scale = await _scan(node)
+    if not keys and await node.query("DBSIZE") != 0:  # SCAN is forbidden.
+        return 0, "keys"
+    groups = _by_kind(keys, namespace).values()
+    own = [await _estimate(node, found, scale) for found in groups]
+    other_count = total.keys - sum(usage.keys for usage in own)
+    if other_count <= 0:
+        return 0, "keys"
+    if not total.size or any(usage.size is None for usage in own):
+        return other_count / total.keys, "keys"
+    sizes = await _measure(node, [*keys.difference(*groups)][:_MAX_MEASURED])
+    if len(sizes) >= other_count:
+        return min(sum(sizes) / total.size, 1), "data"
+    # A sample would miss one huge list, the other databases, and the keys that an ACL protects.
+    return 1 - sum(usage.size or 0 for usage in own) / total.size, "data"
+
+
+def _by_kind(keys: set[bytes], namespace: str) -> dict[_Kind, list[bytes]]:
     prefix = f"(?:{re.escape('{' + escape(namespace))}|{re.escape(quote(namespace))})"
     patterns = {kind: re.compile(prefix + kind.pattern) for kind in _KINDS}
     by_kind = defaultdict(list)
@@ -47,13 +104,13 @@ async def estimate_keys(node: Node, namespace: str) -> list[Finding]:
         name = decode(key)
         if kind := next((kind for kind in _KINDS if patterns[kind].match(name)), None):
             by_kind[kind].append(key)
-    notes = []
-    for kind, found in sorted(by_kind.items()):
-        count = round(len(found) * scale)
-        sizes = await _measure(node, found[:_MAX_MEASURED])
-        size = count * sum(sizes) // len(sizes) if sizes else None
-        notes.append(size_note(kind.name, count, "key", size, kind.features))
-    return notes
+    return by_kind
+
+
+async def _estimate(node: Node, keys: list[bytes], scale: float) -> _Usage:
+    count = round(len(keys) * scale)
+    sizes = await _measure(node, keys[:_MAX_MEASURED])
+    return _Usage(count, count * sum(sizes) // len(sizes) if sizes else None)
 
 
 async def _scan(node: Node) -> tuple[set[bytes], float]:

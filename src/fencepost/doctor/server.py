@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Final
 
 from fencepost._core.commands import parse_time_ms
@@ -22,8 +23,16 @@ _MAX_REPLICA_LAG: Final = 10  # seconds
 _MAX_CLOCK_OFFSET: Final = 1.0  # seconds
 
 
-async def check_server(node: Node, *, embedded: bool = False) -> list[Finding]:
-    """Run every check on one server. ``embedded`` leaves out advice that does not apply to it."""
+async def check_server(
+    node: Node, *, embedded: bool = False, other_keys: str = ""
+) -> list[Finding]:
+    """Run every check on one server.
+
+    Args:
+        node: The server.
+        embedded: Whether to leave out advice that does not apply to an embedded server.
+        other_keys: The result of ``describe_other_keys``.
+    """
     info = await node.info()
     findings = [await _check_clock(node)]
     if not info:
@@ -42,7 +51,7 @@ async def check_server(node: Node, *, embedded: bool = False) -> list[Finding]:
     findings += check_eviction(info.get("maxmemory_policy") or config.get("maxmemory-policy", ""))
     findings += check_persistence(info, config)
     if not embedded:
-        findings += check_memory(info)
+        findings += check_memory(info, other_keys)
         findings += check_replication(info)
     return findings
 
@@ -90,7 +99,7 @@ def check_eviction(policy: str) -> Iterator[Finding]:
             )
 
 
-def check_memory(info: Fields) -> Iterator[Finding]:
+def check_memory(info: Fields, other_keys: str = "") -> Iterator[Finding]:
     limit, used = int(info.get("maxmemory", 0)), int(info.get("used_memory", 0))
     if not limit:
         yield Finding(
@@ -101,7 +110,7 @@ def check_memory(info: Fields) -> Iterator[Finding]:
             "pass memory= to each like cache.",
         )
     elif used >= NEARLY_FULL * limit:
-        yield Finding(
+        full = Finding(
             "danger"
             if used >= limit and info.get("maxmemory_policy") == "noeviction"
             else "warning",
@@ -109,8 +118,20 @@ def check_memory(info: Fields) -> Iterator[Finding]:
             f"{used / limit:.0%} of maxmemory is in use. A full server rejects writes or evicts keys.",
             "Raise maxmemory or shorten cache TTLs.",
         )
+        yield with_other_keys(full, other_keys)
     else:
         yield Finding("ok", "memory", f"{used / limit:.0%} of maxmemory is in use.")
+
+
+def with_other_keys(full: Finding, other_keys: str) -> Finding:
+    """Correct the advice for a full server if other programs have filled it."""
+    if not other_keys:
+        return full
+    fix = (
+        "Check --namespace, and find those keys with `redis-cli -n DB --bigkeys`. Remove them, move "
+        "them to another server, or raise maxmemory."
+    )
+    return replace(full, text=f"{full.text} {other_keys}", fix=fix)
 
 
 def check_persistence(info: Fields, config: Fields) -> Iterator[Finding]:

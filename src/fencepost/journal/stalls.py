@@ -21,7 +21,7 @@ from fencepost.journal.protocol import Keys, Shard
 from fencepost.journal.scripts import STALL
 
 _TTL_MS: Final = 120_000
-_LOCKED: Final = "another transaction holds a lock"  # It begins the reason that a flush records.
+LOCKED: Final = "another transaction holds a lock"  # It begins the reason that a flush records.
 LOCK_ADVICE: Final = (
     "A hook can skip a locked row with NOWAIT or SKIP LOCKED, but not by catching a lock timeout"
 )
@@ -81,7 +81,7 @@ async def met_lock(io: Port, keys: Keys, within: float) -> bool:
     """Return whether a flush of the shard has left out a locked item in the last seconds."""
     calls: list[Any] = [commands.hmget(_key(keys), "reason"), commands.read("PTTL", _key(keys))]
     (reason,), ttl_ms = await io.all(calls)
-    return bool(reason and reason.startswith(_LOCKED) and _TTL_MS - ttl_ms < within * 1000)
+    return bool(reason and reason.startswith(LOCKED) and _TTL_MS - ttl_ms < within * 1000)
 
 
 async def read_failure(io: Port, shards: Sequence[Keys]) -> str:

@@ -23,6 +23,11 @@ _SUFFIXES: Final = {
 _KEY: Final = re.compile(r"(?P<kind>\w+):(?P<name>[^}]+)\}:(?P<suffix>\w)")
 
 
+def escape_glob(text: str) -> str:
+    """Return the SCAN pattern that matches exactly this text."""
+    return _GLOB_SPECIAL.sub(r"\\\g<0>", text)
+
+
 class Discovery:
     """A repeating scan that can advance a few pages at a time, to limit the load on the server.
 
@@ -40,7 +45,7 @@ class Discovery:
     async def advance(self, pages: int) -> None:
         """Scan until the current pass ends, or for at most ``pages`` pages of 1,000 keys."""
         prefix = f"{{{escape(self._client.namespace)}:"
-        pattern = _GLOB_SPECIAL.sub(r"\\\g<0>", prefix) + f"*}}:[{''.join(_SUFFIXES.values())}]"
+        pattern = escape_glob(prefix) + f"*}}:[{''.join(_SUFFIXES.values())}]"
         for _ in range(pages):
             scan = commands.read("SCAN", self._cursor, "MATCH", pattern, "COUNT", _PAGE_SIZE)
             self._cursor = b"0"  # Start over after an error, since a failover voids the cursor.

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Final
 
 from fencepost._context import ClientContext
 from fencepost._core import commands
@@ -15,10 +16,14 @@ from fencepost._core.keys import (
     like_shard,
     unescape,
 )
+from fencepost._core.port import Port
 from fencepost.dashboard.queries.dead_letters import read_likes, write_shards
 from fencepost.dashboard.queries.discovery import Discovery
 from fencepost.journal.stalls import read_failure
 from fencepost.likes.loading.progress import CacheUsage, read_usage
+
+_LONG_LAG: Final = 300.0  # The default of max_age_dirty.
+_CLAIM_MS: Final = 10_000  # The longest default of claim_time.
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +39,7 @@ class JournalRow:
         failure: The error that keeps changes waiting, or an empty string.
         shards: The numbers of the shards in use.
         usage: What a like cache has cached. It is None for write-behind.
+        overdue: The part of ``lag`` that the journal's ``flush_delay`` does not explain.
     """
 
     kind: str
@@ -44,6 +50,7 @@ class JournalRow:
     failure: str = ""
     shards: tuple[int, ...] = ()
     usage: CacheUsage | None = None
+    overdue: float = 0.0
 
     @property
     def feature(self) -> str:
@@ -85,7 +92,23 @@ async def read_journal(
             await io.all([commands.read("HLEN", keys.dead_letters) for keys in shards])
         )
     sizes = await io.all([commands.read("ZCARD", keys.due) for keys in shards])
-    oldest = await io.all([commands.least_score(keys.since) for keys in shards])
-    ages = [(io.server_ms() - since) / 1000 for since in oldest if since is not None]
-    lag, failure = max([0.0, *ages]), await read_failure(io, shards) if ages else ""
-    return JournalRow(kind, name, sum(sizes), lag, dead_letters, failure, tuple(numbers), usage)
+    row = JournalRow(kind, name, sum(sizes), 0.0, dead_letters, "", tuple(numbers), usage)
+    if not row.pending:
+        return row
+    lag = await _greatest_age(io, [keys.since for keys in shards])
+    overdue = await _overdue(io, [keys.due for keys in shards], lag)
+    return replace(row, lag=lag, overdue=overdue, failure=await read_failure(io, shards))
+
+
+async def _overdue(io: Port, due: list[str], lag: float) -> float:
+    # A flusher that keeps crashing postpones its changes, but each time only by a few seconds.
+    if lag > _LONG_LAG:
+        later = io.server_ms() + _CLAIM_MS
+        if not any(await io.all([commands.read("ZCOUNT", key, later, "+inf") for key in due])):
+            return lag
+    return await _greatest_age(io, due)
+
+
+async def _greatest_age(io: Port, sorted_sets: list[str]) -> float:
+    times = await io.all([commands.least_score(key) for key in sorted_sets])
+    return max([0.0, *((io.server_ms() - at) / 1000 for at in times if at is not None)])

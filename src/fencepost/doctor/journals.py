@@ -1,0 +1,75 @@
+"""Check that the changes of likes, reactions and write-behind caches are being saved."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from typing import Final
+
+from fencepost._context import ClientContext
+from fencepost.dashboard.queries.discovery import Discovery
+from fencepost.dashboard.queries.journals import JournalRow, journal_shards, read_journal
+from fencepost.dashboard.text import duration, without_sql
+from fencepost.doctor.findings import Finding
+from fencepost.errors import FencepostError
+from fencepost.journal.stalls import LOCKED
+
+_MAX_SCANS: Final = 1_000  # Of 1,000 keys each.
+_MAX_WAIT: Final = 15.0  # Seconds. A frozen flusher has been replaced by then.
+
+
+async def check_journals(client: ClientContext) -> list[Finding]:
+    """Warn about each journal that is stuck. Whatever cannot be read is only a note."""
+    findings = []
+    discovery = Discovery(client)
+    try:
+        await discovery.advance(_MAX_SCANS)
+        if not discovery.complete:
+            findings.append(_unchecked("The server has too many keys to find every journal."))
+    except FencepostError as error:
+        findings.append(_unchecked(f"The journals could not be listed: {error}"))
+    for (kind, stored), numbers in journal_shards(discovery).items():
+        try:
+            findings += _assess(await read_journal(client, kind, stored, numbers))
+        except (FencepostError, ValueError) as error:
+            findings.append(_unchecked(f"The journal {stored!r} could not be read: {error}"))
+    return findings
+
+
+def _unchecked(text: str) -> Finding:
+    fix = "Run `fencepost likes status --app MODULE:NAME` or `fencepost cache status NAME`."
+    return Finding("note", "backlog", text, fix, ("likes", "write-behind"))
+
+
+def _assess(row: JournalRow) -> Iterator[Finding]:
+    subject = f"{row.feature.capitalize()} {row.name!r}"
+    if problem := _problem(row):
+        cause, remedy = problem
+        text = f"{subject}: {row.pending:,} pending, the oldest for {duration(row.lag)}. {cause}"
+        fix = f"{remedy} Then run {_command(row, 'status')}."
+        yield Finding("warning", "backlog", text, fix, (row.feature,))
+    if row.dead_letters:
+        text = f"{subject}: the database has rejected changes. Dead letters: {row.dead_letters:,}."
+        fix = f"For their errors, run {_command(row, 'dead-letters')}."
+        yield Finding("note", "backlog", text, fix, (row.feature,))
+
+
+def _problem(row: JournalRow) -> tuple[str, str] | None:
+    """Return why a journal is stuck, and the remedy."""
+    cause = f"Flushes fail: {without_sql(row.failure)}"
+    if row.failure.startswith(LOCKED):  # A healthy site locks rows too, but briefly.
+        return (cause, "End that transaction.") if row.lag > _MAX_WAIT else None
+    if row.failure:
+        return cause, "Correct that error, and a running flusher saves the changes."
+    if row.overdue > _MAX_WAIT:
+        return "No flusher is running, or it is not keeping up.", "Start one, or read its log."
+    return None
+
+
+def _command(row: JournalRow, action: str) -> str:
+    if row.kind == "cache":
+        return f"`fencepost cache {action} {shlex.quote(row.name)}`"
+    return (
+        f"`fencepost likes {action} --app MODULE:NAME` (without --app for campus; in Django, "
+        f"`manage.py fencepost_likes {action}`)"
+    )

@@ -1,0 +1,152 @@
+"""``fencepost doctor`` names the cause of stuck changes, a full server and a hang-up."""
+
+import contextlib
+import socketserver
+import threading
+
+import pytest
+from click.testing import CliRunner
+
+from fencepost import Client, Overloaded
+from fencepost._core.keys import cache_prefix, cache_shard
+from fencepost._core.port import run_sync
+from fencepost.cli.doctor import doctor
+from fencepost.doctor import journals
+from fencepost.doctor.deployment import check_servers
+from fencepost.doctor.eviction import assess, collect
+from fencepost.journal.stalls import LOCKED, record_stall
+from fencepost.likes import SqlLikes
+from support.servers.valkey import ServerProcess
+from support.until import until_sync
+from support.worlds.likes import TABLES
+from support.worlds.rejections import Rejections
+
+
+@pytest.fixture
+def server_url():
+    with ServerProcess("valkey", "--maxmemory", "200mb", aof="everysec") as server:
+        yield server.url
+
+
+@pytest.fixture
+def site(client, tmp_path):
+    with contextlib.closing(Rejections(client, tmp_path / "app.db")) as site:
+        yield site
+
+
+def backlog(client):
+    return run_sync(journals.check_journals(client))
+
+
+def break_table(site, kind):
+    site.write(kind, "ann")
+    assert site.saved(kind) == {"ann"}
+    for user in "bcdefghijk":
+        site.write(kind, user)
+    change = "activities_likes RENAME liked_at" if kind == "likes" else "drafts RENAME"
+    site.sql(f"ALTER TABLE {change} TO moved")
+    with site.journals[kind].flusher(drain=0):
+        until_sync(lambda: site.journals[kind].backlog().failure, interval=0.02)
+
+
+@pytest.mark.usefixtures("empty_folder")
+@pytest.mark.parametrize(("kind", "cause"), [("likes", "liked_at"), ("cache", "no such table")])
+def test_failing_flush_is_a_warning_with_its_cause(site, server_url, namespace, kind, cause):
+    def run(*flags):
+        return CliRunner().invoke(doctor, ["--url", server_url, "--namespace", namespace, *flags])
+
+    assert run("--strict").exit_code == 0
+    break_table(site, kind)
+    result = run()
+    assert (result.exit_code, run("--strict").exit_code) == (0, 1)
+    assert cause in result.output
+    assert f"fencepost {kind} status" in result.output
+    assert "[SQL" not in result.output
+
+
+def test_failing_flush_is_found_on_a_cluster(cluster, namespace, tmp_path):
+    with (
+        Client.from_url(cluster.url, namespace=namespace, timeout=30) as client,
+        contextlib.closing(Rejections(client, tmp_path / "app.db")) as site,
+    ):
+        break_table(site, "likes")
+        [finding] = backlog(client)
+    assert "liked_at" in finding.text
+
+
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_age_of_a_broken_tables_backlog_does_not_stop_likes(client, site, is_reported):
+    break_table(site, "likes")
+    if not is_reported:  # Negative control: the age counts without a rejection.
+        client.command("DEL", *client.command("KEYS", "*:failure"))
+    strict = client.likes("posts", store=SqlLikes(site.engine, **TABLES), max_age_dirty=0.001)
+    strict.like(1, "yan")  # The first like reads the backlog.
+    with contextlib.nullcontext() if is_reported else pytest.raises(Overloaded):
+        assert strict.like(1, "zoe").changed
+
+
+def test_old_backlog_is_told_from_a_delay_and_a_brief_lock(client, monkeypatch):
+    monkeypatch.setattr(journals, "_MAX_WAIT", 100)
+    client.cache("views", shards=1, on_down="raise").behind(lambda batch: None).set("k", 1)
+    keys = cache_shard(cache_prefix(client.namespace, "views"), 0)
+
+    def report(age, due_in):
+        now = client.port.server_ms()
+        client.command("ZADD", keys.since, now - age * 1000, "k")
+        client.command("ZADD", keys.due, now + due_in * 1000, "k")
+        return " ".join(finding.text for finding in backlog(client))
+
+    assert not report(age=900, due_in=900)
+    assert not report(age=120, due_in=0)
+    assert "No flusher" in report(age=120, due_in=-120)
+    assert "No flusher" in report(age=900, due_in=2)  # Each flusher crashes after its claim.
+    assert not report(age=0, due_in=0)
+    run_sync(record_stall(client.port, keys, LOCKED))
+    assert not backlog(client)
+    assert LOCKED in report(age=120, due_in=0)
+
+
+def test_dead_letters_and_a_forbidden_scan_are_notes(client, site, server_url):
+    site.reject("cache", "bob")
+    [finding] = backlog(client)
+    assert (finding.level, "cache dead-letters posts" in finding.fix) == ("note", True)
+    client.command("ACL", "SETUSER", "default", "-scan")
+    findings = check_servers(server_url, client.namespace)
+    assert [found.level for found in findings if found.check == "backlog"] == ["note"]
+    assert "danger" not in {found.level for found in findings}
+
+
+@pytest.mark.parametrize("filler", ["own", "other", "protected", "other database"])
+def test_full_server_is_blamed_on_the_keys_that_fill_it(client, server_url, namespace, filler):
+    client.cache("pages").set("home", "text")
+    client.command("SET", "session", 1)
+    key = f"{namespace}:django:report" if filler == "own" else "celery"
+    with Client.from_url(f"{server_url}?db={int(filler == 'other database')}") as other:
+        other.command("SET", key, "x" * 3_000_000)
+    client.command("CONFIG", "SET", "maxmemory", "3mb")
+    if filler == "protected":
+        client.command("ACL", "SETUSER", "default", "resetkeys", f"~{{{namespace}*")
+    sampled = assess(run_sync(collect(client.port, namespace, 1)))
+    for findings in (check_servers(server_url, namespace), sampled):
+        [memory] = [found for found in findings if found.check == "memory"]
+        assert ("other programs" in memory.text) == (filler != "own")
+        assert filler == "own" or "TTL" not in memory.fix
+
+
+def test_hang_up_at_the_handshake_names_a_proxy(server_url, monkeypatch):
+    class HangUp(socketserver.BaseRequestHandler):
+        def handle(self):
+            self.request.recv(1000)
+
+    connect = Client.from_url
+    monkeypatch.setattr(
+        Client, "from_url", lambda url, **_: connect(url, timeout=30, reconnect_timeout=0.01)
+    )
+    with socketserver.TCPServer(("127.0.0.1", 0), HangUp) as proxy:
+        threading.Thread(target=proxy.serve_forever, args=(0.01,), daemon=True).start()
+        [finding] = check_servers(f"redis://127.0.0.1:{proxy.server_address[1]}", "fp")
+        proxy.shutdown()
+    assert "twemproxy" in finding.fix
+    assert "credentials" in finding.fix
+    [denied] = check_servers(server_url.replace("://", "://app:wrong@"), "fp")
+    assert "proxy" not in denied.fix
