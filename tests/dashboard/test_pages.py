@@ -95,3 +95,10 @@ async def test_schedule_runs_on_request_and_shows_its_result(client, http):
     await asyncio.to_thread(queue.worker().run, burst=True)
     table = (await http.get("/queue?name=mail")).text.partition('aria-label="Schedules"')[2]
     assert all(text in table for text in ("&lt;b&gt;", "Dead", "&lt;i&gt;", "Run now"))
+
+
+async def test_missing_key_links_to_similar_ones(http, client):
+    client.cache("shop").set("<b>42", 1)
+    page = (await http.get("/cache?name=shop&key=42")).text
+    assert 'key=%3Cb%3E42">&lt;b&gt;42</a>' in page
+    assert "Similar key" not in (await http.get("/cache?name=shop&key=43")).text

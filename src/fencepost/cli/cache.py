@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+from dataclasses import asdict
 from typing import Any, Final
 
 import click
@@ -19,6 +21,7 @@ from fencepost.cli.server import ServerGroup, Target, pass_target, server_option
 from fencepost.dashboard.queries import cache as queries
 from fencepost.dashboard.queries.dead_letters import change_writes, read_writes
 from fencepost.dashboard.queries.journals import read_write_behind
+from fencepost.dashboard.queries.similar_keys import SimilarKeys, find_similar
 from fencepost.dashboard.text import key_facts, key_summary
 
 _OUTCOMES: Final = {
@@ -45,11 +48,24 @@ def cache(target: Target) -> None:
 @click.argument("key")
 @pass_target
 def explain(target: Target, name: str, key: str) -> None:
-    """Show the state of KEY in the cache NAME, without changing it."""
+    """Show the state of KEY in the cache NAME, without changing it.
+
+    If KEY has no entry, a few keys that contain it are listed. To find the key of a cached
+    function, pass one of its arguments.
+    """
     report = run_sync(queries.explain(target.client, name, key))
     facts = [f"  {label}: {value}" for label, value in key_facts(report)]
     heading = f"{key}: {report.state} ({target.describe('cache', name)})"
-    target.print(report, [heading, key_summary(report), *facts])
+    similar = run_sync(find_similar(target.client, name, [key] if report.is_missing else []))
+    lines = [heading, key_summary(report), *facts, *_suggestions(similar, key)]
+    target.print({**asdict(report), "similar": similar.matches.get(key, [])}, lines)
+
+
+def _suggestions(similar: SimilarKeys, key: str) -> list[str]:
+    lines = [f"  Similar key: {shlex.quote(match)}" for match in similar.matches.get(key, ())]
+    if not similar.complete:
+        lines.append("  Not every key was searched. function.key(...) returns the key of a call.")
+    return lines
 
 
 @cache.command()
@@ -69,7 +85,8 @@ def invalidate(
 ) -> None:
     """Invalidate KEYS or tags in the cache NAME, including loads in progress.
 
-    Unsaved write-behind values are kept.
+    Unsaved write-behind values are kept. For a key without an entry, a few keys that contain it
+    are listed, but not invalidated.
     """
     if not keys and not tags:
         raise click.UsageError("pass at least one key or --tag")
@@ -80,7 +97,14 @@ def invalidate(
     if valid_tags:
         context = run_sync(queries.cache_context(client, name, remember))
         run_sync(invalidate_tags(client.port, context, valid_tags))
-    lines = [f"{key}: {_OUTCOMES[outcome]} ({where})" for key, outcome in outcomes.items()]
+    # A script that reads JSON does not wait for a scan.
+    missing = [] if target.as_json else [key for key in outcomes if outcomes[key] == "missing"]
+    similar = run_sync(find_similar(client, name, missing))
+    lines = []
+    for key, outcome in outcomes.items():
+        lines.append(f"{key}: {_OUTCOMES[outcome]} ({where})")
+        if outcome == "missing":
+            lines += _suggestions(similar, key)
     lines += [f"tag {tag}: invalidated ({where})" for tag in tags]
     target.print({"keys": outcomes, "tags": tags}, lines)
 

@@ -22,6 +22,7 @@ from fencepost.dashboard.queries.cache import explain
 from fencepost.dashboard.queries.dead_letters import describe_change, read_likes, read_writes
 from fencepost.dashboard.queries.journals import JournalRow
 from fencepost.dashboard.queries.queues import QueueReport, read_queue
+from fencepost.dashboard.queries.similar_keys import find_similar
 from fencepost.errors import Refused
 from fencepost.jobs.selection import PAGE_WIDTH, format_call
 
@@ -127,7 +128,9 @@ async def cache(request: Request) -> Response:
     monitor: Monitor = request.app.state.monitor
     name, key = request.query_params.get("name", ""), request.query_params.get("key", "")
     report = await monitor.run(explain, monitor.client, name, key) if name and key else None
-    return render(request, "cache.html", name=name, key=key, report=report)
+    missing = [key] if report and report.is_missing else []
+    similar = await monitor.run(find_similar, monitor.client, name, missing)
+    return render(request, "cache.html", name=name, key=key, report=report, similar=similar)
 
 
 def problem(request: Request, error: Exception) -> Response:

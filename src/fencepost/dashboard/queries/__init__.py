@@ -4,6 +4,6 @@ They need only a client and never import the application's code. Each is a corou
 port, so a sync client runs it with ``run_sync``.
 
 ``discovery`` finds what a namespace holds, and ``queues``, ``locks`` and ``journals`` read its
-state. ``cache`` explains and invalidates entries, and ``dead_letters`` lists, replays and discards
-failures. ``jobs`` reads or retries one job.
+state. ``cache`` explains and invalidates entries, and ``similar_keys`` searches for them.
+``dead_letters`` lists, replays and discards failures. ``jobs`` reads or retries one job.
 """

@@ -64,6 +64,11 @@ class KeyReport:
     revision: int | None = None
     tags: dict[str, bool] = field(default_factory=dict)
 
+    @property
+    def is_missing(self) -> bool:
+        """Whether no value is stored under the key."""
+        return self.state == "gone" and self.size is None and not self.unsaved
+
 
 async def cache_context(
     client: ClientContext, name: str, remember: float = DEFAULT_REMEMBER

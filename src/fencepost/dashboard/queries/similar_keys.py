@@ -1,0 +1,85 @@
+"""Find the keys of a cache that contain a text, such as the argument of a cached function."""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import unquote
+
+from fencepost._context import ClientContext
+from fencepost._core import commands
+from fencepost._core.keys import cache_prefix
+from fencepost._core.port import Port
+from fencepost._core.serialization.call_keys import encode_argument
+from fencepost.cache.arguments import MAX_KEY_CHARS
+from fencepost.cache.format import MAX_VALUE_OFFSET, Unreadable, decode_metadata
+from fencepost.dashboard.queries.discovery import escape_glob
+from fencepost.errors import FencepostError
+
+_MAX_SCANS: Final = 100
+_KEYS_PER_SCAN: Final = 1000
+_MAX_HEADERS: Final = 100
+_MAX_TEXTS: Final = 20
+_MAX_SHOWN: Final = 5
+# What follows the cache's prefix, with or without shards. Hot-key copies contain "#".
+_ENTRY: Final = re.compile(r"(?:\d{3}\}:)?([^:#}]+)\}?:v")
+
+
+@dataclass(frozen=True, slots=True)
+class SimilarKeys:
+    """The best ``matches`` of each text. The search is ``complete`` if it saw every key."""
+
+    matches: dict[str, list[str]]
+    complete: bool
+
+
+async def find_similar(client: ClientContext, name: str, texts: Sequence[str]) -> SimilarKeys:
+    """Search for the first few texts in one bounded scan. A failed scan is only incomplete."""
+    if not texts:
+        return SimilarKeys({}, complete=True)
+    try:
+        keys, complete = await _scan(client.port, cache_prefix(client.namespace, name))
+    except FencepostError:
+        return SimilarKeys({}, complete=False)
+    return SimilarKeys({text: _best_matches(keys, text) for text in texts[:_MAX_TEXTS]}, complete)
+
+
+async def _scan(io: Port, prefix: str) -> tuple[set[str], bool]:
+    keys: set[str] = set()
+    hashed: list[str] = []
+    cursor = 0
+    for _ in range(_MAX_SCANS):
+        scan = commands.Scan(cursor, f"{escape_glob(prefix)}*:v", _KEYS_PER_SCAN)
+        next_cursor, page = await io.run(scan)
+        for stored in page:
+            entry = _ENTRY.fullmatch(stored.decode(errors="replace"), len(prefix))
+            if entry and "~" in entry[1]:
+                hashed.append(entry.string)
+            elif entry:
+                keys.add(unquote(entry[1]))
+        if not (cursor := int(next_cursor)):
+            break
+    keys |= await _long_keys(io, hashed[:_MAX_HEADERS])
+    return keys, not cursor and len(hashed) <= _MAX_HEADERS
+
+
+async def _long_keys(io: Port, entries: list[str]) -> set[str]:
+    """Read the keys that only the headers of their entries contain in full."""
+    calls = [commands.read("GETRANGE", entry, 0, MAX_VALUE_OFFSET) for entry in entries]
+    keys = set()
+    for head in await io.all(calls):
+        with contextlib.suppress(Unreadable):
+            keys.add(decode_metadata(head).header.key)
+    return {key for key in keys if len(key) <= MAX_KEY_CHARS}
+
+
+def _best_matches(keys: set[str], text: str) -> list[str]:
+    """Rank whole words first, so that 142 and 420 do not crowd out 42."""
+    encoded = encode_argument(text).removeprefix("'")  # As in the key of a cached function.
+    word = re.compile(rf"(?<![^\W_])({re.escape(text)}|{re.escape(encoded)})(?![^\W_])")
+    found = (key for key in keys if text in key or encoded in key)
+    return heapq.nsmallest(_MAX_SHOWN, found, key=lambda key: (not word.search(key), len(key), key))

@@ -1,0 +1,57 @@
+"""``fencepost cache`` suggests keys for a text that has no entry."""
+
+import json
+import shlex
+
+import pytest
+
+from cli.test_cache import run  # noqa: F401 - a fixture
+from fencepost.dashboard.queries import similar_keys
+from support.servers.valkey import ServerProcess
+
+# ruff: noqa: F811
+
+
+@pytest.fixture(scope="module")
+def server_url():
+    """A private server, all of whose keys fit in the bounded scan."""
+    with ServerProcess() as server:
+        yield server.url
+
+
+def suggested(result):
+    assert result.exit_code == 0
+    return [shlex.split(line)[2] for line in result.output.splitlines() if "Similar key" in line]
+
+
+@pytest.mark.parametrize("shards", [0, 4])
+@pytest.mark.parametrize("argument", [42, "zoë@example.com", "/a b:[c]*", "x" * 190], ids=range(4))
+def test_argument_leads_to_the_key_of_its_call(client, run, shards, argument):
+    cache = client.cache("sh[o]p", shards=shards, on_down="raise")
+
+    @cache.cached()
+    def price(product):
+        return 1
+
+    for product in (argument, *range(420, 428)):
+        price(product)
+    client.cache("shop").set(f"a {argument}", 1)
+    keys = suggested(run("explain", cache.name, str(argument)))
+    assert (keys[0], len(keys) <= 5) == (price.key(argument), True)
+    assert json.loads(run("explain", cache.name, str(argument), "--json").stdout)["similar"] == keys
+    assert suggested(run("invalidate", cache.name, str(argument))) == keys
+    assert not suggested(run("explain", cache.name, keys[0]))
+    assert ": invalidated" in run("invalidate", cache.name, keys[0]).output
+    assert keys[0] not in suggested(run("explain", cache.name, str(argument)))
+
+
+def test_incomplete_or_forbidden_scan_is_named_and_fails_nothing(client, run, monkeypatch):
+    assert "Not every key" not in run("explain", "shop", "42").output
+    client.command("ACL", "SETUSER", "default", "-scan")
+    forbidden = run("invalidate", "shop", "42")
+    client.command("ACL", "SETUSER", "default", "+scan")
+    assert (forbidden.exit_code, "Not every key" in forbidden.output) == (0, True)
+    client.command("MSET", *range(400))
+    monkeypatch.setattr(similar_keys, "_MAX_SCANS", 1)
+    monkeypatch.setattr(similar_keys, "_KEYS_PER_SCAN", 1)
+    assert "Not every key" in run("explain", "shop", "42").output
