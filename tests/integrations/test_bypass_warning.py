@@ -127,6 +127,7 @@ async def test_change_of_an_async_session_is_named(engine, server_url, namespace
     [
         ('DELETE FROM "shop"."Orders" WHERE id = 1', "the table Orders"),
         ("/* secret */ insert or ignore into `visits` values ('secret')", "the table visits"),
+        ("UPDATE ONLY stock SET units = 0", "the table stock"),
         ("CALL note('UPDATE secret')", "a statement that starts with CALL"),
         ("'secret'", ""),
     ],

@@ -100,3 +100,21 @@ def test_transaction_that_has_only_read_fills_the_cache(server_url, namespace, d
     published = json.loads(preloaded.Preloaded("sqlalchemy.orm").check_output(command))
     knows_age = database.get_backend_name() == "postgresql"
     assert published == [True, knows_age]
+
+
+AFTER_COMMIT = """
+import sys
+import sqlalchemy as sa
+from sqlalchemy import orm
+from fencepost import Client
+
+with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
+    sessions = orm.sessionmaker()
+    sa.event.listen(sessions, "after_commit", lambda _: print(client.cache("c").get(1, lambda: 7)))
+    sessions().commit()
+"""
+
+
+def test_listener_of_a_commit_can_create_the_first_cache(server_url, namespace):
+    command = [sys.executable, "-c", AFTER_COMMIT, server_url, namespace]
+    assert int(preloaded.Preloaded("sqlalchemy.orm").check_output(command)) == 7

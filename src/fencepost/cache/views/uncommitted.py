@@ -11,7 +11,7 @@ _MAX_NAMED: Final = 3
 _WRITE: Final = re.compile(
     r"""(?: \s | --[^\n]*\n | /\*.*?\*/ )*+
     (?: (?: (?:INSERT|REPLACE|MERGE) (?:\s+\w+){0,2}? \s+INTO | UPDATE | DELETE\s+FROM ) \s+
-        (?:["`]?\w+["`]?\.)? ["`]? (?P<table>\w+)
+        (?: (?:IGNORE|ONLY|OR\s+\w+) \s+ )? (?:["`]?\w+["`]?\.)? ["`]? (?P<table>\w+)
       | (?P<command>[A-Z]+) )""",
     re.DOTALL | re.IGNORECASE | re.VERBOSE,
 )

@@ -1,7 +1,8 @@
 """Observes the transactions and statements of all engines, and keeps them on SQLAlchemy's fast path.
 
 One listener of a connection's event on the ``Engine`` class, even an empty one, sends every statement
-of the process through all of those events. The events of dialects, pools and sessions do not.
+of the process through all of those events. The events of dialects, pools and sessions do not. None of
+them reports each begin and rollback, so three methods of the transaction class are wrapped.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from fencepost._core import undocumented
 
 ON_CURSOR: Final = ("do_execute", "do_executemany", "do_execute_no_params")
 StatementListener = Callable[[Any, str], None]
-BeginListener = Callable[[Connection], None]
+TransactionListener = Callable[[Connection], None]
 
 # Features are imported while other threads run statements. A list may grow while they iterate it,
 # but SQLAlchemy's own collections of listeners would raise.
 _statement_listeners: Final[list[StatementListener]] = []
-_begin_listeners: Final[list[BeginListener]] = []
+_begin_listeners: Final[list[TransactionListener]] = []
 
 
 def before_statement(listener: StatementListener) -> StatementListener:
@@ -31,11 +32,29 @@ def before_statement(listener: StatementListener) -> StatementListener:
     return listener
 
 
-def before_begin(listener: BeginListener) -> BeginListener:
+def before_begin(listener: TransactionListener) -> TransactionListener:
     """Call a listener when a connection begins a transaction, before the listeners of ``begin``."""
     _begin_listeners.append(listener)
     _wrap_begin()
     return listener
+
+
+def before_rollback(listener: TransactionListener) -> None:
+    """Call a listener when a connection rolls back its transaction, or closes it without a commit."""
+
+    def wrap(method: Callable[[RootTransaction], None]) -> Callable[[RootTransaction], None]:
+        @functools.wraps(method)
+        def end(self: RootTransaction) -> None:
+            try:
+                if self.is_active:
+                    listener(self.connection)
+            finally:  # Even an interrupted caller must roll back.
+                method(self)
+
+        return end
+
+    for name in ("rollback", "close"):
+        setattr(RootTransaction, name, wrap(getattr(RootTransaction, name)))
 
 
 def listen_on(connection: Connection, name: str, listener: Callable[..., None]) -> None:
@@ -49,7 +68,6 @@ def listen_on(connection: Connection, name: str, listener: Callable[..., None]) 
 
 @functools.cache
 def _wrap_begin() -> None:
-    """Wrap the constructor of transactions, because no dialect, pool or session sees each of them begin."""
     construct = RootTransaction.__init__
 
     @functools.wraps(construct)

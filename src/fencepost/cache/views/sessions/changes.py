@@ -29,7 +29,10 @@ def explain(transactions: Iterable[Transaction], session: Session | None = None)
         elif transaction.written:
             names.append("a call of invalidate_on_commit()")
         elif transaction.began == UNKNOWN and not names:
-            advice = "it began before the first cache, so create one before the first query"
+            advice = (
+                "it counts as a writer because it began before the first cache, "
+                "so create one before the first query"
+            )
     return uncommitted.explanation(names, advice)
 
 

@@ -51,7 +51,7 @@ from fencepost.sql.connections import driver_calls, events
 _MAX_CACHED_STATEMENT: Final = 8192  # Longer ones have lists of values, and rarely recur.
 _ROLLBACK: Final = re.compile(r"\s*(/\*.*?\*/\s*)?ROLLBACK\b", re.IGNORECASE)
 _QUERY: Final = re.compile(r"\s*(SELECT|WITH)\b", re.IGNORECASE)  # SET TRANSACTION must come first.
-_CONDITIONAL: Final = re.compile(r"\b(NOTHING|IGNORE|WHERE)\b")
+_CONDITIONAL: Final = re.compile(r"\b(NOTHING|IGNORE|WHERE)\b", re.IGNORECASE)
 
 
 def _on_checkout(_driver: object, _record: object, pooled: object) -> None:
@@ -127,6 +127,9 @@ def _note_save(context: Any, transaction: Transaction, statement: str) -> None:
     for save in saving.get():
         if save.is_active:
             save.written[connection] = user, user.get_transaction()
+    if transaction.counts_rows:
+        return
+    transaction.counts_rows = True
     events.listen_on(connection, "after_cursor_execute", _on_result)
     # A bulk insert has already looked for listeners, so it could skip every row unseen.
     if context.execute_style.name == "INSERTMANYVALUES" and _CONDITIONAL.search(statement):
@@ -143,14 +146,10 @@ def _on_result(connection: Connection, cursor: Any, statement: str, *_: object) 
             transaction_of(connection).in_doubt = True
 
 
-def watch_rollback(connection: Connection) -> None:
-    """Record from now on when a connection rolls back a write."""
-    events.listen_on(connection, "rollback", _on_rollback)
-
-
 @fail_safe
 def _on_rollback(connection: Connection) -> None:
     if (transaction := by_connection.get(connection)) is not None and transaction.written:
+        transaction.undone = True
         undone_at[connection] = clock()
 
 
@@ -191,24 +190,18 @@ def _join(session: Session, connection: Connection) -> None:
 
 
 @fail_safe
-def _on_commit(session: Session) -> None:
-    state_of(session).committed = not session.in_nested_transaction()
-
-
-@fail_safe
 def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
         state = state_of(session)
         for ended in state.transactions:
             state.rows_read = min(state.rows_read, ended.began)
-            if ended.written and not state.committed:
+            if ended.undone:
                 undone_at[session] = clock()
             # Only a transaction that the session had joined goes on. A test suite rolls that one
             # back at its end, and expects the cache to work until then.
             ended.changed = False
         state.transactions = []
         state.expired = session.expire_on_commit
-        state.committed = False
 
 
 @fail_safe
@@ -230,10 +223,10 @@ driver_calls.install_on_all_engines()  # For load_timeout.
 events.before_statement(_on_statement)
 # In this order: a transaction that begins between the two counts as unseen, and hides no write.
 events.before_begin(_on_begin)
+events.before_rollback(_on_rollback)
 event.listen(Pool, "checkout", _on_checkout)
 event.listen(Session, "after_transaction_create", _on_session_begin)
 event.listen(Session, "after_begin", _on_connect)
-event.listen(Session, "after_commit", _on_commit)
 event.listen(Session, "after_transaction_end", _on_session_end)
 event.listen(Session, "detached_to_persistent", _on_attach)
 event.listen(Dialect, "handle_error", _on_error)

@@ -37,6 +37,8 @@ class Transaction:
     written: bool = False
     first_write: str = ""
     changed: bool = False  # It has visibly changed rows since a session last left it.
+    undone: bool = False  # It has written and was rolled back.
+    counts_rows: bool = False  # Its connection has the listener for the results of saves.
     in_doubt: bool = False  # A write's value may differ from what the transaction commits.
     saved_tables: frozenset[str | None] = frozenset()  # Saves have changed them; None is unknown.
     is_unseen: bool = False  # It began before the listeners, and the database has not been asked.
@@ -51,7 +53,6 @@ class SessionState:
     rows_read: float
     transactions: list[Transaction] = field(default_factory=list)
     expired: bool = False  # The end of the last transaction expired every row.
-    committed: bool = False  # Its transaction has committed, and is about to end.
     uses_cache: bool = False
     has_attached: bool = False  # A detached row has joined it at some time.
     owner: ref[_Owner] | None = None
