@@ -11,12 +11,12 @@ from sqlalchemy import MetaData, event
 from campus.running import campus, eventually, open_app
 from campus.test_pages import as_browser, sign_in
 from campus.test_seats import RULE, SPRING, make
-from fencepost.campus.domain import booking_tables, detail_tables, periodic, tables
+from fencepost.campus.domain import booking_tables, detail_tables, end_tables, periodic, tables
 from fencepost.sql import migrations
 
 
 def test_revisions_produce_the_declared_tables(each_database):
-    modules = [tables, booking_tables, detail_tables]
+    modules = [tables, booking_tables, detail_tables, end_tables]
     engine = tables.open_engine(each_database)
     migrations.upgrade(engine, *(module.SCHEMA for module in modules))
     declared = MetaData()

@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from fencepost._core.keys import like_shard
 from fencepost.campus.connections import stored_shards
-from fencepost.campus.domain import booking_tables, detail_tables, tables
+from fencepost.campus.domain import booking_tables, detail_tables, end_tables, tables
 from fencepost.campus.logs import log
 from fencepost.errors import ConfigMismatch, FencepostError
 from fencepost.jobs import outbox
@@ -33,6 +33,7 @@ SCHEMAS: Final = (
     tables.SCHEMA,
     booking_tables.SCHEMA,
     detail_tables.SCHEMA,
+    end_tables.SCHEMA,
     fence.SCHEMA,
     guards.SCHEMA,
     likes_schema.SCHEMA,

@@ -7,6 +7,6 @@ installation.
 ``reservations`` holds seats with the SQL in ``seats``. ``bookings`` lists their holders, and
 ``change_notices`` tells them of changes. ``periodic`` has the leader's tasks.
 
-``tables``, ``booking_tables`` and ``detail_tables`` have their migrations in ``revisions``,
-``booking_revisions`` and ``detail_revisions``.
+``tables`` has its migrations in ``revisions``. Those of ``booking_tables``, ``detail_tables`` and
+``end_tables`` are in ``booking_revisions``, ``detail_revisions`` and ``end_revisions``.
 """
