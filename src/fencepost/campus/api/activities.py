@@ -33,6 +33,7 @@ def to_schema(card: Card, user: str | None = None) -> schemas.Activity:
         like_count=None if status is None else status.count,
         liked=None if status is None or user is None else status.liked,
         description=activity.description or UNSET,
+        ends_at=activity.ends_at or UNSET,
     )
 
 

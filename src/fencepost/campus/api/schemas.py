@@ -20,6 +20,13 @@ Text = Annotated[str, Meta(min_length=1, max_length=TEXT_MAX)]
 Description = Annotated[str, Meta(max_length=DESCRIPTION_MAX)]
 User = Annotated[str, Meta(min_length=1, max_length=USER_MAX)]
 Time = Annotated[datetime, Meta(tz=True)]
+End = Annotated[
+    Time,
+    Meta(
+        description="It must be after `starts_at`, and null removes it. An update without it keeps"
+        " the duration, so the end moves with the start."
+    ),
+]
 Count = Annotated[int, Meta(ge=0)]
 Cursor = Annotated[str, Meta(min_length=1)]
 Capacity = Annotated[int, Meta(ge=1, le=CAPACITY_MAX)]
@@ -37,6 +44,7 @@ class NewActivity(Body):
     starts_at: Time
     capacity: Capacity
     description: Description | UnsetType = UNSET
+    ends_at: End | None | UnsetType = UNSET
 
 
 class ActivityChange(Body):
@@ -47,6 +55,7 @@ class ActivityChange(Body):
     starts_at: Time | UnsetType = UNSET
     capacity: Capacity | UnsetType = UNSET
     description: Description | UnsetType = UNSET
+    ends_at: End | None | UnsetType = UNSET
 
 
 class Activity(Body):
@@ -61,6 +70,7 @@ class Activity(Body):
     like_count: Count | None
     liked: bool | None
     description: Description | UnsetType = UNSET
+    ends_at: Time | UnsetType = UNSET
 
 
 class ActivityPage(Body):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Any
@@ -12,9 +12,11 @@ from sqlalchemy import Connection, Engine, Row, Select, delete, func, insert, se
 
 from fencepost.campus.domain import change_notices, edits, seats
 from fencepost.campus.domain.detail_tables import descriptions
+from fencepost.campus.domain.end_tables import VALID_END, ends
 from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.domain.search import Search
 from fencepost.campus.domain.tables import activities, once
+from fencepost.campus.problems import invalid
 from fencepost.sql import guards
 from fencepost.sql.dialects import insert_if_absent, upsert
 from fencepost.sql.transactions import reading, transact
@@ -23,9 +25,15 @@ Cursor = ScheduleCursor | int | None
 """A position on the board, or in the newest-first list: below an id, or None for the top."""
 
 ID_MAX = 2**63 - 1
+TIME_LIMIT = datetime(2200, 1, 1, tzinfo=UTC)
+END_TOO_EARLY = "must be after the start"
+_OPTIONAL = {"description": descriptions, "ends_at": ends}
+"""The fields that have a table of their own, in which an empty value has no row."""
 _COLUMNS = [column for column in activities.c if column.name not in ("like_count", "remind_at")]
 _DESCRIPTION = func.coalesce(descriptions.c.description, "").label("description")
-_ALL: Select[Any] = select(*_COLUMNS, _DESCRIPTION).outerjoin_from(activities, descriptions)
+_ALL: Select[Any] = select(*_COLUMNS, _DESCRIPTION, VALID_END).select_from(
+    activities.outerjoin(ends).outerjoin(descriptions)
+)
 _SEARCH_BATCH = 500
 
 
@@ -38,6 +46,7 @@ class NewActivity:
     starts_at: datetime
     capacity: int
     description: str = field(default="", kw_only=True)
+    ends_at: datetime | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -77,7 +86,7 @@ def _following(after: Cursor, rows: list[Row[Any]], limit: int) -> Cursor:
     if len(rows) <= limit:
         return None
     if isinstance(after, ScheduleCursor):
-        return ScheduleCursor(after.now, (rows[limit].starts_at, rows[limit].id))
+        return after.at(rows[limit].id, rows[limit].starts_at, rows[limit].ends_at)
     return int(rows[limit - 1].id)
 
 
@@ -97,21 +106,38 @@ def _insert(
     connection: Connection, new: NewActivity, created: datetime, organiser: str | None = None
 ) -> Activity:
     row = {**vars(new), "created_at": created, "organiser": organiser}
-    del row["description"]
+    optional = {name: row.pop(name) for name in _OPTIONAL}
     (new_id,) = connection.execute(insert(activities), row).inserted_primary_key or (None,)
     if new_id is None:
         raise LookupError("the database returned no id for the new activity")
-    if new.description:
-        _set_description(connection, new_id, new.description)
+    for name, value in optional.items():
+        if value:
+            _set_optional(connection, new_id, name, value)
     return Activity(**vars(new), id=int(new_id), created_at=created, organiser=organiser)
 
 
-def _set_description(connection: Connection, activity_id: int, description: str) -> None:
-    if description:
-        row = {"activity_id": activity_id, "description": description}
-        connection.execute(upsert(connection, descriptions, ["activity_id"], ["description"]), row)
+def _set_optional(connection: Connection, activity_id: int, name: str, value: object) -> None:
+    table = _OPTIONAL[name]
+    if value:
+        row = {"activity_id": activity_id, name: value}
+        connection.execute(upsert(connection, table, ["activity_id"], [name]), row)
     else:
-        connection.execute(delete(descriptions).filter_by(activity_id=activity_id))
+        connection.execute(delete(table).filter_by(activity_id=activity_id))
+
+
+def _new_end(old: Activity, edited: Mapping[str, Any], *, follows_start: bool) -> datetime | None:
+    """Return an activity's end after an edit, or raise a 422 problem."""
+    start = edited.get("starts_at", old.starts_at)
+    end: datetime | None = edited.get("ends_at", old.ends_at)
+    if end is None:
+        return None
+    if follows_start:
+        end += start - old.starts_at
+    if end <= start:
+        raise invalid({"ends_at": END_TOO_EARLY})
+    if end >= TIME_LIMIT:
+        raise invalid({"starts_at": f"must not move the end beyond the year {TIME_LIMIT.year - 1}"})
+    return end
 
 
 class Activities:
@@ -177,29 +203,31 @@ class Activities:
     ) -> Activity | None:
         """Update an activity and return the result, or None if it does not exist.
 
-        A new time or place gives each seat holder a notice. ``shown`` is as in ``edits.merge``.
+        A new start or place gives each seat holder a notice. A start without ``ends_at`` moves the
+        end equally. ``shown`` is as in ``edits.merge``.
 
         Raises:
-            Problem: The new capacity is below the number of reserved seats (422).
+            Problem: The capacity is below the reserved seats, or the end is invalid (422).
             EditConflict: Somebody else has changed one of the edited fields.
         """
-        time_and_place = select(activities.c.starts_at, activities.c.place).filter_by(
-            id=activity_id
-        )
+        lock = select(activities.c.id).filter_by(id=activity_id).with_for_update()
 
         def work(connection: Connection) -> Activity | None:
             # The row stays locked, so the values read below are the ones that get committed.
-            old = connection.execute(time_and_place.with_for_update()).first()
+            old = _find(connection, activity_id) if connection.scalar(lock) else None
             if old is None:
                 return None
-            edited = changes
-            if shown:
-                edited = edits.merge(changes, shown, vars(_find(connection, activity_id)))
-            if columns := {name: value for name, value in edited.items() if name != "description"}:
+            edited = edits.merge(changes, shown or {}, vars(old))
+            if "starts_at" in edited or "ends_at" in edited:
+                # This also deletes an ignored end, which an earlier start would bring back.
+                edited["ends_at"] = _new_end(old, edited, follows_start="ends_at" not in changes)
+            if columns := {name: value for name, value in edited.items() if name not in _OPTIONAL}:
                 connection.execute(update(activities).filter_by(id=activity_id).values(**columns))
-            if "description" in edited:
-                _set_description(connection, activity_id, edited["description"])
-            if any(edited.get(name, value) != value for name, value in old._asdict().items()):
+            for name in _OPTIONAL:
+                if name in edited:
+                    _set_optional(connection, activity_id, name, edited[name])
+            new = replace(old, **edited)
+            if (new.starts_at, new.place) != (old.starts_at, old.place):
                 change_notices.record(connection, activity_id, old.place, old.starts_at)
             if "capacity" in edited:
                 seats.check_capacity(connection, activity_id)

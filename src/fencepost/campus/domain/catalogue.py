@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from starlette.concurrency import run_in_threadpool
 
-from fencepost.cache import Loaded
+from fencepost.cache import Codec, Loaded
 from fencepost.campus.domain.activities import Activity
 from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.logs import log
@@ -48,6 +48,19 @@ class PageIds:
     next: int | str | None
 
 
+class _ActivityCodec(Codec[Activity]):
+    """Shares entries with release 1.2, so that the two do not keep replacing each other's.
+
+    That release reads an entry without a fingerprint, and ignores its end. Its own entries have a
+    fingerprint and omit the end, so they are reloaded once.
+    """
+
+    fingerprint = b""
+
+    def accepts(self, fingerprint: bytes) -> bool:
+        return not fingerprint
+
+
 class Catalogue:
     """Reads and writes the activities in ``table`` through caches on ``client``."""
 
@@ -55,7 +68,11 @@ class Catalogue:
         self.table = table
         # An edit must be visible in every process when it returns, so it fails while Redis is down.
         self.details: AsyncCache[Activity] = client.cache(
-            "activities", type=Activity, ttl=TTL, writes_on_down="raise", **CACHE_LIMITS
+            "activities",
+            codec=_ActivityCodec(Activity),
+            ttl=TTL,
+            writes_on_down="raise",
+            **CACHE_LIMITS,
         )
         self.board: AsyncCache[PageIds] = client.cache(
             "board", type=PageIds, ttl=BOARD_TTL, **CACHE_LIMITS
@@ -87,7 +104,8 @@ class Catalogue:
 
     async def page(self, after: Cursor, limit: int) -> tuple[list[Activity], int | str | None]:
         """Return a page of activities, and the next page's cursor if there is one."""
-        start = f"upcoming.{after}" if isinstance(after, ScheduleCursor) else after or ""
+        # Release 1.2 caches its own order under "upcoming". The tag invalidates both.
+        start = f"schedule.{after}" if isinstance(after, ScheduleCursor) else after or ""
 
         def load() -> PageIds:
             rows, cursor = self.table.page(after, limit)
@@ -153,7 +171,7 @@ class Catalogue:
         if written.reason == "unreachable":
             # Registering the write shortened the old entry's TTL to a few seconds.
             log.warning("activity %d was updated, but its cache entry was not", activity_id)
-        elif "starts_at" in changes:
+        elif "starts_at" in changes or "ends_at" in changes:
             await self._invalidate_board()
         changed: Activity = written.saved.value
         return changed

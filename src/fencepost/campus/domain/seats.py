@@ -15,8 +15,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
 from typing import Any, Final
 
-from sqlalchemy import Connection, and_, delete, func, select, union, update
+from sqlalchemy import Connection, and_, delete, func, or_, select, union, update
 
+from fencepost.campus.domain.end_tables import VALID_END, ends
 from fencepost.campus.domain.tables import activities, notices, reminders, seats
 from fencepost.campus.problems import Problem, invalid
 from fencepost.errors import UnknownItem
@@ -166,6 +167,7 @@ def seats_of(connection: Connection, user: str) -> list[Any]:
     ``zone``, ``days`` and ``at``. The columns of a missing seat or reminder are None.
     """
     table = activities.c
+    now = datetime.now(UTC)
     reserved = union(
         select(seats.c.activity_id).where(seats.c.user_id == user),
         select(reminders.c.activity_id).where(reminders.c.user_id == user),
@@ -173,13 +175,14 @@ def seats_of(connection: Connection, user: str) -> list[Any]:
     query = (
         select(table.id, table.title, table.place, table.starts_at, table.capacity)
         .add_columns(seats.c.state, seats.c.until, reminders.c.zone, reminders.c.days)
-        .add_columns(reminders.c.at)
+        .add_columns(reminders.c.at, VALID_END)
+        .select_from(activities.outerjoin(ends))
         .outerjoin(seats, and_(seats.c.activity_id == table.id, seats.c.user_id == user))
         .outerjoin(
             reminders, and_(reminders.c.activity_id == table.id, reminders.c.user_id == user)
         )
         .where(table.id.in_(select(reserved)))
-        .where(table.starts_at > datetime.now(UTC) - _LISTED_AFTER_START)
+        .where(or_(table.starts_at > now - _LISTED_AFTER_START, ends.c.ends_at > now))
         .order_by(table.starts_at, table.id)
         .limit(_LIST_LIMIT)
     )

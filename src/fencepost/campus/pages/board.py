@@ -46,6 +46,7 @@ from fencepost.errors import FencepostError, UnknownItem
 from fencepost.likes import LikeStatus
 
 _CONFLICT: Final = "this has meanwhile been changed to “{}”. Save again to replace it with yours"
+_TIMES: Final = ("starts_at", "ends_at")
 PAGE_SIZE: Final = 10
 PULSE_MAX: Final = 200
 NOTICES: Final = {
@@ -246,7 +247,8 @@ async def redirect_to_activity(
                 table.page, position.board_cursor(), PAGE_SIZE, position.search
             )
         if all(other.id != activity.id for other in listed):
-            cursor = ScheduleCursor(datetime.now(UTC), (activity.starts_at, activity.id))
+            top = ScheduleCursor(datetime.now(UTC))
+            cursor = top.at(activity.id, activity.starts_at, activity.ends_at)
             position = ListPosition("/", str(cursor))
     return redirect_to_list(
         visit.request, notice, position=position, anchor=f"activity-{activity.id}"
@@ -277,14 +279,15 @@ async def edit(request: Request) -> Response:
         return show_form(draft=_form_values(activity), shown=shown, errors={})
     shown = {name: form[f"shown_{name}"] for name in FIELDS if f"shown_{name}" in form}
     draft, body = read_activity_form(form)
-    if draft["starts_at"] == _form_values(activity)["starts_at"]:
-        # Keep the seconds, which the form omits.
-        body["starts_at"] = activity.starts_at.isoformat()
+    for name in _TIMES:
+        if body.get(name) and draft[name] == _form_values(activity)[name]:
+            # Keep the seconds, which the form omits.
+            body[name] = getattr(activity, name).isoformat()
     try:
         activity = await visit.campus.change(activity_id, replacement(body), shown)
     except EditConflict as conflict:
         theirs = _form_values(replace(activity, **conflict.stored))
-        theirs["starts_at"] = theirs["starts_at"].replace("T", " ")
+        theirs |= {name: theirs[name].replace("T", " ") for name in _TIMES}
         errors = {name: _CONFLICT.format(theirs[name]) for name in conflict.stored}
         shown |= {name: digest(value) for name, value in conflict.stored.items()}
         return show_form(status=409, draft=draft, shown=shown, errors=errors)
@@ -301,6 +304,7 @@ def _form_values(activity: Activity) -> dict[str, str]:
         "title": activity.title,
         "place": activity.place,
         "starts_at": render.without_zone(activity.starts_at),
+        "ends_at": render.without_zone(activity.ends_at) if activity.ends_at else "",
         "capacity": str(activity.capacity),
         "description": activity.description,
     }

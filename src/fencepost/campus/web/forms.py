@@ -16,7 +16,7 @@ import msgspec
 from starlette.requests import Request
 
 from fencepost._core.keys import bounded
-from fencepost.campus.domain.activities import ID_MAX, NewActivity
+from fencepost.campus.domain.activities import END_TOO_EARLY, ID_MAX, TIME_LIMIT, NewActivity
 from fencepost.campus.domain.detail_tables import DESCRIPTION_MAX
 from fencepost.campus.domain.seats import ReminderRule
 from fencepost.campus.domain.tables import TEXT_MAX, USER_MAX, ZONE_MAX
@@ -30,9 +30,9 @@ CAPACITY_MAX = 100_000
 DAYS_MAX = 30
 LIMIT_MAX = 100
 LIMIT_DEFAULT = 20
-_FIRST, _LAST = datetime(2000, 1, 1, tzinfo=UTC), datetime(2200, 1, 1, tzinfo=UTC)
+_FIRST = datetime(2000, 1, 1, tzinfo=UTC)
 REQUIRED_FIELDS = ("title", "place", "starts_at", "capacity")
-FIELDS = (*REQUIRED_FIELDS, "description")
+FIELDS = (*REQUIRED_FIELDS, "description", "ends_at")
 _TIME_OF_DAY = re.compile(r"(?:[01][0-9]|2[0-3]):[0-5][0-9]")
 _DIGITS = re.compile(r"[0-9]{1,19}")
 _PLAIN_NAME = re.compile(rf"\w[\w.@+-]{{0,{USER_MAX - 1}}}", re.ASCII)  # Passes every other check.
@@ -98,7 +98,7 @@ def new_activity(body: Mapping[str, Any]) -> NewActivity:
 
 
 def replacement(body: Mapping[str, Any]) -> dict[str, Any]:
-    """Validate an update of all required fields. It changes the description only if it has one."""
+    """Validate an update of all required fields. The optional ones may be absent."""
     missing = {name: "is missing" for name in REQUIRED_FIELDS if name not in body}
     return _validate(body, missing)
 
@@ -116,6 +116,7 @@ def _validate(body: Mapping[str, Any], errors: dict[str, str]) -> dict[str, Any]
         "starts_at": instant,
         "capacity": capacity,
         "description": description,
+        "ends_at": lambda value: None if value is None else instant(value),
     }
     values: dict[str, Any] = {}
     for name, value in body.items():
@@ -129,6 +130,8 @@ def _validate(body: Mapping[str, Any], errors: dict[str, str]) -> dict[str, Any]
             values[name] = checks[name](value)
         except InvalidValue as error:
             errors[name] = str(error)
+    if values.get("ends_at") and "starts_at" in values and values["ends_at"] <= values["starts_at"]:
+        errors["ends_at"] = END_TOO_EARLY
     if errors:
         raise invalid(errors)
     return values
@@ -213,8 +216,8 @@ def instant(value: object) -> datetime:
         raise InvalidValue(f"must be an ISO 8601 time, {example}") from error
     if moment.tzinfo is None:
         raise InvalidValue(f"must include a UTC offset, {example}")
-    if not _FIRST <= moment < _LAST:
-        raise InvalidValue(f"must be in the years {_FIRST.year} to {_LAST.year - 1}, in UTC")
+    if not _FIRST <= moment < TIME_LIMIT:
+        raise InvalidValue(f"must be in the years {_FIRST.year} to {TIME_LIMIT.year - 1}, in UTC")
     return moment.astimezone(UTC).replace(microsecond=0)
 
 

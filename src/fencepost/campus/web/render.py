@@ -65,17 +65,27 @@ class Timing(NamedTuple):
 
     Attributes:
         local: The start in campus time. It is naive, because aware times are equal across zones.
+        local_end: The end in campus time, if there is one.
         needs_year: Whether the date is so distant that it is ambiguous without its year.
     """
 
     local: datetime
-    is_past: bool
+    local_end: datetime | None
+    has_begun: bool
+    is_under_way: bool
     needs_year: bool
 
 
-def _timing(start: datetime) -> Timing:
+def _timing(activity: Activity) -> Timing:
     now = datetime.now(UTC)
-    return Timing(_local(start).replace(tzinfo=None), start < now, abs(start - now) > _DISTANT)
+    start, end = activity.starts_at, activity.ends_at
+    return Timing(
+        local=_local(start).replace(tzinfo=None),
+        local_end=None if end is None else _local(end).replace(tzinfo=None),
+        has_begun=start < now,
+        is_under_way=end is not None and start < now < end,
+        needs_year=abs(start - now) > _DISTANT,
+    )
 
 
 def _shared_cards(
@@ -89,9 +99,9 @@ def _shared_cards(
     parts: list[str] = []
     for card in cards:
         activity = card.activity
-        timing = _timing(activity.starts_at)
+        timing = _timing(activity)
         free = None
-        if activity.id in reserved and not timing.is_past:
+        if activity.id in reserved and not timing.has_begun:
             free = max(activity.capacity - reserved[activity.id], 0)
         editable = may_edit(activity)
         parts.append(

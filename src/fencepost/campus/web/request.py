@@ -224,6 +224,9 @@ def read_activity_form(form: Mapping[str, str]) -> tuple[dict[str, str], dict[st
     if "description" in form:
         draft["description"] = form["description"]
     body: dict[str, Any] = {**draft, "starts_at": render.with_zone(draft["starts_at"].strip())}
+    if "ends_at" in form:
+        draft["ends_at"] = form["ends_at"]
+        body["ends_at"] = render.with_zone(form["ends_at"].strip()) or None
     if (capacity := draft["capacity"].strip()).isascii() and capacity.isdecimal():
         body["capacity"] = int(capacity[:9])
     return draft, body
