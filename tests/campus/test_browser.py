@@ -552,7 +552,7 @@ def test_phone_layout_needs_no_horizontal_scrolling(
         visitor.page.goto(visitor.service.url + seat)
         visitor.page.get_by_role("button", name="Hold a seat").click()
         forms = (f"/activities/{item}/edit", f"/activities/{item}/delete")
-        for path in ("/", "/likes", "/seats", seat, *forms):
+        for path in ("/", "/likes", "/seats", f"/activities/{item}", seat, *forms):
             visitor.page.goto(visitor.service.url + path)
             assert overflow(visitor.page) == 0
             targets = visitor.page.locator("button:visible, a:visible, input:visible")
@@ -687,3 +687,53 @@ def test_date_without_a_time_stays_in_the_form(visit) -> None:
         when.evaluate("field => field.form.noValidate = true")
         page.get_by_role("button", name="Add activity").click()
         expect(page.locator("#h-starts_at")).to_have_text("Must not be empty.")
+
+
+def tab_to(page: Page, target: Locator) -> None:
+    page.wait_for_load_state("load")
+    for _ in range(30):
+        page.keyboard.press("Tab")
+        if target.and_(page.locator(":focus")).count():
+            return
+    pytest.fail(f"the Tab key does not reach {target}")
+
+
+@pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
+def test_activity_page_works_by_keyboard_on_a_phone(visit, service, item, script) -> None:
+    address = "https://example.org/" + "w" * 300
+    with service.client() as client:
+        client.patch(f"/api/activities/{item}", json={"description": address}).raise_for_status()
+    with visit(viewport=PHONE, java_script_enabled=script, reduced_motion="reduce") as visitor:
+        page = visitor.page
+        page.goto(service.url)
+        tab_to(page, page.locator(f"#activity-{item} h2 a"))
+        page.keyboard.press("Enter")
+        expect(page).to_have_title("Tea on the roof · campus")
+        tab_to(page, page.get_by_role("link", name=address))
+        assert overflow(page) == 0
+        tab_to(page, page.get_by_label("Your name"))
+        page.keyboard.type("noor\n")
+        expect(page.get_by_text("You are signed in.")).to_be_visible()
+        for liked, count in ((True, "1"), (False, "0")):
+            tab_to(page, visitor.like_button(item))
+            page.keyboard.press("Enter")
+            visitor.wait_for_like(item, liked, count)
+            page.reload()
+            visitor.assert_like(item, liked, count)
+        tab_to(page, page.get_by_role("link", name="Edit"))
+        page.keyboard.press("Enter")
+        page.get_by_label("Until").fill("2150-06-01T18:00")
+        page.get_by_role("button", name="Save").press("Enter")
+        expect(page.locator(".facts")).to_contain_text("to Mon 1 Jun 2150, 18:00")
+        expect(page.get_by_role("heading", name="Tea on the roof", level=1)).to_be_in_viewport()
+
+
+def test_heart_that_a_poll_has_replaced_stays_on_the_activity_page(visit, service, item) -> None:
+    with visit(clock=True) as visitor, service.client() as client:
+        visitor.page.goto(f"{service.url}/activities/{item}")
+        client.put(f"/api/activities/{item}/likes/bob")
+        visitor.skip_to_next_poll()
+        visitor.wait_for_like(item, False, "1")
+        visitor.like_button(item).click()
+        expect(visitor.page.get_by_text("Sign in to like an activity.")).to_be_visible()
+        expect(visitor.page).to_have_title("Tea on the roof · campus")

@@ -398,9 +398,9 @@ class Cost:
 
 
 def with_cache(catalogue: Catalogue, path: str) -> Cost:
-    """The real cache loads once. The board needs two reads: the ids, then the details."""
+    """The real cache loads once. The board reads the ids under way, upcoming ids, and details."""
     del catalogue
-    return Cost(2, 2) if path == "/" else Cost(1, 1)
+    return Cost(3, 3) if path == "/" else Cost(1, 1)
 
 
 def without_coalescing(catalogue: Catalogue, path: str) -> Cost:
@@ -460,7 +460,8 @@ async def test_fifty_concurrent_reloads_of_an_expired_entry_cost_one_read(
             )
             for number in range(BROWSERS)
         ]
-        for browser in browsers:  # connected, and the likes are warm
+        await services[0][0].likes.preload(range(1, 13))  # A read would cache them only later.
+        for browser in browsers:  # This opens the connections.
             assert (await browser.get(path)).status_code == 200
         await expire(services[0][0])
         requests = 0

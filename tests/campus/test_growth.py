@@ -35,6 +35,7 @@ async def test_copy_is_complete_repeatable_and_never_overwrites(
         for path in ("likes/ada?durability=committed", "likes/Ada", "seats/ada", "reminders/ada"):
             (await api.put(f"{url}/{path}", json=RULE)).raise_for_status()
         (await api.patch(url, json={"place": "Roof", "description": "舞\n🩷"})).raise_for_status()
+        (await api.patch(url, json={"ends_at": "2199-01-01T00:00:00Z"})).raise_for_status()
         deleted = await make(api)
         await api.put(f"/api/activities/{deleted}/seats/ada")
         await api.delete(f"/api/activities/{deleted}")

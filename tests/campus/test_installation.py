@@ -86,7 +86,9 @@ async def test_new_and_released_flags_have_the_same_effect(tmp_path, monkeypatch
 async def test_backup_with_a_pending_like_opens_in_another_folder(settings, tmp_path):
     async with open_app(replace(settings, url=None, flusher=False)) as api:
         await api.put("/api/activities/1/likes/ada")
+        await api.patch("/api/activities/1", json={"ends_at": "2199-01-01T00:00:00Z"})
         await command("backup", tmp_path / "b.zip", "--data", settings.data)
     await command("restore", tmp_path / "b.zip", "--data", tmp_path / "new")
     async with open_app(load_settings(tmp_path / "new")) as api:
-        assert (await api.get("/api/activities/1")).json()["like_count"] == 1
+        restored = (await api.get("/api/activities/1")).json()
+        assert (restored["like_count"], restored["ends_at"]) == (1, "2199-01-01T00:00:00Z")

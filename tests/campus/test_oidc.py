@@ -65,6 +65,19 @@ async def test_people_act_only_as_themselves(api, provider):
     assert (await api.put("/api/activities/12/likes/bob", headers=SERVICE)).status_code == 200
 
 
+async def test_activity_page_follows_sign_in_and_offers_only_permitted_edits(api, provider):
+    locked = await api.get("/activities/12")
+    assert (locked.status_code, "Metropolis" in locked.text) == (401, False)
+    assert "/auth/start?next=%2Factivities%2F12" in Forms(locked.text).links
+    provider.claims = {"sub": "ada"}
+    returned = await api.get(await callback_url(api, next="/activities/12"))
+    assert returned.headers["location"] == "/activities/12"
+    await post(api, "/activities", **NEW)
+    for item, links in ((12, 0), (13, 2)):
+        page = (await api.get(f"/activities/{item}")).raise_for_status()
+        assert page.text.count('class="tool"') == links
+
+
 async def test_only_organiser_administrator_or_service_changes_an_activity(api, provider):
     await sign_in(api, provider)
     for title in ("13", "14", "15"):

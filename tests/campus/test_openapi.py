@@ -24,6 +24,7 @@ PAGES = {
     ("GET", "/likes"),
     ("GET", "/hot"),
     ("GET", "/likes/more"),
+    ("GET", "/activities/{id}"),
     ("GET", "/activities/{id}/delete"),
     ("GET", "/activities/{id}/edit"),
     ("POST", "/activities/{id}/edit"),

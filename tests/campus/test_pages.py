@@ -597,11 +597,12 @@ async def test_likes_are_shown_as_unknown_while_redis_is_down(
             assert like_state((await submit(page, "/activities/12/like")).text, 12) == ("true", 1)
             form = Forms((await page.get("/")).text).forms["/activities/12/like"]
             server.kill()
-            shown = await page.get("/")
-            assert shown.status_code == 200
-            assert "can’t be shown right now" in shown.text
-            assert like_state(shown.text, 12) == (None, None)
-            assert "disabled" in Forms(shown.text).buttons["/activities/12/like"]
+            for path in ("/", "/activities/12"):
+                shown = await page.get(path)
+                assert shown.status_code == 200
+                assert "can’t be shown right now" in shown.text
+                assert like_state(shown.text, 12) == (None, None)
+                assert "disabled" in Forms(shown.text).buttons["/activities/12/like"]
             failed = await page.post("/activities/12/like", data=form | {"liked": "0"})
             assert failed.status_code == 503
             assert failed.headers["content-type"].startswith("text/html")
@@ -623,6 +624,8 @@ async def test_request_makes_at_most_one_failing_redis_call(
             shown = {
                 "/": 200,
                 "/pulse?seen=12.1.1": 200,
+                "/activities/12": 200,
+                "/activities/999": 404,
                 "/activities/12/edit": 200,
                 "/activities/12/delete": 200,
                 "/likes": 200,

@@ -33,6 +33,7 @@ ODD_TEXT = [
         "Europe",
     ),
     *("9999-12-31T23:59:59-23:59", "0001-01-01T00:00", "1_2_3", f"1_-{'9' * 16}_1"),
+    f"{'9' * 16}_-1_00{'9' * 16}",
     *(forged(1, "\0"), forged(1, "\ud800")),
 ]
 
@@ -59,7 +60,7 @@ async def test_no_field_value_causes_a_server_error(each_database):
             ):
                 await send("GET", path.format(quote(value)))
             for page, names in (
-                ("1/edit", ("title", "starts_at", "capacity", "after", "csrf")),
+                ("1/edit", ("title", "starts_at", "ends_at", "capacity", "after", "csrf")),
                 ("2/seat", ("act", "days", "at")),
             ):
                 for name in names:

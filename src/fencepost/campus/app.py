@@ -26,6 +26,7 @@ PAGES = [
     Route("/likes/more", board.more),
     Route("/pulse", board.pulse),
     Route("/activities", board.create, methods=["POST"]),
+    Route("/activities/{id}", shareable(board.activity_page)),
     Route("/activities/{id}/like", board.like, methods=["POST"]),
     Route("/activities/{id}/edit", shareable(board.edit), methods=["GET", "POST"]),
     Route("/activities/{id}/delete", shareable(board.delete), methods=["GET", "POST"]),

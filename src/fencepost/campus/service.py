@@ -84,13 +84,30 @@ class Campus:
 
     async def page(self, user: str | None, after: Cursor, limit: int, search: str = "") -> Page:
         """Return a page of cards. If Redis is down, the activities come from SQL without likes."""
-        statuses: dict[int, LikeStatus] = {}
         outage = await self.outage()
         if search or outage is not None:  # Searches rarely repeat, so they are not cached.
             table = self.activities.table
             activities, cursor = await run_in_threadpool(table.page, after, limit, search)
         else:
             activities, cursor = await self.activities.page(after, limit)
+        return await self._with_likes(activities, user, outage, cursor)
+
+    async def single(self, activity_id: int, user: str | None) -> Page:
+        """Return a page with one card, or raise ``UnknownItem``. An outage is as in ``page``."""
+        outage = await self.outage()
+        load = self.activities.get_many if outage is None else self.activities.get_uncached
+        if not (found := await load([activity_id])):
+            raise UnknownItem(f"there is no activity {activity_id}")
+        return await self._with_likes([found[activity_id]], user, outage)
+
+    async def _with_likes(
+        self,
+        activities: list[Activity],
+        user: str | None,
+        outage: FencepostError | None,
+        cursor: int | str | None = None,
+    ) -> Page:
+        statuses: dict[int, LikeStatus] = {}
         if outage is None:
             try:
                 statuses = await self.statuses((activity.id for activity in activities), user)

@@ -44,7 +44,7 @@ class NewActivity(Body):
     starts_at: Time
     capacity: Capacity
     description: Description | UnsetType = UNSET
-    ends_at: End | None | UnsetType = UNSET
+    ends_at: End | UnsetType | None = UNSET
 
 
 class ActivityChange(Body):
@@ -55,7 +55,7 @@ class ActivityChange(Body):
     starts_at: Time | UnsetType = UNSET
     capacity: Capacity | UnsetType = UNSET
     description: Description | UnsetType = UNSET
-    ends_at: End | None | UnsetType = UNSET
+    ends_at: End | UnsetType | None = UNSET
 
 
 class Activity(Body):

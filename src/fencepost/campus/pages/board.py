@@ -1,4 +1,4 @@
-"""The board and the pages that change its activities.
+"""The board, and the pages that show and change its activities.
 
 They work with plain forms and links, and htmx submits the same forms in place.
 
@@ -66,7 +66,9 @@ SIGN_IN_REASONS: Final = {  # These appear in the form, because a phone scrolls 
 
 
 async def _feed(visit: Visit, position: ListPosition) -> Page:
-    """Return one page of the board or of the visitor's likes."""
+    """Return one page of the board or of the visitor's likes, or a single activity."""
+    if position.activity_id:
+        return await visit.campus.single(position.activity_id, visit.name)
     if position.path == "/":
         return await visit.campus.page(
             visit.name, position.board_cursor(), PAGE_SIZE, position.search
@@ -104,8 +106,11 @@ async def render_board(
         bookings.cancellations_for_board(user, cached=feed.outage is None),
         bookings.changes_for_board(user, cached=feed.outage is None),
     )
+    template = "board.html" if position.path == "/" else "likes.html"
+    if position.activity_id:
+        template = "activity.html" if trusted else "board.html"
     return visit.reply(
-        "board.html" if position.path == "/" else "likes.html",
+        template,
         status=status,
         feed=feed,
         reserved=reserved,
@@ -123,8 +128,20 @@ async def render_board(
 
 async def home(request: Request) -> Response:
     """Show the board or the visitor's likes."""
+    return await _show(request, ListPosition.read(request.query_params, route_path(request.scope)))
+
+
+async def activity_page(request: Request) -> Response:
+    """Show one activity, as a list of one card."""
+    require_access(request)
+    position = ListPosition.of_activity(route_path(request.scope))
+    if position is None:
+        raise Problem("not-found", "There is no such activity.")
+    return await _show(request, position)
+
+
+async def _show(request: Request, position: ListPosition) -> Response:
     query = request.query_params
-    position = ListPosition.read(query, route_path(request.scope))
     return await render_board(
         load_visit(request),
         position=position,
@@ -180,7 +197,10 @@ async def pulse(request: Request) -> Response:
     gone = [item for item in dict.fromkeys(to_check) if item not in existing]
     if not cards and not gone:
         return Response(status_code=204)
-    return visit.reply("_updates.html", cards=cards, gone=gone)
+    position = ListPosition.read(request.query_params)
+    if position.activity_id in gone:
+        return Response(status_code=204, headers={"HX-Refresh": "true"})
+    return visit.reply("_updates.html", cards=cards, gone=gone, position=position)
 
 
 async def like(request: Request) -> Response:
@@ -326,7 +346,9 @@ async def delete(request: Request) -> Response:
         if not visit.is_admin:
             await _editable(visit, activity_id)
         await visit.campus.delete(activity_id)
-    return redirect_to_list(request, "deleted", position=position)
+    return redirect_to_list(
+        request, "deleted", position=BOARD if position.activity_id else position
+    )
 
 
 async def _editable(visit: Visit, activity_id: int) -> Activity:

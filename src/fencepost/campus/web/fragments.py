@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Final
 import jinja2
 from markupsafe import Markup, escape
 
+from fencepost.campus.web.links import linkify
+
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
@@ -41,6 +43,7 @@ def new_environment() -> jinja2.Environment:
         lstrip_blocks=True,
     )
     environment.filters["seen"] = lambda card: seen(card.activity.id, card.status)
+    environment.filters["linkify"] = linkify
     return environment
 
 

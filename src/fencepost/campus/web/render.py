@@ -130,7 +130,7 @@ def page(
     **context: Any,
 ) -> Response:
     """Render a template as an HTML response."""
-    html = _templates.get_template(name).render(context, root=root(request))
+    html = _templates.get_template(name).render(context, root=root(request), request=request)
     return HTMLResponse(html, status, headers=headers)
 
 

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from fencepost.campus.domain.activities import Activity
     from fencepost.campus.service import Campus
 
+_ACTIVITY_PATH: Final = re.compile(r"/activities/([1-9][0-9]{0,17})")
 _TABS_AND_BREAKS: Final = re.compile(r"[\t\n\v\f\r\x85\u2028\u2029]+")
 
 
@@ -32,14 +33,22 @@ class ListPosition:
     """A position in a list. Forms and links carry it so that they can return there.
 
     Args:
-        path: The list's path: ``/``, ``/likes`` or ``/seats``.
+        path: The list's path: ``/``, ``/likes``, ``/seats`` or ``/activities/ID``.
         after: The page's cursor, or an empty string for the first page.
         search: The words that the board is filtered by, if any.
+        activity_id: The id in the path of an activity's own page.
     """
 
     path: str = "/"
     after: str = ""
     search: str = ""
+    activity_id: int | None = None
+
+    @classmethod
+    def of_activity(cls, path: str) -> ListPosition | None:
+        """Return the position of the activity's page at ``path``, or None for any other path."""
+        match = _ACTIVITY_PATH.fullmatch(path)
+        return cls(path, activity_id=int(match[1])) if match else None
 
     @classmethod
     def read(cls, fields: Mapping[str, str], path: str = "") -> ListPosition:
@@ -50,6 +59,8 @@ class ListPosition:
         """
         after = fields.get("after", "")
         origin = fields.get("from", "")
+        if not path and (page := cls.of_activity(f"/{origin}")):
+            return page
         path = path or (f"/{origin}" if origin in ("likes", "seats") else "/")
         position = cls(path, after, optional_text(fields, "q") if path == "/" else "")
         if path == "/":
