@@ -1,6 +1,7 @@
 """The ends of activities: the API, the forms, the board's order, and release 1.2 beside this one."""
 
 import re
+import secrets
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -16,6 +17,7 @@ from fencepost.campus.domain import detail_tables, end_tables, tables
 from fencepost.campus.domain.activities import Activities, NewActivity
 from fencepost.campus.domain.end_tables import ends
 from fencepost.campus.domain.schedule import ScheduleCursor
+from fencepost.campus.health import SCHEMAS
 from fencepost.sql import migrations
 from support.releases import ALL_RELEASES, release_env
 from support.until import until
@@ -180,7 +182,7 @@ def reads_a_whole_table(connection, sql, parameters):
 
 
 def test_paging_uses_indexes(engine):
-    count = 5000  # From this size on, the planners choose as they do for 100,000.
+    count = 5000  # A planner would rather read a smaller table whole.
     starts = {item: NOON + (item - count * 0.9) * HOUR for item in range(1, count)}
     with engine.begin() as connection:
         rows = [FAIR | {"id": item, "starts_at": start} for item, start in starts.items()]
@@ -202,6 +204,21 @@ def test_paging_uses_indexes(engine):
     engine.dispose()  # SQLite caches the result of EXPLAIN per connection.
     with engine.connect() as connection:  # Negative control.
         assert reads_a_whole_table(connection, *queries[0])
+
+
+def test_role_that_cannot_add_the_table_is_told_how_to_upgrade(serve, settings, postgres_url):
+    engine = tables.open_engine(replace(settings, database=postgres_url))
+    migrations.upgrade(engine, *(schema for schema in SCHEMAS if schema is not end_tables.SCHEMA))
+    role = f"u{secrets.token_hex(4)}"
+    with engine.begin() as connection:
+        connection.exec_driver_sql(f"CREATE USER {role}")
+        connection.exec_driver_sql(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
+        connection.exec_driver_sql("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+    engine.dispose()
+    options = ("--url", settings.url, "--namespace", settings.namespace)
+    code, _, errors = serve(*options, "--database", str(engine.url.set(username=role))).wait()
+    assert code == 1
+    assert re.search("permission denied.*fencepost db upgrade --campus", errors)
 
 
 async def test_release_1_2_keeps_serving_beside_this_one(serve, each_database):

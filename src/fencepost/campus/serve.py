@@ -96,7 +96,8 @@ def serve_on(listener: socket.socket, settings: Settings, hook: ServingHook) -> 
             return runner.run(_serve(listener, settings, hook))
     except SQLAlchemyError as error:
         first_line = str(error).partition("\n")[0]
-        raise CannotServe(f"cannot use the database: {first_line}") from error
+        reason = "; ".join([first_line, *getattr(error, "__notes__", ())])
+        raise CannotServe(f"cannot use the database: {reason}") from error
     except FencepostError as error:
         from_sql = isinstance(error.__cause__, SQLAlchemyError)
         if from_sql or not isinstance(error, Unavailable | OutcomeUnknown):

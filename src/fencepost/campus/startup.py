@@ -82,7 +82,7 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         likes = open_likes(client, store, embedded=settings.url is None, shards=shards)
         await _require_own_database(client, likes, is_new=shards is None)
         await run_in_threadpool(use_wal, engine)
-        await run_in_threadpool(migrations.upgrade, engine, *SCHEMAS)
+        await run_in_threadpool(_upgrade_tables, engine)
         await check_with_retries(likes, finish_upgrade=finish_upgrade)
         table = Activities(engine)
         if settings.samples:
@@ -122,6 +122,16 @@ def _inspect_database(engine: Engine, namespace: str) -> int | None:
         if fence.SCHEMA.missing(connection):
             return None
     return stored_shards(engine, namespace)
+
+
+def _upgrade_tables(engine: Engine) -> None:
+    try:
+        migrations.upgrade(engine, *SCHEMAS)
+    except SQLAlchemyError as error:
+        error.add_note(
+            "if this role may not create tables, run `fencepost db upgrade --campus` with one that may"
+        )
+        raise
 
 
 async def _require_own_database(client: AsyncClient, likes: AsyncLikes, *, is_new: bool) -> None:

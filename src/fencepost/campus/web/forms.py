@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import unicodedata
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, TypeVar
@@ -110,7 +110,7 @@ def changes(body: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _validate(body: Mapping[str, Any], errors: dict[str, str]) -> dict[str, Any]:
-    checks = {
+    checks: dict[str, Callable[[object], object]] = {
         "title": text,
         "place": text,
         "starts_at": instant,
