@@ -8,10 +8,11 @@ from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from sqlalchemy import MetaData, event
 
-from campus.running import campus, eventually, open_app
+from campus.running import campus, command, eventually, open_app
 from campus.test_pages import as_browser, sign_in
 from campus.test_seats import RULE, SPRING, make
 from fencepost.campus.domain import booking_tables, detail_tables, end_tables, periodic, tables
+from fencepost.campus.health import SCHEMAS
 from fencepost.sql import migrations
 
 
@@ -33,6 +34,16 @@ def test_revisions_produce_the_declared_tables(each_database):
         differences = compare_metadata(context, declared)
     engine.dispose()
     assert differences == []
+
+
+@pytest.mark.parametrize("option", ["--campus", "--schema=ends"])
+async def test_upgrade_command_creates_every_campus_table(settings, sqlite_url, option):
+    assert (await command("db", "upgrade", "--database", sqlite_url, option)).exit_code == 0
+    engine = tables.open_engine(replace(settings, database=sqlite_url))
+    with engine.connect() as connection:
+        pending = [schema for schema in SCHEMAS if not schema.status(connection).current]
+    engine.dispose()
+    assert all(table.name.startswith("fencepost_") for each in pending for table in each.tables)
 
 
 async def test_text_round_trips_and_similar_names_stay_distinct(each_database):

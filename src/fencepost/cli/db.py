@@ -76,7 +76,7 @@ def _upgrade(engine: Engine, names: tuple[str, ...], campus: bool, sql: bool) ->
 
     with engine.connect() as connection:
         selected = set(names or ALL_SCHEMAS.keys() - CAMPUS_SCHEMAS - OPTIONAL_SCHEMAS.keys())
-        needs_activities = "campus" in names or "details" in names
+        needs_activities = "campus" in names or "details" in names or "ends" in names
         if needs_activities or campus or (not names and "campus" in installed_schemas(connection)):
             selected |= CAMPUS_SCHEMAS
         schemas = [load_schema(name) for name in ALL_SCHEMAS if name in selected]

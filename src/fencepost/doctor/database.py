@@ -33,6 +33,7 @@ _SCHEMA_FEATURES: Final = {
     "campus": ("campus",),
     "bookings": ("campus",),
     "details": ("campus",),
+    "ends": ("campus",),
 }
 _UPGRADE: Final = (
     "Run `fencepost db upgrade`, or call create_tables(). In Django, run `manage.py migrate`."

@@ -20,11 +20,12 @@ SCHEMA_MODULES: Final = {
     "campus": "fencepost.campus.domain.tables",
     "bookings": "fencepost.campus.domain.booking_tables",
     "details": "fencepost.campus.domain.detail_tables",
+    "ends": "fencepost.campus.domain.end_tables",
 }
 OPTIONAL_SCHEMAS: Final = {"reactions": "fencepost.likes.sql.schema.reactions"}
 """A database is complete without these, and a role needs no privileges on them until they are used."""
 ALL_SCHEMAS: Final = SCHEMA_MODULES | OPTIONAL_SCHEMAS
-CAMPUS_SCHEMAS: Final = frozenset({"campus", "bookings", "details"})
+CAMPUS_SCHEMAS: Final = frozenset({"campus", "bookings", "details", "ends"})
 
 
 def load_schema(name: str) -> Schema:
