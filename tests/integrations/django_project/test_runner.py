@@ -100,6 +100,26 @@ class Extending(Base):
         assert cache.get("key") is None
         self.setUpTestData()
         assert cache.get("key") == "class"
+
+class Borrowing(TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        Base.setUpTestData.__func__(cls)
+        TestCase.setUpTestData()
+        assert cache.get("key") == "class"
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.setUpTestData()
+        assert cache.get("key") == "class"
+
+    def test_one(self):
+        assert cache.add("other", "test")
+
+class Assigning(TestCase):
+    setUpTestData = Base.setUpTestData
+    test_one = Inheriting.test_one
 """
 FAILING_SUBTEST = """
     def test_numbers(self):
@@ -262,7 +282,7 @@ def test_every_test_gets_an_empty_server_and_the_configured_one_gets_nothing(run
         client.command("CONFIG", "RESETSTAT")
         code, output = run(command, TESTS + CLASS_DATA, url=server.unix_url)
         assert code == 0, output
-        assert "Ran 8 tests" in output or "8 passed" in output
+        assert "Ran 10 tests" in output or "10 passed" in output
         assert b"total_connections_received:0" in client.command("INFO", "stats")
 
 

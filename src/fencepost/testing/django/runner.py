@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import sys
 from argparse import ArgumentParser
 from collections.abc import Iterator
 from typing import Any
 from unittest import TestCase, mock
 
-from django import test as django_test
+from django.test import testcases
 from django.test.runner import DiscoverRunner, ParallelTestSuite, RemoteTestRunner
 from django.test.utils import iter_test_cases
 
@@ -20,44 +21,46 @@ from fencepost.testing.shared import PARENT_VARIABLE, SharedServer, is_configure
 __all__ = ["FencepostRunner"]
 
 
+def _reset_after_data(owner: Any, isolation: Isolation) -> contextlib.AbstractContextManager[Any]:
+    """Patch a class's own ``setUpTestData`` to empty the server when Django has called it.
+
+    A reset in ``run()`` would be too late, because Django sets up each test before it calls that.
+    One in ``setUpClass()`` would miss a class whose decorator keeps the original, as freezegun does.
+    """
+    own = vars(owner)["setUpTestData"]
+    resolved = owner.setUpTestData
+
+    def set_up_and_reset(cls: type, *args: Any, **kwargs: Any) -> Any:
+        set_up = own.__get__(None, cls) if isinstance(own, classmethod) else resolved
+        result = set_up(*args, **kwargs)
+        # The project's own calls must keep their data.
+        caller = sys._getframe(1)  # noqa: SLF001
+        if caller.f_globals is vars(testcases) and caller.f_code.co_name == "setUpClass":
+            isolation.reset()
+        return result
+
+    return mock.patch.object(owner, "setUpTestData", classmethod(set_up_and_reset))
+
+
 @contextlib.contextmanager
 def _resetting(suite: Any, isolation: Isolation, pending_likes: bool) -> Iterator[None]:
     """Empty the server now, and after each ``setUpTestData`` and each test of the suite."""
     run = TestCase.run
-    in_test = False
 
     # Nothing is stored on the test, because Django pickles it to report a subtest.
     def run_and_reset(test: TestCase, result: Any = None) -> Any:
-        nonlocal in_test
-        in_test = True
         try:
             with keep_likes_pending() if pending_likes else contextlib.nullcontext():
                 return run(test, result)
         finally:
-            in_test = False
             isolation.reset()
 
-    # A reset in run() would be too late, because Django sets up each test before it calls that.
-    # One in setUpClass() would miss a class whose decorator has kept the original, as freezegun does.
-    def patch_test_data(owner: Any) -> contextlib.AbstractContextManager[Any]:
-        own = vars(owner).get("setUpTestData")
-
-        def set_up_and_reset(cls: Any, *args: Any, **kwargs: Any) -> Any:
-            set_up = own.__get__(None, cls) if own else super(owner, cls).setUpTestData
-            result = set_up(*args, **kwargs)
-            if cls is owner and not in_test:  # A subclass or a test may call it too.
-                isolation.reset()
-            return result
-
-        return mock.patch.object(owner, "setUpTestData", classmethod(set_up_and_reset))
-
-    # For a subclass of a decorated class, freezegun sets up the base class instead.
-    classes = {cls for test in iter_test_cases(suite) for cls in type(test).__mro__}
+    tests = (test for test in iter_test_cases(suite) if isinstance(test, testcases.TestCase))
+    owners = {cls for test in tests for cls in type(test).__mro__ if "setUpTestData" in vars(cls)}
     isolation.reset()
     with mock.patch.object(TestCase, "run", run_and_reset), contextlib.ExitStack() as stack:
-        for cls in classes:
-            if issubclass(cls, django_test.TestCase):
-                stack.enter_context(patch_test_data(cls))
+        for owner in owners:
+            stack.enter_context(_reset_after_data(owner, isolation))
         yield
 
 
