@@ -37,6 +37,7 @@ from fencepost import Client
 
 with Client.from_url({url!r}, namespace={namespace!r}) as client:
     mail = client.jobs("mail")
+    sms = client.jobs("sms")
 """
 REOPENING_HOOK = """
 lifespan = client.lifespan()
@@ -116,3 +117,11 @@ def test_worker_names_the_cure_for_a_closed_client(tmp_path, server_url, namespa
     run = preloaded.WORKER.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert run.returncode == code, run.stderr
     assert "create the client at module level, outside a `with` block" in run.stderr
+
+
+def test_hook_of_one_queue_lets_all_start_with_a_closed_client(tmp_path, server_url, namespace):
+    application = CLOSED.format(url=server_url, namespace=namespace) + REOPENING_HOOK
+    (tmp_path / "app.py").write_text(application)
+    command = [sys.executable, "-m", "fencepost", "jobs", "work", "--burst", "app:mail", "app:sms"]
+    run = preloaded.WORKER.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert "working on sms" in run.stdout, run.stderr
