@@ -114,7 +114,7 @@ class LikeOptions:
             0.25 s until the flusher has caught up. Use a large value to absorb bursts instead.
         max_age_dirty: The limit on the age of the oldest pending change. At 50% of it, flushes
             ignore ``flush_delay``. At 75%, callers wait for their commit. At 100%, likes raise
-            ``Overloaded``.
+            ``Overloaded``. Changes that the database rejects, or that wait for a lock, do not count.
         max_dirty: The limit on items with pending changes. It has the same three thresholds.
         commit_wait: The timeout for ``durability="committed"``.
         rounds: The number of attempts per call, before conflicts with flushes or with a new epoch
