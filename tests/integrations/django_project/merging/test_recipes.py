@@ -291,17 +291,18 @@ def test_control_merge_that_reads_before_its_locks_is_wrong(site, protection, re
 @pytest.mark.parametrize(("kind", "keep_totals"), [("votes", True)])
 def test_merges_keep_the_votes_that_have_no_rows(site):
     site.seed({(1, "ann"): 1, (1, "bob"): -1, (2, "ann"): 1, (2, "cy"): 1, (3, "bob"): 1})
-    with site.engine.begin() as db:  # The columns of post 3 stay below its rows.
+    with site.engine.begin() as db:  # The columns of post 3 are below its rows.
+        db.execute(sa.update(Post).filter_by(id=3).values(ups=0, score=0))
         db.execute(sa.update(Post).filter_by(id=1).values(ups=10, downs=50, score=-40))
         db.execute(sa.update(Post).filter_by(id=2).values(ups=500, downs=3, score=497))
     with pytest.raises((sa.exc.NoResultFound, ObjectDoesNotExist)):
         site.recipes.merge("post", 1, 99)
-    columns = sa.select(Post.ups, Post.downs, Post.score).where(Post.id < 3).order_by(Post.id)
+    columns = sa.select(Post.ups, Post.downs, Post.score).where(Post.id < 4).order_by(Post.id)
     for old in 1, 1, 2:  # Neither a repetition nor a merge into itself adds anything.
         site.recipes.merge("post", old, 2)
-        assert site.read(columns) == [(0, 0, 0), (509, 53, 456)]
+        assert site.read(columns) == [(0, 0, 0), (509, 53, 456), (0, 0, 0)]
     site.recipes.merge("user", "bob", "cy")
-    assert site.read(columns) == [(0, 0, 0), (509, 52, 457)]
+    assert site.read(columns) == [(0, 0, 0), (509, 52, 457), (1, 0, 1)]
     assert [each.score for each in site.likes.status_many([1, 2, 3]).values()] == [0, 457, 1]
 
 
