@@ -6,7 +6,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session, registry
 
 from fencepost import AsyncClient, Refused
-from fencepost.integrations.sqlalchemy import track_deletions
+from fencepost.integrations.sqlalchemy import track_changes, track_deletions
 from fencepost.likes import AsyncSqlLikes
 from likes.reactions.conftest import make_site
 from likes.reactions.site import OPTIONS
@@ -155,6 +155,19 @@ def test_tracked_deletion_subtracts_only_the_users_likes(make_site, votes):
     assert forum.shown() == forum.stored() == [499, 8999, 40]
 
 
+@likes_and_votes
+def test_own_view_maintains_the_named_columns(make_site, votes):
+    forum = Forum(make_site(), votes)
+    posts = forum.site.posts
+    track_changes(forum.open(durability="committed"))
+    forum.cache.preload([1])
+    rows = forum.site.table
+    with Session(forum.site.engine) as session, session.begin():
+        session.execute(rows.delete().filter_by(item=1, who=1))
+        session.execute(posts.update().filter_by(id=1).values(total=499, ups=499, score=499))
+    assert forum.shown() == forum.stored() == [499, 9000, 40]
+
+
 @pytest.mark.anyio
 async def test_async_kind_shows_the_larger_of_column_and_rows(make_site, database_url):
     site = make_site(database_url, kinds=[1, -1])
@@ -183,7 +196,7 @@ def test_option_needs_a_column_for_each_kind(make_site):
         ({"counts": {1: c.ups}}, r"none for \[-1\]"),
         ({"counts": {1: c.ups, -1: c.downs, 2: c.ups}}, r"none for \[1, 2\]"),
         ({"kinds": None, **site.vote_columns}, "list the kinds"),
-        ({"kind": None, "kinds": (), "count": None}, "set count="),
+        ({"kind": None, "kinds": (), "count": None}, "set count=.*own view"),
         ({"keep_totals": "no"}, "True or False"),
     ]:
         with pytest.raises(Refused, match=message):

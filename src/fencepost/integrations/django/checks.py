@@ -53,7 +53,9 @@ def check_settings(**_: object) -> list[Any]:
 def _unprotected(schema: LikeModels, field: Any) -> Any:
     is_score = schema.kinds is not None and field is schema.kinds.score
     content, protected = ("score", "ScoreField") if is_score else ("like count", "LikeCountField")
-    if schema.kinds is None:
+    if schema.keeps_totals:  # That setting needs the field.
+        own_view = "the rows and keeps this field, silence this check"
+    elif schema.kinds is None:
         own_view = 'the likes and keeps this count, set "COUNT": None'
     else:
         own_view = "the reactions and keeps this field, omit COUNT, COUNTS and SCORE"

@@ -197,7 +197,8 @@ class Totals:
             raise Refused(
                 "keep_totals needs a separate count column for each kind, but counts= (COUNTS in "
                 f"Django) has none for {missing!r:.200}. A score or a sum does not give those counts, "
-                "so add the columns and fill them from your totals in SQL"
+                "so add the columns and fill them from your totals in SQL. Name them even if your "
+                "own view maintains them"
             )
         return own
 

@@ -235,7 +235,10 @@ class LikeTables:
         self.keep_totals = keep_totals
         self.kept_counts = self.totals.column_per_kind() if keep_totals and self.totals else {}
         if keep_totals and self.counts is None:
-            raise Refused("keep_totals needs a count column; set count= (COUNT in Django)")
+            raise Refused(
+                "keep_totals needs a count column; set count= (COUNT in Django), even if your own "
+                "view maintains it"
+            )
 
     def _resolve_items(self, item: Any, count: Any) -> None:
         item, count = (getattr(column, "expression", column) for column in (item, count))
