@@ -63,7 +63,6 @@ def test_totals_survive_clicks_pruning_and_repairs(make_site, database_url, vote
     cache = forum.open(trust_count=False)
     cache.check()
     assert "repair()" not in caplog.text
-    assert "nothing recounts" not in caplog.text
     assert forum.shown() == [500, 9000, 40]
     assert [forum.click(post, 7) for post in (1, 2, 3)] == [501, 9001, 41]
     assert cache.audit().differences == ()
@@ -117,16 +116,6 @@ def test_check_samples_the_oldest_items(make_site, votes, caplog):
     forum.site.sql(forum.site.posts.insert(), [{"id": post} for post in range(4, 30)])
     forum.open(keep_totals=False).check()
     assert "is 500 for item 1" in caplog.text
-
-
-@likes_and_votes
-@pytest.mark.parametrize("total", [None, 1, 2])
-def test_check_warns_about_a_kept_count_below_its_rows(make_site, votes, total, caplog):
-    forum = Forum(make_site(), votes)
-    forum.set_total(1, total)
-    forum.open().check()
-    assert ("for item 1, but its rows in the table reactions give 2" in caplog.text) == (total != 2)
-    assert "repair()" not in caplog.text
 
 
 @likes_and_votes

@@ -7,11 +7,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from sqlalchemy import Connection, Table, func, inspect, select, text
+from sqlalchemy import Connection, Table, inspect, select, text
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
-from fencepost.likes.pending import by_kind
 from fencepost.likes.protocol.audit import REPAIR_CAVEAT
 from fencepost.likes.sql.checks import collations
 from fencepost.likes.sql.checks.audit import count_rows, wrong_columns
@@ -98,7 +97,7 @@ def setup_warnings(connection: Connection, tables: LikeTables) -> list[str]:
 def drift_warnings(connection: Connection, tables: LikeTables) -> list[str]:
     """Describe each of the item's columns that differs from the rows, among a few items."""
     if tables.keep_totals:
-        return _run(connection, tables, (_examine_kept_totals,))
+        return []
     return _run(connection, tables, (_examine_count, _examine_totals))
 
 
@@ -163,31 +162,6 @@ def _examine_count(connection: Connection, tables: LikeTables) -> Iterator[str]:
                 f"the store where=. If the count is wrong, call repair(). {REPAIR_CAVEAT}"
             )
             return
-
-
-def _examine_kept_totals(connection: Connection, tables: LikeTables) -> Iterator[str]:
-    """Warn about a count below its rows among a few items. No pruning or import explains that."""
-    columns: list[Any] = [*tables.kept_counts.values()] or [tables.count]
-    query = select(tables.item, *(func.coalesce(column, 0) for column in columns))
-    sample = rows_in(connection, query, tables.item, _newest_and_oldest(connection, tables))
-    small = {item: stored for item, *stored in sample if max(stored) <= _MAX_SAMPLED_COUNT}
-    if tables.kinds is None:
-        counted = {item: [rows] for item, rows in count_rows(connection, tables, [*small]).items()}
-    else:
-        counted = {
-            item: [by_kind(tally)[key] for key in tables.kept_counts]
-            for item, tally in count_kinds(connection, tables, tables.kinds, [*small]).items()
-        }
-    for item, numbers in counted.items():
-        for column, stored, rows in zip(columns, small[item], numbers, strict=True):
-            if stored < rows:
-                yield (
-                    f"{column} is {stored} for item {item!r}, but its rows in the table "
-                    f"{tables.likes.name} give {rows}. With keep_totals nothing recounts, and "
-                    "pruning loses the difference. Raise such counts to their rows in SQL, correct "
-                    "any score, and call invalidate_all()"
-                )
-                return
 
 
 def _examine_totals(connection: Connection, tables: LikeTables) -> Iterator[str]:
