@@ -535,3 +535,9 @@ def mass_invalidation(run):
     """A job invalidates a function with three default arguments for 2,000 users."""
     run.call("send", "invalidate_feeds", run.post)
     run.wait_for_effect("feeds", run.post, timeout=120)
+
+
+@scenario("flask", defaults="newest")
+def stamp_in_each_request(run):
+    for commits_first in (False, True, True, False):
+        run.call("visit", run.post, commits_first, expect=[f"Post {run.post}"])

@@ -173,6 +173,17 @@ def detail(post, user):
 
 
 @action
+def visit(post, commits_first):
+    """The request writes before it reads the cache, as one that records a visit does."""
+    session.execute(sa.text("UPDATE users SET id = id WHERE id = 1"))
+    if commits_first:
+        session.commit()
+    titles = {cached_title(post) for _ in range(5)}
+    session.commit()
+    return list(titles)
+
+
+@action
 def rename(post, text, commit=True):
     session.get_one(Post, post).title = text
     invalidate_on_commit(session, cache, cached_title.key(post))
