@@ -110,3 +110,11 @@ async def test_strict_rejection_names_a_cure_that_verifies(connect, authority, q
         api = connect(f"{strict}&{cure}", timeout=LONG)
         assert await api.command("PING") == b"PONG"
         await api.close()
+
+
+def test_deleted_file_causes_no_rebuild_and_no_warning(query, tmp_path, monkeypatch, caplog):
+    address = parse_url(f"rediss://cache.invalid?{query}")
+    (tmp_path / "key").unlink()
+    monkeypatch.setattr(ssl, "create_default_context", lambda: pytest.fail("rebuilt the context"))
+    assert address.current_tls() is address.tls
+    assert "TLS file" not in caplog.text

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import ssl
+from collections.abc import Sized
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -34,13 +35,15 @@ class CertificateFiles:
             if (path := url.options.get(name))
         }
         self._url = replace(url, options=url.options | self._paths)
-        self._loaded: tuple[object, ssl.SSLContext | None] = (self._versions(), None)
+        self._loaded: tuple[Sized, ssl.SSLContext | None] = (self._versions(), None)
 
     def context(self, first: ssl.SSLContext) -> ssl.SSLContext:
         """Return the latest usable context, which is ``first`` until a file changes."""
         loaded_versions, renewed = self._loaded
         previous = renewed or first
         if (versions := self._versions()) == loaded_versions:
+            return previous
+        if len(versions) < len(loaded_versions):  # An application may delete a temporary key file.
             return previous
         try:
             context = _build_context(replace(self._url, options=dict(self._url.options)))
