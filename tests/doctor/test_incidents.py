@@ -11,7 +11,7 @@ from fencepost import Client, Overloaded
 from fencepost._core.keys import cache_prefix, cache_shard
 from fencepost._core.port import run_sync
 from fencepost.cli.doctor import doctor
-from fencepost.doctor import journals
+from fencepost.doctor import journals, key_sizes
 from fencepost.doctor.deployment import check_servers
 from fencepost.doctor.eviction import assess, collect
 from fencepost.journal.stalls import LOCKED, record_stall
@@ -131,6 +131,27 @@ def test_full_server_is_blamed_on_the_keys_that_fill_it(client, server_url, name
         [memory] = [found for found in findings if found.check == "memory"]
         assert ("other programs" in memory.text) == (filler != "own")
         assert filler == "own" or "TTL" not in memory.fix
+
+
+@pytest.mark.parametrize(("session_size", "blamed"), [(1, False), (60_000, True)])
+def test_large_key_that_the_sample_misses_is_not_blamed_on_others(
+    client, server_url, namespace, monkeypatch, session_size, blamed
+):
+    measure, report = key_sizes._measure, f"{namespace}:django:report".encode()
+    monkeypatch.setattr(key_sizes, "_measure", lambda node, keys: measure(node, {*keys} - {report}))
+    client.command("MSET", report, "x" * 3_000_000, f"{namespace}:django:page", 1)
+    client.command("MSET", *[part for key in range(150) for part in (key, "x" * session_size)])
+    client.command("CONFIG", "SET", "maxmemory", "3mb")
+    [memory] = [found for found in check_servers(server_url, namespace) if found.check == "memory"]
+    assert ("Keys of other programs" in memory.text) == blamed
+    assert ("a few large keys" in memory.text) != blamed
+
+
+def test_wrong_namespace_is_a_note(client, server_url, namespace):
+    client.cache("pages").set("home", "text")
+    for name, levels in ((namespace, []), ("wrong", ["note"])):
+        findings = check_servers(server_url, name)
+        assert [found.level for found in findings if found.check == "namespace"] == levels
 
 
 def test_hang_up_at_the_handshake_names_a_proxy(server_url, monkeypatch):

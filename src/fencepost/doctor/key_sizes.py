@@ -51,11 +51,15 @@ async def estimate_keys(node: Node, namespace: str) -> list[Finding]:
     for kind, found in sorted(_by_kind(keys, namespace).items()):
         usage = await _estimate(node, found, scale)
         notes.append(size_note(kind.name, usage.keys, "key", usage.size, kind.features))
+    if keys and not notes:
+        text = f"The server has keys, but none were found in the namespace {namespace!r}."
+        fix = "If the application is already running, pass its --namespace."
+        notes.append(Finding("note", "namespace", text, fix))
     return notes
 
 
 async def describe_other_keys(node: Node, namespace: str) -> str:
-    """Return a sentence if keys outside the namespace have filled the server, or else nothing."""
+    """Return a sentence if keys outside the namespace may have filled the server."""
     info = await node.info()
     if not 0 < NEARLY_FULL * int(info.get("maxmemory", 0)) <= int(info.get("used_memory", 0)):
         return ""
@@ -66,34 +70,40 @@ async def describe_other_keys(node: Node, namespace: str) -> str:
     }
     total = _Usage(sum(databases.values()), int(info.get("used_memory_dataset", 0)))
     try:
-        share, measure = await _share_of_others(node, namespace, total)
+        return await _describe_shares(node, namespace, total, ", ".join(databases))
     except FencepostError:  # An estimate must not fail the check.
         return ""
-    if share <= 0.5:
-        return ""
-    return (
-        f"Keys of other programs, outside the namespace {namespace!r}, make up about {share:.0%} "
-        f"of the {measure} in {', '.join(databases)}."
-    )
 
 
-async def _share_of_others(node: Node, namespace: str, total: _Usage) -> tuple[float, str]:
-    """Return the share of the ``data``, or of the ``keys`` if the server hides their sizes."""
+async def _describe_shares(node: Node, namespace: str, total: _Usage, databases: str) -> str:
+    def blame(share: float, measure: str) -> str:
+        text = (
+            f"Keys of other programs or namespaces, outside {namespace!r}, make up about "
+            f"{share:.0%} of the {measure} in {databases}."
+        )
+        return text if share > 0.5 else ""
+
     keys, scale = await _scan(node)
     if not keys and await node.query("DBSIZE") != 0:  # SCAN is forbidden.
-        return 0, "keys"
+        return ""
     groups = _by_kind(keys, namespace).values()
     own = [await _estimate(node, found, scale) for found in groups]
     other_count = total.keys - sum(usage.keys for usage in own)
     if other_count <= 0:
-        return 0, "keys"
+        return ""
     if not total.size or any(usage.size is None for usage in own):
-        return other_count / total.keys, "keys"
-    sizes = await _measure(node, [*keys.difference(*groups)][:_MAX_MEASURED])
-    if len(sizes) >= other_count:
-        return min(sum(sizes) / total.size, 1), "data"
-    # A sample would miss one huge list, the other databases, and the keys that an ACL protects.
-    return 1 - sum(usage.size or 0 for usage in own) / total.size, "data"
+        return blame(other_count / total.keys, "keys")
+    own_share = sum(usage.size or 0 for usage in own) / total.size
+    others = await _estimate(node, [*keys.difference(*groups)], scale)
+    other_share = min((others.size or 0) / total.size, 1 - own_share)
+    measured_all = others.size is not None and other_count <= others.keys <= _MAX_MEASURED
+    if measured_all or max(own_share, other_share) > 0.5:
+        return blame(other_share, "data")
+    # A sample misses a few huge keys on either side, other databases, and what an ACL protects.
+    return (
+        f"A sample of the namespace {namespace!r} explains only {own_share:.0%} of the data in "
+        f"{databases}. The rest belongs to other programs, or to a few large keys of the namespace."
+    )
 
 
 def _by_kind(keys: set[bytes], namespace: str) -> dict[_Kind, list[bytes]]:

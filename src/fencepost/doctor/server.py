@@ -124,12 +124,12 @@ def check_memory(info: Fields, other_keys: str = "") -> Iterator[Finding]:
 
 
 def with_other_keys(full: Finding, other_keys: str) -> Finding:
-    """Correct the advice for a full server if other programs have filled it."""
+    """Correct the advice for a full server if other programs may have filled it."""
     if not other_keys:
         return full
     fix = (
-        "Check --namespace, and find those keys with `redis-cli -n DB --bigkeys`. Remove them, move "
-        "them to another server, or raise maxmemory."
+        "Check --namespace, and find the largest keys with `redis-cli -u URL -n DB --bigkeys`. "
+        "Raise maxmemory, or have the program that owns them store less or use another server."
     )
     return replace(full, text=f"{full.text} {other_keys}", fix=fix)
 
