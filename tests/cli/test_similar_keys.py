@@ -6,6 +6,7 @@ import shlex
 import pytest
 
 from cli.test_cache import run  # noqa: F401 - a fixture
+from fencepost.cli import main
 from fencepost.dashboard.queries import similar_keys
 from support.servers.valkey import ServerProcess
 
@@ -55,3 +56,21 @@ def test_incomplete_or_forbidden_scan_is_named_and_fails_nothing(client, run, mo
     monkeypatch.setattr(similar_keys, "_MAX_SCANS", 1)
     monkeypatch.setattr(similar_keys, "_KEYS_PER_SCAN", 1)
     assert "Not every key" in run("explain", "shop", "42").output
+
+
+def test_template_filled_in_by_hand_leads_to_the_escaped_key(client, run):
+    @client.cache("shop").cached("article:{slug}")
+    def article(slug):
+        return 1
+
+    article("my-post")
+    assert suggested(run("explain", "shop", "article:my-post")) == [article.key("my-post")]
+
+
+def test_invalidate_prints_one_line_per_key_on_stdout(client, server_url, namespace, capsys):
+    client.cache("shop").set(142, 1)
+    where = ["--url", server_url, "--namespace", namespace]
+    main(["cache", "invalidate", "shop", "42", "43", *where], standalone_mode=False)
+    out, err = capsys.readouterr()
+    assert [line.partition(":")[0] for line in out.splitlines()] == ["42", "43"]
+    assert "Similar key: 142" in err

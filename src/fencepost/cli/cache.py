@@ -16,6 +16,7 @@ from fencepost.cache.scope import KeyScope
 from fencepost.cache.write_behind import AsyncWriteBehind, WriteBehind
 from fencepost.cli.dead_letters import ListByDefault, all_option, require_selection, yes_option
 from fencepost.cli.likes_runner import call, open_app, run_on
+from fencepost.cli.output import echo
 from fencepost.cli.params import DURATION
 from fencepost.cli.server import ServerGroup, Target, pass_target, server_options
 from fencepost.dashboard.queries import cache as queries
@@ -57,12 +58,13 @@ def explain(target: Target, name: str, key: str) -> None:
     facts = [f"  {label}: {value}" for label, value in key_facts(report)]
     heading = f"{key}: {report.state} ({target.describe('cache', name)})"
     similar = run_sync(find_similar(target.client, name, [key] if report.is_missing else []))
-    lines = [heading, key_summary(report), *facts, *_suggestions(similar, key)]
+    lines = [heading, key_summary(report), *facts, *_suggestions(similar)]
     target.print({**asdict(report), "similar": similar.matches.get(key, [])}, lines)
 
 
-def _suggestions(similar: SimilarKeys, key: str) -> list[str]:
-    lines = [f"  Similar key: {shlex.quote(match)}" for match in similar.matches.get(key, ())]
+def _suggestions(similar: SimilarKeys) -> list[str]:
+    keys = [key for matches in similar.matches.values() for key in matches]
+    lines = [f"  Similar key: {shlex.quote(key)}" for key in keys]
     if not similar.complete:
         lines.append("  Not every key was searched. function.key(...) returns the key of a call.")
     return lines
@@ -86,7 +88,7 @@ def invalidate(
     """Invalidate KEYS or tags in the cache NAME, including loads in progress.
 
     Unsaved write-behind values are kept. For a key without an entry, a few keys that contain it
-    are listed, but not invalidated.
+    are listed on stderr, but not invalidated. --json skips that search.
     """
     if not keys and not tags:
         raise click.UsageError("pass at least one key or --tag")
@@ -97,16 +99,13 @@ def invalidate(
     if valid_tags:
         context = run_sync(queries.cache_context(client, name, remember))
         run_sync(invalidate_tags(client.port, context, valid_tags))
-    # A script that reads JSON does not wait for a scan.
-    missing = [] if target.as_json else [key for key in outcomes if outcomes[key] == "missing"]
-    similar = run_sync(find_similar(client, name, missing))
-    lines = []
-    for key, outcome in outcomes.items():
-        lines.append(f"{key}: {_OUTCOMES[outcome]} ({where})")
-        if outcome == "missing":
-            lines += _suggestions(similar, key)
+    lines = [f"{key}: {_OUTCOMES[outcome]} ({where})" for key, outcome in outcomes.items()]
     lines += [f"tag {tag}: invalidated ({where})" for tag in tags]
     target.print({"keys": outcomes, "tags": tags}, lines)
+    if not target.as_json:  # A script that reads JSON does not wait for a scan.
+        missing = [key for key in outcomes if outcomes[key] == "missing"]
+        for line in _suggestions(run_sync(find_similar(client, name, missing))):
+            echo(line, err=True)
 
 
 @cache.command()

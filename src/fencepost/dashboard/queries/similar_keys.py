@@ -79,7 +79,13 @@ async def _long_keys(io: Port, entries: list[str]) -> set[str]:
 
 def _best_matches(keys: set[str], text: str) -> list[str]:
     """Rank whole words first, so that 142 and 420 do not crowd out 42."""
-    encoded = encode_argument(text).removeprefix("'")  # As in the key of a cached function.
-    word = re.compile(rf"(?<![^\W_])({re.escape(text)}|{re.escape(encoded)})(?![^\W_])")
-    found = (key for key in keys if text in key or encoded in key)
+    filled_template = ":".join(map(_as_argument, text.split(":")))
+    forms = re.compile("|".join(map(re.escape, (text, _as_argument(text), filled_template))))
+    word = re.compile(rf"(?<![^\W_])({forms.pattern})(?![^\W_])")
+    found = filter(forms.search, keys)
     return heapq.nsmallest(_MAX_SHOWN, found, key=lambda key: (not word.search(key), len(key), key))
+
+
+def _as_argument(text: str) -> str:
+    """Escape a text as the key of a cached function does."""
+    return encode_argument(text).removeprefix("'")
