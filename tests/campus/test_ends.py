@@ -218,7 +218,7 @@ def test_role_that_cannot_add_the_table_is_told_how_to_upgrade(serve, settings, 
     options = ("--url", settings.url, "--namespace", settings.namespace)
     code, _, errors = serve(*options, "--database", str(engine.url.set(username=role))).wait()
     assert code == 1
-    assert re.search("permission denied.*fencepost db upgrade --campus", errors)
+    assert re.search("permission denied.*fencepost db upgrade --campus.*grant", errors)
 
 
 async def test_release_1_2_keeps_serving_beside_this_one(serve, each_database):

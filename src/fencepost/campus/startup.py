@@ -129,7 +129,8 @@ def _upgrade_tables(engine: Engine) -> None:
         migrations.upgrade(engine, *SCHEMAS)
     except SQLAlchemyError as error:
         error.add_note(
-            "if this role may not create tables, run `fencepost db upgrade --campus` with one that may"
+            "if this role may not create tables, run `fencepost db upgrade --campus` with one that"
+            " may, and grant this role access to the new campus_* and fencepost_* tables"
         )
         raise
 
