@@ -59,6 +59,10 @@ async def test_page_names_the_activity_and_keeps_its_text_as_text(api):
             "“https://a.example/é”\n见https://b.example。好",
             ["https://a.example/é", "https://b.example"],
         ),
+        (
+            "👉https://a.example👈 https://b.example/c✨",
+            ["https://a.example", "https://b.example/c"],
+        ),
         ("javascript:a() ftp://a.example www.example.org a@example.org https:// http://.", []),
     ],
 )

@@ -10,9 +10,10 @@ from typing import Final
 
 from markupsafe import Markup
 
-# Spaces, quotes, and invisible or East Asian punctuation end an address.
+# Spaces, quotes, emoji, and invisible or East Asian punctuation end an address.
 _CHARACTER: Final = (
-    r'[^\s<>"`()\[\]«»\u200b-\u200f\u2014-\u2026\u3001-\u3003\u3008-\u3011\uff01-\uff1f]'
+    r'[^\s<>"`()\[\]«»\u200b-\u200f\u2014-\u2026\u3001-\u3003\u3008-\u3011\uff01-\uff1f'
+    r"\u2600-\u27bf\u2b00-\u2bff\U0001f000-\U0001faff]"
 )
 _ADDRESS: Final = re.compile(
     r"((?ai:\bhttps?)://(?=[\w\[])"
