@@ -191,6 +191,8 @@ def test_paging_uses_indexes(engine):
         connection.execute(ends.insert(), rows)
         if engine.dialect.name == "postgresql":
             connection.exec_driver_sql("ANALYZE activities, campus_ends")
+        elif engine.dialect.name == "mysql":
+            connection.exec_driver_sql("ANALYZE TABLE activities, campus_ends")
     table, top = Activities(engine), ScheduleCursor(NOON)
     with recorded(engine) as queries:
         _, cursor = table.page(top, 10)
