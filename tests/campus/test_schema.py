@@ -13,6 +13,7 @@ from campus.test_pages import as_browser, sign_in
 from campus.test_seats import RULE, SPRING, make
 from fencepost.campus.domain import booking_tables, detail_tables, end_tables, periodic, tables
 from fencepost.campus.health import SCHEMAS
+from fencepost.doctor.database import check_database
 from fencepost.sql import migrations
 
 
@@ -44,6 +45,20 @@ async def test_upgrade_command_creates_every_campus_table(settings, sqlite_url, 
         pending = [schema for schema in SCHEMAS if not schema.status(connection).current]
     engine.dispose()
     assert all(table.name.startswith("fencepost_") for each in pending for table in each.tables)
+
+
+def test_doctor_passes_a_database_that_only_awaits_the_table_of_ends(each_database):
+    def level_without(table):
+        with engine.begin() as connection:
+            connection.exec_driver_sql(f"DROP TABLE {table}")
+        findings = check_database(engine.url.render_as_string(hide_password=False))
+        return {each.level for each in findings if "_ends" in each.text or "The ends" in each.text}
+
+    engine = tables.open_engine(each_database)
+    migrations.upgrade(engine, *SCHEMAS)
+    assert level_without("campus_ends") == {"danger"}
+    assert level_without("fencepost_version_ends") == {"warning"}
+    engine.dispose()
 
 
 async def test_text_round_trips_and_similar_names_stay_distinct(each_database):

@@ -13,7 +13,12 @@ from sqlalchemy.exc import DBAPIError, NoSuchTableError
 from fencepost._core.keys import unescape
 from fencepost.doctor.exposure import check_exposure
 from fencepost.doctor.findings import Finding, Level
-from fencepost.doctor.schemas import OPTIONAL_SCHEMAS, installed_schemas, load_schema
+from fencepost.doctor.schemas import (
+    CAMPUS_SCHEMAS,
+    OPTIONAL_SCHEMAS,
+    installed_schemas,
+    load_schema,
+)
 from fencepost.doctor.table_sizes import estimate_tables
 from fencepost.errors import FencepostError
 from fencepost.journal.protocol import ERA
@@ -129,7 +134,9 @@ def _check_schema(status: SchemaStatus) -> Finding:
             f"{tables} are at revision {status.revision}, but this version supports {status.head}."
         )
         return Finding("danger", "schema", text, "Upgrade fencepost.", features)
-    if status.missing:
+    # Campus adds a new schema when it starts, so that is only a pending upgrade.
+    is_new = status.name in CAMPUS_SCHEMAS and status.revision is None
+    if status.missing and not is_new:
         return Finding(
             "danger", "schema", f"{tables} lack {', '.join(status.missing)}.", _UPGRADE, features
         )
