@@ -120,6 +120,15 @@ class Borrowing(TestCase):
 class Assigning(TestCase):
     setUpTestData = Base.setUpTestData
     test_one = Inheriting.test_one
+
+class Wrapping(Base):
+    @classmethod
+    def setUpClass(cls):
+        set_up = cls.setUpTestData
+        cls.setUpTestData = classmethod(lambda _: set_up())
+        super().setUpClass()
+
+    test_one = Inheriting.test_one
 """
 FAILING_SUBTEST = """
     def test_numbers(self):
@@ -282,13 +291,13 @@ def test_every_test_gets_an_empty_server_and_the_configured_one_gets_nothing(run
         client.command("CONFIG", "RESETSTAT")
         code, output = run(command, TESTS + CLASS_DATA, url=server.unix_url)
         assert code == 0, output
-        assert "Ran 10 tests" in output or "10 passed" in output
+        assert "Ran 11 tests" in output or "11 passed" in output
         assert b"total_connections_received:0" in client.command("INFO", "stats")
 
 
 def test_failing_subtest_is_reported_by_a_spawned_worker_without_a_url(run):
-    _, output = run(PARALLEL, TESTS + FAILING_SUBTEST, start_method="spawn")
-    for expected in ("(number=7)", "AssertionError: 7 != 8", "Ran 5 tests", "FAILED (failures=1)"):
+    _, output = run(PARALLEL, TESTS + FAILING_SUBTEST + CLASS_DATA, start_method="spawn")
+    for expected in ("(number=7)", "AssertionError: 7 != 8", "Ran 12 tests", "FAILED (failures=1)"):
         assert expected in output, output
 
 

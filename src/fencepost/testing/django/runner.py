@@ -5,46 +5,43 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import sys
 from argparse import ArgumentParser
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 from unittest import TestCase, mock
 
-from django.test import testcases
+from django import test as django_test
 from django.test.runner import DiscoverRunner, ParallelTestSuite, RemoteTestRunner
-from django.test.utils import iter_test_cases
 
 from fencepost.testing.django import Isolation, keep_likes_pending
 from fencepost.testing.shared import PARENT_VARIABLE, SharedServer, is_configured
 
 __all__ = ["FencepostRunner"]
 
+_running: Final[list[Isolation]] = []
+"""The isolation of each suite that this process is running."""
 
-def _reset_after_data(owner: Any, isolation: Isolation) -> contextlib.AbstractContextManager[Any]:
-    """Patch a class's own ``setUpTestData`` to empty the server when Django has called it.
+
+@functools.cache
+def _wrap_set_up_class() -> None:
+    """Make ``TestCase`` empty the server of a running suite after ``setUpTestData``.
 
     A reset in ``run()`` would be too late, because Django sets up each test before it calls that.
-    One in ``setUpClass()`` would miss a class whose decorator keeps the original, as freezegun does.
+    Call this before the tests are imported, because freezegun keeps the method that it finds.
     """
-    own = vars(owner)["setUpTestData"]
-    resolved = owner.setUpTestData
+    set_up_class = vars(django_test.TestCase)["setUpClass"]
 
-    def set_up_and_reset(cls: type, *args: Any, **kwargs: Any) -> Any:
-        set_up = own.__get__(None, cls) if isinstance(own, classmethod) else resolved
-        result = set_up(*args, **kwargs)
-        # The project's own calls must keep their data.
-        caller = sys._getframe(1)  # noqa: SLF001
-        if caller.f_globals is vars(testcases) and caller.f_code.co_name == "setUpClass":
+    def set_up_and_reset(cls: type) -> None:
+        set_up_class.__get__(None, cls)()
+        for isolation in _running:
             isolation.reset()
-        return result
 
-    return mock.patch.object(owner, "setUpTestData", classmethod(set_up_and_reset))
+    django_test.TestCase.setUpClass = classmethod(set_up_and_reset)
 
 
 @contextlib.contextmanager
-def _resetting(suite: Any, isolation: Isolation, pending_likes: bool) -> Iterator[None]:
-    """Empty the server now, and after each ``setUpTestData`` and each test of the suite."""
+def _resetting(isolation: Isolation, pending_likes: bool) -> Iterator[None]:
+    """Empty the server now, and after each ``setUpTestData`` and each test in the block."""
     run = TestCase.run
 
     # Nothing is stored on the test, because Django pickles it to report a subtest.
@@ -55,13 +52,14 @@ def _resetting(suite: Any, isolation: Isolation, pending_likes: bool) -> Iterato
         finally:
             isolation.reset()
 
-    tests = (test for test in iter_test_cases(suite) if isinstance(test, testcases.TestCase))
-    owners = {cls for test in tests for cls in type(test).__mro__ if "setUpTestData" in vars(cls)}
+    _wrap_set_up_class()
     isolation.reset()
-    with mock.patch.object(TestCase, "run", run_and_reset), contextlib.ExitStack() as stack:
-        for owner in owners:
-            stack.enter_context(_reset_after_data(owner, isolation))
-        yield
+    _running.append(isolation)
+    try:
+        with mock.patch.object(TestCase, "run", run_and_reset):
+            yield
+    finally:
+        _running.pop()
 
 
 @functools.cache
@@ -71,6 +69,7 @@ def _isolate_worker() -> Isolation:
 
 
 def _before_django_setup(*_: object) -> None:
+    _wrap_set_up_class()
     _isolate_worker()
 
 
@@ -80,7 +79,7 @@ class _WorkerRunner(RemoteTestRunner):
     pending_likes = False
 
     def run(self, test: Any) -> Any:
-        with _resetting(test, _isolate_worker(), self.pending_likes):
+        with _resetting(_isolate_worker(), self.pending_likes):
             return super().run(test)
 
 
@@ -119,6 +118,7 @@ class FencepostRunner(DiscoverRunner):
     def setup_test_environment(self, **kwargs: Any) -> None:
         """Start the temporary server, before Django imports the tests."""
         super().setup_test_environment(**kwargs)
+        _wrap_set_up_class()
         self._isolation = Isolation().__enter__()
 
     def teardown_test_environment(self, **kwargs: Any) -> None:
@@ -133,7 +133,7 @@ class FencepostRunner(DiscoverRunner):
         with contextlib.ExitStack() as stack:
             if not isinstance(suite, _ParallelSuite):
                 isolation = self._isolation or stack.enter_context(Isolation())
-                stack.enter_context(_resetting(suite, isolation, self.pending_likes))
+                stack.enter_context(_resetting(isolation, self.pending_likes))
             else:
                 if self.pending_likes:
                     suite.runner_class = _PendingWorkerRunner
