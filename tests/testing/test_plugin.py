@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import psutil
 import pytest
 
+from fencepost.testing import plugin
 from support import preloaded
 from support.require import require
 from support.servers.valkey import find_binary
@@ -167,6 +168,13 @@ def test_only_the_option_selects_the_defaults(pytester, monkeypatch, server, ini
     command = [sys.executable, "-m", "pytest", "-s", "-p", "fencepost.testing.plugin"]
     result = preloaded.FEATURES.run(command, cwd=pytester.path, capture_output=True, text=True)
     assert expected in result.stdout
+
+
+def test_star_import_gives_every_fixture_and_keeps_the_hook_of_a_conftest():
+    conftest = {"pytest_addoption": "own"}
+    exec("from fencepost.testing.plugin import *", conftest)
+    assert conftest["pytest_addoption"] == "own"
+    assert {name for name in vars(plugin) if name.startswith("fencepost_")} <= set(conftest)
 
 
 @pytest.mark.parametrize("scope", ["function", "session"])

@@ -36,6 +36,22 @@ if TYPE_CHECKING:
 # Pytest loads this plugin in every run, so each fixture imports what it needs.
 # Projects import single fixtures by name, so a fixture must not gain a dependency on another.
 
+# A conftest that imports all names must keep its own pytest_addoption.
+__all__ = [
+    "Attach",
+    "Explore",
+    "ExploreOptions",
+    "fencepost_attach",
+    "fencepost_client",
+    "fencepost_database",
+    "fencepost_explore",
+    "fencepost_namespace",
+    "fencepost_proxy",
+    "fencepost_server",
+    "fencepost_session_attach",
+    "fencepost_sync_client",
+]
+
 _ClientT = TypeVar("_ClientT", "Client", "AsyncClient")
 
 
