@@ -22,7 +22,7 @@ _MAX_MEASURED: Final = 100  # For each kind, because a hosted server may bill ev
 
 class _Kind(NamedTuple):
     name: str
-    pattern: str  # What follows the namespace.
+    pattern: str  # The key after the namespace.
     features: tuple[str, ...]
 
 

@@ -1,4 +1,4 @@
-"""Find the keys of a cache that contain a text, such as the argument of a cached function."""
+"""Find the keys of a cache that contain a string, such as the argument of a cached function."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _KEYS_PER_SCAN: Final = 1000
 _MAX_HEADERS: Final = 100
 _MAX_TEXTS: Final = 20
 _MAX_SHOWN: Final = 5
-# What follows the cache's prefix, with or without shards. Hot-key copies contain "#".
+# The key after the cache's prefix, with or without shards. Hot-key copies contain "#".
 _ENTRY: Final = re.compile(r"(?:\d{3}\}:)?([^:#}]+)\}?:v")
 
 
@@ -87,5 +87,5 @@ def _best_matches(keys: set[str], text: str) -> list[str]:
 
 
 def _as_argument(text: str) -> str:
-    """Escape a text as the key of a cached function does."""
+    """Escape a string as the key of a cached function does."""
     return encode_argument(text).removeprefix("'")

@@ -35,9 +35,8 @@ async def make_keys(cache: BaseCache, make: Callable[[], T]) -> T:
     try:
         return await _in_request_thread(make)
     except RuntimeError as error:
-        if outlived_request(
-            error
-        ):  # The loop's keys are those of no tenant, which all would share.
+        # The loop's keys are those of no tenant, which all would share.
+        if outlived_request(error):
             error.add_note(
                 "The cache's KEY_FUNCTION needs the tenant of a request that has ended. Select the "
                 "tenant in this task, or set thread_local_keys to False if keys have no tenant."
