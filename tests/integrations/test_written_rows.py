@@ -88,7 +88,7 @@ async def test_row_with_an_expired_column_is_not_cached(cache, session, end, ret
 
 
 async def test_control_cached_row_raises_for_its_expired_column(cache, session, monkeypatch):
-    monkeypatch.setattr(write, "expired_columns", lambda _: set())
+    monkeypatch.setattr(write, "missing_columns", lambda _: set())
     article = await session.get(Article, 1)
     article.title = "new"
     await cache.write_through(1, article, lambda _: session.commit())
@@ -139,18 +139,42 @@ def test_row_that_a_closed_session_has_expired_is_not_cached(client, engine):
     assert (result.published, result.reason, cache.peek(2)) == (False, "refused", None)
 
 
-async def test_new_row_is_cached_with_none_in_its_unset_columns(cache, session):
+@pytest.mark.parametrize("refreshes", [False, True])
+async def test_new_row_with_an_unset_column_is_cached_only_after_a_refresh(
+    cache, session, refreshes
+):
     async def save(article):
         session.add(article)
         await session.commit()
+        if refreshes:
+            await session.refresh(article.author)
 
     article = Article(id=2, title="new", author=Author(id=2, name="Bob"))
-    assert (await cache.write_through(2, article, save)).published
-    assert (await cache.peek(2)).value.author.password is None
+    assert (await cache.write_through(2, article, save)).published == refreshes
+    if refreshes:
+        assert (await cache.peek(2)).value.author.password is None
+
+
+@pytest.mark.parametrize(
+    ("columns", "expected"),
+    [pytest.param({}, "later", id="unset"), pytest.param({"password": None}, None, id="control")],
+)
+def test_merged_copy_of_a_new_row_leaves_its_unset_columns(client, engine, columns, expected):
+    cache = client.cache("authors", type=Author, ttl=3600)
+    author = Author(id=2, name="Bob", **columns)
+    with Session(engine, expire_on_commit=False) as session, session.begin():
+        session.add(author)
+    cache.set(2, author)
+    with Session(engine) as session:
+        session.get(Author, 2).password = "later"
+        session.commit()
+        session.merge(cache.peek(2).value).name = "Robert"
+        session.commit()
+        assert session.get(Author, 2).password == expected
 
 
 async def test_set_names_the_expired_columns_of_a_row_once(cache, session, caplog, monkeypatch):
-    monkeypatch.setattr(orm_rows, "_reported_expired", set())
+    monkeypatch.setattr(orm_rows, "_reported_missing", set())
     article = await session.get(Article, 1)
     await cache.set(1, article)
     assert "lacks the columns" not in caplog.text

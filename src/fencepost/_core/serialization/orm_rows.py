@@ -24,7 +24,7 @@ RESULT_ROWS: Final = {
 }
 _BOOKKEEPING: Final = ("_sa_", "_AssociationProxy")
 _checked_mappers: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
-_reported_expired: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+_reported_missing: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 log = logging.getLogger("fencepost")
 
 
@@ -117,13 +117,8 @@ def is_pristine(state: Any) -> bool:
     return bool(columns - state.dict.keys() <= state.expired_attributes)
 
 
-def expired_columns(state: Any) -> set[str]:
-    """Return the columns of a saved row that have expired, except those that its query has omitted."""
-    return _unloaded_columns(state).intersection(state.expired_attributes)
-
-
-def _unloaded_columns(state: Any) -> set[str]:
-    """Return the columns of a saved row that a flush has expired, or an insert has left NULL."""
+def missing_columns(state: Any) -> set[str]:
+    """Return the columns of a saved row that have expired, or that its insert has left unset."""
     missing = _default_columns(state.mapper)[0] - state.dict.keys()
     # load_only() and defer() leave a loader for each column that they omit.
     return missing.difference(state.callables) if missing and state.has_identity else set()
@@ -165,11 +160,10 @@ def split(row: Any, fields: Iterable[str]) -> tuple[bool, dict[str, Any]]:
             if not (name in links and links[name].back_populates):
                 with contextlib.suppress(InvalidRequestError):
                     getattr(row, name, None)
-    # SQLAlchemy reads a column that was never set as None, but a copy would raise for it.
-    missing = _unloaded_columns(state)
-    attributes = dict.fromkeys(missing - state.expired_attributes)
-    if len(attributes) < len(missing):
-        _warn_of_expired_columns(state.mapper, missing.difference(attributes))
+    # An unset column must not become None, because merge() would write that over a later value.
+    if missing := missing_columns(state):
+        _warn_of_missing_columns(state.mapper, missing)
+    attributes: dict[str, Any] = {}
     for name, value in vars(row).items():
         if name in links and links[name].uselist:
             attributes[name] = list(collection_adapter(value))
@@ -210,13 +204,13 @@ def fill(rows: list[tuple[Any, bool, dict[str, Any]]]) -> None:
             _warn_of_dynamic_relationships(state.mapper)
 
 
-def _warn_of_expired_columns(mapper: Any, names: set[str]) -> None:
-    if mapper not in _reported_expired:
-        _reported_expired.add(mapper)
+def _warn_of_missing_columns(mapper: Any, names: set[str]) -> None:
+    if mapper not in _reported_missing:
+        _reported_missing.add(mapper)
         warn_after_load(
             "a %s row for a cache or a job lacks the columns %s, as it can after a flush or a commit. "
             "Its copies raise for them, and write_through does not cache it; call "
-            "await session.refresh(row) first",
+            "session.refresh(row) first, with await on an AsyncSession",
             mapper.class_.__name__,
             ", ".join(sorted(names)),
         )
