@@ -2,6 +2,7 @@
 
 import socket
 from types import SimpleNamespace
+from unittest import mock
 
 import pydantic
 import pytest
@@ -11,7 +12,7 @@ from sqlalchemy.orm import DeclarativeBase, Session, mapped_column, relationship
 from werkzeug.local import LocalProxy
 
 from fencepost import AsyncClient, Client, Refused
-from fencepost.integrations.sqlalchemy import _tracker, track_deletions
+from fencepost.integrations.sqlalchemy import _deletions, _tracker, track_deletions
 from fencepost.likes import AsyncSqlLikes, LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.base import engine_of
 from support.servers.databases import async_url
@@ -355,12 +356,22 @@ def test_wrong_arguments_are_refused(site):
             track_deletions(**{"likes": site.likes} | options)
 
 
+def trackers_that_read_late(session, mapper):
+    """Make each tracker read a user's likes only when it removes them."""
+    return [
+        (mock.Mock(wraps=tracker, site_counts=False, lock=mock.Mock()), connection)
+        for tracker, connection in _tracker.trackers_of(session, mapper)
+    ]
+
+
 @on_sqlite
-@pytest.mark.parametrize("how", ["delete", "orphan"])
+@pytest.mark.parametrize("how", ["delete", "orphan", "control"])
 def test_deleted_user_lowers_the_counts_of_each_kind_in_a_shared_table(
     client, database_url, monkeypatch, how
 ):
     monkeypatch.setattr(_tracker, "_trackers", {})
+    if how == "control":
+        monkeypatch.setattr(_deletions, "trackers_of", trackers_that_read_late)
     site = define_models("no relationship")
     site.Team.members = relationship(site.User, cascade="all, delete-orphan")
     site.Comment.count = mapped_column(sa.Integer, default=0)
@@ -403,7 +414,12 @@ def test_deleted_user_lowers_the_counts_of_each_kind_in_a_shared_table(
         (session.delete if how == "delete" else team.members.remove)(user)
         session.commit()
         assert session.execute(sa.select(site.Post.count)).scalar_one() == 1
-        assert session.execute(sa.select(site.Comment.count)).scalar_one() == 2
-    assert [cache.status(1).count for cache in caches] == [1, 2]
-    assert removed == [(1, 3), (1, 1), (1, 1)]
+        comment_count = session.execute(sa.select(site.Comment.count)).scalar_one()
+    if how == "control":
+        assert comment_count == 3
+        assert removed == [(1, 3), (1, 1)]
+    else:
+        assert comment_count == 2
+        assert [cache.status(1).count for cache in caches] == [1, 2]
+        assert removed == [(1, 3), (1, 1), (1, 1)]
     engine.dispose()

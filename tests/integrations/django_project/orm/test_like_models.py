@@ -18,12 +18,13 @@ from django.forms import inlineformset_factory
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from fencepost import Refused
+from fencepost import OutcomeUnknown, Refused
 from fencepost.integrations.django.apps import create_tables
 from fencepost.integrations.django.likes import cache_of, get_async_likes, get_likes, store_of
 from fencepost.integrations.django.orm import like_deletions
 from fencepost.integrations.django.orm.like_models import LikeModels
 from fencepost.likes import LikeStatus
+from fencepost.likes.engine.transactions import InTransaction
 from fencepost.likes.store import Change, ItemBatch, ShardId
 from fencepost.testing.django import FencepostTestMixin
 from integrations.django_project.forum.models import Post
@@ -542,6 +543,23 @@ def test_forget_user_in_a_transaction_leaves_the_other_kinds_of_items(site, conf
     assert kinds_left(site) == []
     assert (site.Story.objects.get().upvotes, site.Recipe.objects.get().like_count) == (0, 0)
     assert [step for *_, step in site.committed] == [-1, -1, -1]
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+def test_control_second_forget_user_waits_for_the_locks_of_the_first(site, configure, monkeypatch):
+    recipes = {**KUDOS["recipes"], "OPTIONS": {"commit_wait": 0.1}}
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": {**KUDOS, "recipes": recipes}})
+    blocked = InTransaction.blocked_likes_of
+    monkeypatch.setattr(
+        InTransaction, "blocked_likes_of", lambda *args, locked: blocked(*args, locked=False)
+    )
+    [ann] = site.people(1)
+    give_kudos(site, ann)
+    with transaction.atomic():
+        site.Story.objects.update(author=ann)
+        assert get_likes("stories").forget_user(ann) == 1
+        with pytest.raises(OutcomeUnknown):
+            get_likes("recipes").forget_user(ann)
 
 
 @on_sqlite
