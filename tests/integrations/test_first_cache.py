@@ -118,3 +118,59 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
 def test_listener_of_a_commit_can_create_the_first_cache(server_url, namespace):
     command = [sys.executable, "-c", AFTER_COMMIT, server_url, namespace]
     assert int(preloaded.Preloaded("sqlalchemy.orm").check_output(command)) == 7
+
+
+ROLLBACK_RECIPE = """
+import json, sys
+import sqlalchemy as sa
+from sqlalchemy import orm
+from fencepost import Client
+
+url, namespace, database, mode, session_state = sys.argv[1:]
+engine = sa.create_engine(database)
+with engine.begin() as connection:
+    connection.exec_driver_sql("CREATE TABLE stock AS SELECT 10 AS units")
+READ, WRITE = sa.text("SELECT units FROM stock"), sa.text("UPDATE stock SET units = 0")
+with Client.from_url(url, namespace=namespace, defaults="1.0", timeout=60) as client:
+    with engine.connect() as connection:
+        if mode == "no outer transaction":
+            session = orm.Session(connection)
+            session.execute(WRITE)
+        else:
+            connection.begin()
+            sessions = orm.sessionmaker(connection, join_transaction_mode=mode)
+            with sessions.begin() as session:
+                session.execute(WRITE)
+            session = sessions()
+        if session_state == "open":
+            session.execute(READ)
+        cache = client.cache("stock", ttl=3600)
+        cache.get("undeclared", lambda: session.scalar(READ))
+        cache.get("declared", lambda: session.scalar(READ), session=session)
+        session.execute(WRITE)
+        cache.get("after a write", lambda: session.scalar(READ))
+    keys = "undeclared", "declared", "after a write"
+    print(json.dumps([key for key in keys if cache.peek(key)]))
+engine.dispose()
+"""
+
+
+@pytest.mark.parametrize(
+    ("database_url", "mode", "session_state"),
+    [
+        ("sqlite", "conditional_savepoint", "idle"),
+        ("sqlite", "conditional_savepoint", "open"),
+        ("postgres", "create_savepoint", "idle"),
+        ("postgres", "create_savepoint", "open"),
+        ("mariadb", "create_savepoint", "open"),
+        pytest.param("sqlite", "no outer transaction", "open", id="control"),
+    ],
+    indirect=["database_url"],
+)
+def test_first_test_in_an_outer_transaction_caches_as_later_tests_do(
+    server_url, namespace, database_url, mode, session_state
+):
+    arguments = [server_url, namespace, database_url, mode, session_state]
+    command = [sys.executable, "-c", ROLLBACK_RECIPE, *arguments]
+    cached = json.loads(preloaded.Preloaded("sqlalchemy.orm").check_output(command))
+    assert cached == ([] if mode == "no outer transaction" else ["undeclared"])

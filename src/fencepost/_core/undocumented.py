@@ -32,8 +32,11 @@ def session_serial() -> int:
     return 0 if counter is None else int(counter())
 
 
-def open_session_connections() -> list[tuple[Any, Any]]:
-    """Return each session in a transaction with each of its connections, or else none."""
+def open_session_connections() -> list[tuple[Any, Any, bool]]:
+    """Return each session in a transaction with each of its connections, or else none.
+
+    The third value is whether the session's commit would commit that connection's transaction.
+    """
     try:
         sessions = sys.modules["sqlalchemy.orm.session"]._sessions.valuerefs()  # noqa: SLF001
     except (AttributeError, KeyError):
@@ -42,7 +45,9 @@ def open_session_connections() -> list[tuple[Any, Any]]:
     for reference in sessions:
         if (session := reference()) is not None:
             joined = getattr(session.get_transaction(), "_connections", {}).copy()
-            found += [(session, each) for each in {entry[0] for entry in joined.values()}]
+            for connection, transaction, commits, *_ in set(joined.values()):
+                is_outermost = transaction is connection.get_transaction()
+                found.append((session, connection, commits and is_outermost))
     return found
 
 

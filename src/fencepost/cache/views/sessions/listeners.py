@@ -183,8 +183,11 @@ def _claim(session: Session, state: SessionState) -> None:
             save.claimed.append(session)
 
 
-def _join(session: Session, connection: Connection) -> None:
+def _join(session: Session, connection: Connection, *, owns_unseen: bool = False) -> None:
     transaction = transaction_of(connection)
+    if transaction.is_unseen and not (owns_unseen or transaction.written):
+        # This is an outer transaction, as of a test suite. _on_session_end has missed its set-up.
+        transaction.changed = False
     transaction.session = ref(session)
     state_of(session).transactions.append(transaction)
 
@@ -214,8 +217,8 @@ def _on_attach(session: Session, instance: object) -> None:
 @fail_safe
 def _adopt_open_sessions() -> None:
     """Follow the sessions that began before the listeners, as that of a process's first request may."""
-    for session, connection in undocumented.open_session_connections():
-        _join(session, connection)
+    for session, connection, commits in undocumented.open_session_connections():
+        _join(session, connection, owns_unseen=commits)
 
 
 # Another thread may call a listener at once, so all of their helpers must exist first.
