@@ -106,7 +106,10 @@ _EXPORTS = {
 
 
 class _LazyPackage(ModuleType):
-    """Imports exports on first use, because pytest loads this package in every test run."""
+    """Imports exports on first use, because pytest loads this package in every test run.
+
+    ``dir()`` does not list them, because freezegun reads every listed name of every module.
+    """
 
     def __getattr__(self, name: str) -> object:
         for module, names in _EXPORTS.items():
@@ -123,9 +126,6 @@ class _LazyPackage(ModuleType):
         # `reexecute` must not replace the functions with the same names.
         if not (name in __all__ and isinstance(value, ModuleType)):
             super().__setattr__(name, value)
-
-    def __dir__(self) -> list[str]:
-        return sorted({*vars(self), *__all__})
 
 
 sys.modules[__name__].__class__ = _LazyPackage

@@ -21,6 +21,7 @@ import uuid
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from fencepost._core.serialization.dates import Standard
 from fencepost._core.serialization.hints import field_names, lazy_signature
 from fencepost._core.serialization.values import to_standard
 from fencepost.errors import Refused
@@ -66,7 +67,7 @@ def _encode(value: Any) -> str:
         return f"~{_escape(repr(value))}"
     if kind is bytes:
         return f"!b.{value.hex()}"
-    if kind in (datetime.datetime, datetime.date, datetime.time):
+    if kind in (Standard.datetime, Standard.date, datetime.time):
         # Two zones can have the same offset today and different offsets after date arithmetic.
         zone = getattr(getattr(value, "tzinfo", None), "key", None) or "UTC"
         suffix = ("" if zone == "UTC" else f"[{zone}]") + "[fold]" * getattr(value, "fold", 0)

@@ -24,6 +24,7 @@ from typing import Any, Final, Generic, Literal, TypeVar
 import msgspec
 
 from fencepost._core import validate
+from fencepost._core.serialization.dates import replaced_class
 from fencepost._core.serialization.exact import ExactFormat, UnstorableAttribute
 from fencepost._core.serialization.hints import (
     declared_types,
@@ -478,7 +479,11 @@ def as_model(type: Any, plain: Any) -> Any:
 
     For any other class the data is returned unchanged, and msgspec rejects it as the wrong type.
     """
-    return _validate_model(type, plain) if hasattr(type, "model_validate") else plain
+    if hasattr(type, "model_validate"):
+        return _validate_model(type, plain)
+    if standard := replaced_class(type):  # The annotation was evaluated under frozen time.
+        return msgspec.convert(plain, standard)
+    return plain
 
 
 def _validate_model(cls: Any, plain: Any, **options: bool) -> Any:
@@ -490,9 +495,9 @@ def _validate_model(cls: Any, plain: Any, **options: bool) -> Any:
 
 
 def _as_model_by_name(cls: Any, plain: Any) -> Any:
-    if hasattr(cls, "model_validate") and not isinstance(plain, cls):
-        return _validate_model(cls, plain, by_name=True)
-    return plain
+    if not hasattr(cls, "model_validate"):
+        return as_model(cls, plain)
+    return plain if isinstance(plain, cls) else _validate_model(cls, plain, by_name=True)
 
 
 def _has_non_finite(value: Any) -> bool:

@@ -36,6 +36,7 @@ from fencepost._core.load_warnings import warn_after_load
 from fencepost._core.serialization import instances, orm_rows
 from fencepost._core.serialization.call_keys import function_name
 from fencepost._core.serialization.columns import Column, is_table, map_cells, map_groups
+from fencepost._core.serialization.dates import Standard, replaced_class
 from fencepost._core.serialization.hints import declared_types, field_names
 from fencepost._core.serialization.values import LossLog, to_standard
 
@@ -47,9 +48,9 @@ _PARSED_TYPES: Final = (
 )
 _SEQUENCES: Final = (list, tuple, set, frozenset)
 _MAPPINGS: Final = (dict, collections.OrderedDict, collections.Counter)
-_TIMES: Final = (datetime.datetime, datetime.time)
+_TIMES: Final = (Standard.datetime, datetime.time)
 _OTHER_TYPES: Final = (
-    datetime.date,
+    Standard.date,
     datetime.timedelta,
     bytearray,
     collections.defaultdict,
@@ -213,7 +214,7 @@ class _Encoder:
             return values
         if kind is int:
             return [n if -(2**63) <= n < 2**64 else (tag, str(n)) for n in values]
-        if kind in (uuid.UUID, decimal.Decimal, datetime.date, bytearray):
+        if kind in (uuid.UUID, decimal.Decimal, Standard.date, bytearray):
             return zip(repeat(tag), values)  # msgspec writes the first three as strings.
         if kind in _PARSED_TYPES:
             return zip(repeat(tag), map(str, values))
@@ -221,7 +222,7 @@ class _Encoder:
             zones = [at.tzinfo for at in values]
             keys = [zone.key if isinstance(zone, zoneinfo.ZoneInfo) else None for zone in zones]
             # msgspec is faster, but rounds offsets to minutes. A named zone replaces the offset.
-            named = kind is datetime.datetime and all(keys)
+            named = kind is Standard.datetime and all(keys)
             texts = msgspec.to_builtins(values) if named else map(kind.isoformat, values)
             return zip(repeat(tag), texts, keys, [at.fold for at in values])
         if kind is datetime.timedelta:
@@ -262,7 +263,7 @@ class _Encoder:
             if self._format.learn and issubclass(kind, Mapping) and not issubclass(kind, dict):
                 standard = list(map(dict, values))  # An example is SQLAlchemy's RowMapping.
             if None not in standard:
-                if not issubclass(kind, uuid.UUID):
+                if not (issubclass(kind, uuid.UUID) or replaced_class(kind)):
                     self._format.losses.report([(values[0], standard[0])])
                 return self.nodes(standard)
         return self._instance_nodes(kind, values)
@@ -391,7 +392,7 @@ def _is_one_string(column: Column) -> bool:
 
 def _parse_time(kind: Any, text: str, zone: str | None, fold: int) -> Any:
     value = kind.fromisoformat(text)
-    if zone and kind is datetime.datetime:  # combine() is much faster than replace().
+    if zone and kind is Standard.datetime:  # combine() is much faster than replace().
         value = kind.combine(value, value.time(), zoneinfo.ZoneInfo(zone))
     elif zone:
         value = value.replace(tzinfo=zoneinfo.ZoneInfo(zone))
@@ -406,4 +407,4 @@ def _parse_all(kind: Any, texts: Column) -> Iterable[Any]:
         return [kind(*map(int, text.split("/"))) for text in texts]
     if kind is uuid.UUID:
         return _decode_uuids(msgspec.msgpack.encode(texts))  # This is faster than UUID().
-    return map(kind.fromisoformat if kind is datetime.date else kind, texts)
+    return map(kind.fromisoformat if kind is Standard.date else kind, texts)

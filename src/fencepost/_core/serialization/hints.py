@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from fencepost._core.serialization import orm_rows
+from fencepost._core.serialization.dates import replaced_class
 
 CONTAINERS: Final = (list, tuple, set, frozenset, dict)
 _VARIABLE: Final = re.compile(r"(?<![\w.])\w+")
@@ -210,7 +211,7 @@ def declared_types(annotation: Any, seen: set[type] | None = None) -> Iterator[t
     """
     seen = set() if seen is None else seen
     origin, args = typing.get_origin(annotation), typing.get_args(annotation)
-    cls = origin or annotation
+    cls = origin or replaced_class(annotation) or annotation
     if origin is typing.Literal:
         yield from ((repr(value), type(value)) for value in args)
         return

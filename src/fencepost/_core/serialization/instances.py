@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from fencepost._core.serialization.columns import Column, map_cells, map_groups
+from fencepost._core.serialization.dates import Standard
 from fencepost._core.serialization.hints import field_names, pydantic_v1_problem
 
 SCALAR_BASES: Final[dict[Any, Callable[[Any], Any]]] = {
@@ -25,7 +26,7 @@ SCALAR_BASES: Final[dict[Any, Callable[[Any], Any]]] = {
     float: float.__float__,
 }
 _IMMUTABLE: Final = frozenset(
-    {type(None), bool, int, float, str, bytes, uuid.UUID, decimal.Decimal, datetime.date}
+    {type(None), bool, int, float, str, bytes, uuid.UUID, decimal.Decimal, Standard.date}
 )
 _PYDANTIC_STATE: Final = "__pydantic_"
 
@@ -88,7 +89,7 @@ def copy_all(values: Column) -> Column:
 def _copies(cls: Any, values: Column) -> Iterable[Any]:
     if cls in _IMMUTABLE or issubclass(cls, enum.Enum):
         return values
-    if cls is datetime.datetime and all(
+    if cls is Standard.datetime and all(
         type(zone) is zoneinfo.ZoneInfo or zone is None or zone is datetime.UTC
         for zone in [at.tzinfo for at in values]
     ):

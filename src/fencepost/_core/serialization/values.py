@@ -27,14 +27,15 @@ from typing import Any, Final
 from fencepost._core.load_warnings import warn_after_load
 from fencepost._core.serialization import orm_rows
 from fencepost._core.serialization.columns import Column, is_table, positions
+from fencepost._core.serialization.dates import Standard, replaced_class
 from fencepost._core.serialization.hints import CONTAINERS, field_names
 from fencepost.observe import log
 
 PLAIN_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, list, dict})
 """The types that msgpack represents directly."""
 
-_SCALARS: Final = frozenset({type(None), bool, int, str, bytes, datetime.date, uuid.UUID})
-_LEAVES: Final = _SCALARS | {float, decimal.Decimal, datetime.datetime}
+_SCALARS: Final = frozenset({type(None), bool, int, str, bytes, Standard.date, uuid.UUID})
+_LEAVES: Final = _SCALARS | {float, decimal.Decimal, Standard.datetime}
 _BUILTIN: Final = _LEAVES - {uuid.UUID} | {*CONTAINERS}
 _STRINGS: Final = (str, bytes, bytearray, memoryview)
 _MAX_DEPTH: Final = 200
@@ -43,10 +44,10 @@ _MAX_PARTS: Final = 4_000_000
 _TO_STANDARD: Final[dict[Any, Callable[[Any], Any]]] = {
     uuid.UUID: lambda value: uuid.UUID(int=value.int),
     decimal.Decimal: decimal.Decimal,
-    datetime.datetime: lambda value: datetime.datetime.combine(
-        value, datetime.datetime.timetz(value)
+    Standard.datetime: lambda value: Standard.datetime.combine(
+        value, Standard.datetime.timetz(value)
     ),
-    datetime.date: lambda value: datetime.date(value.year, value.month, value.day),
+    Standard.date: lambda value: Standard.date(value.year, value.month, value.day),
     datetime.time: lambda value: datetime.datetime.combine(datetime.date.min, value).timetz(),
     datetime.timedelta: datetime.timedelta.__pos__,
     memoryview: bytes,
@@ -282,7 +283,8 @@ class _Comparison:
     def compare(self, left: Column, right: Column) -> None:
         kinds = list(map(type, left))
         if kinds != list(map(type, right)):
-            left = [to_standard(old) if isinstance(old, uuid.UUID) else old for old in left]
+            alike = (uuid.UUID, *filter(replaced_class, set(kinds)))
+            left = [to_standard(old) if isinstance(old, alike) else old for old in left]
             left, right = self._matching(type, left, right)
             kinds = list(map(type, left))
         distinct = set(kinds)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import datetime
 import decimal
 import enum
 import functools
@@ -15,6 +14,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
 from fencepost._core.serialization.call_keys import CallSignature, encode_argument
+from fencepost._core.serialization.dates import Standard, replaced_class
 from fencepost._core.serialization.hints import deferred_hints
 from fencepost.cache.views.sessions import view_factory
 from fencepost.errors import Refused
@@ -24,7 +24,7 @@ _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYW
 _MAX_CLASSES: Final = 16
 PARSERS: Final[dict[type, Callable[[str], Any]]] = {
     **{cls: cls for cls in (str, int, float, uuid.UUID, decimal.Decimal)},
-    datetime.date: datetime.date.fromisoformat,
+    Standard.date: Standard.date.fromisoformat,
 }
 
 
@@ -58,7 +58,7 @@ class Parameters:
         """Record the classes of a call's arguments."""
         for name, value in (*zip(self._seen, args, strict=False), *kwargs.items()):
             if (seen := self._seen.get(name)) is not None and len(seen) < _MAX_CLASSES:
-                seen.add(type(value))
+                seen.add(replaced_class(type(value)) or type(value))
 
     def observe_enums(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
         """Record the enums among some arguments. A key alone does not show how a member prints."""
@@ -182,5 +182,5 @@ def _classes(hint: Any) -> set[type]:
     origin, args = typing.get_origin(hint), typing.get_args(hint)
     if origin in (typing.Union, types.UnionType):
         return {cls for arg in args for cls in _classes(arg)}
-    cls = origin or hint
+    cls = origin or replaced_class(hint) or hint
     return {cls} if isinstance(cls, type) and cls not in (Any, object) else set()

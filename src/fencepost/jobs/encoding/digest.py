@@ -9,12 +9,12 @@ from __future__ import annotations
 import enum
 import hashlib
 from collections.abc import Iterable, Sequence
-from datetime import datetime
 from typing import Any, Final
 
 import msgspec
 from msgspec.msgpack import Ext
 
+from fencepost._core.serialization.dates import Standard
 from fencepost._core.serialization.hints import field_names
 from fencepost.jobs.encoding.record import collect_zones, to_plain
 
@@ -72,7 +72,7 @@ def _canonical(value: Any) -> bytes:
         return _tagged(_Tag.SET, sorted(map(_canonical, value)))
     if isinstance(value, dict):
         return _tagged(_Tag.MAP, sorted(map(_canonical, value.items())))
-    if kind is datetime:
+    if kind is Standard.datetime:
         return _tagged(_Tag.DATETIME, [_encode_sorted([value, collect_zones(value)])])
     return _canonical_object(value)
 

@@ -34,6 +34,7 @@ import msgspec
 from msgspec.msgpack import Ext
 
 from fencepost._core.serialization.codec import as_model, of_model
+from fencepost._core.serialization.dates import Standard
 from fencepost._core.serialization.values import minimum_size
 from fencepost.errors import Refused
 
@@ -252,7 +253,7 @@ def _zones_of(value: Any) -> list[Zone]:
         return None if isinstance(item, Ext | msgspec.Raw) else to_plain(item)
 
     return collect_zones(
-        msgspec.to_builtins(value, builtin_types=(bytes, datetime), enc_hook=expand)
+        msgspec.to_builtins(value, builtin_types=(bytes, Standard.datetime), enc_hook=expand)
     )
 
 
