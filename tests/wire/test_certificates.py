@@ -5,9 +5,12 @@ import ssl
 
 import pytest
 import trustme
+import truststore
 from cryptography import x509
 
 from fencepost import Denied
+from fencepost._core import undocumented
+from fencepost.wire import tls
 from fencepost.wire.address import parse_url
 from fencepost.wire.config import parse_endpoint
 from support.require import require
@@ -66,6 +69,46 @@ async def test_connection_uses_renewed_files(connect, query, tmp_path):
         write_pair(tmp_path, successor.issue_cert("app"))
         assert await api.command("PING") == b"PONG"
         await api.close()
+
+
+@every_api
+@pytest.mark.parametrize("lists", [True, False], ids=["listed", "control"])
+async def test_renewal_under_truststore_keeps_the_replaced_ca(
+    connect, authority, query, tmp_path, monkeypatch, lists
+):
+    if not lists:
+        monkeypatch.setattr(undocumented, "trusted_certificates", lambda _: [])
+    with serve(authority) as url:
+        monkeypatch.setattr(ssl, "SSLContext", truststore.SSLContext)  # As inject_into_ssl() does.
+        api = connect(f"{url}?{query}", timeout=LONG)
+        (tmp_path / "ca").rename(tmp_path / "ca.old")
+        trustme.CA().cert_pem.write_to_path(tmp_path / "ca")
+        with contextlib.nullcontext() if lists else pytest.raises(Denied, match="ssl_ca_certs"):
+            assert await api.command("PING") == b"PONG"
+        await api.close()
+
+
+def test_context_that_cannot_list_its_certificates_has_none():
+    class Opaque:
+        def get_ca_certs(self, binary_form):
+            raise NotImplementedError
+
+    assert undocumented.trusted_certificates(Opaque()) == []
+
+
+def test_unusable_renewal_is_parsed_once_per_version_and_minute(
+    authority, query, tmp_path, monkeypatch
+):
+    address = parse_url(f"rediss://cache.invalid?{query}")
+    builds = []
+    build = tls._build_context
+    monkeypatch.setattr(tls, "_build_context", lambda url: builds.append(url) or build(url))
+    for now, content, expected in (0, "broken", 1), (59, "", 1), (60, "", 2), (61, "again", 3):
+        monkeypatch.setattr(tls, "monotonic", lambda now=now: now)
+        if content:
+            (tmp_path / "cert").write_text(content)
+        assert address.current_tls() is address.current_tls() is address.tls
+        assert len(builds) == expected
 
 
 def test_half_written_pair_keeps_the_last_good_context(authority, query, tmp_path):

@@ -8,13 +8,16 @@ import ssl
 from collections.abc import Sized
 from dataclasses import replace
 from pathlib import Path
+from time import monotonic
 from typing import Final
 
+from fencepost._core import undocumented
 from fencepost.errors import Refused
 from fencepost.wire.notices import warn_once
 from fencepost.wire.url import Url
 
 _FILE_OPTIONS: Final = ("ssl_ca_certs", "ssl_ca_path", "ssl_certfile", "ssl_keyfile")
+_RETRY_AFTER: Final = 60.0  # The cause may be outside the files, such as a lack of descriptors.
 _VERIFY_MODES: Final = {
     "none": ssl.CERT_NONE,
     "optional": ssl.CERT_OPTIONAL,
@@ -36,6 +39,7 @@ class CertificateFiles:
         }
         self._url = replace(url, options=url.options | self._paths)
         self._loaded: tuple[Sized, ssl.SSLContext | None] = (self._versions(), None)
+        self._failed: tuple[Sized, float] = ((), 0.0)
 
     def context(self, first: ssl.SSLContext) -> ssl.SSLContext:
         """Return the latest usable context, which is ``first`` until a file changes."""
@@ -45,13 +49,17 @@ class CertificateFiles:
             return previous
         if len(versions) < len(loaded_versions):  # An application may delete a temporary key file.
             return previous
+        failed_versions, retry_at = self._failed
+        if versions == failed_versions and monotonic() < retry_at:  # A build parses all system CAs.
+            return previous
         try:
             context = _build_context(replace(self._url, options=dict(self._url.options)))
         except Refused as error:  # A certificate and its key are not replaced in one step.
+            self._failed = (versions, monotonic() + _RETRY_AFTER)
             warn_once(f"a TLS file has changed, but the previous one stays in use: {error}")
             return previous
         # The CA file may be replaced before the server has its new certificate.
-        if trusted := previous.get_ca_certs(binary_form=True):
+        if trusted := undocumented.trusted_certificates(previous):
             context.load_verify_locations(cadata=b"".join(trusted))
         self._loaded = (versions, context)
         return context
