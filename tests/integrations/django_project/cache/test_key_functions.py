@@ -9,6 +9,7 @@ import threading
 from dataclasses import dataclass
 from types import SimpleNamespace
 
+import gevent.local
 import pytest
 from asgiref.local import Local
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
@@ -31,6 +32,7 @@ from integrations.django_project.forum.tenancy import state, variable
 log = logging.getLogger(__name__)
 local = state
 critical = Local(thread_critical=True)
+per_greenlet = gevent.local.local()  # After monkey-patching, this is what threading.local() gives.
 shared = Local()
 holder = SimpleNamespace(state=local)
 by_thread = {}
@@ -38,7 +40,7 @@ lock = threading.Lock()
 
 
 def select(name):
-    connection.schema_name = local.tenant = critical.tenant = name
+    connection.schema_name = local.tenant = critical.tenant = per_greenlet.tenant = name
     by_thread[threading.get_ident()] = name
 
 
@@ -136,6 +138,7 @@ IN_THREAD = {
     "object": Keys(local),
     "lazy object": Keys(SimpleLazyObject(lambda: local)),
     "critical Local": Keys(critical),
+    "gevent": Keys(per_greenlet),
     "partial": functools.partial(Keys.__call__, Keys(local)),
     "decorated": logged(by_schema),
     "with language": by_schema_and_language,
@@ -161,6 +164,7 @@ def forget_tenants(monkeypatch):
     monkeypatch.setattr(notices, "_occurrences", {})
     yield
     vars(local).clear()
+    vars(per_greenlet).clear()
     by_thread.clear()
 
 

@@ -28,6 +28,7 @@ _THREAD_STATE: Final = (
     "threading.current_thread",
     "threading.currentThread",
     "gevent.local.",
+    "gevent._gevent_clocal.",  # The compiled form of gevent.local.
     "greenlet.",
     "django.db.models.manager.",
     "django.db.transaction.",
