@@ -6,13 +6,14 @@ a ``TYPE_CHECKING`` block is enough.
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import importlib.util
 import os
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 _FORK_WAIT: Final = 5.0
@@ -44,6 +45,23 @@ def attribute(package: str, name: str, exports: Mapping[str, str] | None = None)
     if may_be_module and importlib.util.find_spec(f"{package}.{name}"):
         return load(f"{package}.{name}")
     raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+
+def import_now(*modules: object) -> None:
+    """Run imports whose side effects are needed at once, such as adding listeners.
+
+    Python 3.15 can defer each import until its name is used. Passing the name is such a use.
+    """
+
+
+@contextlib.contextmanager
+def from_extra(extra: str) -> Iterator[None]:
+    """Name the extra in the traceback of an import that fails in the block."""
+    try:
+        yield
+    except ImportError as error:
+        error.add_note(f"Install fencepost's {extra} extra.")
+        raise
 
 
 def _wait_for_imports() -> None:

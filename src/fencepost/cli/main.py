@@ -7,7 +7,7 @@ import os
 from typing import TYPE_CHECKING, Final
 
 import click
-import rich  # noqa: F401 - If it is missing, the package's own main() names the extra.
+import rich
 
 from fencepost import __version__, _lazy
 from fencepost.cli.group import MainGroup
@@ -38,6 +38,8 @@ else:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         return _lazy.attribute(__name__, name, _EXPORTS)
 
+
+_lazy.import_now(rich)  # If it is missing, the package's own main() names the extra.
 
 __all__ = [
     "backup",

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from fencepost import _lazy
 from fencepost.integrations.django.cache.backend import FencepostCache
 from fencepost.integrations.django.clients import get_async_client, get_client
+from fencepost.integrations.django.db import transactions as _transactions
 
 if TYPE_CHECKING:
     # translation.py imports this by name, which PyInstaller cannot follow.
@@ -41,3 +42,4 @@ __all__ = [
     "get_client",
     "get_redis_connection",
 ]
+_lazy.import_now(_transactions)  # It must see a transaction begin before any cache is used.
