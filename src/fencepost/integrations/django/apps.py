@@ -17,10 +17,12 @@ from django.db import connections
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.db.models.signals import post_migrate
 
+from fencepost import _lazy
 from fencepost.integrations.django.checks import (
     check_eviction,
     check_like_tables,
     check_settings,
+    check_shared_counts,
     check_shared_database,
 )
 from fencepost.integrations.django.clients import guarded_databases, project_settings
@@ -38,6 +40,7 @@ class FencepostConfig(AppConfig):
     def ready(self) -> None:
         """Register the system checks, the migration step and the receivers for deletions."""
         checks.register(check_settings)
+        checks.register(check_shared_counts)
         checks.register(check_shared_database, checks.Tags.caches)
         checks.register(check_like_tables, checks.Tags.database)
         checks.register(check_eviction, deploy=True)
@@ -80,6 +83,7 @@ def tables_are_current(using: str) -> bool:
     return all(status.current and not status.absent for status in statuses)
 
 
+@_lazy.from_extra("sql")  # A test run migrates before its system checks.
 def _schemas(using: str) -> list[Any]:
     config = project_settings()
     schemas = []

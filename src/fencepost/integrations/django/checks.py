@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Collection
+from itertools import combinations
 from typing import Any
 
 from django.conf import settings
@@ -11,6 +13,7 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
+from fencepost._core.iterables import grouped
 from fencepost.errors import FencepostError, Refused
 from fencepost.integrations.django import locations
 from fencepost.integrations.django.clients import get_client, guarded_databases, project_settings
@@ -59,13 +62,56 @@ def _unprotected(schema: LikeModels, field: Any) -> Any:
         own_view = 'the likes and keeps this count, set "COUNT": None'
     else:
         own_view = "the reactions and keeps this field, omit COUNT, COUNTS and SCORE"
+    hint = f"Make it a fencepost.integrations.django.fields.{protected}."
+    if not schema.keeps_totals:
+        hint += (
+            ' If it includes pruned or imported likes, first set "KEEP_TOTALS": True, or edits of '
+            "like rows will erase them."
+        )
     return checks.Warning(
         f"save(), forms and the admin overwrite this {content} with an old value.",
-        f"Make it a fencepost.integrations.django.fields.{protected}. If your own view writes "
-        f"{own_view} instead.",
+        f"{hint} If your own view writes {own_view} instead.",
         obj=field,
         id="fencepost.W001",
     )
+
+
+def check_shared_counts(**_: object) -> list[Any]:
+    """Report each count field that several entries of ``LIKES`` maintain."""
+    try:
+        schemas = [*map(LikeModels, project_settings().get("LIKES", ()))]
+    except (ImportError, ImproperlyConfigured, Refused):  # check_settings reports these.
+        return []
+    return [
+        # This is no warning, so that a deploy with --fail-level WARNING goes on.
+        checks.Info(
+            f"The entries {' and '.join(map(repr, names))} of LIKES share this field. Each shows a "
+            "total without the others' new likes, and a recount by one erases those of the others.",
+            "Give each entry a field of its own, or none. An entry for likes uses like_count, unless "
+            'it names another field or has "COUNT": None.',
+            obj=field,
+            id="fencepost.I003",
+        )
+        for field, names in _shared_fields(schemas)
+    ]
+
+
+def _shared_fields(schemas: list[LikeModels]) -> list[tuple[Any, list[str]]]:
+    """Return each count field that entries maintain for the same items, with those entries' names."""
+    users = grouped(((each.using, field), each) for each in schemas for field in each.totals)
+    shared = []
+    for (_, field), entries in users.items():
+        # Two children of one model inherit its field, but have different items.
+        names = {
+            each.name
+            for one, other in combinations(entries, 2)
+            if issubclass(one.item_model, other.item_model)
+            or issubclass(other.item_model, one.item_model)
+            for each in (one, other)
+        }
+        if names:
+            shared.append((field, sorted(names)))
+    return shared
 
 
 def check_like_tables(databases: Collection[str] | None = None, **_: object) -> list[Any]:
@@ -74,21 +120,33 @@ def check_like_tables(databases: Collection[str] | None = None, **_: object) -> 
         return []
     try:
         schemas = [*map(LikeModels, project_settings().get("LIKES", ()))]
+        sharing = {name for _, names in _shared_fields(schemas) for name in names}
         return [
             # This is no warning, so that a deploy with --fail-level WARNING goes on.
             checks.Info(warning, obj=schema.model, id="fencepost.I002")
             for schema in schemas
             if schema.using in databases
-            for warning in _table_warnings(schema)
+            for warning in _table_warnings(schema, shares_field=schema.name in sharing)
         ]
     except (ImportError, ImproperlyConfigured, Refused):  # check_settings reports these.
         return []
 
 
-def _table_warnings(schema: LikeModels) -> list[str]:
+def _table_warnings(schema: LikeModels, shares_field: bool) -> list[str]:
     from fencepost.integrations.django.likes.store import ModelStore
 
-    return ModelStore(schema).setup_warnings()
+    warnings, drifts = ModelStore(schema).examine_tables()
+    if shares_field or not drifts:  # A repair would erase the likes of the other entry.
+        return warnings
+    drift = drifts[0]  # One repair corrects all fields.
+    field = next(each for each in schema.totals if each.column == drift.column)
+    return [
+        *warnings,
+        f"{field} is {drift.stored} for item {drift.item!r}, but its rows give {drift.expected}. If it "
+        f'includes pruned or imported likes, set "KEEP_TOTALS": True in LIKES[{schema.name!r}] now, '
+        "because a repair or an edit of a like row can erase them. If some rows are not likes, set "
+        f"WHERE. Otherwise run `manage.py fencepost_likes repair {shlex.quote(schema.name)}`.",
+    ]
 
 
 def check_shared_database(**_: object) -> list[Any]:
@@ -155,10 +213,15 @@ def _durable_features() -> dict[str, str]:
     features = {}
     if config.get("LIKES"):
         features["likes"] = "likes"
-    backends = [each.get("BACKEND", "") for each in getattr(settings, "TASKS", {}).values()]
-    if config.get("OUTBOX") or any(map(_is_fencepost_backend, backends)):
+    if config.get("OUTBOX") or uses_task_backend():
         features["jobs"] = "tasks"
     return features
+
+
+def uses_task_backend() -> bool:
+    """Return whether ``TASKS`` names fencepost's backend, or a subclass of it."""
+    paths = [each.get("BACKEND", "") for each in getattr(settings, "TASKS", {}).values()]
+    return any(map(_is_fencepost_backend, paths))
 
 
 def _is_fencepost_backend(path: str) -> bool:

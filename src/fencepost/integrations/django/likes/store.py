@@ -25,6 +25,7 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes import SqlLikes
 from fencepost.likes.base import require_kinds
 from fencepost.likes.sql.checks import access
+from fencepost.likes.sql.checks.drift import Drift
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.mapping.values import PerLike
 from fencepost.likes.store import Cursor, Id, LikersRequest, Listed, ReactorsRequest, kind_in
@@ -85,9 +86,14 @@ class ModelStore(SqlLikes):
         ids = self._tables.user_ids
         return ids.key(user if type(user) is ids.kind else _converted(user, ids.kind))
 
-    def setup_warnings(self) -> list[str]:
-        """Return the warnings of ``check()`` about the tables, or none if they cannot be read."""
-        return self._examine(access.setup_warnings) or []
+    def examine_tables(self) -> tuple[list[str], list[Drift]]:
+        """Return the warnings about the tables and their drift, or none if they cannot be read."""
+
+        def examine(connection: sa.Connection, tables: LikeTables) -> tuple[list[str], list[Drift]]:
+            warnings = access.setup_warnings(connection, tables)
+            return warnings, access.drift_without_scan(connection, tables)
+
+        return self._examine(examine) or ([], [])
 
     def drift_warnings(self) -> list[str] | None:
         """Describe the item's fields that differ from their rows. None means that they are unread."""
@@ -174,7 +180,7 @@ class ModelStore(SqlLikes):
             schema.objects(schema.item_model).filter((schema.target.attname, item)).delete()
         return int(deleted.get(schema.model._meta.label, 0))
 
-    def _examine(self, find: Callable[[sa.Connection, LikeTables], list[str]]) -> list[str] | None:
+    def _examine(self, find: Callable[[sa.Connection, LikeTables], T]) -> T | None:
         try:
             if self.engine.dialect.name != "sqlite":
                 probe = partial(access.require_unlocked, tables=self._tables)

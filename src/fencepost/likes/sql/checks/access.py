@@ -5,21 +5,18 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 
-from sqlalchemy import Connection, Table, inspect, select, text
+from sqlalchemy import Connection, Table, inspect, select, text, true
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
-from fencepost.likes.protocol.audit import REPAIR_CAVEAT
 from fencepost.likes.sql.checks import collations
-from fencepost.likes.sql.checks.audit import count_rows, wrong_columns
+from fencepost.likes.sql.checks.drift import Drift, find_drift
 from fencepost.likes.sql.mapping.charsets import unsendable
 from fencepost.likes.sql.mapping.ids import holds_uuids
 from fencepost.likes.sql.mapping.kinds import KindColumn
-from fencepost.likes.sql.mapping.lookup import rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
-from fencepost.likes.sql.reading.kinds import count_kinds
 from fencepost.likes.sql.schema import SCHEMA
 from fencepost.likes.sql.schema.dead_letters import extra_schemas
 from fencepost.likes.store import Ids
@@ -27,11 +24,11 @@ from fencepost.sql import controls, dialects, failures, fence
 from fencepost.sql.roles import Access, check_access, check_writable, schema_access
 from fencepost.sql.types import exact_collation
 
-_Examine: TypeAlias = Callable[[Connection, LikeTables], Iterable[str]]
+T = TypeVar("T")
+_Examine: TypeAlias = Callable[[Connection, LikeTables], Iterable[T]]
 log = logging.getLogger("fencepost.likes")
 _UNDEFINED_OPERATOR: Final = "42883"
-_SAMPLE: Final = 10
-_MAX_SAMPLED_COUNT: Final = 10_000
+_SMALL_TABLE: Final = 10_000
 _MAX_SAMPLED_KINDS: Final = 200
 _CONFUSABLE: Final = ("👍", "🎉", "a", "A")
 _COMPLETE_CHARSETS: Final = ("utf8mb4", "UTF8", None)
@@ -87,10 +84,10 @@ def require_unlocked(connection: Connection, tables: LikeTables) -> None:
 
 
 def setup_warnings(connection: Connection, tables: LikeTables) -> list[str]:
-    """Return what ``check()`` and the opening of a shard log about the tables' definitions."""
+    """Return what ``check()`` logs about the tables' definitions, for Django's system checks."""
     connection.execute(select(*tables.identity).limit(0))  # A missing table has no faults.
     tables.keys.read(connection, warn=False)
-    missing_key = [] if tables.keys.known else [tables.keys.missing_key_warning]
+    missing_key = [] if tables.keys.known else [tables.keys.missing_key_warning("WHERE")]
     return missing_key + _run(connection, tables, (*_SETUP, _examine_user_collation))
 
 
@@ -98,23 +95,42 @@ def drift_warnings(connection: Connection, tables: LikeTables) -> list[str]:
     """Describe each of the item's columns that differs from the rows, among a few items."""
     if tables.keep_totals:
         return []
-    return _run(connection, tables, (_examine_count, _examine_totals))
+    found = _run(connection, tables, [partial(find_drift, may_scan=True)])
+    return [drift.warning(tables) for drift in found]
 
 
-def _run(connection: Connection, tables: LikeTables, examinations: Sequence[_Examine]) -> list[str]:
-    """Collect warnings. A table that cannot be read yet is no error."""
-    warnings: list[str] = []
+def drift_without_scan(connection: Connection, tables: LikeTables) -> list[Drift]:
+    """Return the drift that shows without reading a large like table. Each deploy waits for this."""
+    if tables.keep_totals:
+        return []
+    return _run(connection, tables, [_find_cheap_drift])
 
-    def collect(examine: _Examine) -> None:
-        for warning in examine(connection, tables):
-            warnings.append(warning)  # noqa: PERF402  # An error may follow a warning.
+
+def _find_cheap_drift(connection: Connection, tables: LikeTables) -> list[Drift]:
+    if tables.counts is None:
+        return []
+    is_large = select(true()).select_from(tables.likes).offset(_SMALL_TABLE).limit(1)
+    if not _has_item_index(connection, tables) and connection.scalar(is_large):
+        return []
+    return find_drift(connection, tables, may_scan=False)
+
+
+def _run(
+    connection: Connection, tables: LikeTables, examinations: Sequence[_Examine[T]]
+) -> list[T]:
+    """Collect findings. A table that cannot be read yet is no error."""
+    findings: list[T] = []
+
+    def collect(examine: _Examine[T]) -> None:
+        for finding in examine(connection, tables):
+            findings.append(finding)  # noqa: PERF402  # An error may follow a finding.
 
     try:
         for examine in examinations:
             controls.attempt(connection, partial(collect, examine))
     except controls.TransactionLost as lost:
         raise lost.error from None
-    return warnings
+    return findings
 
 
 def _read_keys(connection: Connection, tables: LikeTables) -> Iterable[str]:
@@ -135,58 +151,6 @@ def _examine_join(connection: Connection, tables: LikeTables) -> Iterator[str]:
                 f"{failures.message(error)}"
             )
         raise
-
-
-def _newest_and_oldest(connection: Connection, tables: LikeTables) -> list[Any]:
-    """Return a few items. The oldest are the likeliest to have pruned or imported likes."""
-    query = select(tables.item).where(tables.item.is_not(None)).limit(_SAMPLE)
-    newest = connection.scalars(query.order_by(tables.item.desc())).all()
-    oldest = connection.scalars(query.order_by(tables.item)).all()
-    return [*dict.fromkeys([*newest, *oldest])]
-
-
-def _examine_count(connection: Connection, tables: LikeTables) -> Iterator[str]:
-    """Warn about a wrong count among a few items."""
-    if tables.count is None:
-        return
-    liked = select(tables.like_item).where(tables.is_like).limit(_SAMPLE)
-    items = {*_newest_and_oldest(connection, tables), *connection.scalars(liked)} - {None}
-    query = select(tables.item, tables.count_or_zero)
-    small = query.where(tables.count_or_zero <= _MAX_SAMPLED_COUNT)
-    counts = dict(rows_in(connection, small, tables.item, [*items]))
-    for item, rows in count_rows(connection, tables, [*counts]).items():
-        if rows != counts[item]:
-            yield (
-                f"{tables.count} is {counts[item]} for item {item!r}, but the table "
-                f"{tables.likes.name} has {rows} likes of it. If some of its rows are not likes, give "
-                f"the store where=. If the count is wrong, call repair(). {REPAIR_CAVEAT}"
-            )
-            return
-
-
-def _examine_totals(connection: Connection, tables: LikeTables) -> Iterator[str]:
-    """Warn about each wrong column among a few items."""
-    kinds = tables.kinds
-    if kinds is None or tables.totals is None or not tables.totals.columns:
-        return
-    query = select(tables.item, *tables.totals.columns)
-    sample = rows_in(connection, query, tables.item, _newest_and_oldest(connection, tables))
-    small = [
-        item
-        for item, *numbers in sample
-        if all(abs(number or 0) <= _MAX_SAMPLED_COUNT for number in numbers)
-    ]
-    tallies = count_kinds(connection, tables, kinds, small)
-    examples: dict[str, tuple[Any, int, int]] = {}
-    for item, columns in wrong_columns(connection, tables, tallies).items():
-        for name, right, stored in columns:
-            examples.setdefault(name, (item, right, stored))
-    for name, (item, right, stored) in examples.items():
-        yield (
-            f"{tables.items.name}.{name} is {stored} for item {item!r}, but its rows in the table "
-            f"{tables.likes.name} give {right}. If some of them are not reactions, give the store "
-            f"where=. If the column is wrong, call repair(). {REPAIR_CAVEAT}"
-        )
 
 
 def _examine_charset(connection: Connection, tables: LikeTables) -> Iterator[str]:
@@ -259,6 +223,15 @@ def _examine_user_collation(connection: Connection, tables: LikeTables) -> Itera
 
 def _examine_indexes(connection: Connection, tables: LikeTables) -> Iterator[str]:
     """Warn if the database must scan the like table to find the likes of one item."""
+    if not _has_item_index(connection, tables):
+        item = tables.like_item.name
+        yield (
+            f"the table {tables.likes.name} has no index that starts with {item}, so loading an item "
+            f"scans the whole table; create an index on ({item}, {tables.like_user.name})"
+        )
+
+
+def _has_item_index(connection: Connection, tables: LikeTables) -> bool:
     inspector, likes, item = inspect(connection), tables.likes, tables.like_item.name
     location = likes.name, connection.schema_for_object(likes)
     fixed = {column.name for column in tables.where}  # Every query gives these one value.
@@ -267,13 +240,9 @@ def _examine_indexes(connection: Connection, tables: LikeTables) -> Iterator[str
         return next((name for name in columns if name not in fixed), None) == item
 
     if finds_item(inspector.get_pk_constraint(*location)["constrained_columns"]):
-        return
+        return True
     indexes = inspector.get_indexes(*location, include_auto_indexes=True)
-    if not any(finds_item(index["column_names"]) for index in indexes):
-        yield (
-            f"the table {likes.name} has no index that starts with {item}, so loading an item scans "
-            f"the whole table; create an index on ({item}, {tables.like_user.name})"
-        )
+    return any(finds_item(index["column_names"]) for index in indexes)
 
 
 _SETUP: Final = (_examine_join, _examine_indexes, _examine_charset, _examine_collation)

@@ -7,7 +7,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NotRequired, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, TypeAlias, TypedDict
 
 from sqlalchemy import (
     BigInteger,
@@ -64,10 +64,6 @@ ColumnRef: TypeAlias = "ColumnElement[Any] | QueryableAttribute[Any]"
 OnFlush: TypeAlias = Callable[[Connection, list[Any], list[Any]], object]
 _Key: TypeAlias = tuple[set[Any], str | None]
 log = logging.getLogger("fencepost.likes")
-_NO_CONVERSION: Final = (
-    ". A like cannot convert a row such as a downvote either, so the user keeps both; add the key, or "
-    "delete that row first"
-)
 
 
 class TableOptions(TypedDict):
@@ -179,6 +175,7 @@ class LikeTables:
             self.values,
             kind_column,
             self._reusable_rows(),
+            multiple,
         )
         self.number_of_likes: ColumnElement[int] = func.count()
         if not self.keys.is_declared:  # Rows without a user count too, as after SET NULL.
@@ -460,7 +457,8 @@ class UniqueKeys:
 
     A downvote or a soft-deleted like may hold the unique key that a new like needs. The keys are
     read from the database, because an application's ``Table`` may omit them. In a table of
-    reactions without a key, the rows that meet ``reusable`` are treated as if they held one.
+    reactions without a key, the rows that meet ``reusable`` are treated as if they held one. With
+    ``multiple``, a user can have several kinds on one item.
 
     Attributes:
         is_declared: Whether the table's definition alone shows that likes are unique.
@@ -477,11 +475,13 @@ class UniqueKeys:
         values: Mapping[Column[Any], Any],
         kind: Column[Any] | None = None,
         reusable: ColumnElement[bool] | None = None,
+        multiple: bool = False,
     ) -> None:
         self._reusable = reusable
         self._table = item.table
         self._pair = {item.name, user.name}
         self._kind = set() if kind is None else {kind.name}
+        self._identity = [item.name, user.name, *(self._kind if multiple else ())]
         self._where = where
         self._values = values
         kinds = PrimaryKeyConstraint | UniqueConstraint
@@ -500,13 +500,28 @@ class UniqueKeys:
         self.known = self._of_likes([({c.name for c in key.columns}, None) for key in declared])
         self._keys = Keys() if self.is_declared and not where and kind is None else None
 
-    @property
-    def missing_key_warning(self) -> str:
-        """What it means that the table has no such key."""
-        return (
+    def missing_key_warning(self, where_option: str = "where=") -> str:
+        """Say what it means that the table has no such key, and which key would suit it."""
+        # An expression, such as Django's content type, says which kind of item a row is about.
+        of_item = [c.name for c, value in self._where.items() if isinstance(value, ColumnElement)]
+        narrow = [*self._identity, *of_item]
+        actions = [column.name for column in self._where if column.name not in of_item]
+        problem = (
             f"the table {self._table.name} has no unique key on its item and user, so other code can "
             "store a like twice; such rows count once, and an unlike removes them all"
-        ) + (_NO_CONVERSION if self._where and not self._kind else "")
+        )
+        if not actions:
+            return f"{problem}. Add a unique key on ({', '.join(narrow)})"
+        # A key does not limit the rows that have NULL in one of its columns.
+        nulls = [column.name for column, value in self._where.items() if value is None]
+        wide = [*narrow, *(name for name in actions if name not in nulls)]
+        scope = " and ".join(f"{name} IS NULL" for name in nulls)
+        return (
+            f"{problem}. If a like should replace the user's other row, such as a downvote, add a "
+            f"unique key on ({', '.join(narrow)}); until then, the user keeps both. If both rows may "
+            f"exist, as a view and a like do, include the columns of {where_option} instead: "
+            f"({', '.join(wide)}){scope and f' for the rows with {scope}'}"
+        )
 
     def read(self, connection: Connection, *, warn: bool = True) -> Keys:
         """Return what the keys mean. The first call may query the database's catalogue."""
@@ -528,7 +543,7 @@ class UniqueKeys:
         ]
         found = self.known = self._of_likes(found)
         if warn and not found and self._keys is None:
-            log.warning("%s", self.missing_key_warning)
+            log.warning("%s", self.missing_key_warning())
         if self._kind:
             self._keys = self._for_kinds(found)
         else:

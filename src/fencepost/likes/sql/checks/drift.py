@@ -1,0 +1,94 @@
+"""Compares the count columns of a few items with their rows, at a much lower cost than an audit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import Connection, select
+
+from fencepost.likes.protocol.audit import REPAIR_CAVEAT
+from fencepost.likes.sql.checks.audit import count_rows, wrong_columns
+from fencepost.likes.sql.mapping.lookup import ids_in, rows_in
+from fencepost.likes.sql.mapping.tables import LikeTables
+from fencepost.likes.sql.reading.kinds import count_kinds
+
+_SAMPLE: Final = 10
+_MAX_SAMPLED_COUNT: Final = 10_000
+_FEW_ROWS: Final = 1_000
+
+
+class Drift(NamedTuple):
+    """An item whose column differs from the value that its rows give."""
+
+    column: str
+    item: Any
+    stored: int
+    expected: int
+
+    def warning(self, tables: LikeTables) -> str:
+        """Describe the difference and its remedies."""
+        found = f"{tables.items.name}.{self.column} is {self.stored} for item {self.item!r}"
+        if tables.kinds is None:
+            return (
+                f"{found}, but the table {tables.likes.name} has {self.expected} likes of it. If some "
+                "of its rows are not likes, give the store where=. If the count is wrong, call "
+                f"repair(). {REPAIR_CAVEAT}"
+            )
+        return (
+            f"{found}, but its rows in the table {tables.likes.name} give {self.expected}. If some of "
+            "them are not reactions, give the store where=. If the column is wrong, call repair(). "
+            f"{REPAIR_CAVEAT}"
+        )
+
+
+def find_drift(connection: Connection, tables: LikeTables, *, may_scan: bool) -> list[Drift]:
+    """Return one example for each wrong column, among the newest and the oldest items.
+
+    With ``may_scan``, a store without kinds adds a few liked items. Finding those can read the whole
+    like table, if most of its rows are not likes.
+    """
+    if tables.counts is None:
+        return []
+    items = _newest_and_oldest(connection, tables)
+    if tables.kinds is not None and tables.totals is not None:
+        small = _cheap_to_count(connection, tables, tables.totals.columns, items)
+        tallies = count_kinds(connection, tables, tables.kinds, [*small])
+        examples: dict[str, Drift] = {}
+        for item, columns in wrong_columns(connection, tables, tallies).items():
+            for name, expected, stored in columns:
+                examples.setdefault(name, Drift(name, item, stored, expected))
+        return [*examples.values()]
+    if may_scan:
+        items += connection.scalars(select(tables.like_item).where(tables.is_like).limit(_SAMPLE))
+    small = _cheap_to_count(connection, tables, [tables.count_or_zero], items)
+    for item, rows in count_rows(connection, tables, [*small]).items():
+        if rows != (stored := small[item][0]):
+            return [Drift(tables.counts.count.name, item, stored, rows)]
+    return []
+
+
+def _newest_and_oldest(connection: Connection, tables: LikeTables) -> list[Any]:
+    """Return a few items. The oldest are the likeliest to have pruned or imported likes."""
+    query = select(tables.item).where(tables.item.is_not(None)).limit(_SAMPLE)
+    newest = connection.scalars(query.order_by(tables.item.desc())).all()
+    oldest = connection.scalars(query.order_by(tables.item)).all()
+    return [*newest, *oldest]
+
+
+def _cheap_to_count(
+    connection: Connection, tables: LikeTables, columns: Sequence[Any], items: Iterable[Any]
+) -> dict[Any, list[Any]]:
+    """Return the columns of each item that has small totals, or few rows as after an import."""
+    distinct = [item for item in dict.fromkeys(items) if item is not None]
+    rows = rows_in(connection, select(tables.item, *columns), tables.item, distinct)
+    totals = {item: numbers for item, *numbers in rows}
+    large = [
+        item
+        for item, numbers in totals.items()
+        if any(abs(number or 0) > _MAX_SAMPLED_COUNT for number in numbers)
+    ]
+    likes = select(tables.like_item).where(tables.of_item, tables.is_like).correlate(tables.items)
+    has_many = likes.offset(_FEW_ROWS).limit(1).scalar_subquery().is_not(None)
+    popular = ids_in(connection, select(tables.item).where(has_many), tables.item, large)
+    return {item: numbers for item, numbers in totals.items() if item not in popular}

@@ -1,0 +1,154 @@
+"""The system checks speak before a total is lost, and advise a unique key that suits the table."""
+
+import re
+
+import pytest
+from django.conf import settings
+from django.core import checks
+from django.core.management import call_command
+from django.db import connection, connections, models
+from django.test.utils import isolate_apps
+from sqlalchemy import event
+
+from fencepost.integrations.django.checks import check_settings, check_shared_counts
+from fencepost.integrations.django.db.database import get_engine
+from fencepost.integrations.django.likes import store_of
+from fencepost.integrations.django.orm import like_settings
+from fencepost.likes.sql.checks import access
+from integrations.django_project.like_site import on_every_database, on_sqlite
+from integrations.django_project.likes.test_reactions import model, site, table_notes
+
+__all__ = ["site"]
+UPVOTES = {"MODEL": "qa.Vote", "ITEM": "answer", "COUNT": "ups", "WHERE": {"value": 1}}
+STARS = {"MODEL": "qa.Star", "ITEM": "target", "ITEM_MODEL": "qa.Answer", "VALUES": {"stars": 3}}
+
+
+@pytest.fixture
+def declare(configure):
+    return lambda **entries: configure(FENCEPOST=settings.FENCEPOST | {"LIKES": entries})
+
+
+def drift_notes():
+    return [each.msg for each in table_notes() if "its rows give" in each.msg]
+
+
+@on_every_database
+def test_migrate_reports_an_imported_total(site, declare, capsys):
+    site.start("votes")
+    site.create(site.readers[0], 1)
+    reactions = site.config
+    for entry in UPVOTES, reactions:
+        declare(qa=entry)
+        model("Answer").objects.update(ups=1)
+        assert table_notes() == []
+        for total in 5314, 53_140:
+            model("Answer").objects.update(ups=total)
+            (note,) = table_notes()
+            assert (note.id, note.level) == ("fencepost.I002", checks.INFO)
+            assert note.msg.startswith(f"qa.Answer.ups is {total} for item {site.answer.pk}, but")
+        declare(qa=entry | {"KEEP_TOTALS": True})
+        assert table_notes() == []
+    declare(qa=UPVOTES)
+    call_command("migrate", verbosity=0, skip_checks=False)
+    output = capsys.readouterr().err
+    assert all(word in output for word in ('"KEEP_TOTALS": True', "WHERE", "likes repair qa"))
+    assert not re.search(r"keep_totals|where=|repair\(\)", output)
+    site.create(site.readers[1], 1)  # This is the loss that the message announces.
+    assert site.columns()[0] == 2
+
+
+@on_sqlite
+@pytest.mark.parametrize("may_scan", [False, True], ids=["migrate", "control"])
+def test_database_check_finds_rows_only_by_their_item(site, declare, may_scan):
+    site.start("votes")
+    declare(qa=UPVOTES)
+    statements = []
+    event.listen(get_engine(), "before_cursor_execute", lambda *args: statements.append(args[2]))
+    if may_scan:
+        assert store_of("qa").drift_warnings() == []
+    else:
+        assert table_notes() == []
+    reads = [each for each in statements if "FROM qa_vote \nWHERE" in each]
+    assert reads
+    assert any("answer_id" not in each.partition("WHERE")[2] for each in reads) == may_scan
+
+
+@on_every_database
+def test_table_without_an_index_is_compared_only_while_it_is_small(site, declare, monkeypatch):
+    site.start("stars")
+    for reader in site.readers:
+        site.create(reader, 3)
+    declare(qa=STARS | {"COUNT": "total"})
+    model("Answer").objects.update(total=500)
+    for limit, notes in (3, 1), (2, 0):
+        monkeypatch.setattr(access, "_SMALL_TABLE", limit)
+        assert len(drift_notes()) == notes
+
+
+@on_sqlite
+@pytest.mark.parametrize("keeps", [False, True])
+def test_advice_to_protect_a_count_field_names_keep_totals(site, declare, keeps):
+    declare(qa=UPVOTES | {"COUNT": "like_count", "KEEP_TOTALS": keeps})
+    (warning,) = check_settings()
+    assert ("KEEP_TOTALS" in warning.hint) != keeps
+
+
+@on_sqlite
+def test_entries_that_share_a_field_are_reported_and_not_told_to_repair(site, declare):
+    site.start("votes")
+    model("Answer").objects.update(ups=500)
+    declare(stars=STARS | {"COUNT": "downs"}, votes=UPVOTES)
+    assert (check_shared_counts(), len(drift_notes())) == ([], 1)
+    for other in STARS | {"COUNT": "ups"}, site.config:
+        declare(stars=other, votes=UPVOTES)
+        (note,) = [each for each in checks.run_checks() if each.id.startswith("fencepost")]
+        assert (note.id, note.level, str(note.obj)) == ("fencepost.I003", 20, "qa.Answer.ups")
+        assert "'stars' and 'votes'" in note.msg
+        assert drift_notes() == []
+
+
+@on_sqlite
+def test_entries_of_different_databases_share_no_field(site, declare, monkeypatch):
+    monkeypatch.setitem(connections.settings, "other", connection.settings_dict)
+    declare(one=UPVOTES, two=UPVOTES | {"DATABASE": "other"})
+    assert check_shared_counts() == []
+    declare(one=UPVOTES, two=UPVOTES | {"DATABASE": "default"})
+    assert len(check_shared_counts()) == 1
+
+
+@on_sqlite
+def test_children_of_one_model_share_its_field_only_with_their_parent(site, declare, monkeypatch):
+    def define(name, base=models.Model, **fields):
+        return type(name, (base,), {"__module__": model("Answer").__module__, **fields})
+
+    with isolate_apps("integrations.django_project.qa") as registry:
+        content = define("Content", like_count=models.IntegerField())
+        for item in content, define("Article", content), define("Video", content):
+            key = models.ForeignKey(item, models.CASCADE)
+            define(f"{item.__name__}Like", item=key, user=models.IntegerField())
+    monkeypatch.setattr(like_settings, "apps", registry)
+    for names, notes in (("Article", "Video"), 0), (("Content", "Video"), 1):
+        declare(**{name: {"MODEL": f"qa.{name}Like", "ITEM": "item"} for name in names})
+        assert len(check_shared_counts()) == notes
+
+
+@on_sqlite
+def test_missing_key_is_advised_for_the_meaning_of_the_rows(site, declare):
+    site.start("emoji")
+    emoji = {"MODEL": "qa.Emoji", "ITEM": "answer", "COUNT": None}
+    pair = "answer_id, user_id"
+    generic = "object_id, user_id, content_type_id"
+    for entry, keys in [
+        (emoji, [pair]),
+        (emoji | {"WHERE": {"name": "👍"}}, [pair, f"{pair}, name"]),
+        (emoji | {"KIND": "name"}, [pair]),
+        (emoji | {"KIND": "name", "MULTIPLE": True}, [f"{pair}, name"]),
+        (STARS, [generic]),
+        (STARS | {"WHERE": {"stars": 3}, "VALUES": {}}, [generic, f"{generic}, stars"]),
+    ]:
+        declare(qa=entry)
+        (note,) = [each.msg for each in table_notes() if "no unique key" in each.msg]
+        assert re.findall(r"\((.*?)\)", note) == keys
+        assert ("WHERE" in note) == (len(keys) == 2)
+    declare(qa=emoji | {"WHERE": {"changed": None}})
+    assert table_notes()[0].msg.endswith(f"({pair}) for the rows with changed IS NULL")
