@@ -16,15 +16,19 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, IntegrityError, connections, transaction
 from django.utils import timezone
-from sqlalchemy import Connection, exc
 
+from fencepost import _lazy
 from fencepost._core.django import undocumented
 from fencepost._core.fenced import Fenced
 from fencepost.errors import Refused
 from fencepost.integrations.django.clients import guarded_databases
-from fencepost.jobs import Job, outbox
-from fencepost.sql import guards
-from fencepost.sql.foreign import ForeignConnection, Result, dialect_for
+
+with _lazy.from_extra("sql"):
+    from sqlalchemy import Connection, exc
+
+    from fencepost.jobs import Job, outbox
+    from fencepost.sql import guards
+    from fencepost.sql.foreign import ForeignConnection, Result, dialect_for
 
 __all__ = ["forget_done", "keep_result", "once", "pass_gate"]
 

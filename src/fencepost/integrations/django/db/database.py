@@ -18,12 +18,16 @@ from weakref import WeakKeyDictionary, ref
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
-from sqlalchemy import URL, Connection, Engine, NullPool, QueuePool, create_engine, event
-from sqlalchemy.exc import DisconnectionError
 
+from fencepost import _lazy
 from fencepost._core.aio import running_loop
 from fencepost.integrations.django.db.destination import Destination
-from fencepost.sql.connections import connecting, sockets
+
+with _lazy.from_extra("sql"):
+    from sqlalchemy import URL, Connection, Engine, NullPool, QueuePool, create_engine, event
+    from sqlalchemy.exc import DisconnectionError
+
+    from fencepost.sql.connections import connecting, sockets
 
 _DRIVERS: Final = {
     "sqlite3.dbapi2": "sqlite+pysqlite",

@@ -3,10 +3,34 @@
 ``framework`` chooses between the two. ``backend`` enqueues a task, ``runner`` runs an attempt, and
 ``records`` keeps the details of its result. ``options`` configures one task, and ``schedules``
 repeats it.
+
+Celery, huey and Dramatiq import the ``tasks`` of every installed app. Without a task framework, this
+package is therefore empty, and only importing one of its names raises ``ImproperlyConfigured``.
 """
 
-from fencepost.integrations.django.tasks.backend import FencepostBackend
-from fencepost.integrations.django.tasks.options import task_options
-from fencepost.integrations.django.tasks.schedules import cron
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from django.core.exceptions import ImproperlyConfigured
 
 __all__ = ["FencepostBackend", "cron", "task_options"]
+
+try:
+    import_module("fencepost.integrations.django.tasks.framework")
+except ImproperlyConfigured as error:
+    if error.__cause__ is None:  # Django has raised it, so a later import may succeed.
+        raise
+    _problem = error
+    __path__ = []  # Dramatiq also imports each submodule that it finds.
+
+    if not TYPE_CHECKING:  # A type checker would take this function to mean that every name exists.
+
+        def __getattr__(name: str) -> object:
+            if name in __all__:
+                raise ImproperlyConfigured(*_problem.args) from _problem.__cause__
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+else:
+    from fencepost.integrations.django.tasks.backend import FencepostBackend
+    from fencepost.integrations.django.tasks.options import task_options
+    from fencepost.integrations.django.tasks.schedules import cron

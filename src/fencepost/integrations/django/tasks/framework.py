@@ -12,11 +12,14 @@ _BACKPORT = django.VERSION < (6, 0) or (
     and any(app.partition(".")[0] == "django_tasks" for app in settings.INSTALLED_APPS)
 )
 _PACKAGE = "django_tasks" if _BACKPORT else "django.tasks"
+_MISSING = "tasks need Django 6 or fencepost's django-tasks extra"
 
 try:
     task_backends = import_module(_PACKAGE).task_backends
-except ModuleNotFoundError as error:
-    raise ImproperlyConfigured("tasks need Django 6 or fencepost's django-tasks extra") from error
+except ImportError as error:
+    raise ImproperlyConfigured(_MISSING) from error
+except AttributeError as error:  # Wagtail 7.0 pins such a release.
+    raise ImproperlyConfigured(f"{_MISSING}; the installed django-tasks is too old") from error
 
 LOGGER = _PACKAGE
 """The name of the logger to which the framework writes."""

@@ -20,6 +20,7 @@ from django.utils import autoreload
 from django.utils.module_loading import autodiscover_modules
 
 from fencepost.errors import FencepostError
+from fencepost.integrations.django.checks import uses_task_backend
 from fencepost.integrations.django.clients import get_client, project_settings
 from fencepost.integrations.django.management import children
 from fencepost.jobs.base import QueueBase
@@ -205,15 +206,7 @@ def _start_metrics(stack: contextlib.ExitStack, host: str, port: int | None) -> 
 
 def _queues(alias: str | None, names: list[str], processes: bool) -> dict[QueueBase, list[str]]:
     """Return the selected queues and the arguments of their children. Empty ``QUEUES`` allow any."""
-    backends = []
-    if getattr(settings, "TASKS", None):  # Otherwise no task framework needs to be installed.
-        from fencepost.integrations.django.tasks import FencepostBackend, framework
-
-        backends = [
-            backend
-            for backend in framework.task_backends.all()
-            if isinstance(backend, FencepostBackend) and alias in (None, backend.alias)
-        ]
+    backends = [backend for backend in _backends() if alias in (None, backend.alias)]
     if alias and not backends:
         raise CommandError(f"TASKS has no fencepost backend named {alias!r}")
     selected = [
@@ -227,6 +220,19 @@ def _queues(alias: str | None, names: list[str], processes: bool) -> dict[QueueB
     queues = {backend.queue(name): [backend.alias, name] for backend, name in selected}
     child = ["-m", children.program(), json.dumps(sys.path, default=str)] if processes else []
     return {queue: [*child, *arguments] for queue, arguments in queues.items()}
+
+
+def _backends() -> list[Any]:
+    """Return fencepost's task backends. A site without one needs no task framework."""
+    if not getattr(settings, "TASKS", None):
+        return []
+    try:
+        from fencepost.integrations.django.tasks import FencepostBackend, framework
+    except ImproperlyConfigured:
+        if uses_task_backend():
+            raise
+        return []  # The setting belongs to an old django-tasks.
+    return [each for each in framework.task_backends.all() if isinstance(each, FencepostBackend)]
 
 
 # The following functions import SQL support on demand, because the sql extra is optional.
