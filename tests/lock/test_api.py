@@ -159,7 +159,7 @@ async def test_decorated_functions_hold_the_lock(open_adapter: OpenAdapter) -> N
 
     for made, generator in ((threads, rows), (threads, later), (api, later)):
         with pytest.raises(
-            Refused, match="is a generator"
+            Refused, match=r"is a generator.*max_hold"
         ):  # Its body would run after the release.
             made.lock("job")(generator)
 

@@ -247,7 +247,7 @@ def _reject_generator(function: Callable[..., Any]) -> None:
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise Refused(
             f"{function!r} is a generator, so its body would run after the release; "
-            "use a with block inside it"
+            "use a with block inside it, and set max_hold if its caller may never close it"
         )
 
 
