@@ -8,7 +8,6 @@ from sqlalchemy.orm import Session, registry
 from fencepost import AsyncClient, Refused
 from fencepost.integrations.sqlalchemy import track_changes, track_deletions
 from fencepost.likes import AsyncSqlLikes
-from fencepost.likes.sql.checks import drift
 from likes.reactions.conftest import make_site
 from likes.reactions.site import OPTIONS
 from support.servers.databases import async_url
@@ -117,19 +116,6 @@ def test_check_samples_the_oldest_items(make_site, votes, caplog):
     forum.site.sql(forum.site.posts.insert(), [{"id": post} for post in range(4, 30)])
     forum.open(keep_totals=False).check()
     assert "is 500 for item 1" in caplog.text
-
-
-@likes_and_votes
-@pytest.mark.parametrize("few_rows", [2, 1], ids=["imported", "popular"])
-def test_check_compares_a_large_total_only_if_it_has_few_rows(
-    make_site, database_url, votes, few_rows, caplog, monkeypatch
-):
-    monkeypatch.setattr(drift, "_MAX_SAMPLED_COUNT", 100)
-    monkeypatch.setattr(drift, "_FEW_ROWS", few_rows)
-    forum = Forum(make_site(database_url), votes)
-    forum.site.sql("DELETE FROM posts WHERE id = 3")
-    forum.open(keep_totals=False).check()
-    assert (" for item " in caplog.text) == (few_rows == 2)
 
 
 @likes_and_votes

@@ -65,7 +65,7 @@ def _unprotected(schema: LikeModels, field: Any) -> Any:
     hint = f"Make it a fencepost.integrations.django.fields.{protected}."
     if not schema.keeps_totals:
         hint += (
-            ' If it includes pruned or imported likes, first set "KEEP_TOTALS": True, or edits of '
+            f" If it includes pruned or imported likes, first set {_keep_totals(schema)}, or edits of "
             "like rows will erase them."
         )
     return checks.Warning(
@@ -74,6 +74,12 @@ def _unprotected(schema: LikeModels, field: Any) -> Any:
         obj=field,
         id="fencepost.W001",
     )
+
+
+def _keep_totals(schema: LikeModels) -> str:
+    """Name the settings that protect an entry's totals."""
+    needed = "" if schema.kinds is None else ", with a field for each kind in COUNTS"
+    return f'"KEEP_TOTALS": True in LIKES[{schema.name!r}]{needed}'
 
 
 def check_shared_counts(**_: object) -> list[Any]:
@@ -143,9 +149,9 @@ def _table_warnings(schema: LikeModels, shares_field: bool) -> list[str]:
     return [
         *warnings,
         f"{field} is {drift.stored} for item {drift.item!r}, but its rows give {drift.expected}. If it "
-        f'includes pruned or imported likes, set "KEEP_TOTALS": True in LIKES[{schema.name!r}] now, '
-        "because a repair or an edit of a like row can erase them. If some rows are not likes, set "
-        f"WHERE. Otherwise run `manage.py fencepost_likes repair {shlex.quote(schema.name)}`.",
+        f"includes pruned or imported likes, set {_keep_totals(schema)}. Until then, a repair or an "
+        "edit of a like row can erase them. If some rows are not likes, set WHERE. Otherwise run "
+        f"`manage.py fencepost_likes repair {shlex.quote(schema.name)}`.",
     ]
 
 

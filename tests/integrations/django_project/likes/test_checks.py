@@ -1,6 +1,8 @@
 """The system checks speak before a total is lost, and advise a unique key that suits the table."""
 
+import contextlib
 import re
+from itertools import product
 
 import pytest
 from django.conf import settings
@@ -10,13 +12,14 @@ from django.db import connection, connections, models
 from django.test.utils import isolate_apps
 from sqlalchemy import event
 
+from fencepost import Refused
 from fencepost.integrations.django.checks import check_settings, check_shared_counts
 from fencepost.integrations.django.db.database import get_engine
-from fencepost.integrations.django.likes import store_of
+from fencepost.integrations.django.likes import get_likes, store_of
 from fencepost.integrations.django.orm import like_settings
-from fencepost.likes.sql.checks import access
+from fencepost.likes.sql.checks import access, drift
 from integrations.django_project.like_site import on_every_database, on_sqlite
-from integrations.django_project.likes.test_reactions import model, site, table_notes
+from integrations.django_project.likes.test_reactions import OPTIONS, model, site, table_notes
 
 __all__ = ["site"]
 UPVOTES = {"MODEL": "qa.Vote", "ITEM": "answer", "COUNT": "ups", "WHERE": {"value": 1}}
@@ -41,11 +44,11 @@ def test_migrate_reports_an_imported_total(site, declare, capsys):
         declare(qa=entry)
         model("Answer").objects.update(ups=1)
         assert table_notes() == []
-        for total in 5314, 53_140:
-            model("Answer").objects.update(ups=total)
-            (note,) = table_notes()
-            assert (note.id, note.level) == ("fencepost.I002", checks.INFO)
-            assert note.msg.startswith(f"qa.Answer.ups is {total} for item {site.answer.pk}, but")
+        model("Answer").objects.update(ups=5314)
+        (note,) = table_notes()
+        assert (note.id, note.level) == ("fencepost.I002", checks.INFO)
+        assert note.msg.startswith(f"qa.Answer.ups is 5314 for item {site.answer.pk}, but")
+        assert ("COUNTS" in note.msg) == (entry is reactions)
         declare(qa=entry | {"KEEP_TOTALS": True})
         assert table_notes() == []
     declare(qa=UPVOTES)
@@ -55,6 +58,34 @@ def test_migrate_reports_an_imported_total(site, declare, capsys):
     assert not re.search(r"keep_totals|where=|repair\(\)", output)
     site.create(site.readers[1], 1)  # This is the loss that the message announces.
     assert site.columns()[0] == 2
+
+
+@on_sqlite
+@pytest.mark.parametrize("skip_checks", [False, True])
+def test_migrate_that_creates_the_like_table_reports_a_bare_total(
+    site, declare, capsys, skip_checks
+):
+    declare(qa=UPVOTES)
+    with connection.schema_editor() as editor:
+        editor.create_model(model("Answer"))
+    model("Answer").objects.bulk_create([model("Answer")(ups=500)])
+    assert table_notes() == []  # This is all that Django's own run of the checks can see.
+    call_command("migrate", run_syncdb=True, verbosity=0, skip_checks=skip_checks)
+    assert capsys.readouterr().err.count("qa.Answer.ups is 500") == (not skip_checks)
+    call_command("migrate", verbosity=0, skip_checks=False)  # It has nothing to apply.
+    assert capsys.readouterr().err.count("qa.Answer.ups is 500") == 1
+
+
+@on_every_database
+def test_large_total_is_compared_only_if_it_has_few_rows(site, declare, monkeypatch):
+    site.start("votes")
+    for reader in site.readers:
+        site.create(reader, 1)
+    model("Answer").objects.update(ups=50_000)
+    for entry, (few_rows, notes) in product([UPVOTES, site.config], [(3, 1), (2, 0)]):
+        declare(qa=entry)
+        monkeypatch.setattr(drift, "_FEW_ROWS", few_rows)
+        assert len(drift_notes()) == notes
 
 
 @on_sqlite
@@ -150,5 +181,23 @@ def test_missing_key_is_advised_for_the_meaning_of_the_rows(site, declare):
         (note,) = [each.msg for each in table_notes() if "no unique key" in each.msg]
         assert re.findall(r"\((.*?)\)", note) == keys
         assert ("WHERE" in note) == (len(keys) == 2)
-    declare(qa=emoji | {"WHERE": {"changed": None}})
-    assert table_notes()[0].msg.endswith(f"({pair}) for the rows with changed IS NULL")
+    soft_delete = {"WHERE": {"name": "on"}, "ON_UNLIKE": {"name": "off"}}
+    for entry in {"WHERE": {"changed": None}}, soft_delete:
+        declare(qa=emoji | entry)
+        assert table_notes()[0].msg.endswith("limit that key to the rows that match WHERE")
+
+
+@on_sqlite
+@pytest.mark.parametrize("partial", [True, False], ids=["advised", "control"])
+def test_advised_key_allows_a_second_soft_delete(site, declare, partial):
+    site.start("emoji")
+    entry = {"MODEL": "qa.Emoji", "ITEM": "answer", "COUNT": None, "WHERE": {"name": "on"}}
+    options = OPTIONS | {"durability": "committed"}
+    declare(qa=entry | {"ON_UNLIKE": {"name": "off"}, "OPTIONS": options})
+    key = "(answer_id, user_id) WHERE name = 'on'" if partial else "(answer_id, user_id, name)"
+    connection.cursor().execute(f"CREATE UNIQUE INDEX one_like ON qa_emoji {key}")
+    assert table_notes() == []
+    likes = get_likes("qa")
+    with contextlib.nullcontext() if partial else pytest.raises(Refused, match="dead-lettered"):
+        for liked in True, False, True, False:
+            assert likes.set(site.answer, site.readers[0], liked=liked).count == liked

@@ -46,13 +46,13 @@ def find_drift(connection: Connection, tables: LikeTables, *, may_scan: bool) ->
     """Return one example for each wrong column, among the newest and the oldest items.
 
     With ``may_scan``, a store without kinds adds a few liked items. Finding those can read the whole
-    like table, if most of its rows are not likes.
+    like table, if most of its rows are not likes. Without it, an item's rows must be quick to find.
     """
     if tables.counts is None:
         return []
     items = _newest_and_oldest(connection, tables)
     if tables.kinds is not None and tables.totals is not None:
-        small = _cheap_to_count(connection, tables, tables.totals.columns, items)
+        small = _cheap_to_count(connection, tables, tables.totals.columns, items, may_scan)
         tallies = count_kinds(connection, tables, tables.kinds, [*small])
         examples: dict[str, Drift] = {}
         for item, columns in wrong_columns(connection, tables, tallies).items():
@@ -61,7 +61,7 @@ def find_drift(connection: Connection, tables: LikeTables, *, may_scan: bool) ->
         return [*examples.values()]
     if may_scan:
         items += connection.scalars(select(tables.like_item).where(tables.is_like).limit(_SAMPLE))
-    small = _cheap_to_count(connection, tables, [tables.count_or_zero], items)
+    small = _cheap_to_count(connection, tables, [tables.count_or_zero], items, may_scan)
     for item, rows in count_rows(connection, tables, [*small]).items():
         if rows != (stored := small[item][0]):
             return [Drift(tables.counts.count.name, item, stored, rows)]
@@ -77,7 +77,11 @@ def _newest_and_oldest(connection: Connection, tables: LikeTables) -> list[Any]:
 
 
 def _cheap_to_count(
-    connection: Connection, tables: LikeTables, columns: Sequence[Any], items: Iterable[Any]
+    connection: Connection,
+    tables: LikeTables,
+    columns: Sequence[Any],
+    items: Iterable[Any],
+    may_scan: bool,
 ) -> dict[Any, list[Any]]:
     """Return the columns of each item that has small totals, or few rows as after an import."""
     distinct = [item for item in dict.fromkeys(items) if item is not None]
@@ -88,7 +92,12 @@ def _cheap_to_count(
         for item, numbers in totals.items()
         if any(abs(number or 0) > _MAX_SAMPLED_COUNT for number in numbers)
     ]
+    # Without an index, looking for an item's rows would scan the table once per item.
+    skipped = large if may_scan else _having_many_rows(connection, tables, large)
+    return {item: numbers for item, numbers in totals.items() if item not in skipped}
+
+
+def _having_many_rows(connection: Connection, tables: LikeTables, items: list[Any]) -> list[Any]:
     likes = select(tables.like_item).where(tables.of_item, tables.is_like).correlate(tables.items)
     has_many = likes.offset(_FEW_ROWS).limit(1).scalar_subquery().is_not(None)
-    popular = ids_in(connection, select(tables.item).where(has_many), tables.item, large)
-    return {item: numbers for item, numbers in totals.items() if item not in popular}
+    return ids_in(connection, select(tables.item).where(has_many), tables.item, items)

@@ -176,6 +176,7 @@ class LikeTables:
             kind_column,
             self._reusable_rows(),
             multiple,
+            self.on_unlike,
         )
         self.number_of_likes: ColumnElement[int] = func.count()
         if not self.keys.is_declared:  # Rows without a user count too, as after SET NULL.
@@ -458,7 +459,7 @@ class UniqueKeys:
     A downvote or a soft-deleted like may hold the unique key that a new like needs. The keys are
     read from the database, because an application's ``Table`` may omit them. In a table of
     reactions without a key, the rows that meet ``reusable`` are treated as if they held one. With
-    ``multiple``, a user can have several kinds on one item.
+    ``multiple``, a user can have several kinds on one item. An unlike sets the columns ``unliked``.
 
     Attributes:
         is_declared: Whether the table's definition alone shows that likes are unique.
@@ -476,12 +477,14 @@ class UniqueKeys:
         kind: Column[Any] | None = None,
         reusable: ColumnElement[bool] | None = None,
         multiple: bool = False,
+        unliked: Collection[Column[Any]] = (),
     ) -> None:
         self._reusable = reusable
         self._table = item.table
         self._pair = {item.name, user.name}
         self._kind = set() if kind is None else {kind.name}
-        self._identity = [item.name, user.name, *(self._kind if multiple else ())]
+        self._identity = [item, user, kind] if multiple and kind is not None else [item, user]
+        self._unliked = set(unliked)
         self._where = where
         self._values = values
         kinds = PrimaryKeyConstraint | UniqueConstraint
@@ -500,27 +503,27 @@ class UniqueKeys:
         self.known = self._of_likes([({c.name for c in key.columns}, None) for key in declared])
         self._keys = Keys() if self.is_declared and not where and kind is None else None
 
-    def missing_key_warning(self, where_option: str = "where=") -> str:
+    def missing_key_warning(self, where_option: str = "where= (WHERE in Django)") -> str:
         """Say what it means that the table has no such key, and which key would suit it."""
         # An expression, such as Django's content type, says which kind of item a row is about.
-        of_item = [c.name for c, value in self._where.items() if isinstance(value, ColumnElement)]
-        narrow = [*self._identity, *of_item]
-        actions = [column.name for column in self._where if column.name not in of_item]
+        of_item = [c for c, value in self._where.items() if isinstance(value, ColumnElement)]
+        others = self._where.keys() - of_item
+        key = ", ".join(column.name for column in (*self._identity, *of_item))
         problem = (
             f"the table {self._table.name} has no unique key on its item and user, so other code can "
             "store a like twice; such rows count once, and an unlike removes them all"
         )
-        if not actions:
-            return f"{problem}. Add a unique key on ({', '.join(narrow)})"
-        # A key does not limit the rows that have NULL in one of its columns.
-        nulls = [column.name for column, value in self._where.items() if value is None]
-        wide = [*narrow, *(name for name in actions if name not in nulls)]
-        scope = " and ".join(f"{name} IS NULL" for name in nulls)
+        if not others:
+            return f"{problem}. Add a unique key on ({key})"
+        # A key ignores rows with NULL, and a key on a deletion flag would fail the second unlike.
+        if any(self._where[column] is None or column in self._unliked for column in others):
+            alternative = f"limit that key to the rows that match {where_option}"
+        else:
+            names = ", ".join(sorted(column.name for column in others))
+            alternative = f"add the columns of {where_option} to that key: ({key}, {names})"
         return (
-            f"{problem}. If a like should replace the user's other row, such as a downvote, add a "
-            f"unique key on ({', '.join(narrow)}); until then, the user keeps both. If both rows may "
-            f"exist, as a view and a like do, include the columns of {where_option} instead: "
-            f"({', '.join(wide)}){scope and f' for the rows with {scope}'}"
+            f"{problem}. If a like should replace the user's other row, add a unique key on ({key}). "
+            f"If both rows may exist, as a view and a like do, {alternative}"
         )
 
     def read(self, connection: Connection, *, warn: bool = True) -> Keys:

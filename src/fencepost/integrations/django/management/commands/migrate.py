@@ -1,6 +1,7 @@
 """``manage.py migrate``, whose ``--check`` also reports fencepost's tables.
 
 Those tables depend on the settings, so no migration could record whether they exist.
+Django runs its checks before it migrates, so this command examines the like tables again afterwards.
 """
 
 from __future__ import annotations
@@ -8,7 +9,10 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from django.db.models.signals import post_migrate
+
 from fencepost.integrations.django.apps import tables_are_current
+from fencepost.integrations.django.checks import check_like_tables
 from fencepost.integrations.django.management.replaced import replaced_command
 
 _Replaced: Any = replaced_command("migrate")
@@ -19,7 +23,21 @@ class Command(_Replaced):
 
     def handle(self, *args: Any, **options: Any) -> Any:
         """Migrate as usual. With ``--check``, also fail if fencepost's tables need a migration."""
-        output = super().handle(*args, **options)
+        changed: set[str] = set()
+
+        def record(using: str, plan: object = None, **_: object) -> None:
+            if plan or options.get("run_syncdb"):
+                changed.add(using)
+
+        post_migrate.connect(record)
+        try:
+            output = super().handle(*args, **options)
+        finally:
+            post_migrate.disconnect(record)
+        if not options.get("skip_checks"):  # A migration may have imported totals, or added likes.
+            for note in check_like_tables(changed):
+                if not note.is_silenced():
+                    self.stderr.write(f"After migrating, {note}", self.style.WARNING)
         checks_all = options.get("check_unapplied") and not options.get("app_label")
         if checks_all and not tables_are_current(options["database"]):
             self.stderr.write(
