@@ -15,11 +15,12 @@ import inspect
 import math
 import operator
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from datetime import date, datetime, time, timedelta
+from datetime import datetime, time, timedelta
 from decimal import Decimal
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, overload
 from uuid import UUID
 
+from fencepost._core.serialization.dates import Standard, replaced_class
 from fencepost._core.serialization.hints import lazy_signature
 from fencepost.local.store import Store
 
@@ -30,7 +31,7 @@ T = TypeVar("T")
 _MISSING: Final = object()
 _MAX_LAYOUTS: Final = 64
 """The limit per function, because ``*args`` and ``**kwargs`` allow any number of call shapes."""
-PLAIN_TYPES: Final = frozenset((int, str, bytes, type(None), UUID, date, timedelta))
+PLAIN_TYPES: Final = frozenset((int, str, bytes, type(None), UUID, Standard.date, timedelta))
 """Equal values of these types are interchangeable."""
 
 
@@ -329,6 +330,8 @@ def _identity(key: Callable[..., Hashable]) -> object:
 def _details(value: Any, parents: tuple[int, ...] = ()) -> Hashable:
     """Return the properties of a value that equality ignores, or None if there are none."""
     kind: Any = type(value)
+    if type(kind) is not type:  # Most classes have no metaclass, and are spared the call.
+        kind = replaced_class(kind) or kind
     if kind in PLAIN_TYPES or kind.__eq__ is object.__eq__ or id(value) in parents:
         return None
     if kind is bool:

@@ -1,15 +1,17 @@
 """Dates keep their types while freezegun has replaced their classes, and after that."""
 
 import datetime
+import runpy
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from freezegun.api import FakeDate, FakeDatetime
 
 import support
-from fencepost._core.serialization.dates import replaced_class
+from fencepost._core.serialization import dates
 
 PROGRAM = Path(support.__file__).with_name("programs") / "frozen_time.py"
 
@@ -34,9 +36,15 @@ def test_control_tables_with_the_replaced_classes_lose_dates(run):
     assert "cannot be stored" in result.stderr or " became " in result.stdout
 
 
+def test_standard_classes_are_found_while_a_mock_replaces_them():
+    with mock.patch("datetime.date"), mock.patch("datetime.datetime"):
+        standard = runpy.run_path(dates.__file__)["Standard"]
+    assert (standard.date, standard.datetime) == (datetime.date, datetime.datetime)
+
+
 def test_ordinary_subclass_is_no_replacement():
     class Moment(datetime.datetime):
         pass
 
     classes = [FakeDate, FakeDatetime, Moment, datetime.date, datetime.datetime, list[int]]
-    assert [*map(replaced_class, classes)] == [datetime.date, datetime.datetime, *[None] * 4]
+    assert [*map(dates.replaced_class, classes)] == [datetime.date, datetime.datetime, *[None] * 4]

@@ -42,6 +42,7 @@ class Site:
 
     def __init__(self):
         from fencepost import Client
+        from fencepost.local import LocalCache
 
         self.client = Client.from_url(url, namespace=namespace, defaults="1.0", timeout=60)
         self.cache = self.client.cache("offers", ttl=600)
@@ -67,6 +68,11 @@ class Site:
         def remind(day: date, at: datetime, offer: Offer, either: int | date):
             self.received = [day, at, offer, either]
 
+        @LocalCache(10).cached()
+        def local(*arguments):
+            self.loads.append(arguments)
+
+        self.local = local
         self.plain, self.typed, self.on, self.remind = plain, typed, on, remind
 
     def use(self, phase):
@@ -91,6 +97,11 @@ class Site:
         self.on(day)
         self.on.invalidate("2030-01-02")
         self.on(day)
+        assert len(self.loads) == 2
+        self.loads.clear()
+        for frozen, received in zip((day, at), self.received, strict=False):
+            self.local(phase, frozen)
+            self.local(phase, received)
         assert len(self.loads) == 2
 
 
