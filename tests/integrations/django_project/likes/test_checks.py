@@ -172,6 +172,9 @@ def test_missing_key_is_advised_for_the_meaning_of_the_rows(site, declare):
     for entry, keys in [
         (emoji, [pair]),
         (emoji | {"WHERE": {"name": "👍"}}, [pair, f"{pair}, name"]),
+        (emoji | {"WHERE": {"name": "👍", "changed": None}}, [pair, f"{pair}, name"]),
+        (emoji | {"WHERE": {"changed": None}}, [pair]),
+        (emoji | {"WHERE": {"name": "on"}, "ON_UNLIKE": {"name": "off"}}, [pair]),
         (emoji | {"KIND": "name"}, [pair]),
         (emoji | {"KIND": "name", "MULTIPLE": True}, [f"{pair}, name"]),
         (STARS, [generic]),
@@ -181,10 +184,7 @@ def test_missing_key_is_advised_for_the_meaning_of_the_rows(site, declare):
         (note,) = [each.msg for each in table_notes() if "no unique key" in each.msg]
         assert re.findall(r"\((.*?)\)", note) == keys
         assert ("WHERE" in note) == (len(keys) == 2)
-    soft_delete = {"WHERE": {"name": "on"}, "ON_UNLIKE": {"name": "off"}}
-    for entry in {"WHERE": {"changed": None}}, soft_delete:
-        declare(qa=emoji | entry)
-        assert table_notes()[0].msg.endswith("limit that key to the rows that match WHERE")
+        assert ("partial index" in note) == ("WHERE" in entry)
 
 
 @on_sqlite

@@ -503,28 +503,29 @@ class UniqueKeys:
         self.known = self._of_likes([({c.name for c in key.columns}, None) for key in declared])
         self._keys = Keys() if self.is_declared and not where and kind is None else None
 
-    def missing_key_warning(self, where_option: str = "where= (WHERE in Django)") -> str:
-        """Say what it means that the table has no such key, and which key would suit it."""
+    def missing_key_warning(self, where_option: str = "where=") -> str:
+        """Say what it means that the table has no such key, and when each key would suit it."""
         # An expression, such as Django's content type, says which kind of item a row is about.
         of_item = [c for c, value in self._where.items() if isinstance(value, ColumnElement)]
         others = self._where.keys() - of_item
         key = ", ".join(column.name for column in (*self._identity, *of_item))
-        problem = (
+        warning = (
             f"the table {self._table.name} has no unique key on its item and user, so other code can "
-            "store a like twice; such rows count once, and an unlike removes them all"
+            "store a like twice; such rows count once, and an unlike removes them all."
         )
         if not others:
-            return f"{problem}. Add a unique key on ({key})"
+            return f"{warning} Add a unique key on ({key})"
+        if not self._kind:
+            warning += " A like cannot convert a row such as a downvote either."
+        warning += f" If a like should replace the user's other row, add a unique key on ({key})."
         # A key ignores rows with NULL, and a key on a deletion flag would fail the second unlike.
-        if any(self._where[column] is None or column in self._unliked for column in others):
-            alternative = f"limit that key to the rows that match {where_option}"
-        else:
-            names = ", ".join(sorted(column.name for column in others))
-            alternative = f"add the columns of {where_option} to that key: ({key}, {names})"
-        return (
-            f"{problem}. If a like should replace the user's other row, add a unique key on ({key}). "
-            f"If both rows may exist, as a view and a like do, {alternative}"
-        )
+        actions = sorted(c.name for c in others - self._unliked if self._where[c] is not None)
+        if names := ", ".join(actions):
+            warning += (
+                f" If a user may have one row for each value of {names}, such as one view and one "
+                f"like, include the columns of {where_option} in that key ({key}, {names})."
+            )
+        return f"{warning} If a user may have more rows, only a partial index on the likes fits"
 
     def read(self, connection: Connection, *, warn: bool = True) -> Keys:
         """Return what the keys mean. The first call may query the database's catalogue."""
