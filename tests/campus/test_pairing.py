@@ -143,7 +143,7 @@ def test_pause_loses_no_like_to_a_wrong_server_or_database(
 def test_control_an_unprotected_like_is_lost_after_a_pause(server_url, namespace, right):
     start = partial(start_site, "sqlalchemy", namespace)
     with ServerProcess() as other, start(server_url, right) as live:
-        tell(live, "first")
+        tell(live, "first", "", "!pause")  # The visitor checks the lease as soon as it starts.
         with start(other.url, right) as visitor:
             visit_in_a_pause(live, visitor, "visitor")
         tell(live, "!late", "!careless", "unchecked", "")
