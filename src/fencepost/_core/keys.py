@@ -13,6 +13,7 @@ import hashlib
 import re
 import zlib
 from dataclasses import dataclass
+from itertools import takewhile
 from operator import attrgetter
 from typing import Final
 from urllib.parse import unquote_to_bytes
@@ -26,6 +27,8 @@ MAX_ID_BYTES: Final = 200
 """The maximum escaped length, in bytes, of an id that must be recoverable from its key."""
 
 _UNSAFE: Final = re.compile(r"[{}#\x00-\x20\x7f~]")
+_GLOB_SPECIAL: Final = re.compile(r"[\\*?\[\]]")
+_DIGEST_CHARS: Final = 32
 
 
 def _percent(match: re.Match[str]) -> str:
@@ -75,8 +78,27 @@ def shorten(part: str, limit: int = MAX_ID_BYTES) -> str:
     if len(escaped.encode()) <= limit:
         return escaped
     check_unicode(part)
-    digest = hashlib.sha256(part.encode()).hexdigest()[:32]
-    return escaped.encode()[:40].decode(errors="ignore") + "~" + digest
+    digest = hashlib.sha256(part.encode()).hexdigest()[:_DIGEST_CHARS]
+    return f"{_kept_start(escaped)}~{digest}"
+
+
+def _kept_start(escaped: str) -> str:
+    return escaped.encode()[:40].decode(errors="ignore")
+
+
+def escape_glob(text: str) -> str:
+    """Return the pattern for ``SCAN`` that matches exactly a string."""
+    return _GLOB_SPECIAL.sub(r"\\\g<0>", text)
+
+
+def shortened_glob(prefix: str) -> str:
+    """Return a pattern for the start of ``shorten(part)``, for all parts with a given prefix."""
+    escaped = escape(prefix) if prefix else ""
+    start = _kept_start(escaped)
+    # From here on, a long part has "~" and its digest in place of its own characters.
+    rest = takewhile(str.isascii, escaped[len(start) :][: 1 + _DIGEST_CHARS])
+    either = [f"[~0-9a-f{char}]" if char.isalnum() else "?" for char in rest]
+    return escape_glob(start) + "".join(either)
 
 
 def bounded(part: str) -> str:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from fencepost._core import commands
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread, FailureLog
-from fencepost._core.keys import escape, lock_keys_from_stored, lock_sweep_keys
+from fencepost._core.keys import escape, escape_glob, lock_keys_from_stored, lock_sweep_keys
 from fencepost._core.port import Port, run_sync
 from fencepost._core.sync import SyncPort
 from fencepost.errors import Denied, FencepostError, Overloaded, ServerError
@@ -39,14 +39,13 @@ _CLEAN_INTERVALS: Final = 6  # The pause after a turn that saw every key and rem
 _PAGES_PER_TURN: Final = 20
 _PAGE_SIZE: Final = 500
 _CLOSE_TIMEOUT: Final = 0.25
-_GLOB_SPECIAL: Final = re.compile(r"[\\*?\[\]]")
 _KEY: Final = re.compile(r"(lock|semaphore|rwlock):([^}]+)\}:([hl])")
 
 
 async def sweep_page(io: Port, namespace: str, cursor: bytes) -> tuple[bytes, int]:
     """Sweep one page of keys. Return the next cursor and the number of locks that were removed."""
     prefix = f"{{{escape(namespace)}:"
-    pattern = _GLOB_SPECIAL.sub(r"\\\g<0>", prefix) + "*}:[hl]"
+    pattern = escape_glob(prefix) + "*}:[hl]"
     scan = commands.read("SCAN", cursor, "MATCH", pattern, "COUNT", _PAGE_SIZE)
     cursor, found = await io.run(scan)
     calls = []

@@ -19,6 +19,10 @@ from support.until import until, until_sync
 LONG = "p:" + "é" * 300
 
 
+def load(cache, keys):
+    cache.get_many(keys, lambda missing: dict.fromkeys(missing, 1))
+
+
 @both_apis
 async def test_clear_removes_only_this_cache(make):
     api, others = make("c*[1]"), [make("cc1"), make("c*[1]:x")]
@@ -40,6 +44,43 @@ def test_prefix_selects_keys_even_if_they_are_hashed(open_client, prefix):
     assert [key for key in keys if cache.peek(key) is None] == [
         key for key in keys if key.startswith(prefix)
     ]
+
+
+@pytest.mark.parametrize("shards", [0, 4])
+@pytest.mark.parametrize("where", ["server", "cluster"])
+def test_server_returns_only_the_keys_of_a_prefix(open_client, request, monkeypatch, where, shards):
+    url = [request.getfixturevalue("cluster").url] if where == "cluster" else []
+    cache = open_client(*url).cache("site", shards=shards)
+    received, select = [], clear._select
+
+    def record(io, ctx, page, scope):
+        received.extend(page)
+        return select(io, ctx, page, scope)
+
+    monkeypatch.setattr(clear, "_select", record)
+    module = "shop.catalogue.services.recommendations.for_"
+    prefixes = ["menu:", "user:", "[a-z]*", module + "menu:", module + "user:"]
+    keys = {prefix: [prefix, prefix + "1", prefix + "x" * 300] for prefix in prefixes[:3]}
+    keys |= {prefix: [prefix, prefix + "1"] for prefix in prefixes[3:]}
+    for some in keys.values():
+        load(cache, some)
+    for prefix in prefixes:
+        received.clear()
+        cache.clear(prefix)
+        assert len(set(received)) == len(keys[prefix])
+        assert not any(map(cache.peek, keys[prefix]))
+
+
+@pytest.mark.parametrize("shards", [0, 4])
+@pytest.mark.parametrize("unit", ["x", "é", "李", ":", "]-\\^*", "xé"])
+def test_prefix_of_any_length_finds_a_hashed_key(open_client, unit, shards):
+    """A hashed key keeps only its first 40 bytes, so the server cannot compare the rest."""
+    cache, key = open_client().cache("site", shards=shards), "k" + unit * 300
+    for length in (*range(13, 17), *range(19, 23), *range(38, 44), 73, 74, 75, 300):
+        load(cache, [key, key[:length], key[: length - 1] + "!"])
+        cache.clear(key[:length])
+        assert (cache.peek(key), cache.peek(key[:length])) == (None, None)
+        assert cache.peek(key[: length - 1] + "!")
 
 
 @both_apis

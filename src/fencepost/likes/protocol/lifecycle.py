@@ -11,13 +11,13 @@ If the process dies between the steps, the item stays cached until its next flus
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Callable
 from typing import Any
 
 from fencepost._core import commands
 from fencepost._core.interruptions import release_if_interrupted
 from fencepost._core.iterables import batches, grouped
+from fencepost._core.keys import escape_glob
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.errors import FencepostError, OutcomeUnknown
@@ -36,7 +36,7 @@ async def invalidate(io: Port, shard: Shard, item: str) -> None:
 async def invalidate_all(io: Port, shards: Shards) -> None:
     """Drop the cached state of every item. Pending changes are kept."""
     tags = {shard.keys.tag for shard in shards}
-    prefix = re.sub(r"[\\*?\[\]]", r"\\\g<0>", shards.home.keys.tag.rpartition(":")[0])
+    prefix = escape_glob(shards.home.keys.tag.rpartition(":")[0])
     # Tokens and logs go first. Otherwise an earlier load could fill a head behind the scan's cursor.
     for kinds in ("GW", "NLH"):
         cursor = b"0"

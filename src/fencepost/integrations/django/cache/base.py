@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
@@ -24,6 +23,7 @@ from django.core.cache.backends.base import (
 from django.core.exceptions import SynchronousOnlyOperation
 
 from fencepost._core import forks
+from fencepost._core.keys import escape_glob
 from fencepost._core.outage import deferrable
 from fencepost.errors import OutcomeUnknown, Overloaded, ServerError, Unavailable
 from fencepost.integrations.django.cache import key_functions, missed, options, tenants
@@ -180,8 +180,3 @@ class CacheBase(BaseCache):
 def seconds(timeout: float | timedelta) -> float:
     """Return a timeout in seconds."""
     return timeout.total_seconds() if isinstance(timeout, timedelta) else float(timeout)
-
-
-def escape_glob(text: str) -> str:
-    """Return a Redis pattern that matches only ``text``."""
-    return re.sub(r"[\\*?\[\]]", r"\\\g<0>", text)

@@ -10,10 +10,9 @@ from urllib.parse import quote
 
 from django.conf import settings
 
-from fencepost._core.keys import escape, incarnation_key
+from fencepost._core.keys import escape, escape_glob, incarnation_key
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.cache import sessions
-from fencepost.integrations.django.cache.base import escape_glob
 
 _DURABLE: Final = re.compile(r"\{[^:{}]+:(likes|jobs|cache):")
 _WORD: Final = re.compile(r"[^\W_]+")
