@@ -157,7 +157,8 @@ class Tracker:
         if not items and not users:
             return
         batch = [instance]
-        if not self.site_counts:
+        if not self.site_counts and type(instance) not in removal.batched:
+            removal.batched.add(type(instance))
             # The list is read again, because a later before_flush listener can cancel a deletion.
             batch += [each for each in session.deleted if type(each) is type(instance)]
         self.lock(session, connection, batch)

@@ -7,6 +7,7 @@ cascades, and deletes the rest.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
@@ -19,6 +20,8 @@ from fencepost.likes.sql.writing.rows import call_hook
 from fencepost.likes.store import Id
 from fencepost.sql.user_code import allowance
 
+_Like = tuple[Any, ...]  # A ``LikeTables.identity``.
+
 
 class Removal:
     """The items and users that one flush of a session deletes.
@@ -27,15 +30,19 @@ class Removal:
         items: The items that were removed.
         users: The users that were removed.
         changed: The items that the locked users like.
+        batched: The classes whose deleted objects were removed together. Only orphans can follow.
     """
 
     def __init__(self, tables: LikeTables, user: Column[Any] | None) -> None:
         self.items: set[Id] = set()
         self.users: set[Id] = set()
         self.changed: set[Id] = set()
+        self.batched: set[type] = set()
         self._tables = tables
         self._user = user
-        self._likes: set[tuple[Any, ...]] = set()  # Each is a ``LikeTables.identity``.
+        self._unreported: set[_Like] = set()
+        self._likes_of_item: defaultdict[Id, list[_Like]] = defaultdict(list)
+        self._likes_of_user: defaultdict[Id, list[_Like]] = defaultdict(list)
         self._locked_items: set[Id] = set()
         self._locked_users: set[Id] = set()
         self._dependent_items: set[Id] = set()
@@ -61,12 +68,13 @@ class Removal:
             _lock_rows(connection, self._user, users)
         locked = rows_in(connection, by_user.with_for_update(), tables.like_user, likers)
         for user, item, *kind in locked:
-            self._likes.add((self._item_id(item), user, *kind))
+            self._remember((self._item_id(item), user, *kind))
             self.changed.add(self._item_id(item))
         if tables.on_flush is not None:
             by_item = select(*tables.identity).where(tables.is_like, tables.like_user.is_not(None))
             rows = rows_in(connection, by_item.with_for_update(), tables.like_item, [*items])
-            self._likes.update((self._item_id(item), *rest) for item, *rest in rows)
+            for item, *rest in rows:
+                self._remember((self._item_id(item), *rest))
         self._locked_items |= items
         self._locked_users |= users
 
@@ -75,7 +83,7 @@ class Removal:
         items = items - self.items
         self.items |= items
         self._delete_likes(connection, self._tables.like_item, items)
-        self._report(connection, {like for like in self._likes if like[0] in items})
+        self._report(connection, self._pop_likes(self._likes_of_item, items))
 
     def remove_users(self, connection: Connection, users: set[Id], *, keep_likes: bool) -> None:
         """Delete the likes of locked users, lower the counts, and report them to the hook."""
@@ -85,7 +93,7 @@ class Removal:
         if keep_likes:
             return
         self._delete_likes(connection, tables.like_user, users)
-        removed = {like for like in self._likes if like[1] in users}
+        removed = self._pop_likes(self._likes_of_user, users)
         lost = tables.deltas([], removed)
         if tables.counts is not None and (existing := _lock_rows(connection, tables.item, lost)):
             tables.counts.add(connection, {item: lost[item] for item in existing})
@@ -108,7 +116,7 @@ class Removal:
             self.items |= items
             self._delete_likes(connection, tables.like_item, items)
             # A hook may read the row of each item that it is given.
-            self._likes = {like for like in self._likes if like[0] not in items}
+            self._pop_likes(self._likes_of_item, items)
         if self._user is not None and self._dependent_users:
             users = _missing(connection, self._user, self._dependent_users)
             self.remove_users(connection, users, keep_likes=keep_likes)
@@ -131,8 +139,18 @@ class Removal:
             of_batch = or_(*(equals(connection, column, each) for each in batch))
             connection.execute(delete(tables.likes).where(of_batch, *conditions))
 
-    def _report(self, connection: Connection, removed: set[tuple[Any, ...]]) -> None:
-        self._likes -= removed  # A like can lose both its item and its user.
+    def _remember(self, like: _Like) -> None:
+        self._unreported.add(like)
+        self._likes_of_item[like[0]].append(like)
+        self._likes_of_user[like[1]].append(like)
+
+    def _pop_likes(self, index: dict[Id, list[_Like]], ids: set[Id]) -> set[_Like]:
+        """Return the likes of items or users. One that loses both is returned only once."""
+        likes = {like for each in ids for like in index.pop(each, ()) if like in self._unreported}
+        self._unreported -= likes
+        return likes
+
+    def _report(self, connection: Connection, removed: set[_Like]) -> None:
         call_hook(connection, self._tables, [], sorted(removed, key=lambda like: like[:2]))
 
     def _item_id(self, value: Any) -> Id:
