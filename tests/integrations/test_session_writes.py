@@ -434,6 +434,61 @@ def test_session_that_commits_inside_the_transaction_of_a_test(cache, engine, ca
     assert (cache.peek(1).value, caplog.messages) == (59, [])
 
 
+def write_history_in_a_helper(session, style):
+    """Open a second session in each flush, as SQLAlchemy-Continuum does."""
+    helpers = []
+
+    @event.listens_for(session, "after_flush")
+    def write_history(*_):
+        connection = session.connection()
+        helper = Session(binds={Product: connection}) if style == "binds" else Session(connection)
+        helpers.append(helper)
+        helper.add(Product(id=10 + len(helpers), price=0))
+        helper.flush()
+        if style == "closed":
+            helper.commit()
+            helper.close()
+
+    return helpers
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+@pytest.mark.parametrize("style", ["open", "closed", "binds"])
+@pytest.mark.parametrize("bind", ["engine", "connection"])
+def test_write_follows_the_session_that_lends_its_connection(
+    cache, engine, caplog, bind, style, end
+):
+    with (
+        engine.connect() as connection,
+        Session(engine if bind == "engine" else connection) as session,
+    ):
+        write_history_in_a_helper(session, style)
+        session.add(Product(id=3, price=0))
+        session.flush()
+        assert cache.write_through(1, 59, lambda _: SAVES["flushed"](session)).published
+        getattr(session, end)()
+        assert cache.get(1, lambda: "miss") == (59 if end == "commit" else "miss")
+    assert not caplog.records
+
+
+def test_control_helper_hides_the_rollback_of_its_lender(cache, session, monkeypatch):
+    monkeypatch.setattr(views.SaveObserver, "lenders", lambda _: {})
+    helpers = write_history_in_a_helper(session, "open")
+    cache.write_through(1, 59, lambda _: SAVES["flushed"](session))
+    session.rollback()
+    assert cache.peek(1).value == 59
+    helpers[0].close()
+
+
+def test_lender_that_has_committed_and_reads_again_is_not_followed(cache, engine):
+    with engine.connect() as connection, Session(connection) as session:
+        write_history_in_a_helper(session, "closed")
+        cache.write_through(
+            1, 59, lambda _: (set_price(session), session.commit(), session.get(Product, 2))
+        )
+    assert cache.peek(1).value == 59
+
+
 def in_connection(engine, write):
     with engine.begin() as connection:
         write(connection)

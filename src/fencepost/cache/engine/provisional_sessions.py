@@ -119,20 +119,26 @@ def watching(write: Write, warn: Callable[[], None]) -> Iterator[None]:
             yield
     finally:  # The caller may catch the error of a save, and commit what it has written.
         own, still_passed = views.open_sessions()
-        users = {*save.uncommitted(), *changed([*own, *save.claimed])}
+        lenders = save.lenders()
+        users = {*save.uncommitted(), *lenders.values(), *changed([*own, *save.claimed])}
         for user in users:
+            on_unseen_end = _ignore if user in lenders else warn
             if isinstance(user, Connection):
-                warn()
+                on_unseen_end()
             else:
                 write.state.is_provisional = True
-                _follow(user, write, warn)
+                _follow(user, write, on_unseen_end)
         if not (users or save.written):
             unused = (each for each in passed if still_passed.get(each, False) is passed[each])
             large = (each for each in own if undocumented.count_unflushed(each) > _MAX_COMPARED)
             for session in {*changed(unused), *large}:
                 # The save may not have changed it, so the write keeps its revision, and nothing warns.
                 write.may_stay = False
-                _follow(session, write, lambda: None)
+                _follow(session, write, _ignore)
+
+
+def _ignore() -> None:
+    pass
 
 
 def _follow(session: Session, write: Write, warn: Callable[[], None]) -> None:

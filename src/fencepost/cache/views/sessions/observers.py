@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from typing import Any, Final
 from weakref import ref
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session, scoped_session
 
 from fencepost._core import undocumented
@@ -174,6 +174,23 @@ class SaveObserver:
             is_open = user.get_transaction() is transaction and not connection.closed
             if is_open and not autocommits(connection):
                 yield user
+
+    def lenders(self) -> dict[Session | Connection, Session]:
+        """Map each writer on another session's connection to that session, which ends the write.
+
+        A listener of a flush may open such a helper. It can end before the transaction, or never.
+        """
+        found = {}
+        for connection, (user, _) in self.written.copy().items():
+            transaction = transaction_of(connection)
+            has_own_connection = isinstance(user, Session) and isinstance(user.bind, Engine)
+            if has_own_connection or not (transaction.session and transaction.written):
+                continue
+            for session, used, commits in undocumented.open_session_connections():
+                is_lender = commits and used is connection and session is not user
+                if is_lender and not autocommits(connection):
+                    found[user] = session
+        return found
 
 
 saving: Final[ContextVar[tuple[SaveObserver, ...]]] = ContextVar("fencepost_saves", default=())
