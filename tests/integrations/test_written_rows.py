@@ -1,5 +1,8 @@
 """``write_through`` caches an SQLAlchemy row only if its readers can use the columns."""
 
+import ast
+import re
+import weakref
 from datetime import datetime
 
 import pytest
@@ -8,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import (
     DeclarativeBase,
     Mapped,
+    MappedAsDataclass,
     Session,
     joinedload,
     load_only,
@@ -20,7 +24,7 @@ from sqlmodel import Field, SQLModel
 
 from fencepost import AsyncClient
 from fencepost._core.serialization import orm_rows
-from fencepost.cache import Loaded
+from fencepost.cache import Codec, Loaded
 from fencepost.cache.protocol import write
 
 pytestmark = pytest.mark.anyio
@@ -66,9 +70,14 @@ async def session(engine):
 
 
 @pytest.fixture
-async def cache(server_url, namespace):
+async def async_client(server_url, namespace):
     async with AsyncClient.from_url(server_url, namespace=namespace, timeout=60) as client:
-        yield client.cache("articles", type=Article, ttl=3600, intent=600)
+        yield client
+
+
+@pytest.fixture
+def cache(async_client):
+    return async_client.cache("articles", type=Article, ttl=3600, intent=600)
 
 
 @pytest.mark.parametrize("end", ["flush", "commit"])
@@ -182,6 +191,135 @@ async def test_set_names_the_expired_columns_of_a_row_once(cache, session, caplo
     await session.commit()
     await cache.set_many({1: article, 2: article})
     assert caplog.text.count("lacks the columns updated_at") == 1
+
+
+@pytest.mark.parametrize("pickles", [False, True])
+def test_advice_gets_a_row_cached_with_its_relationship(
+    client, engine, caplog, monkeypatch, pickles
+):
+    monkeypatch.setattr(orm_rows, "_reported_missing", set())
+    codec = Codec(format="pickle", secret="s" * 16) if pickles else Codec(Article)
+    cache = client.cache("articles", codec=codec, ttl=3600, intent=600)
+
+    def create(id, names):
+        with Session(engine) as session, session.begin():
+            article = Article(id=id, title="new", author=session.get(Author, 1))
+
+            def save(article):
+                session.add(article)
+                session.flush()
+                session.expire(article, ["updated_at"])
+                if names == []:
+                    session.expunge_all()  # Encoding would load the column from the session.
+                else:
+                    session.refresh(article, names)
+
+            return cache.write_through(id, article, save).published
+
+    assert [create(2, []), create(3, [])] == [False, False]
+    (names,) = re.findall(r"session\.refresh\(row, (\[.*?\])\)", caplog.text)
+    assert create(4, ast.literal_eval(names))
+    assert cache.peek(4).value.author.name == "Ann"
+    assert create(5, None)  # The control: a refresh without names.
+    with pytest.raises(DetachedInstanceError):
+        _ = cache.peek(5).value.author
+
+
+@pytest.mark.parametrize("refreshes", [False, True])
+async def test_key_of_a_cached_function_takes_only_a_whole_row(async_client, session, refreshes):
+    functions = async_client.cache("site", ttl=3600, intent=600)
+
+    @functions.cached("article:{id}")
+    async def get_article(id: int) -> Article | None:
+        return await session.get(Article, id, populate_existing=True)
+
+    async def save(article):
+        article.title = "new"
+        await session.commit()
+        if refreshes:
+            await session.refresh(article, ["updated_at"])
+
+    result = await functions.write_through(get_article.key(1), await session.get(Article, 1), save)
+    assert result.reason == ("" if refreshes else "refused")
+    assert (await get_article(1)).updated_at
+
+
+class Comment(MappedAsDataclass, Base):
+    __tablename__ = "comments"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    author_id: Mapped[int] = mapped_column(ForeignKey(Author.id))
+    author: Mapped[Author] = relationship(init=False)
+
+
+@pytest.mark.parametrize(
+    ("model", "options", "omitted"),
+    [
+        (Article, [], "source"),
+        (Author, [load_only(Author.name)], "password"),
+        (Comment, [], "author"),
+    ],
+    ids=["deferred", "load_only", "relationship"],
+)
+async def test_copy_is_stored_again_but_not_written_through(
+    async_client, session, caplog, monkeypatch, model, options, omitted
+):
+    monkeypatch.setattr(orm_rows, "_reported_missing", set())
+    rows = async_client.cache("rows", ttl=3600, intent=600)
+    await session.execute(Comment.__table__.insert().values(id=1, author_id=1))
+
+    @rows.cached("inner")
+    async def inner() -> model:
+        return await session.get(model, 1, options=options)
+
+    @rows.cached("outer")
+    async def outer() -> list[model]:
+        return [await inner()]
+
+    await session.commit()
+    for _ in range(2):
+        (copy,) = await outer()
+        assert copy.id == 1
+        assert omitted not in vars(copy)
+    assert await rows.peek(outer.key())
+    assert (await rows.write_through(inner.key(), copy, lambda _: None)).reason == "refused"
+    assert "lacks the columns" not in caplog.text  # A refresh needs a session.
+
+
+def test_copy_that_has_lost_a_column_since_is_not_stored_again(client, engine):
+    cache = client.cache("articles", type=Article, ttl=3600)
+    with Session(engine) as session:
+        cache.set(1, session.get(Article, 1))
+    copy = cache.peek(1).value
+    with Session(engine, expire_on_commit=False) as session, session.begin():
+        session.add(copy)
+        copy.title = "new"
+    with pytest.raises(DetachedInstanceError):
+        cache.set(1, copy)
+
+
+class Report:
+    def __getstate__(self):
+        return {}
+
+
+def test_search_for_rows_does_not_fail_on_what_is_not_stored(client):
+    report = Report()
+    report.view = weakref.proxy(Report())
+    report.nameless = type("Nameless", (), {"__module__": None})()
+    cache = client.cache("reports", codec=Codec(format="pickle", secret="s" * 16), intent=600)
+    assert cache.write_through(1, report, lambda _: None).published
+
+
+def test_sqlmodel_row_without_state_is_cached(client):
+    class Model(SQLModel, registry=registry()):
+        pass
+
+    class Team(Model, table=True):
+        id: int = Field(primary_key=True)
+
+    cache = client.cache("teams", intent=600)
+    assert cache.write_through(1, Team.model_construct(id=1), lambda _: None).published
+    assert cache.get(2, lambda: Team.model_construct(id=2)) == {"id": 2}
 
 
 class Numbered(SQLModel):

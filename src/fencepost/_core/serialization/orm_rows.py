@@ -10,7 +10,7 @@ import functools
 import logging
 import sys
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, ClassVar, Final
 
 from fencepost._core import undocumented
@@ -124,6 +124,23 @@ def missing_columns(state: Any) -> set[str]:
     return missing.difference(state.callables) if missing and state.has_identity else set()
 
 
+def omitted_by_copy(state: Any, fields: Iterable[str]) -> set[str]:
+    """Return what ``split`` would load, but a copy in no session has lacked since it was stored."""
+    stored = getattr(state, "fencepost_stored", None)
+    if stored is None or state.session_id:
+        return set()
+    return set(state.unloaded.intersection(_to_load(state, fields)).difference(stored))
+
+
+def _to_load(state: Any, fields: Iterable[str]) -> list[str]:
+    """Return the expired columns and the declared ``fields`` that a row does not hold."""
+    links, loaded = state.mapper.relationships, state.dict
+    expired = [name for name in state.expired_attributes if name not in links]
+    unloaded = [name for name in (*expired, *fields) if name not in loaded]
+    # Following two-way relationships could load the whole database.
+    return [name for name in unloaded if not (name in links and links[name].back_populates)]
+
+
 def is_detached_error(error: BaseException) -> bool:
     """Return whether a row has raised an error because it needs a session to load an attribute."""
     errors = sys.modules.get("sqlalchemy.orm.exc")
@@ -142,7 +159,7 @@ def _default_columns(mapper: Any) -> tuple[set[str], set[str]]:
     return columns.keys() - expressions, expressions
 
 
-def split(row: Any, fields: Iterable[str]) -> tuple[bool, dict[str, Any]]:
+def split(row: Any, fields: Collection[str]) -> tuple[bool, dict[str, Any]]:
     """Return whether the row is in the database, and its loaded attributes.
 
     Expired columns and the class's declared ``fields`` are loaded first, if the session allows it.
@@ -153,16 +170,14 @@ def split(row: Any, fields: Iterable[str]) -> tuple[bool, dict[str, Any]]:
 
     state = getattr(row, STATE)
     links = state.mapper.relationships
-    expired = [name for name in state.expired_attributes if name not in links]
-    if unloaded := [name for name in (*expired, *fields) if name not in vars(row)]:
-        for name in unloaded if state.async_session is None else ():
-            # Following two-way relationships could load the whole database.
-            if not (name in links and links[name].back_populates):
+    if (unloaded := _to_load(state, fields)) and state.async_session is None:
+        omitted = omitted_by_copy(state, fields)
+        for name in unloaded:
+            if name not in omitted:
                 with contextlib.suppress(InvalidRequestError):
                     getattr(row, name, None)
     # An unset column must not become None, because merge() would write that over a later value.
-    if missing := missing_columns(state):
-        _warn_of_missing_columns(state.mapper, missing)
+    warn_of_missing_columns(state)
     attributes: dict[str, Any] = {}
     for name, value in vars(row).items():
         if name in links and links[name].uselist:
@@ -196,23 +211,29 @@ def fill(rows: list[tuple[Any, bool, dict[str, Any]]]) -> None:
             else:
                 vars(row)[name] = value
     _set_relationships(related)
-    for row, persistent, _ in rows:
+    for row, persistent, attributes in rows:
         if persistent:  # Reading an unloaded relationship now raises instead of looking empty.
             make_transient_to_detached(row)
             state = getattr(row, STATE)
             state.fencepost_changes = _UnsavedChanges(type(row), state.committed_state)
+            state.fencepost_stored = tuple(attributes)
             _warn_of_dynamic_relationships(state.mapper)
 
 
-def _warn_of_missing_columns(mapper: Any, names: set[str]) -> None:
-    if mapper not in _reported_missing:
-        _reported_missing.add(mapper)
+def warn_of_missing_columns(state: Any) -> None:
+    """Log once per class that a row lacks columns which a refresh can supply."""
+    if state.mapper in _reported_missing or not (missing := missing_columns(state)):
+        return
+    if names := sorted(missing - omitted_by_copy(state, ())):
+        _reported_missing.add(state.mapper)
         warn_after_load(
             "a %s row for a cache or a job lacks the columns %s, as it can after a flush or a commit. "
-            "Its copies raise for them, and write_through does not cache it; call "
-            "session.refresh(row) first, with await on an AsyncSession",
-            mapper.class_.__name__,
-            ", ".join(sorted(names)),
+            "Its copies can raise for them, and write_through does not cache it; call "
+            "session.refresh(row, %s) first, with await on an AsyncSession. "
+            "After a commit, also list the relationships that its readers use",
+            state.class_.__name__,
+            ", ".join(names),
+            names,  # A refresh without names would drop the row's lazy relationships.
         )
 
 

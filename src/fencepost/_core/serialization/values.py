@@ -208,7 +208,9 @@ def rows_in(value: Any) -> list[Any]:
         kinds: Iterable[Any] = map(type, new.values())
         level = [*chain.from_iterable(map(operator.call, map(_parts_getter, kinds), new.values()))]
     mapped = {kind for kind in set(map(type, seen.values())) if orm_rows.mapper_of(kind)}
-    return [getattr(row, orm_rows.STATE) for row in seen.values() if type(row) in mapped]
+    rows = [row for row in seen.values() if type(row) in mapped]
+    # SQLModel's model_construct() gives a row no state.
+    return [getattr(row, orm_rows.STATE) for row in rows if orm_rows.STATE in vars(row)]
 
 
 @functools.lru_cache(maxsize=1024)
@@ -216,13 +218,20 @@ def _parts_getter(kind: Any) -> Callable[[Any], Iterable[Any]]:
     """Return a function that gives the objects which an instance stores, without any query."""
     if issubclass(kind, (*CONTAINERS, deque)) or field_names(kind) is not None:
         return gc.get_referents
-    if kind.__module__.startswith("sqlalchemy."):  # Only a Row or a RowMapping holds data.
+    if str(kind.__module__).startswith("sqlalchemy."):  # Only a Row or a RowMapping holds data.
         if issubclass(kind, Mapping):
             return operator.methodcaller("values")
         return tuple if issubclass(kind, Sequence) else lambda item: ()
     if issubclass(kind, type | ModuleType | FunctionType):
         return lambda item: ()
-    return lambda item: getattr(item, "__dict__", {}).values()
+    return _attribute_values
+
+
+def _attribute_values(item: Any) -> Iterable[Any]:
+    try:
+        return getattr(item, "__dict__", {}).values()
+    except Exception:  # A proxy may raise anything once its target is gone.
+        return ()
 
 
 class LossLog:

@@ -65,7 +65,8 @@ class Candidate(Struct):
     ``value`` is decoded from ``payload``, so a miss returns the same value as a later hit. ``began``
     is the local start time of the load. ``began_ms`` and ``ended_ms`` are server times. ``private`` is the
     reason why only its own caller may receive the value, if there is one. A value whose rows carry the
-    state of that caller's request is returned as it was loaded.
+    state of that caller's request is returned as it was loaded. ``copy`` is the value as the key's readers
+    get it. It differs from ``value`` for the key of a cached function, which has its own codec.
     """
 
     began: float
@@ -79,6 +80,7 @@ class Candidate(Struct):
     payload: Payload = NO_PAYLOAD
     fields: bytes = b""
     private: str = ""
+    copy: Any = None
 
     @classmethod
     def now(cls, io: Port, read: ReadOptions) -> Candidate:
@@ -126,13 +128,15 @@ class Candidate(Struct):
 
     def _encode(self, ctx: CacheContext, key: str, value: Any) -> None:
         if ctx.function_codec is not None and (codec := ctx.function_codec(key)) is not None:
-            self.payload, self.fields = codec.encode(codec.conform(value)), codec.fingerprint
+            letter, encoded, self.copy = codec.prepare(codec.conform(value))
+            self.payload, self.fields = (letter, encoded), codec.fingerprint
             with contextlib.suppress(Undecodable):  # The value has no form as plain data.
                 value = ctx.codec.decode(*self.payload)
             self.value = value
         else:
             letter, encoded, self.value = ctx.codec.prepare(value)
             self.payload, self.fields = (letter, encoded), ctx.codec.fingerprint
+            self.copy = self.value
 
     def _override(self, options: ReadOptions) -> None:
         self.ttl, self.stale = options.ttl, options.stale
