@@ -1,4 +1,4 @@
-"""The hosted workflow's jobs together run each long test once."""
+"""The hosted workflow's jobs together run each long test once, and the newest dependencies weekly."""
 
 import json
 import os
@@ -10,6 +10,7 @@ import pytest
 
 from support import shards
 from support.releases import ROOT
+from support.require import require
 
 PLUGINS = ["-pno:asyncio", "-pno:django", "-pno:valkey", "-pno:fencepost", "-pno:anyio"]
 
@@ -52,6 +53,43 @@ def test_three_jobs_partition_the_long_tests(ci, pytester):
 
 def test_plain_run_leaves_out_no_share(ci):
     assert ci() == ["test", "LONG=1", "WORKERS=5", "ARGS=--durations=40"]
+
+
+@pytest.mark.parametrize("failing", ["", "test-quick"])
+def test_weekly_job_tests_an_upgraded_lock_and_keeps_the_committed_one(tmp_path, failing):
+    files = {
+        "requirements/test.txt": "django==5.2 ; python_version < '3.12'\n",
+        ".ci/test-upgraded": (ROOT / ".ci/test-upgraded").read_text(encoding="utf-8"),
+        ".ci/test-versions": 'echo "$ONLY ${LONG:-0} on $(cat requirements/test.txt)"\n',
+        "Makefile": (
+            'lock: ; @[ -z "$(UPGRADE)" ] || echo django==9.0 > requirements/test.txt\n'
+            'test-quick: ; @echo "all on $$(cat requirements/test.txt)"; [ $@ != "$$FAILING" ]\n'
+        ),
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text, encoding="utf-8")
+    require("git", shutil.which("git") is not None)
+    require("make", shutil.which("make") is not None)
+    script = (
+        "git init -q; git add .; git -c user.name=t -c user.email=t@example.com commit -qm lock"
+    )
+    result = subprocess.run(
+        ["bash", "-ec", f"{script}; bash .ci/test-upgraded"],
+        cwd=tmp_path,
+        env={"PATH": os.environ["PATH"], "FAILING": failing},
+        capture_output=True,
+        text=True,
+    )
+    assert result.stdout.splitlines() == [
+        "-django==5.2",
+        "+django==9.0",
+        "all on django==9.0",
+        "newest 0 on django==9.0",
+        "newest 1 on django==9.0",
+    ]
+    assert result.returncode == bool(failing)
+    assert "5.2" in (tmp_path / "requirements/test.txt").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("share", ["0/3", "4/3", "2"])

@@ -1,4 +1,4 @@
-name: Variants
+name: Weekly
 
 on:
   schedule:
@@ -9,7 +9,7 @@ permissions:
   contents: read
 
 jobs:
-  variants:
+  weekly:
     uses: ./.github/workflows/ci.yml
     with:
-      parts: '["variants"]'
+      parts: '["variants", "upgraded"]'
