@@ -60,7 +60,8 @@ nav:
   - recipes.md
   - windows.md
   - migrating.md
-  - Likes: [django-likes.md, adopting-likes.md, fastapi.md, flask.md, reactions.md, likes.md, like-store.md, django-orm.md, merging-likes.md, campus.md]
+  - Likes in Django: [django-likes.md, django-own-view.md, django-change-setup.md, django-rest-framework.md, django-orm.md]
+  - Likes: [adopting-likes.md, fastapi.md, flask.md, reactions.md, likes.md, like-store.md, merging-likes.md, campus.md]
   - Caching: [cache.md, cached-functions.md, cache-writes.md, near-cache.md, hotkeys.md, eviction.md]
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, cron.md, job-limits.md, outbox.md, finding-jobs.md]

@@ -1,4 +1,4 @@
-"""Sites made from the files and commands of one page, in a burst of requests and an outage."""
+"""Sites made from the files and commands of one guide, in a burst of requests and an outage."""
 
 import base64
 import contextlib
@@ -68,7 +68,7 @@ class Site:
         self.folder = folder
         self.log = folder / "log"
         self.redis = redis
-        self.text = (DOCS / self.page).read_text()
+        self.text = "".join((DOCS / page).read_text() for page in self.pages)
         url = sa.make_url(database_url).set(drivername="postgresql+psycopg")
         self.engine = sa.create_engine(url, poolclass=sa.NullPool)
         self.env = {
@@ -177,7 +177,7 @@ class Site:
 
 
 class FlaskSite(Site):
-    page = "flask.md"
+    pages = ("flask.md",)
     entry_point = "wsgi.py"
     setup_file = "blog/__init__.py"
 
@@ -209,7 +209,7 @@ class UwsgiSite(FlaskSite):
 
 
 class FastApiSite(Site):
-    page = "fastapi.md"
+    pages = ("fastapi.md",)
     entry_point = "main.py"
     setup_file = "blog.py"
 
@@ -227,7 +227,7 @@ class FastApiSite(Site):
 
 
 class DjangoSite(Site):
-    page = "django-likes.md"
+    pages = ("django-likes.md", "django-own-view.md", "django-rest-framework.md")
     like_table = "blog_like"
     success = 302
     own_test = "blog/test_own_view.py"
@@ -238,6 +238,7 @@ class DjangoSite(Site):
         self.env["REDIS_URL"] = self.env.pop("FENCEPOST_URL")
         self.run("python -m django startproject mysite .")
         self.append("blog/__init__.py", "")
+        self.append("mysite/settings.py", 'INSTALLED_APPS += ["blog"]\n')
         self.paste()
         _, options = self.engine.dialect.create_connect_args(self.engine.url)
         options.pop("context", None)

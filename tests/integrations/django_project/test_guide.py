@@ -19,7 +19,10 @@ from support.until import until_sync
 
 ROOT = Path(__file__).parents[3]
 
-PAGES = {"blog": ("django-likes.md", "testing.md"), "qa": ("reactions.md",)}
+PAGES = {
+    "blog": ("django-likes.md", "django-rest-framework.md", "testing.md"),
+    "qa": ("reactions.md",),
+}
 SEED = """
 from django.core.management import call_command
 from django.test import Client
@@ -48,6 +51,19 @@ class ApiTests(TestCase):
         assert [post["liked"] for post in page] == [False, True, False]
         assert self.client.get("/api/posts/2/").json()["like_count"] == 1
         assert self.client.delete("/api/posts/2/like/").json()["like_count"] == 0
+"""
+FIRST_LIKE = """
+from django.core.management import call_command
+from django.test import Client
+from blog.views import likes
+call_command("makemigrations", "blog")
+call_command("migrate")
+post = Post.objects.create(like_count=1)
+Like.objects.create(post=post, user=User.objects.create(username="bob"))
+browser = Client(SERVER_NAME="localhost")
+browser.force_login(User.objects.create(username="ann"))
+assert "♥ 2" in browser.post(f"/{post.pk}/like", {"like": ""}, follow=True).text
+likes.drain()
 """
 VOTE_TEST = """
 import re
@@ -86,8 +102,12 @@ Post().like_count.upper()
 """
 
 
+def read_page(name):
+    return (ROOT / "docs" / name).read_text("utf-8")
+
+
 class Project:
-    def __init__(self, folder, app):
+    def __init__(self, folder, app, text):
         self.folder = folder
         self.database = folder / "db.sqlite3"
         self.env = {**os.environ, "FENCEPOST_URL": "", "REDIS_URL": ""}
@@ -95,11 +115,15 @@ class Project:
         (folder / app / "templates").mkdir(parents=True)
         (folder / app / "__init__.py").touch()
         (folder / "mysite/urls.py").unlink()
-        for page in PAGES[app]:
-            blocks = r"```(?:py|html)\n\{?# (\S+)(?: #})?\n(.*?)```"
-            for name, code in re.findall(blocks, (ROOT / "docs" / page).read_text(), re.DOTALL):
-                with open(folder / name, "a") as file:
-                    file.write(code)
+        if app == "blog":  # Its guide assumes that the app is installed.
+            self.append("mysite/settings.py", 'INSTALLED_APPS += ["blog"]\n')
+        blocks = r"```(?:py|html)\n\{?# (\S+)(?: #})?\n(.*?)```"
+        for name, code in re.findall(blocks, text, re.DOTALL):
+            self.append(name, code)
+
+    def append(self, name, code):
+        with open(self.folder / name, "a") as file:
+            file.write(code)
 
     def start(self, args, env, **options):
         command = [sys.executable, "manage.py", *args]
@@ -145,7 +169,8 @@ class Project:
 
 @pytest.fixture
 def project(request, tmp_path):
-    return Project(tmp_path, getattr(request, "param", "blog"))
+    app = getattr(request, "param", "blog")
+    return Project(tmp_path, app, "".join(map(read_page, PAGES[app])))
 
 
 @pytest.fixture
@@ -165,6 +190,16 @@ def like(http, post):
 
 def eventually(read, expected):
     until_sync(lambda: read() == expected, timeout=60, interval=0.2)
+
+
+def test_opening_of_the_guide_saves_a_like_with_existing_models(tmp_path, server_url, namespace):
+    opening, _ = read_page("django-likes.md").split("\n## Describe another schema\n")
+    project = Project(tmp_path, "blog", opening.replace("Your existing models", "blog/models.py"))
+    project.append("mysite/settings.py", f"FENCEPOST['OPTIONS'] = {{'namespace': {namespace!r}}}")
+    project.manage("shell", "-c", FIRST_LIKE, REDIS_URL=server_url)
+    with project.sql() as db:
+        assert db.execute("SELECT like_count FROM blog_post").fetchall() == [(2,)]
+    assert project.saved_likes() == [1, 1]
 
 
 @pytest.mark.usefixtures("redis")
