@@ -24,7 +24,6 @@ NOT_IN_CI := variant or $(DEEP)
 LONG :=
 # `make -n` really runs a recipe line that names MAKE itself.
 SUBMAKE := $(MAKE)
-marked = $(shell grep -rlsE --include='*.py' 'mark\.$(1)\b' tests)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
@@ -34,7 +33,7 @@ help: ## show this
 	@echo "Everything below does its own set-up; nothing but Python 3.11 or newer is needed."
 	@echo
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)$$/\1|\2/p' $(MAKEFILE_LIST) | while IFS='|' read -r name text; do \
-	  case " $(HIDDEN) " in *" $$name "*) ;; *) printf '  make %-14s %s\n' "$$name" "$$text" ;; esac; done
+	  printf '  make %-14s %s\n' "$$name" "$$text"; done
 
 setup-serve:
 	$(SETUP) serve
@@ -120,7 +119,3 @@ bench: setup-test ## compare fencepost with other libraries
 
 bench-full: setup-test ## run the benchmarks with ten times longer rounds
 	$(BIN)/python -m benches --full $(ARGS)
-
-# `help` leaves out what this checkout does not hold.
-HIDDEN := $(foreach name,explore robustness soak,$(if $(call marked,$(name)),,$(name)))
-HIDDEN += $(if $(wildcard benches/__main__.py),,bench bench-full)

@@ -330,7 +330,7 @@ def make(*arguments: str, **environment: str) -> str:
 
 def test_make_alone_lists_targets_and_each_can_be_made() -> None:
     targets = re.findall(r"^  make ([a-z-]+) ", make(), re.MULTILINE)
-    assert {"serve", "test", "lint", "lock", "help"} <= set(targets)
+    assert {"serve", "test", "lint", "lock", "help", "explore", "bench"} <= set(targets)
     for target in targets:
         assert make("-n", target).strip()
 
@@ -338,11 +338,6 @@ def test_make_alone_lists_targets_and_each_can_be_made() -> None:
 def test_dry_run_of_the_sdist_tests_needs_no_environment(tmp_path: Path) -> None:
     shutil.copy(ROOT / "Makefile", tmp_path)
     assert "hatchling build" in make("-n", "-C", str(tmp_path), "test-sdist")
-
-
-def test_make_lists_only_what_the_checkout_holds() -> None:
-    listed = make()
-    assert ("make bench " in listed) == (ROOT / "benches" / "__main__.py").exists()
 
 
 def test_serve_passes_port_and_data_and_ignores_the_host_variable() -> None:

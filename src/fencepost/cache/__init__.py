@@ -7,9 +7,6 @@ functions, ``near`` and ``hot`` relieve the server, and ``pacing`` slows writers
 covers, and ``views`` knows what a loader can see of its database.
 """
 
-# `view` decides whether a loader has read outdated data. For that, `sessions` observes SQLAlchemy,
-# and `requests` dates the reads of a Django request.
-
 from typing import TYPE_CHECKING
 
 from fencepost import _lazy

@@ -11,10 +11,6 @@ manage jobs. ``search`` finds those of a ``selection``, and ``history`` their en
 ``details`` names a Django task's extra key.
 """
 
-# `cron.registry` publishes the schedules for the command line and the dashboard. `log_thread`
-# passes the log records of workers and relays to their handlers, so that no handler can affect a
-# job.
-
 from fencepost.jobs.api import AsyncDead, AsyncJobs, Jobs
 from fencepost.jobs.cron.expression import Cron
 from fencepost.jobs.dead import AsyncDeadJobs, DeadJob, DeadJobs
