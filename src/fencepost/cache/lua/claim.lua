@@ -7,6 +7,7 @@
 -- ->     WON removed            removed is 1 if the entry that the caller has seen no longer exists
 -- ->     VALUE entry            the entry has changed, or has an unsaved value
 -- ->     WAIT left_ms owner     another caller is loading, or the key is blocked and owner is empty
+-- intents lists the writes and group invalidations in progress. journal has an unsaved write-behind value.
 local entry, lease, intents, journal = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, seen, lease_ms = ARGV[1], ARGV[2], ARGV[3]
 
